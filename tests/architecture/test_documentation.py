@@ -82,20 +82,20 @@ def raises(function):
     return any(exc is not None and "NotImplemented" not in ast.dump(exc) for exc in raised)
 
 
-@pytest.mark.parametrize("package", PACKAGES)
-def test_every_public_name_is_documented(package):
-    assert importlib.import_module(package).__doc__
-    problems = [text for found in public_names(package) for text in complaints_about(*found)]
-    assert not problems
+def test_every_public_name_is_documented():
+    assert [package for package in PACKAGES if not importlib.import_module(package).__doc__] == []
+    names = [found for package in PACKAGES for found in public_names(package)]
+    assert [text for found in names for text in complaints_about(*found)] == []
 
 
-@pytest.mark.parametrize("module", MODULES)
-def test_the_examples_in_docstrings_run(module):
+def test_the_examples_in_docstrings_run():
     output = []
     runner = doctest.DocTestRunner(optionflags=doctest.NORMALIZE_WHITESPACE | doctest.ELLIPSIS)
-    for example in doctest.DocTestFinder().find(importlib.import_module(module)):
-        runner.run(example, out=output.append)
-    assert not runner.summarize(verbose=False).failed, "".join(output)
+    for module in MODULES:
+        for example in doctest.DocTestFinder().find(importlib.import_module(module)):
+            runner.run(example, out=output.append)
+    results = runner.summarize(verbose=False)
+    assert results.attempted and not results.failed, "".join(output)
 
 
 def test_every_public_name_at_the_top_can_be_loaded():

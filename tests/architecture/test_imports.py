@@ -1,10 +1,9 @@
 """BUILD says who may import whom; the modules do exactly that."""
 
 import ast
+import functools
 import graphlib
 import pathlib
-
-import pytest
 
 ROOT = pathlib.Path(__file__).parents[2]
 PACKAGE = ROOT / "tfdist_ext"
@@ -32,6 +31,7 @@ FILES = {
 }
 
 
+@functools.cache
 def library_of(module):
     """Finds the library of a dotted name, or of the module that the name is in."""
     parts = module.split(".")
@@ -72,11 +72,33 @@ def test_the_graph_has_no_cycle():
     graphlib.TopologicalSorter({name: deps for name, (_, deps) in LIBRARIES.items()}).prepare()
 
 
-@pytest.mark.parametrize("name", LIBRARIES)
-def test_deps_are_the_imports(name):
-    used = {library_of(module) for path in FILES[name] for module in imports_of(path)} - {name}
-    assert used == LIBRARIES[name][1]
+def test_deps_are_the_imports():
+    used = {
+        name: {library_of(module) for path in files for module in imports_of(path)} - {name}
+        for name, files in FILES.items()
+    }
+    assert used == {name: deps for name, (_, deps) in LIBRARIES.items()}
 
 
 def test_base_imports_nothing_of_ours():
     assert LIBRARIES["base"][1] == set()
+
+
+def module_of(path):
+    return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+
+
+def test_modules_have_no_import_cycle():
+    modules = {module_of(path): path for path in PACKAGE.rglob("*.py")}
+
+    def module_with(name):
+        while name not in modules:
+            name = name.rpartition(".")[0]
+        return name
+
+    graph = {}
+    for name, path in modules.items():
+        found = {module_with(imported) for imported in imports_of(path)} - {name}
+        # A folder that hands on names of its files is no file of its own.
+        graph[name] = {one for one in found if modules[one].name != "__init__.py"}
+    graphlib.TopologicalSorter(graph).prepare()

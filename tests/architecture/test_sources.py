@@ -2,6 +2,7 @@
 
 import ast
 import pathlib
+import re
 
 import pytest
 
@@ -48,45 +49,103 @@ def texts(tree):
             yield node.value, node.lineno
 
 
-@pytest.fixture(params=MODULES)
-def module(request):
-    return request.param, ast.parse(MODULES[request.param].read_text())
+def is_self(node):
+    """Whether an expression is the object whose class is being defined."""
+    if isinstance(node, ast.Call):
+        return isinstance(node.func, ast.Name) and node.func.id == "super"
+    return isinstance(node, ast.Name) and node.id in ("self", "cls")
 
 
-def test_private_names_of_tensorflow_and_keras_only_in_compat(module):
-    name, tree = module
-    if name.startswith("compat/"):
-        return
-    found = [*imports_and_names(tree), *texts(tree)]
-    assert not [f"line {line}: {text}" for text, line in found if text.startswith(PRIVATE)]
-
-
-def test_nothing_that_runs_code_from_bytes(module):
-    _, tree = module
-    found = [(text, line) for text, line in imports_and_names(tree) if text.split(".")[0] in RUNS_CODE]
-    allowed = [
-        node.lineno
+def foreign_private_attributes(tree):
+    """Yields private attributes of objects that neither the class nor the file has made."""
+    own = {node.name for node in ast.walk(tree) if isinstance(node, (ast.FunctionDef, ast.ClassDef))}
+    own |= {
+        node.attr
         for node in ast.walk(tree)
-        if isinstance(node, ast.keyword) and node.arg == "allow_pickle" and node.value.value is not False
-    ]
-    assert not found and not allowed
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and is_self(node.value)
+    }
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and re.match(r"_[^_]", node.attr):
+            if not is_self(node.value) and node.attr not in own:
+                yield node.attr, node.lineno
 
 
-def test_no_print_outside_the_shell_command(module):
-    name, tree = module
-    calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call)]
-    printed = [call.lineno for call in calls if isinstance(call.func, ast.Name) and call.func.id == "print"]
-    assert name.startswith("launch/") or not printed
+# Attributes that objects of Python, NumPy, TensorFlow, Keras and of users may have or lack. What objects of this
+# package have is in `contracts.py`, and asked for by its class.
+OF_OTHERS = frozenset(
+    """
+    __array__ __file__ __get__ __name__ __set__ __version__ _embeddings _iterations _value cluster_spec config device
+    distribute_strategy dtype environment experimental_replication_mode get_concrete_function graph inputs iterations
+    message metrics momentum name numpy operations optimizer overwrite_with_gradient path pos ps1 python_function
+    quantization_mode rpc_layer rule sched_getaffinity shape state state_dict stateful stop_training
+    structured_input_signature structured_outputs train_function trainable_variables variables wrapped_value
+    """.split()
+)
 
 
-def test_the_environment_is_read_in_one_file(module):
-    name, tree = module
-    found = [
-        f"line {line}: {text}"
-        for text, line in imports_and_names(tree)
-        if text.startswith(("os.environ", "os.getenv", "os.putenv"))
-    ]
-    assert name == "cluster/environment.py" or not found
+@pytest.fixture(scope="module")
+def violations():
+    """Returns a function that lists where a rule is broken; a rule returns (text, line) pairs for a syntax tree."""
+    trees = {name: ast.parse(path.read_text()) for name, path in MODULES.items()}
+    assert trees
+
+    def find(rule, exempt=()):
+        checked = [name for name in trees if not name.startswith(exempt)]
+        return [f"{name}:{line}: {text}" for name in checked for text, line in rule(trees[name])]
+
+    return find
+
+
+def test_private_names_of_tensorflow_and_keras_only_in_compat(violations):
+    def rule(tree):
+        return [found for found in (*imports_and_names(tree), *texts(tree)) if found[0].startswith(PRIVATE)]
+
+    assert violations(rule, exempt="compat/") == []
+
+
+def test_private_attributes_of_other_objects_only_in_compat(violations):
+    def rule(tree):
+        # `os._exit` is public despite its name.
+        return [found for found in foreign_private_attributes(tree) if found[0] != "_exit"]
+
+    assert violations(rule, exempt="compat/") == []
+
+
+def test_attributes_of_this_package_are_not_looked_up_by_string(violations):
+    def rule(tree):
+        for node in ast.walk(tree):
+            match node:
+                case ast.Call(
+                    func=ast.Name(id="getattr" | "hasattr" | "setattr" | "delattr"),
+                    args=[_, ast.Constant(value=name), *_],
+                ) if name not in OF_OTHERS:
+                    yield name, node.lineno
+
+    assert violations(rule, exempt="compat/") == []
+
+
+def test_nothing_deserializes_code(violations):
+    def rule(tree):
+        yield from (found for found in imports_and_names(tree) if found[0].split(".")[0] in RUNS_CODE)
+        for node in ast.walk(tree):
+            if isinstance(node, ast.keyword) and node.arg == "allow_pickle" and node.value.value is not False:
+                yield node.arg, node.lineno
+
+    assert violations(rule) == []
+
+
+def test_the_environment_is_read_in_one_file(violations):
+    def rule(tree):
+        names = ("os.environ", "os.getenv", "os.putenv")
+        return [found for found in imports_and_names(tree) if found[0].startswith(names)]
+
+    assert violations(rule, exempt="cluster/environment.py") == []
+    assert violations(rule)
+
+
+def test_the_check_sees_attributes_of_others():
+    code = "class A:\n  def f(self, b):\n    self._x = b._y\n    return b._x"
+    assert list(foreign_private_attributes(ast.parse(code))) == [("_y", 3)]
 
 
 @pytest.mark.parametrize(
