@@ -1,6 +1,8 @@
 """Runs on the chief: training whose result is known."""
 
 import dataclasses
+import threading
+from unittest import mock
 
 import keras
 import numpy as np
@@ -11,6 +13,7 @@ import tfdist_ext
 from tests.processes.in_process_cluster import models
 from tests.single_host import oracle
 from tfdist_ext import events
+from tfdist_ext.parameter_server.engine.push_job import PushJob
 from tfdist_ext.update_policies import BoundedStaleness, Status, Synchronous
 from tfdist_ext.update_policies.deadlines import DeadlineRule
 
@@ -179,11 +182,15 @@ def batches_of_a_fixed_size(cluster, policy, push_every_steps):
     return model.get_weights()[0].ravel().tolist()
 
 
-def with_a_slow_worker(cluster, policy, steps, slow_seconds=0.3, requeue=False):
-    """Trains while the last worker takes long for each batch; returns events, counts and iterations."""
+def with_a_slow_worker(cluster, policy, steps, slow_seconds=0.02, after_computed=0, after_applied=0):
+    """Trains with a slow last worker; returns events, counts and iterations.
+
+    That worker is blocked until the others have computed `after_computed` pushes and `after_applied` are applied.
+    Its delay per batch only gives the others the opportunity to exceed a bound.
+    """
     models.in_single_precision()
     number = cluster[0]
-    placed = models.strategy(cluster, policy, requeue_dropped=requeue)
+    placed = models.strategy(cluster, policy, requeue_dropped=False)
     with placed.scope():
         model = models.row_counter(number * steps)
 
@@ -193,21 +200,37 @@ def with_a_slow_worker(cluster, policy, steps, slow_seconds=0.3, requeue=False):
         is_slow = mine == number - 1 and slow_seconds > 0.0
         return rows.apply(tf_data_testing.sleep(round(slow_seconds * 1e6))) if is_slow else rows
 
-    dropped, applied = [], []
+    dropped, applied, computed = [], [], []
+    progress, run = threading.Condition(), PushJob.run
+
+    def is_released():
+        return len(computed) >= after_computed and sum(map(len, applied)) >= after_applied
+
+    def run_when_released(job, worker):
+        if worker.index == number - 1:
+            with progress:
+                assert progress.wait_for(is_released, 50), f"the others stalled: {computed=}, {applied=}"
+        run(job, worker)
 
     def listen(name, fields):
         if name == "push_dropped":
             dropped.append({key: fields[key] for key in ("worker", "base_version", "version", "reason")})
         if name == "step_applied":
             applied.append([[one.worker, one.staleness, one.place] for one in fields["pushes"]])
+        if name == "push_computed":
+            computed.append(fields["task"])
+        with progress:
+            progress.notify_all()
 
     listener = tfdist_ext.events.subscribe(listen)
     try:
-        model.fit(placed.distribute_datasets_from_function(rows_of), verbose=0)
+        with mock.patch.object(PushJob, "run", run_when_released):
+            model.fit(placed.distribute_datasets_from_function(rows_of), verbose=0)
     finally:
         tfdist_ext.events.unsubscribe(listener)
     return {
-        "dropped": dropped, "applied": applied, "iterations": int(model.optimizer.iterations.numpy()),
+        "dropped": dropped, "applied": applied, "computed": computed,
+        "iterations": int(model.optimizer.iterations.numpy()),
         "counts": model.get_weights()[0].ravel(), "statistics": _plain(placed.statistics["total"]),
         "workers": {str(i): _plain(w) for i, w in placed.statistics["workers"].items()},
     }  # fmt: skip

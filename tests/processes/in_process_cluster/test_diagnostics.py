@@ -1,52 +1,46 @@
-"""What diagnostics say of workers that take a known time.
+"""The phases recorded for parameter server training enclose the work that they are named after.
 
-They sleep, and long: a busy machine adds the same few milliseconds to each of them, which must stay far below a tenth.
+`tests/unit/diagnostics` tests the analysis on recorded times, and `benchmarks.timing_accuracy` measures accuracy.
 """
 
 import pytest
 
+from tests import timestamps
 from tests.processes.in_process_cluster import diagnostics_programs as programs
 from tests.sweeping import short
 
-# Of the quick worker and the slow one. Up to 15 ms more for both leave the factor within 10 % of 4.
-DELAYS = [0.1, 0.4]
+
+def check_each_contains_a_stamp(intervals, path):
+    stamps = timestamps.read(path)
+    for began, ended in intervals:
+        assert any(timestamps.in_order(began, stamp, ended) for stamp in stamps), (began, ended, stamps)
+
+
+def check_computes(found, path, passes_per_push):
+    assert found["counts"] == {"worker:0": 6, "worker:1": 6}
+    for task, count in found["counts"].items():
+        intervals = found["computes"][task]
+        assert len(intervals) == count * passes_per_push
+        check_each_contains_a_stamp(intervals, path)
+        # The split is computed from the same readings; float64 rounds Unix times to less than a microsecond.
+        mean = sum(ended - began for began, ended in intervals) / count
+        assert found["mean_compute"][task] == pytest.approx(mean, abs=1e-6)
+        assert task in found["text"]
 
 
 @pytest.mark.parametrize("policy", short(["asynchronous"], ["asynchronous", "bounded 4", "synchronous"]))
-def test_a_slow_worker_is_named_with_its_phase_and_factor(chief, policy):
-    # Each has half of them. Where the quick one does not wait it is done in a quarter of the time, and only then can
-    # they be compared.
-    num_batches = 40 if policy == "synchronous" else 80
-    found = chief(programs.one_slow_worker, policy=policy, delays=DELAYS, num_batches=num_batches)
-    ((task, phase, factor),) = found["stragglers"]
-    assert (task, phase) == ("worker:1", "compute")
-    assert factor == pytest.approx(4.0, rel=0.1)
-    # No step can be shorter than its sleep.
-    assert found["compute"]["worker:0"] >= DELAYS[0] and found["compute"]["worker:1"] >= DELAYS[1]
-    assert found["counts"] == {"worker:0": num_batches // 2, "worker:1": num_batches // 2}
-    assert "worker:1" in found["text"]
+def test_forward_passes_and_updates_run_within_their_phases(chief, tmp_path, policy):
+    found = chief(programs.recorded_phases, directory=str(tmp_path), policy=policy, num_batches=12)
+    check_computes(found, tmp_path / "compute", passes_per_push=1)
+    assert len(found["applies"]) == (6 if policy == "synchronous" else 12)
+    check_each_contains_a_stamp(found["applies"], tmp_path / "apply")
+    assert found["timed_sends"] == found["sent"]
 
 
 @pytest.mark.sweep
-def test_both_halves_of_a_push_are_timed(chief):
+def test_both_halves_of_a_push_are_timed(chief, tmp_path):
     """Dice needs the rows of the whole step, so that each worker computes its batch twice."""
-    found = chief(programs.one_slow_worker, policy="synchronous", delays=DELAYS, num_batches=40, loss="dice")
-    ((task, phase, factor),) = found["stragglers"]
-    assert (task, phase) == ("worker:1", "compute") and factor == pytest.approx(4.0, rel=0.1)
-    assert found["compute"]["worker:0"] >= 2 * DELAYS[0]
-    assert found["compute"]["worker:1"] >= 2 * DELAYS[1]
-    assert found["counts"] == {"worker:0": 20, "worker:1": 20}
-
-
-def test_workers_that_are_alike_are_not_named(chief):
-    found = chief(programs.one_slow_worker, policy="asynchronous", delays=[0.03, 0.03], num_batches=120)
-    assert found["stragglers"] == []
-
-
-@pytest.mark.parametrize("policy", short(["asynchronous"], ["asynchronous", "bounded 4", "synchronous"]))
-def test_slow_updates_are_told_from_slow_workers(chief, policy):
-    found = chief(programs.slow_updates, policy=policy, num_batches=30)
-    for seconds in found["apply"]:
-        assert programs.UPDATE_SECONDS <= seconds < 1.3 * programs.UPDATE_SECONDS, found["split"]
-    assert found["stragglers"] == []
-    assert "Updates are applied" in found["advice"][0], found
+    found = chief(
+        programs.recorded_phases, directory=str(tmp_path), policy="synchronous", num_batches=12, loss="dice"
+    )
+    check_computes(found, tmp_path / "compute", passes_per_push=2)

@@ -59,18 +59,18 @@ def test_p2_tensorflows_own_coordinator_counts_a_hundred_as_well(chief):
     assert result["rate"] == pytest.approx(0.001)
 
 
-def test_p4_updates_are_rounds_and_nothing_stale_is_applied(chief_of_four):
+def test_updates_are_rounds_and_nothing_stale_is_applied(chief_of_four):
     """4 workers of 6 rows each, one of them slow: 6 rounds of 4 pushes, all of the present version."""
-    result = chief_of_four(programs.with_a_slow_worker, policy="synchronous", steps=6, slow_seconds=0.1)
+    result = chief_of_four(programs.with_a_slow_worker, policy="synchronous", steps=6, after_computed=3)
     assert result["iterations"] == len(result["applied"]) == 6
     assert all([one[1] for one in step] == [0, 0, 0, 0] for step in result["applied"])
     assert result["counts"].tolist() == [1.0] * 24
     assert result["dropped"] == []
 
 
-def test_p5_a_quorum_of_3_of_4_drops_the_late_set_and_says_whose_and_when(chief_of_four):
-    # Long enough for the other three to make all their rounds meanwhile, on a busy machine too.
-    result = chief_of_four(programs.with_a_slow_worker, policy="one backup", steps=6, slow_seconds=1.0)
+def test_a_quorum_of_3_of_4_drops_the_late_set_and_says_whose_and_when(chief_of_four):
+    # The other three finish all their rounds first.
+    result = chief_of_four(programs.with_a_slow_worker, policy="one backup", steps=6, after_applied=18)
     first = result["applied"][0]
     assert sorted(worker for worker, _, _ in first) == [0, 1, 2]
     assert len(result["dropped"]) == result["statistics"]["dropped"] >= 1
@@ -92,25 +92,23 @@ def test_p6_backup_workers_compute_on_data_of_their_own(chief_of_four):
 
 
 @pytest.mark.parametrize("bound", [0, 1, 3])
-def test_p7_clocks_are_never_further_apart_than_the_bound(chief, bound):
+def test_clocks_are_never_further_apart_than_the_bound(chief, bound):
     """At a completion the gap between the two workers is at most bound + 1, as long as both have data."""
-    result = chief(programs.with_a_slow_worker, policy=f"clock {bound}", steps=8, slow_seconds=0.25)
+    result = chief(programs.with_a_slow_worker, policy=f"clock {bound}", steps=8, after_applied=bound + 1)
     clocks, gaps = [0, 0], []
     for ((worker, _, _),) in result["applied"]:
         clocks[worker] += 1
         if max(clocks) < 8:
             gaps.append(abs(clocks[0] - clocks[1]))
-    assert max(gaps) <= bound + 1
+    assert max(gaps) == bound + 1
     assert result["counts"].tolist() == [1.0] * 16
-    # One is slow: the fast one uses what it is allowed.
-    assert max(gaps) >= min(bound, 2)
 
 
-def test_p7_without_a_bound_is_asynchronous(chief):
-    result = chief(programs.with_a_slow_worker, policy="clock unbounded", steps=8, slow_seconds=0.8)
+def test_worker_clocks_without_a_bound_are_asynchronous(chief):
+    result = chief(programs.with_a_slow_worker, policy="clock unbounded", steps=8, after_applied=8)
     workers = [worker for ((worker, _, _),) in result["applied"]]
     assert result["counts"].tolist() == [1.0] * 16
-    assert workers[:6].count(0) >= 5  # The fast worker does not wait for the one of 0.8 s a batch.
+    assert workers == [0] * 8 + [1] * 8
 
 
 @pytest.mark.parametrize(
@@ -130,12 +128,12 @@ def test_no_applied_set_is_older_than_the_bound(chief, policy):
 
 
 def test_beside_a_slow_worker_nobody_waits_and_each_row_counts_once(chief):
-    """The slow one needs 0.5 s a batch: at a bound of 1 the other one goes on meanwhile, with fewer updates."""
-    result = chief(programs.with_a_slow_worker, policy="merged 1", steps=8, slow_seconds=0.5)
+    """At a bound of 1 one worker continues while the other is blocked, with fewer updates."""
+    result = chief(programs.with_a_slow_worker, policy="merged 1", steps=8, after_computed=8)
     assert result["counts"].tolist() == [1.0] * 16
     sizes = [len(step) for step in result["applied"]]
     assert sum(sizes) == 16 and max(sizes) >= 3
-    assert result["workers"]["0"]["waited_seconds"] < 0.5 * 3
+    assert result["computed"][:8] == ["worker:0"] * 8
     assert {base for step in result["applied"] for _, base, _ in step} <= {0, 1}
 
 

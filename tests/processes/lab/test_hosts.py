@@ -4,6 +4,7 @@ import concurrent.futures
 import contextlib
 import os
 import pathlib
+import re
 import signal
 import socket
 import subprocess
@@ -149,7 +150,7 @@ def test_large_packets_are_lost_on_the_way(hosts):
     assert arrives(one, other, 1400)
 
 
-def test_a_slow_link_takes_its_time(hosts):
+def test_traffic_of_a_limited_host_passes_through_the_rate_limiter(hosts):
     one, other, _ = hosts
     one.limit(20)
     with (
@@ -162,14 +163,13 @@ def test_a_slow_link_takes_its_time(hosts):
         sends.connect(listening.getsockname())
         receives, _ = listening.accept()
         with receives, concurrent.futures.ThreadPoolExecutor(1) as threads:
-            began = time.monotonic()
             threads.submit(sends.sendall, bytes(500_000))
             left = 500_000
             while left:
                 left -= len(receives.recv(65_536))
-            seconds = time.monotonic() - began
-    # 4 Mbit less the 64 kB that pass at once, at 20 Mbit a second; a busy machine only adds to it.
-    assert seconds >= (500_000 - 65_536) * 8 / 20e6
+    shown = subprocess.check_output(one.command(["tc", "-s", "qdisc", "show", "dev", "eth0"]), text=True)
+    assert "qdisc tbf" in shown and "rate 20Mbit" in shown
+    assert int(re.search(r"Sent (\d+) bytes", shown)[1]) >= 500_000
     one.run("tc", "qdisc", "del", "dev", "eth0", "root")
 
 

@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-import time
 import types
 
 import pytest
@@ -11,19 +10,13 @@ import tfdist_ext
 from tfdist_ext.launch import command
 
 
-def test_help_answers_within_300_milliseconds():
-    # The best of five: other processes may be using this machine.
-    assert min(_seconds_of("--help") for _ in range(5)) < 0.3
-
-
-def _seconds_of(*argv):
-    started = time.perf_counter()
-    done = subprocess.run(
-        [sys.executable, "-m", "tfdist_ext.launch.command", *argv], capture_output=True, text=True, timeout=60
-    )
-    seconds = time.perf_counter() - started
+def test_help_imports_no_heavy_dependency():
+    argv = [sys.executable, "-X", "importtime", "-m", "tfdist_ext.launch.command", "--help"]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0 and "usage: tfdist-ext SUBCOMMAND" in done.stdout
-    return seconds
+    imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+    assert "tfdist_ext" in imported
+    assert not imported & {"tensorflow", "keras", "numpy", "zmq", "rich"}
 
 
 @pytest.mark.parametrize("name", ["run", "doctor", "inspect"])

@@ -134,6 +134,7 @@ def test_the_real_demo(tmp_path):
     # Progress of both runs, and none of the noise of TensorFlow's libraries.
     assert "[one device] Epoch 12/12" in done.stdout and "[worker:0] Epoch 12/12" in done.stdout
     assert "absl::InitializeLog" not in done.stderr
-    # Both runs have the same data; on the cores of one machine two workers are slower than one that has them all.
+    # Both runs have the same data.
     scaling = json.loads((tmp_path / "run" / "report.json").read_text())["scaling"]
-    assert scaling["num_workers"] == 2 and not scaling["is_weak"] and 0 < scaling["efficiency"] < 1
+    assert scaling["num_workers"] == 2 and not scaling["is_weak"]
+    assert scaling["efficiency"] == pytest.approx(scaling["speed"] / scaling["one_device_speed"] / 2)

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import time
+import types
 
 import pytest
 
@@ -124,7 +125,11 @@ def test_only_the_step_that_was_asked_for_counts(path, capsys):
     assert "PROBLEM: state is damaged" in capsys.readouterr().out
 
 
-def test_json(path, capsys):
+def test_json(path, capsys, monkeypatch):
+    created = {
+        one.manifest.step: one.manifest.created_unix_seconds for one in CheckpointDirectory(path).records()
+    }
+    monkeypatch.setattr(inspect, "time", types.SimpleNamespace(time=lambda: created[1000] + 7300))
     damage(path, 500)
     assert inspect.main([path, "--json"]) == 1
     report = json.loads(capsys.readouterr().out)
@@ -133,7 +138,7 @@ def test_json(path, capsys):
     assert first["problem"].startswith("state is damaged") and second["problem"] is None
     assert (second["step"], second["epoch"], second["batch"], second["num_bytes"]) == (1000, 2, 7, 7)
     assert second["metrics"] == {"loss": "NaN", "val_accuracy": 0.5}
-    assert 7300 <= second["age_seconds"] < 7400 and "tensors" not in third
+    assert second["age_seconds"] == pytest.approx(7300) and "tensors" not in third
     assert inspect.main([path, "--json", "--step", "1500"]) == 0
     (third,) = json.loads(capsys.readouterr().out)["checkpoints"]
     assert [tensor["num_bytes"] for tensor in third["tensors"]] == [12_000, None]

@@ -1,13 +1,14 @@
-"""What workers that step together find out about their time and their rows. Names carry the cases' ids."""
+"""What workers that step together find out about their time and their rows."""
 
 import json
+from unittest import mock
 
 import keras
 import pytest
 import tensorflow as tf
 
 import tfdist_ext
-from tests import sleeping
+from tests import timestamps
 from tests.processes.multi_worker.agreement import linear_model, logged, make_strategy, pairs
 from tfdist_ext import data, diagnostics
 from tfdist_ext.diagnostics.analysis.run import Run
@@ -15,41 +16,45 @@ from tfdist_ext.diagnostics.recording.files import read_records
 from tfdist_ext.diagnostics.report.summary import summary_of
 
 
-def train_and_record(directory, delays, num_steps):
-    """Trains while each worker sleeps so many seconds in a step, and writes it down."""
+def train_and_record(directory, num_steps):
+    """Records a run in which each worker logs the times of its forward passes."""
     strategy = make_strategy()
-    seconds = delays[strategy.extended.worker_index]
+    stamp = timestamps.Stamp(f"{directory}/forward-{strategy.extended.worker_index}")
     with strategy.scope():
-        model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1), sleeping.Sleeps(lambda: seconds)])
+        model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1), stamp])
         model.compile("sgd", "mse")
     model.fit(pairs([1.0] * 8, 8), verbose=0)  # The first step is traced.
     recorder = diagnostics.RunRecorder(directory, tensorboard=False)
-    model.fit(pairs([1.0] * 8, 8).repeat(num_steps), verbose=0, callbacks=[recorder])
+    with mock.patch("tfdist_ext.synchronous.steps.step_clock._LINKS_EVERY_SECONDS", 0.0):
+        model.fit(pairs([1.0] * 8, 8).repeat(num_steps), verbose=0, callbacks=[recorder])
     return str(diagnostics.time_split())
 
 
-def test_M18_the_report_says_where_the_time_of_two_workers_goes(worker_pool, tmp_path):
+def test_the_report_says_where_the_time_of_two_workers_goes(worker_pool, tmp_path):
     # TF#60245: two workers on one host were slower than one, and nothing said why.
-    texts = worker_pool.run(train_and_record, directory=str(tmp_path), delays=[0.1, 0.4], num_steps=24)
+    texts = worker_pool.run(train_and_record, directory=str(tmp_path), num_steps=24)
     assert all(f"worker:{rank}" in text for rank, text in enumerate(texts))
     run = Run.of(read_records(tmp_path))
     summary = json.loads(json.dumps(summary_of(run)))
     first, second = (summary["split"][task] for task in ("worker:0", "worker:1"))
     assert first["count"] == second["count"] == 24
-    # Each sleeps so long, and the quick one then waits for the other one's gradients.
-    assert first["seconds"]["compute"] == pytest.approx(0.1, rel=0.1)
-    assert second["seconds"]["compute"] == pytest.approx(0.4, rel=0.1)
-    assert first["seconds"]["communication"] == pytest.approx(0.3, rel=0.1)
-    for records in run.windows.values():
+    forward = [timestamps.read(tmp_path / f"forward-{rank}")[-24:] for rank in range(2)]
+    for rank in range(2):
+        records = run.windows[f"worker:{rank}"]
+        # Both workers read one clock; this undoes the offset that was estimated between them.
+        offset = run.clocks[f"worker:{rank}"].seconds
         for record in records:
-            sample = record["sample"]
-            assert sum(sample["seconds"].values()) == pytest.approx(
-                sample["ended"] - sample["began"], abs=1e-4
-            )
-    (slow,) = summary["stragglers"]
-    assert (slow["task"], slow["phase"]) == ("worker:1", "compute")
-    assert slow["factor"] == pytest.approx(4.0, rel=0.1)
-    assert len(summary["processes"]) == 2 and summary["clocks"]["worker:1"]["error"] < 0.05
+            sample, step = record["sample"], record["last"] - records[0]["first"]
+            seconds = sample["seconds"]
+            assert sum(seconds.values()) == pytest.approx(sample["ended"] - sample["began"], abs=1e-4)
+            drawn = sample["began"] + offset + seconds["input"]
+            summed = drawn + seconds["compute"] + seconds["communication"]
+            assert timestamps.in_order(drawn, forward[rank][step], summed)
+            # Communication includes the wait for the other worker's gradients.
+            assert seconds["communication"] > 0 and timestamps.in_order(forward[1 - rank][step], summed)
+    assert len(summary["processes"]) == 2
+    # The true offset is zero, and must be within the reported error.
+    assert abs(run.clocks["worker:1"].seconds) <= summary["clocks"]["worker:1"]["error"]
 
 
 def long_epoch(steps_per_epoch):
@@ -61,7 +66,7 @@ def long_epoch(steps_per_epoch):
     return [line for line in lines if "covers the data" in line]
 
 
-def test_M19_an_epoch_that_covers_the_data_several_times_is_told(worker_pool):
+def test_an_epoch_that_covers_the_data_several_times_is_told(worker_pool):
     # TF#42888: the batch grew with the workers, and steps_per_epoch did not shrink.
     for lines in worker_pool.run(long_epoch, steps_per_epoch=8):
         (line,) = lines
@@ -87,7 +92,7 @@ def shared_rows(seeds):
     )
 
 
-def test_I4_files_that_each_worker_shuffles_for_itself_are_found_to_overlap(worker_pool):
+def test_files_that_each_worker_shuffles_for_itself_are_found_to_overlap(worker_pool):
     # TFDS#1302.
     one, other = worker_pool.run(shared_rows, seeds=[1, 2])
     assert one == other
@@ -104,14 +109,14 @@ def rows_of(step):
     return {name: rows.tolist() for name, rows in found.items()}
 
 
-def test_I8_the_rows_of_each_worker_in_a_step_are_listed(worker_pool):
+def test_the_rows_of_each_worker_in_a_step_are_listed(worker_pool):
     # TF#47583. The last batch has two rows, one for each worker.
     expected = [{"worker:0 replica 0": [4, 5], "worker:1 replica 0": [6, 7]}] * 2
     assert worker_pool.run(rows_of, step=1) == expected
     assert worker_pool.run(rows_of, step=2) == [{"worker:0 replica 0": [8], "worker:1 replica 0": [9]}] * 2
 
 
-def test_I8_replicas_of_one_process_are_listed(worker_pool):
+def test_replicas_of_one_process_are_listed(worker_pool):
     (found,) = worker_pool.run(rows_of_two_devices, num_workers=1, devices=2)
     assert found == {"worker:0 replica 0": [[0], [1]], "worker:0 replica 1": [[2], [3]]}
 

@@ -1,9 +1,12 @@
 """How does a job start? Whom it waits for, whom it refuses, what it says of a difference, and the secret."""
 
 import contextlib
+import itertools
 import json
 import os
 import sys
+import time
+from unittest import mock
 
 import keras
 import pytest
@@ -20,6 +23,7 @@ from tests.processes.multi_worker.agreement import (
     pairs,
 )
 from tfdist_ext.errors import ClusterSpecError, TfdistError
+from tfdist_ext.transport import mesh
 
 UNUSED = "127.0.0.1:1"  # Nobody listens on port 1 (tcpmux) of this machine.
 
@@ -35,7 +39,10 @@ def wait_for_a_worker_that_never_starts():
     config = json.loads(os.environ["TF_CONFIG"])
     config["cluster"]["worker"].append(UNUSED)
     os.environ["TF_CONFIG"] = json.dumps(config)
-    with logged() as lines:
+    # The clock is read once at the start, then before and after each wait.
+    clock = mock.Mock(wraps=time)
+    clock.monotonic.side_effect = itertools.chain([0.0, 4.9, 4.9, 5.0, 5.0, 5.5, 5.5], itertools.count(6.0))
+    with logged() as lines, mock.patch.object(mesh, "time", clock):
         try:
             make_strategy(start_timeout_seconds=5.5)
         except TfdistError as error:
@@ -43,12 +50,12 @@ def wait_for_a_worker_that_never_starts():
     return None, lines
 
 
-def test_M8_an_absent_worker_is_named_within_five_seconds_and_at_the_deadline(worker_pool):
+def test_an_absent_worker_is_named_in_a_warning_and_at_the_deadline(worker_pool):
     # TF#39922.
     ((error, lines),) = worker_pool.run(wait_for_a_worker_that_never_starts, num_workers=1)
     assert error["type"] == "StartupTimeoutError"
     assert error["missing"] == (f"worker:1 at {UNUSED}",)
-    assert 5.5 <= error["waited_seconds"] < 7.0
+    assert error["waited_seconds"] == 5.5
     assert [line for line in lines if "has waited 5 s for" in line] == [
         f"worker:0 has waited 5 s for worker:1 at {UNUSED}."
     ]

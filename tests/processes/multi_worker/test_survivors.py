@@ -3,7 +3,6 @@
 import os
 import signal
 import sys
-import time
 
 import keras
 import pytest
@@ -15,7 +14,8 @@ from tfdist_ext.cluster import ClusterSpecification, Task
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.testing import start_processes
 
-NOTICE_SECONDS = 5.0  # Stock TensorFlow takes 11 s and names nobody.
+# A killed worker must be detected by its closed connection, not by a timeout.
+NEVER_SECONDS = 3600.0
 
 
 def free_addresses(count):
@@ -35,11 +35,11 @@ def say(text):
 
 
 def lost(call):
-    """Calls something that never ends well; returns the typed error's facts, and when it came."""
+    """Calls something that never ends well; returns the typed error's facts."""
     try:
         call()
     except tfdist_ext.PeerLostError as error:
-        return {**facts_of(error), "at": time.time()}
+        return facts_of(error)
     raise AssertionError("Nobody was missed.")
 
 
@@ -62,7 +62,7 @@ def endless_epoch(strategy):
 
 
 def train_lose_one_and_form_the_group_again(addresses, rank):
-    strategy = join(addresses, rank)
+    strategy = join(addresses, rank, peer_timeout_seconds=NEVER_SECONDS)
     error = lost(lambda: endless_epoch(strategy))
     error["kept"] = str(strategy.last_failure)
     say("survived")
@@ -73,7 +73,7 @@ def join_again(addresses, rank):
     return weight_after_one_step(join(addresses, rank))
 
 
-def test_M5_kill_one_of_four_in_mid_epoch(worker_pool):
+def test_survivors_name_a_killed_worker_and_form_the_group_again(worker_pool):
     # TF#42498.
     addresses, victim = free_addresses(4), 1
     per_worker = [{"rank": rank} for rank in range(4)]
@@ -81,7 +81,6 @@ def test_M5_kill_one_of_four_in_mid_epoch(worker_pool):
         train_lose_one_and_form_the_group_again, num_workers=4, addresses=addresses, per_worker=per_worker
     ) as group:
         group.wait_for("in mid-epoch")
-        killed = time.time()
         group.kill(victim)
         for rank in (0, 2, 3):
             group.wait_for("survived", rank=rank)
@@ -93,7 +92,6 @@ def test_M5_kill_one_of_four_in_mid_epoch(worker_pool):
             error, weight = outcomes[rank].result
             assert error["type"] == "PeerLostError"
             assert error["task"] == "worker:1" and "worker:1" in error["message"]
-            assert error["at"] - killed < NOTICE_SECONDS
             assert error["collective"] and error["step"] >= 4
             assert error["kept"] == error["message"]
             assert weight == 4.0
@@ -168,7 +166,7 @@ def dead_in_function(strategy, is_victim):
     try:
         total()
     except tf.errors.UnknownError:
-        return {**facts_of(strategy.last_failure), "first": first, "at": time.time()}
+        return {**facts_of(strategy.last_failure), "first": first}
     raise AssertionError("Nobody was missed.")
 
 
@@ -179,7 +177,7 @@ def lose_the_last_again_and_again(address_lists, rank):
     """Each time, the survivors form a smaller group in the same processes."""
     found = []
     for way, addresses in zip(WAYS, address_lists, strict=True):
-        strategy = join(addresses, rank, peer_timeout_seconds=1.0)
+        strategy = join(addresses, rank, peer_timeout_seconds=1.0 if way is stopped_in_fit else NEVER_SECONDS)
         is_victim = rank == len(addresses) - 1
         found.append(way(strategy, is_victim))
         if is_victim:
@@ -204,7 +202,7 @@ def test_stopped_in_fit_and_dead_in_evaluate_predict_reduce_and_function(worker_
     for way, count, facts in zip(WAYS, (6, 5, 4, 3, 2), outcomes[0].result, strict=True):
         assert facts["type"] == "PeerLostError", way
         assert facts["task"] == f"worker:{count - 1}" and facts["task"] in facts["message"]
-        assert facts["collective"] and facts["waited_seconds"] < NOTICE_SECONDS
+        assert facts["collective"]
     stopped, *_, in_function = outcomes[0].result
     assert stopped["step"] >= 3
     assert in_function["first"] == 2.0  # Of two workers: the function itself is right.

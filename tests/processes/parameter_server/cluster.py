@@ -127,6 +127,10 @@ class Cluster:
         assert answer is not None and "result" in answer, f"{answer}\n{self.output()}"
         return answer["result"]
 
+    def is_running(self):
+        """Returns whether the function on the chief has yet to return."""
+        return self._answers.empty()
+
     def run(self, function, timeout_seconds=DEADLINE_SECONDS, **arguments):
         """`begin` and `result`."""
         self.begin(function, **arguments)
@@ -167,11 +171,11 @@ class Cluster:
         """Sends a signal to a task."""
         self.processes[Task(job, index)].send_signal(signum)
 
-    def exit_code(self, job, index, timeout_seconds=30.0):
+    def exit_code(self, job, index, timeout_seconds=DEADLINE_SECONDS):
         """Waits for the end of a task; returns its exit code."""
         return self.processes[Task(job, index)].exit_code(timeout_seconds)
 
-    def finish(self, timeout_seconds=15.0):
+    def finish(self, timeout_seconds=DEADLINE_SECONDS):
         """Lets the chief's process end by itself; returns its exit code, None if it does not end."""
         self.chief._shut_down()
         return self.chief.exit_code(timeout_seconds)

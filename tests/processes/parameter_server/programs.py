@@ -32,7 +32,7 @@ from tfdist_ext.testing import lab
 # The loss is a sum over rows, so that each counts 1 in a round of two batches as well.
 POLICIES = {
     "Asynchronous": tfdist_ext.Asynchronous(),
-    "BoundedStaleness": tfdist_ext.BoundedStaleness(4),
+    "BoundedStaleness": tfdist_ext.BoundedStaleness(4, late="merge"),
     "one push a step": tfdist_ext.BoundedStaleness(4, late="wait"),
     "Synchronous": tfdist_ext.Synchronous(0),
 }
@@ -41,14 +41,13 @@ _models = []
 _functions = []
 
 
-def facts(model, strategy, began, **more):
+def facts(model, strategy, **more):
     statistics = strategy.statistics
     return {
         "counts": counts(model),
         "iterations": int(model.optimizer.iterations),
         "applied": {index: worker["applied"] for index, worker in statistics["workers"].items()},
         "total": {name: statistics["total"][name] for name in ("applied", "dropped", "lost", "num_joined")},
-        "seconds": time.monotonic() - began,
         **more,
     }
 
@@ -74,15 +73,14 @@ def lose_workers(
         def await_return():
             for index in returns:
                 kept.wait_for("worker_returned", f"worker:{index}")()
-            seen_before.update(facts(model, strategy, 0.0)["applied"])
+            seen_before.update(facts(model, strategy)["applied"])
 
         actions = {at: lambda: send(pids, signum, *victims)}
         if len(victims) == 1:
             # With nobody left `fit` itself has to wait.
             actions[8] = await_return
-        began = time.monotonic()
         model.fit(rows(num_rows, 0.005), verbose=0, callbacks=[At(actions)])
-        return facts(model, strategy, began, applied_before=seen_before, events=sorted(set(kept.seen[:-1])))
+        return facts(model, strategy, applied_before=seen_before, events=sorted(set(kept.seen[:-1])))
 
 
 def count_when_all_are_back(pids):
@@ -135,10 +133,9 @@ def lose_a_worker_at_any_moment(pids, policy, seed, victim=1, num_rows=120):
     model = counting_model(strategy, num_rows)
     delay = random.Random(seed).uniform(0.0, 0.2)
     timer = threading.Timer(delay, send, (pids, signal.SIGKILL, victim))
-    began = time.monotonic()
     model.fit(rows(num_rows, 0.005), verbose=0, callbacks=[At({3: timer.start})])
     timer.join()
-    return facts(model, strategy, began, delay=delay)
+    return facts(model, strategy, delay=delay)
 
 
 def lose_a_worker_with_its_set(pids, moment, victim=1, num_rows=120):
@@ -166,11 +163,10 @@ def lose_a_worker_with_its_set(pids, moment, victim=1, num_rows=120):
 
     ComputedPush.send = send_or_kill
     try:
-        began = time.monotonic()
         model.fit(rows(num_rows, 0.005), verbose=0, callbacks=[KillHolder()])
     finally:
         ComputedPush.send = original
-    return facts(model, strategy, began, killed=killed.is_set())
+    return facts(model, strategy, killed=killed.is_set())
 
 
 def evaluate_while_a_worker_dies(pids, victim=1, num_rows=80):
@@ -193,7 +189,7 @@ def predict_while_a_worker_dies(pids, victim=1, num_rows=80):
 
 def fail_in_user_code(pids, num_rows=24):
     """Returns what `fit` raised for three faults of a user, and how training goes on after each."""
-    strategy = strategy_of_all()
+    strategy = strategy_of_all(worker_timeout_seconds=3600.0)
     outcomes = {}
 
     class Checking(keras.Sequential):
@@ -229,14 +225,12 @@ def fail_in_user_code(pids, num_rows=24):
         "tracing": lambda: untraceable.fit(rows(num_rows), verbose=0),
     }
     for name, fault in faults.items():
-        began = time.monotonic()
         try:
             fault()
         except Exception as error:
             outcomes[name] = {
                 "type": type(error).__name__,
                 "text": str(error),
-                "seconds": time.monotonic() - began,
             }
         before = int(model.optimizer.iterations)
         model.set_weights([np.zeros([num_rows, 1])])
@@ -299,24 +293,23 @@ def watch_the_fences(pids, policy, num_rows=48):
 
 
 def train_and_lose_a_ps(pids, index, num_rows=400):
-    """Kills a ps in mid-epoch; returns what `fit` raised, and after how many seconds."""
+    """Kills a ps in mid-epoch; returns what `fit` raised."""
     strategy = tfdist_ext.ParameterServerStrategy()
+    strategy.patience_seconds = 3600.0  # The death must be detected without this timeout.
     return _fate_without_a_ps(strategy, num_rows, pids[f"ps:{index}"], signal.SIGKILL)
 
 
 def _fate_without_a_ps(strategy, num_rows, group, signum):
     model = counting_model(strategy, num_rows)
-    gone = []
 
     def lose():
         os.killpg(group, signum)
-        gone.append(time.monotonic())
 
     try:
         model.fit(rows(num_rows, 0.005), verbose=0, callbacks=[At({5: lose})])
     except Exception as error:
         fact = {"type": type(error).__name__, "text": str(error), "task": getattr(error, "task", None)}
-        fact |= {"step": getattr(error, "step", None), "seconds": time.monotonic() - gone[0]}
+        fact |= {"step": getattr(error, "step", None)}
         try:
             model.evaluate(rows(num_rows), verbose=0)
         except Exception as second:
@@ -334,13 +327,12 @@ def train_while_a_ps_is_stopped(pids, num_rows=40):
         os.killpg(pids["ps:0"], signal.SIGSTOP)
         say("stopped ps:0")
 
-    began = time.monotonic()
     model.fit(rows(num_rows, 0.005), verbose=0, callbacks=[At({5: stop})])
-    return facts(model, strategy, began)
+    return facts(model, strategy)
 
 
 def train_and_stop_a_ps(pids, index, patience_seconds, num_rows=400):
-    """Stops a ps in mid-epoch for good; returns what `fit` raised, and after how many seconds."""
+    """Stops a ps in mid-epoch for good; returns what `fit` raised."""
     strategy = tfdist_ext.ParameterServerStrategy()
     strategy.patience_seconds = patience_seconds
     return _fate_without_a_ps(strategy, num_rows, pids[f"ps:{index}"], signal.SIGSTOP)
@@ -351,12 +343,11 @@ def train_over_a_link(pids, host, timeout_seconds, num_rows=1000):
     lab.enter(host)
     strategy = strategy_of_all(startup_timeout_seconds=timeout_seconds)
     model = counting_model(strategy, num_rows)
-    began = time.monotonic()
     try:
         model.fit(rows(num_rows, 0.005), verbose=0, callbacks=[At({5: lambda: say("in mid-epoch")})])
     except tfdist_ext.ParameterServerLostError as error:
-        return {"text": str(error), "task": error.task, "seconds": time.monotonic() - began}
-    return facts(model, strategy, began)
+        return {"text": str(error), "task": error.task}
+    return facts(model, strategy)
 
 
 def train_for_ever(pids):

@@ -32,22 +32,21 @@ def test_a_link_that_is_cut_for_ten_seconds_costs_no_row_and_none_counts_twice()
     with lab.Lab(2) as hosts, cluster_on(hosts.hosts) as cluster:
         begin(cluster, hosts.hosts[0], 600.0)
         time.sleep(10.0)  # The cut.
+        assert cluster.is_running()
         hosts.hosts[0].plug()
         fact = cluster.result()
     assert fact["counts"] == [1.0]
     assert fact["total"]["applied"] == 500
-    assert fact["seconds"] > 10.0
 
 
 @pytest.mark.sweep
 def test_a_link_that_stays_cut_ends_both_sides_after_the_time_that_both_were_given():
     with lab.Lab(2) as hosts, cluster_on(hosts.hosts, timeout_seconds=12.0) as cluster:
-        began = time.monotonic()
         begin(cluster, hosts.hosts[0], 12.0)
         fact = cluster.result()
         assert fact["task"] == "ps:0" and "has not answered for" in fact["text"]
+        assert cluster.wait_for("training waits").endswith("training waits 12 s for it.")
         for job, index in (("ps", 0), ("worker", 1)):
             assert cluster.exit_code(job, index) == ServingExit.CHIEF_LOST
         # Nobody is there whom it could tell that it ends.
-        assert cluster.finish(30.0) == 0
-        assert 12.0 < time.monotonic() - began < 90.0
+        assert cluster.finish() == 0

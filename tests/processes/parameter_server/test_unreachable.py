@@ -4,15 +4,17 @@ import queue
 import socket
 import threading
 import time
+import types
 
 import pytest
 import tensorflow as tf
 
 import tfdist_ext
+from tests.fake_time import FakeTime
 from tfdist_ext.cluster import ClusterSpecification, Task
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.cluster.reachability import answers, hang_up, listening
-from tfdist_ext.parameter_server.engine import membership, worker_threads
+from tfdist_ext.parameter_server.engine import worker_threads
 from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
 
 DEADLINE_SECONDS = 20.0
@@ -48,7 +50,7 @@ class Owner:
         self.error, self.told, self.attempts = error, queue.SimpleQueue(), []
 
     def run(self, worker):
-        self.attempts.append(time.monotonic())
+        self.attempts.append(worker.index)
         raise self.error
 
     def lost(self, worker):
@@ -69,7 +71,7 @@ class Owner:
 
 
 def outcome(worker, ps, error):
-    """Has a job fail on the only worker until training ends; returns what ends it, and when it was tried."""
+    """Has a job fail on the only worker until training ends; returns what ends it, and the attempts."""
     jobs = {"chief": ["127.0.0.1:1"], "worker": [worker.address], "ps": [ps.address]}
     owner = Owner(error)
     owner.threads = WorkerThreads(ClusterSpecification.from_jobs(jobs, task=Task("chief", 0)), None)
@@ -88,11 +90,33 @@ def no_cluster(monkeypatch):
     monkeypatch.setattr(worker_threads.LostServers, "reach_all", lambda self: None)
 
 
-def test_p14_an_address_where_no_worker_listens_is_tried_a_few_times_and_named():
+@pytest.fixture
+def pauses(monkeypatch):
+    """Records and skips the pauses of the worker's thread until it reports a failure."""
+    recorded, skipping = [], threading.local()
+    run, failed = Owner.run, Owner.failed
+
+    def start_skipping(self, worker):
+        skipping.active = True
+        run(self, worker)
+
+    def stop_skipping(self, *arguments):
+        skipping.active = False
+        failed(self, *arguments)
+
+    def sleep(seconds):
+        (recorded.append if getattr(skipping, "active", False) else time.sleep)(seconds)
+
+    monkeypatch.setattr(Owner, "run", start_skipping)
+    monkeypatch.setattr(Owner, "failed", stop_skipping)
+    monkeypatch.setattr(worker_threads, "time", types.SimpleNamespace(monotonic=time.monotonic, sleep=sleep))
+    return recorded
+
+
+def test_an_address_where_no_worker_listens_is_tried_a_few_times_and_named(pauses):
     # TF#45088.
     with Impostor() as impostor, Impostor() as ps:
         assert listening(impostor.address) and not answers(impostor.address)
-        began = time.monotonic()
         told, attempts = outcome(impostor, ps, UNAVAILABLE)
         assert isinstance(told, tfdist_ext.WorkersLostError)
         assert str(told).startswith(
@@ -102,22 +126,18 @@ def test_p14_an_address_where_no_worker_listens_is_tried_a_few_times_and_named()
         assert told.tasks == (f"worker:0 at {impostor.address}",)
         # The job failed once; then pauses of 0.2, 0.4, 0.8 and 1.6 s between connections.
         assert len(attempts) == 1
-        assert 3.0 <= time.monotonic() - began < 10
+        assert pauses == [0.2, 0.4, 0.8, 1.6]
 
 
-def test_p14_a_worker_that_answers_but_whose_calls_fail_for_ever_is_tried_ever_more_slowly(monkeypatch):
+def test_a_worker_that_answers_but_whose_calls_fail_for_ever_is_tried_ever_more_slowly(monkeypatch, pauses):
     # The worker cannot reach the ps, for instance.
     monkeypatch.setattr(worker_threads, "answers", lambda address: True)
-    monkeypatch.setattr(membership, "_FIRST_PAUSE_SECONDS", 0.01)
     with Impostor() as worker, Impostor() as ps:
         told, attempts = outcome(worker, ps, UNAVAILABLE)
     assert isinstance(told, tfdist_ext.WorkersLostError)
     # Five failures make one connection, and five connections are enough.
     assert len(attempts) == 25
-    pauses = [after - before for before, after in zip(attempts, attempts[1:], strict=False)]
-    # 0.02, 0.04, 0.08 and 0.16 s, each with some time for the call itself.
-    for number, pause in enumerate(pauses[:4], start=1):
-        assert pause >= 0.01 * 2**number
+    assert pauses == [0.2, 0.4, 0.8, 1.6] * 5
 
 
 def test_an_error_of_the_function_itself_is_not_tried_again():
@@ -141,8 +161,9 @@ def test_a_call_to_a_process_that_does_not_answer_is_cut_off():
                 assert other.accept()[0].recv(1) == b"x"
 
 
-def test_m8_a_worker_that_was_not_started_is_named_by_the_strategy():
+def test_a_worker_that_was_not_started_is_named_by_the_strategy(monkeypatch):
     # TF#39922.
+    monkeypatch.setattr("tfdist_ext.cluster.reachability.time", FakeTime())
     reserved = ReservedPorts(3)
     chief, worker, ps = (f"127.0.0.1:{port}" for port in reserved.ports)
     reserved.release()
@@ -150,8 +171,7 @@ def test_m8_a_worker_that_was_not_started_is_named_by_the_strategy():
     specification = ClusterSpecification.from_jobs(jobs, task=Task("chief", 0))
     host, port = ps.split(":")
     with socket.create_server((host, int(port))):
-        began = time.monotonic()
         with pytest.raises(tfdist_ext.StartupTimeoutError, match=f"worker:0 at {worker}") as caught:
             tfdist_ext.ParameterServerStrategy(specification, startup_timeout_seconds=1.0)
         assert caught.value.missing == (f"worker:0 at {worker}",)
-        assert 1.0 <= time.monotonic() - began < 5
+        assert caught.value.waited_seconds == pytest.approx(1.0)

@@ -1,7 +1,6 @@
 """The pool itself, with functions that return, raise, hang and die."""
 
 import os
-import time
 
 import numpy as np
 import pytest
@@ -72,11 +71,10 @@ def test_an_exception_comes_back_with_its_facts_and_the_processes_are_replaced(p
 
 
 def test_a_function_that_hangs_is_killed_with_its_stacks(pool):
-    # Long enough to get into the function on a busy machine.
-    begin = time.monotonic()
+    # Starts the processes and imports the program, so that the timeout covers only the call.
+    pool.run(programs.hang_on, rank=None)
     with pytest.raises(WorkerJobTimeout, match="in hang_on") as caught:
-        pool.run(programs.hang_on, rank=0, timeout_seconds=5.0)
-    assert time.monotonic() - begin < 30
+        pool.run(programs.hang_on, rank=0, forever=3600.0, timeout_seconds=5.0)
     late, returned = caught.value.outcomes
     assert late.timed_out and "in hang_on" in late.stacks and returned.succeeded
     assert isinstance(caught.value, TimeoutError)

@@ -7,7 +7,9 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -28,12 +30,16 @@ def connect(addresses, rank, **options):
     return ProcessGroup.connect(addresses, rank, task_names=names(len(addresses)), **options)
 
 
-def test_missing_task_is_announced_and_then_an_error(caplog):
+def test_missing_task_is_announced_and_then_an_error(caplog, monkeypatch):
+    # The clock is read once at the start, then before and after each wait.
+    clock = mock.Mock(wraps=time)
+    clock.monotonic.side_effect = itertools.chain([0.0, 0.1, 0.1, 0.4, 0.4], itertools.count(1.0))
+    monkeypatch.setattr("tfdist_ext.transport.mesh.time", clock)
     addresses = free_addresses(2)
     with caplog.at_level(logging.WARNING), pytest.raises(errors.StartupTimeoutError) as caught:
         connect(addresses, 0, first_notice_seconds=0.1, start_timeout_seconds=0.4)
     assert caught.value.missing == (f"worker:1 at {addresses[1]}",)
-    assert "wrong cluster secret" in str(caught.value) and caught.value.waited_seconds >= 0.4
+    assert "wrong cluster secret" in str(caught.value) and caught.value.waited_seconds == 0.4
     assert f"for worker:1 at {addresses[1]}" in caplog.text
 
 

@@ -7,6 +7,7 @@ import threading
 import pytest
 import tensorflow as tf
 
+from tests.fake_time import FakeTime
 from tests.unit.checkpoint import jobs
 from tfdist_ext import errors, events
 from tfdist_ext.checkpoint import (
@@ -18,6 +19,7 @@ from tfdist_ext.checkpoint import (
     TrainingCheckpointManager,
     TrainingState,
 )
+from tfdist_ext.checkpoint.workers import background
 from tfdist_ext.checkpoint.workers.background import BackgroundWriter
 from tfdist_ext.diagnostics.analysis.run import Run
 from tfdist_ext.diagnostics.recording.listener import LISTENER
@@ -90,29 +92,36 @@ def test_a_save_that_fails_is_told_by_the_next_call_and_harms_nothing(tmp_path):
     assert checkpoints.steps() == [1, 3]
 
 
-def test_one_save_at_a_time_and_the_wait_is_counted(tmp_path):
+def test_one_save_at_a_time_and_the_wait_is_counted(tmp_path, monkeypatch):
     checkpoints = counter_manager(tmp_path, keep=LatestN(9))
     may_end, began = threading.Event(), threading.Event()
+    clock, join, committed = FakeTime(), background._join, []
+    monkeypatch.setattr(background, "time", clock)
 
     def hold(name, fields):
         if name == "checkpoint_committed" and fields["step"] == 1:
             began.set()
             may_end.wait(30)
+        if name == "checkpoint_committed":
+            committed.append(fields["step"])
+
+    def release_and_join(thread, timeout_seconds):
+        """Lets the first save end 7 seconds after the second starts to wait for it."""
+        if not may_end.is_set():
+            clock.sleep(7.0)
+            may_end.set()
+        join(thread, timeout_seconds)
 
     events.subscribe(hold)
     try:
         checkpoints.save(1)
         assert began.wait(30)
-        second = threading.Thread(target=lambda: checkpoints.save(2, wait=True))
-        second.start()
-        second.join(0.2)
-        assert second.is_alive()
-        may_end.set()
-        second.join(30)
-        assert not second.is_alive()
+        monkeypatch.setattr(background, "_join", release_and_join)
+        checkpoints.save(2, wait=True)
     finally:
         events.unsubscribe(hold)
-    assert checkpoints.statistics["waited_seconds"] >= 0.2
+    assert checkpoints.statistics["waited_seconds"] == 7.0
+    assert committed == [1, 2]
     assert checkpoints.statistics["num_saves"] == 2
 
 

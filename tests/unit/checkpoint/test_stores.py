@@ -3,10 +3,10 @@
 import itertools
 import json
 import os
-import time
 
 import pytest
 
+from tests.fake_time import FakeTime
 from tests.unit.checkpoint import disks
 from tests.unit.checkpoint.disks import AGAIN, TEN, THIRTY, TWENTY, Crash, save
 from tests.unit.checkpoint.stored import URL, MemoryStore, crashing_at, opened
@@ -175,10 +175,10 @@ def test_one_job_at_a_time_writes(tmp_path):
     second.release()
     text["owner"] |= {"machine": "elsewhere", "host": "elsewhere", "token": "x"}
     objects[".owner"] = json.dumps(text).encode()
-    began = time.monotonic()
+    clock = FakeTime()
     third = lock("worker:0")
-    third.acquire()
-    assert 0.2 <= time.monotonic() - began  # Four touches.
+    third.acquire(clock=clock.monotonic, sleep=clock.sleep)
+    assert clock.monotonic() >= 4 * 0.05  # Four touches.
     third.release()
     assert objects == {}
 

@@ -5,12 +5,18 @@ import threading
 
 import pytest
 
+from tests.fake_time import FakeTime
 from tfdist_ext.cluster import ClusterSpecification, Task, listening, wait_for_tasks
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.cluster.reachability import ReadinessProbe
 from tfdist_ext.errors import ClusterSpecError, StartupTimeoutError
 
 WORKERS = {Task("worker", index): f"10.0.0.{index}:2222" for index in range(3)}
+
+
+@pytest.fixture(autouse=True)
+def fake_time(monkeypatch):
+    monkeypatch.setattr("tfdist_ext.cluster.reachability.time", FakeTime())
 
 
 @pytest.fixture
@@ -59,7 +65,7 @@ def test_listening(listener, closed_ports):
     assert not listening("no-such-host.invalid:2222")
 
 
-def test_m8_absent_tasks_are_announced_and_all_named(listener, closed_ports):
+def test_absent_tasks_are_announced_and_all_named(listener, closed_ports):
     jobs = {
         "chief": [f"127.0.0.1:{closed_ports[0]}"],
         "worker": [address_of(listener), f"127.0.0.1:{closed_ports[1]}"],
@@ -71,8 +77,7 @@ def test_m8_absent_tasks_are_announced_and_all_named(listener, closed_ports):
         wait_for_tasks(cluster, timeout_seconds=2.5, announce=said.append)
     missing = (f"worker:1 at 127.0.0.1:{closed_ports[1]}", "ps:0 at no-such-host.invalid:2222")
     assert caught.value.missing == missing
-    # A round of probes takes a second at most.
-    assert 2.5 <= caught.value.waited_seconds < 4.5
+    assert caught.value.waited_seconds == pytest.approx(2.5)
     assert len(said) == 1 and all(name in said[0] for name in missing)
 
 
@@ -88,7 +93,7 @@ def test_a_task_that_comes_late_is_waited_for(closed_ports):
         threading.Thread(target=lambda: (server.accept(), server.close(), came.set()), daemon=True).start()
 
     wait_for_tasks(cluster, [Task("ps", 0)], timeout_seconds=30, announce=come)
-    assert came.wait(5)
+    assert came.wait(60)
 
 
 def test_whom_to_wait_for_is_checked():
@@ -102,5 +107,5 @@ def test_by_default_the_sentence_goes_to_standard_error(closed_ports, capsys):
     jobs = {"worker": [f"127.0.0.1:{closed_ports[0]}"], "chief": ["127.0.0.1:1"]}
     cluster = ClusterSpecification.from_jobs(jobs, task=Task("chief", 0))
     with pytest.raises(StartupTimeoutError):
-        wait_for_tasks(cluster, timeout_seconds=2.1)
+        wait_for_tasks(cluster, timeout_seconds=2.5)
     assert capsys.readouterr().err.startswith("[tfdist-ext] waiting for worker:0 at 127.0.0.1:")

@@ -2,7 +2,6 @@
 
 import sys
 import threading
-import time
 
 import pytest
 
@@ -30,16 +29,16 @@ def test_a_task_that_hangs_is_left_alone_and_named(capsys):
 
     def tell(task, address, notice, deadline):
         # The 40 tasks have 32 threads.
-        return hangs.wait(60) if task.index == 7 else task.index != 9
+        if task.index == 7:
+            hangs.wait(60)  # A teller that waited for this would not name the task.
+        return task.index != 9
 
     teller = ShutdownTeller(tell)
     teller.add(WORKERS)
-    begin = time.monotonic()
     try:
         teller.say(1.0)
     finally:
         hangs.set()
-    assert 1.0 <= time.monotonic() - begin < 10
     assert "no notice reached worker:7, worker:9;" in capsys.readouterr().err
 
 

@@ -1,7 +1,6 @@
 """Whole groups over real sockets, their tasks being threads of this process."""
 
 import concurrent.futures
-import time
 
 import ml_dtypes
 import numpy as np
@@ -275,9 +274,9 @@ def test_wrong_arguments_are_plain_errors():
 
 def test_submit_never_blocks():
     with connected(2) as groups:
-        begin = time.monotonic()
+        # The peer starts only after every call has returned, so a blocking call could not succeed.
         futures = [groups[0].submit_all_reduce(np.ones(1 << 16), name="ahead") for _ in range(20)]
-        assert time.monotonic() - begin < 1.0 and not futures[0].done()
+        assert not any(future.done() for future in futures)
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
             late = pool.submit(
                 lambda: [groups[1].all_reduce(np.ones(1 << 16), name="ahead")[0] for _ in range(20)]

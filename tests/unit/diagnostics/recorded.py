@@ -72,8 +72,13 @@ def pushes(
     noise=0.1,
     seed=0,
     policy="Asynchronous()",
+    apply_seconds=0.001,
+    sent=None,
 ):
-    """Returns a run with parameter servers, on which nobody waits for anybody; see `steps`."""
+    """Returns a run with parameter servers, on which nobody waits for anybody; see `steps`.
+
+    `sent` holds the fields of a `push_sent` event that follows each push of the slow worker.
+    """
     chance, windows, records = random.Random(seed), Windows(), []
     free, version = [1000.0] * num_workers, 0
     while min(free) < 1000.0 + seconds_long:
@@ -88,10 +93,17 @@ def pushes(
         records += windows.heard(
             "push_computed", {**event, "began": began, "ended": ended, "seconds": seconds}
         )
+        if sent and worker == slow:
+            records += windows.heard("push_sent", {"push_id": version, **sent})
         push = AdmittedPush(
             version, worker, (Batch(worker, version),), max(0, version - 2), 0, 0, min(version, 2), 32
         )
-        applied = {"version": version, "pushes": (push,), "began": ended + 0.0005, "ended": ended + 0.0015}
+        applied = {
+            "version": version,
+            "pushes": (push,),
+            "began": ended + 0.0005,
+            "ended": ended + 0.0005 + apply_seconds,
+        }
         records += windows.heard("step_applied", applied)
         version += 1
     about = made("ParameterServerStrategy", policy=policy, worker=num_workers, ps=1)

@@ -2,7 +2,6 @@
 
 import json
 import threading
-import time
 
 import pytest
 import tensorflow as tf
@@ -46,7 +45,7 @@ class Slow:
         self.goes_on, self.written, self.closed = threading.Event(), [], False
 
     def write(self, records):
-        self.goes_on.wait(10)
+        self.goes_on.wait(60)
         self.written += records
 
     def close(self):
@@ -56,11 +55,10 @@ class Slow:
 def test_a_slow_file_system_costs_records_and_no_time():
     sink = Slow()
     background = writer.BackgroundWriter(lambda: [sink], most_waiting=50)
-    began = time.monotonic()
     for number in range(5000):
         background.put({"kind": "steps", "number": number})
-    # Far less than the writer waits for its file system: nobody waited with it.
-    assert time.monotonic() - began < 1.0
+    # Every call returned while the first write was still blocked.
+    assert sink.written == []
     sink.goes_on.set()
     background.close()
     steps = [record for record in sink.written if record["kind"] == "steps"]
@@ -75,9 +73,8 @@ def test_closing_waits_a_bounded_time(caplog):
     sink = Slow()
     background = writer.BackgroundWriter(lambda: [sink])
     background.put({"kind": "steps"})
-    began = time.monotonic()
-    background.close(timeout_seconds=0.2)
-    assert time.monotonic() - began < 5.0 and "could not be written" in caplog.text
+    background.close(timeout_seconds=0.01)
+    assert sink.written == [] and "could not be written" in caplog.text
     sink.goes_on.set()
 
 
@@ -92,7 +89,7 @@ def test_a_full_disk_is_said_and_the_rest_is_written(caplog):
     sink = Full()
     background = writer.BackgroundWriter(lambda: [sink])
     background.put({"kind": "steps", "number": 0})
-    sink.goes_on.wait(10)
+    sink.goes_on.wait(60)
     background.put({"kind": "steps", "number": 1})
     background.close()
     assert "No space left on device" in caplog.text and background.num_dropped == 1

@@ -1,11 +1,17 @@
 """A slow worker is named with its phase and by how much; runs without one name nobody."""
 
+import dataclasses
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.unit.diagnostics import recorded
+from tfdist_ext.diagnostics import find_stragglers
 from tfdist_ext.diagnostics.analysis.stragglers import stragglers
+from tfdist_ext.diagnostics.recording.listener import LISTENER
+from tfdist_ext.diagnostics.report.summary import summary_of
+from tfdist_ext.transport.arrivals import Arrivals
 
 # What the estimate of a median over a run may be off: the noise of a record over the root of their number is far less.
 TOLERANCE = 0.1
@@ -77,3 +83,43 @@ def test_what_it_cost_is_what_the_others_waited():
 
 def test_one_worker_is_compared_with_nobody():
     assert stragglers(recorded.steps(num_workers=1, slow=0, factor=5.0)) == []
+
+
+def test_find_stragglers_analyzes_the_records_of_this_process(monkeypatch):
+    run = recorded.pushes(slow=1, factor=4.0, noise=0.0)
+    monkeypatch.setattr(LISTENER, "so_far", lambda: [one for some in run.windows.values() for one in some])
+    (found,) = find_stragglers()
+    assert (found.task, found.phase, found.factor) == ("worker:1", "compute", pytest.approx(4.0))
+
+
+@pytest.mark.parametrize(
+    ("factor", "expected"), [(4.0, [("worker:1", "network", pytest.approx(4.0))]), (1.0, [])]
+)
+def test_a_slow_link_of_a_synchronous_run_is_found_from_message_times(factor, expected):
+    arrivals = Arrivals(range(3))
+    for rank, seconds in enumerate([0.01, 0.01 * factor, 0.01]):
+        arrivals.came(rank, 100, sent_at=1.0, now=1.0)
+        for sent_at in range(2, 42):
+            arrivals.came(rank, 1_000_000, sent_at=sent_at, now=sent_at + seconds)
+    run = recorded.steps(noise=0.0)
+    run.others["link_timed"] = [
+        {"source": f"worker:{rank}", **dataclasses.asdict(times)}
+        for rank, times in arrivals.take_times().items()
+    ]
+    assert [(one.task, one.phase, one.factor) for one in stragglers(run)] == expected
+
+
+@pytest.mark.parametrize("hidden", [False, True])
+def test_a_push_that_is_sent_separately_counts_as_network_time(hidden):
+    # Pull and push take 6 ms, so 18 ms more is a factor of 4.
+    (found,) = stragglers(recorded.pushes(noise=0.0, slow=1, sent={"seconds": 0.018, "hidden": hidden}))
+    assert (found.task, found.phase, found.factor) == ("worker:1", "network", pytest.approx(4.0))
+
+
+def test_slow_updates_are_not_blamed_on_a_worker(monkeypatch):
+    # Each of three workers waits for three updates.
+    monkeypatch.setitem(recorded.PUSH, "wait", 0.3)
+    summary = summary_of(recorded.pushes(noise=0.0, apply_seconds=0.1))
+    assert [one["seconds"]["apply"] for one in summary["split"].values()] == pytest.approx([0.1] * 3)
+    assert summary["stragglers"] == []
+    assert "Updates are applied" in summary["advice"][0]["text"]

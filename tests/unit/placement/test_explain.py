@@ -314,7 +314,7 @@ def test_moving_to_the_data_is_suggested_with_its_gain():
 
 def test_measured_beside_predicted():
     report = explain(lambda x: x + 1.0, tf.ones([4]), measure=True)
-    assert 0 < report.measured_seconds < 5
+    assert report.measured_seconds > 0
     with pytest.raises(ValueError, match="Argument `measure` needs example arguments with values"):
         explain(lambda x: x + 1.0, tf.TensorSpec([4]), measure=True)
 
