@@ -50,7 +50,7 @@ def main(argv: Sequence[str]) -> int:
             while True:
                 time.sleep(arguments.every_seconds)
                 live.update(now(), refresh=True)
-    except OSError as error:
+    except (OSError, ValueError) as error:
         sys.stderr.write(f"tfdist-ext top: {error}\n")
         return 1
     except KeyboardInterrupt:

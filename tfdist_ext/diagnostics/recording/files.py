@@ -11,6 +11,7 @@ import pathlib
 import time
 from collections.abc import Iterator, Sequence
 
+from tfdist_ext import format_versions
 from tfdist_ext.diagnostics.recording.windows import Record
 
 FOLDER = "records"
@@ -62,6 +63,7 @@ class Follower:
 
         Raises:
             FileNotFoundError: Nothing was ever written.
+            ValueError: A file has an unsupported format version.
         """
         files = files_of(self._directory)
         if not files:
@@ -80,6 +82,7 @@ class Follower:
                 self._read_to[file] = self._read_to.get(file, 0) + len(line)
                 record = json.loads(line)
                 if isinstance(record, dict) and "kind" in record:
+                    format_versions.check(record, FORMAT, f"Run record {file}")
                     yield record
 
 
@@ -94,5 +97,6 @@ def read_records(directory: str | pathlib.Path) -> list[Record]:
 
     Raises:
         FileNotFoundError: There are none.
+        ValueError: A file has an unsupported format version.
     """
     return Follower(directory).new()

@@ -6,9 +6,12 @@ import dataclasses
 import json
 from collections.abc import Mapping
 
+from tfdist_ext import format_versions
 from tfdist_ext.placement.graph.operations import OperationGraph
 from tfdist_ext.placement.model.machine import Machine
 from tfdist_ext.placement.model.schedule import PartialSchedule, Schedule, simulate, transfers
+
+PLAN_FORMAT = 1
 
 
 class InfeasiblePlacementError(ValueError):
@@ -63,12 +66,21 @@ class Plan:
 
     def to_json(self) -> str:
         """Returns the plan as text."""
-        return json.dumps(dataclasses.asdict(self), indent=1, sort_keys=True)
+        return json.dumps(
+            {format_versions.KEY: PLAN_FORMAT, **dataclasses.asdict(self)}, indent=1, sort_keys=True
+        )
 
     @classmethod
     def from_json(cls, text: str) -> Plan:
-        """Returns the plan that `to_json` wrote."""
+        """Returns the plan that `to_json` wrote.
+
+        Raises:
+            ValueError: The text is not a plan, or has an unsupported format version.
+        """
         fields = json.loads(text)
+        if isinstance(fields, dict):
+            format_versions.check(fields, PLAN_FORMAT, "The placement plan")
+            fields.pop(format_versions.KEY, None)
         known = {field.name for field in dataclasses.fields(cls)}
         if not isinstance(fields, dict) or set(fields) != known:
             raise ValueError(f"Argument `text` must be a plan with the fields {sorted(known)}.")

@@ -6,6 +6,10 @@ import dataclasses
 import json
 from collections.abc import Mapping, Sequence
 
+from tfdist_ext import format_versions
+
+TABLE_FORMAT = 1
+
 
 def largest_first(
     sizes: Mapping[str, float], num_tasks: int, occupied: Sequence[float] | None = None
@@ -173,17 +177,33 @@ class PlacementTable:
         """Writes the table for other programs.
 
         Returns:
-            JSON with `rows`, `num_tasks`, `totals` and `imbalance`.
+            JSON with `format` (the version), `rows`, `num_tasks`, `totals` and `imbalance`.
         """
         rows = [dataclasses.asdict(row) for row in self.rows]
         return json.dumps(
             {
+                format_versions.KEY: TABLE_FORMAT,
                 "rows": rows,
                 "num_tasks": self.num_tasks,
                 "totals": self.totals,
                 "imbalance": self.imbalance,
             }
         )
+
+    @classmethod
+    def from_json(cls, text: str) -> PlacementTable:
+        """Reads a table written by `to_json`.
+
+        Raises:
+            ValueError: The text is not a placement table, or has an unsupported format version.
+        """
+        fields = json.loads(text)
+        if isinstance(fields, dict):
+            format_versions.check(fields, TABLE_FORMAT, "The placement table")
+        try:
+            return cls(tuple(PlacementRow(**row) for row in fields["rows"]), fields["num_tasks"])
+        except (KeyError, TypeError) as error:
+            raise ValueError("Argument `text` must be a placement table written by `to_json`.") from error
 
     def __str__(self) -> str:
         lines = [("variable", "bytes", "slot bytes", "task")]
