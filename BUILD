@@ -8,8 +8,11 @@ py_library(
     srcs = [
         "tfdist_ext/builds.py",
         "tfdist_ext/contracts.py",
+        "tfdist_ext/deprecated.py",
+        "tfdist_ext/deprecation.py",
         "tfdist_ext/errors.py",
         "tfdist_ext/events.py",
+        "tfdist_ext/format_versions.py",
         "tfdist_ext/graph_times.py",
         "tfdist_ext/html_page.py",
         "tfdist_ext/lazy.py",
@@ -19,6 +22,7 @@ py_library(
 py_library(
     name = "update_policies",
     srcs = glob(["tfdist_ext/update_policies/**/*.py"]),
+    deps = [":base"],
 )
 
 py_library(

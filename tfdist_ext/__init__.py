@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from tfdist_ext import builds, lazy
+from tfdist_ext import builds, deprecated, lazy
 from tfdist_ext.diagnostics.recording import listener
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from tfdist_ext.update_policies import InverseStaleness as InverseStaleness
     from tfdist_ext.update_policies import Synchronous as Synchronous
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 _ERRORS = """
     AuthenticationError CheckpointCorruptError CheckpointError CheckpointIncompleteError CheckpointMismatchError
@@ -100,3 +100,7 @@ def __getattr__(name: str) -> Any:
         if error.name != "tensorflow":
             raise
         raise ModuleNotFoundError(f"`tfdist_ext.{name}`: {builds.MISSING}", name=error.name) from None
+
+
+deprecated.install_import_paths()
+deprecated.add_module_aliases(__name__)

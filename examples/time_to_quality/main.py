@@ -10,6 +10,8 @@ from examples.click_ranking import clicks
 from examples.click_ranking.train import MARGIN, NUM_TEST_ROWS
 from examples.time_to_quality import own_process, report, train
 
+FORMER_POLICY_NAMES = {"bounded": "bounded 16, waiting", "bounded, late dropped": "bounded 16, dropping"}
+
 
 def main():
     """Parses the flags, trains under each policy, and reports."""
@@ -20,7 +22,9 @@ def main():
     parser.add_argument(
         "--delay-ms", type=float, default=50.0, help="what a step of any worker takes at least"
     )
-    parser.add_argument("--pushes", type=int, default=936, help="batches of 64 rows that each policy applies")
+    parser.add_argument(
+        "--pushes", "--sets", type=int, default=936, help="batches of 64 rows that each policy applies"
+    )
     parser.add_argument("--measure-every", type=float, default=0.5, help="seconds between two looks")
     parser.add_argument(
         "--seeds",
@@ -31,6 +35,7 @@ def main():
     parser.add_argument(
         "--policies",
         nargs="+",
+        type=lambda name: FORMER_POLICY_NAMES.get(name, name),
         choices=policies,
         default=policies,
         metavar="POLICY",

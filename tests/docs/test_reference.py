@@ -9,6 +9,7 @@ import sys
 import pytest
 
 import tfdist_ext
+from tfdist_ext import deprecated
 from tfdist_ext.cluster import environment
 from tfdist_ext.diagnostics.analysis import trace
 from tfdist_ext.diagnostics.recording import listener
@@ -63,5 +64,5 @@ def test_every_event_is_in_the_reference_and_those_that_a_report_hears_are_emitt
     found = dict(emitted())
     assert listed.keys() == found.keys()
     assert {name: fields - listed[name] for name, fields in found.items() if fields - listed[name]} == {}
-    assert listed.keys() == {*listener.SUMMED, *listener.TOLD}
+    assert listed.keys() == {*listener.SUMMED, *listener.TOLD, *deprecated.EVENTS}
     assert {*summary.FAILURES, *trace.MARKS} <= listed.keys()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tfdist_ext import lazy
+from tfdist_ext import deprecated, lazy
 
 if TYPE_CHECKING:
     from tfdist_ext.checkpoint.manager import TrainingCheckpointManager as TrainingCheckpointManager
@@ -35,3 +35,5 @@ _HOMES = {
 }
 __all__ = [*_HOMES]
 __getattr__, __dir__ = lazy.public_names(__name__, _HOMES)
+
+deprecated.add_module_aliases(__name__)

@@ -176,7 +176,7 @@ class Restoring:
             return
         self._problems.append(f"{path}: {problem}")
         logging.warning("Checkpoint %s is passed over: %s", path, problem)
-        events.emit("checkpoint_passed_over", path=path, reason=problem)
+        events.emit("checkpoint_passed_over", path=path, reason=problem, problem=problem)
 
     def _local_record(self, proposal, record: CheckpointRecord | None) -> CheckpointRecord:
         """Returns the chief's choice as this worker can read it, after sending it to those that cannot."""

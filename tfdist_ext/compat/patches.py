@@ -128,6 +128,14 @@ TABLE: tuple[Patch, ...] = (
     ),
     *_all(keras.callbacks.CallbackList, "on_train_begin on_train_end", "self, logs", _CALLBACKS),
     Patch(keras.callbacks.CallbackList, "on_epoch_end", "self, epoch, logs", _CALLBACKS),
+    Patch(
+        keras.callbacks.ProgbarLogger, "on_epoch_end", "self, epoch, logs",
+        "The deprecated keys of UpdateLogs are not displayed.",
+    ),
+    Patch(
+        keras.callbacks.CSVLogger, "on_epoch_end", "self, epoch, logs",
+        "Appended rows match a header that has only the old or only the new keys of UpdateLogs.",
+    ),
     *_all(keras.Model, "save save_weights", "self, filepath, overwrite, ...", "Several workers may save to one path."),
     # --- Data ---
     Patch(py_dataset_adapter, "random", NO_FUNCTION, "All workers read a PyDataset in the same order."),

@@ -16,7 +16,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist_ext import compat
+from tfdist_ext import compat, deprecated
 from tfdist_ext.keras_seams import reach
 
 
@@ -24,6 +24,7 @@ class ForwardCollective(Exception):
     """A replica tried to communicate inside a branch that an empty replica does not take."""
 
 
+@deprecated.with_aliases
 @dataclasses.dataclass
 class ReplicaState:
     """The place of one replica in the current step.

@@ -18,7 +18,7 @@ import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat
+from tfdist_ext import compat, deprecated
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 from tfdist_ext.keras_seams import batching, building, patches
@@ -56,6 +56,9 @@ def install() -> None:
     compat.replace_property(compat.KerasEpochIterator, "num_batches", num_batches)
     compat.replace(keras.layers.Embedding, "call", embedding.look_up)
     compat.replace(keras.callbacks.CallbackList, "on_train_batch_end", lazy_logs.tell_only_listeners)
+    compat.replace(keras.callbacks.ProgbarLogger, "on_epoch_end", deprecated.hide_old_log_keys)
+    keep_columns = functools.partial(deprecated.keep_csv_columns, open_file=tf.io.gfile.GFile)
+    compat.replace(keras.callbacks.CSVLogger, "on_epoch_end", keep_columns)
 
 
 class ParameterServerHooks:

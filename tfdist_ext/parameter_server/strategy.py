@@ -16,7 +16,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import cluster as clusters
-from tfdist_ext import compat, errors
+from tfdist_ext import compat, deprecated, errors
 from tfdist_ext.cluster import environment
 from tfdist_ext.cluster.reachability import wait_for_tasks
 from tfdist_ext.cluster.serving import serve_until_chief_ends
@@ -102,6 +102,7 @@ class ParameterServerExtended(compat.ParameterServerExtended):
         return dataset
 
 
+@deprecated.with_aliases
 class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.ParameterServerStrategy):
     """Training on workers whose gradients are applied to variables on parameter servers (ps).
 

@@ -1,5 +1,6 @@
 """Which strategy do I train with, and what goes with it?"""
 
+from tfdist_ext import deprecated
 from tfdist_ext.parameter_server.coordinator import ClusterCoordinator
 from tfdist_ext.parameter_server.lbfgs.sandblaster import Minimum, SandblasterLBFGS
 from tfdist_ext.parameter_server.program.delay_compensation import DelayCompensation
@@ -24,3 +25,5 @@ __all__ = [
     "scaled_settings",
     "strategy_from_environment",
 ]
+
+deprecated.add_module_aliases(__name__)

@@ -10,6 +10,7 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
+from tfdist_ext import deprecated
 from tfdist_ext.update_policies import Apply, Batch, Dispatch, Leases, Ledger, Policy
 
 
@@ -23,6 +24,7 @@ def require(condition: Any, sentence: str) -> None:
         raise PolicyConformanceError(sentence)
 
 
+@deprecated.with_aliases
 class LedgerChaos:
     """One ledger, its workers and the true dataset. Deterministic: the same seed does the same.
 

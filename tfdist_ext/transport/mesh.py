@@ -14,7 +14,7 @@ from typing import Any
 import zmq
 from absl import logging
 
-from tfdist_ext import errors
+from tfdist_ext import deprecated, errors
 from tfdist_ext.cluster.addresses import words_if_elsewhere
 from tfdist_ext.transport import framing, security
 from tfdist_ext.transport.addresses import Address
@@ -72,6 +72,7 @@ class Mesh:
         self._names = identity.task_names
         self._incarnation = identity.incarnation
         self._handler = handler
+        self._get_last_words = deprecated.last_words_of(handler)
         self._bulk = BulkLinks()
         self._handshake = Handshake(dataclasses.replace(identity, bulk=self._bulk.announcement))
         self._peer_timeout_seconds = peer_timeout_seconds
@@ -325,7 +326,7 @@ class Mesh:
         self._closing_until = time.monotonic() + linger_seconds
         self._bulk_linger_seconds = max(0.0, _BULK_LINGER_SECONDS - linger_seconds)
         # Before `closed`, which fails what is pending here: peers must learn how far this task really came.
-        last_words = self._handler.last_words()
+        last_words = self._get_last_words()
         self._handler.closed(None)
         if not self._formed.is_set() or self._start_error is not None:
             return

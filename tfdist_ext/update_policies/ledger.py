@@ -13,6 +13,7 @@ import math
 import time
 from collections.abc import Callable, Collection, Sequence
 
+from tfdist_ext import deprecated
 from tfdist_ext.update_policies.accounts import Accounts
 from tfdist_ext.update_policies.arguments import require_choice, require_count
 from tfdist_ext.update_policies.damping import factor
@@ -26,6 +27,7 @@ from tfdist_ext.update_policies.state import PushRecord, State, Status, WorkerRe
 from tfdist_ext.update_policies.statistics import Statistics
 
 
+@deprecated.with_aliases
 class Ledger:
     """The accounts of parameter-server training; see the module.
 

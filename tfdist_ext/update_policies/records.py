@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import NamedTuple
 
+from tfdist_ext import deprecated
+
 
 class Batch(NamedTuple):
     """The position-th batch (from 0) of a shard; its global index is position * num_shards + shard."""
@@ -13,6 +15,7 @@ class Batch(NamedTuple):
     position: int
 
 
+@deprecated.with_aliases
 @dataclasses.dataclass(frozen=True)
 class Dispatch:
     """A worker starts to compute a push now.
@@ -51,6 +54,7 @@ class Verdict:
     reason: str = ""
 
 
+@deprecated.with_aliases
 @dataclasses.dataclass(frozen=True)
 class AdmittedPush:
     """One push of a step.
@@ -76,6 +80,7 @@ class AdmittedPush:
     rows: int
 
 
+@deprecated.with_aliases
 @dataclasses.dataclass(frozen=True)
 class Apply:
     """One step: sum these pushes in this order, and update once.
@@ -91,6 +96,7 @@ class Apply:
     factor: float
 
 
+@deprecated.with_aliases
 @dataclasses.dataclass(frozen=True)
 class DroppedPush:
     """A push that was not applied by decision of the policy.

@@ -12,6 +12,9 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
+import keras
+
+from tfdist_ext import deprecated
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.format.manifest import Piece
 from tfdist_ext.checkpoint.state.callback_attributes import (
@@ -104,6 +107,8 @@ class CallbackStates:
             notes += _set(callback, own["state"])
             if own["kind"] == "changed":
                 _set(callback, self._unchanged(name, own["state"]))
+            if isinstance(callback, keras.callbacks.History):
+                deprecated.complete_history(callback.history)
         return notes
 
     def _unchanged(self, name: str, saved: dict[str, Any]) -> dict[str, Any]:

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from tfdist_ext import events
+from tfdist_ext import deprecated, events
 from tfdist_ext.diagnostics.recording.windows import Record, Windows
 
 _MOST_KEPT = 5_000
@@ -48,6 +48,7 @@ class Listener:
                 records = self._windows.heard(name, fields)
                 self._hand_on(records)
         elif name in TOLD:
+            fields = deprecated.without_old_fields(name, fields)
             if name == "strategy_made":
                 self.about = dict(fields)
             record = {"kind": name, "at": time.time(), "by": (self.about or {}).get("task"), **fields}

@@ -16,7 +16,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist_ext import compat, errors, events
+from tfdist_ext import compat, deprecated, errors, events
 from tfdist_ext.parameter_server.engine.half_push import tell_each_other
 from tfdist_ext.parameter_server.engine.interrupts import interrupts_afterwards
 from tfdist_ext.parameter_server.engine.leases_of_pass import leases_of
@@ -331,7 +331,14 @@ class Driver:
             ended = time.time()
             with self._changed:
                 self._note_applied(apply)
-        events.emit("step_applied", version=apply.version, pushes=apply.pushes, began=began, ended=ended)
+        events.emit(
+            "step_applied",
+            version=apply.version,
+            pushes=apply.pushes,
+            began=began,
+            ended=ended,
+            sets=apply.pushes,
+        )
         self._last_read = functools.partial(self._program.logs.read, outputs)
         return self._last_read
 
@@ -412,7 +419,9 @@ class Driver:
                 self._release(dropped.batches)
             elif not dropped.requeued:
                 self._to_release.add(dropped.push_id)  # Its rows are counted when it comes.
-            events.emit("push_dropped", **dataclasses.asdict(dropped))
+            fields = dataclasses.asdict(dropped)
+            events.emit("push_dropped", **fields)
+            events.emit("set_dropped", **deprecated.set_dropped_fields(fields))
 
     def _forget(self, push_ids) -> None:
         for push_id in push_ids:
