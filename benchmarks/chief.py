@@ -28,7 +28,7 @@ CLUSTERS = (4, 16, 64)
 SLEEP_SECONDS = 0.5
 POLICIES: dict[str, Policy] = {
     "Synchronous()": Synchronous(),
-    "BoundedStaleness(4)": BoundedStaleness(4),
+    'BoundedStaleness(4, late="merge")': BoundedStaleness(4, late="merge"),
     "Asynchronous()": Asynchronous(),
 }
 

@@ -34,7 +34,7 @@ def test_a_policy_that_cannot_work_is_refused_by_the_constructor(policy, message
     [
         ({}, "`fetch_every_steps=1` it keeps none"),
         (
-            {"fetch_every_steps": 2, "update_policy": tfdist_ext.BoundedStaleness(4)},
+            {"fetch_every_steps": 2, "update_policy": tfdist_ext.BoundedStaleness(4, late="merge")},
             "their mean would be too short",
         ),
         (

@@ -61,10 +61,10 @@ class BoundedStaleness:
         max_staleness: s. Infinity (`math.inf`) for no bound. 0 is sequential SGD, in the order of the dataset.
         clock: "version": no applied push is older than s updates, by construction. "worker": no worker is more
             than s batches ahead of the slowest (stale synchronous parallel), and waits if it would be.
-        late: What happens at the bound of the version clock. "merge": nobody waits. Pushes of one base version make one
-            update, the mean of their gradients by rows, as those of a synchronous step do; a tight bound costs updates,
-            not time. "wait": each push is an update of its own, and who has one that may not be applied yet waits.
-            "drop": as "wait", but the push that holds others back is given up, once a batch, and counted.
+        late: What happens at the bound of the version clock. None, the default, selects "wait": each push is one
+            optimizer update, and a worker waits while its push cannot be applied. "merge": no worker waits. Pushes of
+            one base version are averaged into one update, so the number of updates depends on timing. "drop": like
+            "wait", but a push that blocks the others is dropped and counted, at most once per batch.
         damping: Factor of the learning rate by staleness, for instance `InverseStaleness()`.
 
     Example:
@@ -74,14 +74,16 @@ class BoundedStaleness:
 
     max_staleness: float = 4
     clock: str = "version"
-    late: str = "merge"
+    late: str | None = None
     damping: Damping | None = None
 
     def __post_init__(self):
         if self.max_staleness != math.inf:
             require_count("max_staleness", self.max_staleness)
         require_choice("clock", self.clock, ("version", "worker"))
-        require_choice("late", self.late, ("merge", "wait", "drop"))
+        late = "wait" if self.late is None else self.late
+        require_choice("late", late, ("merge", "wait", "drop"))
+        object.__setattr__(self, "late", late)
         if self.clock == "worker" and self.late == "drop":
             raise ValueError(
                 'Argument `late` must not be "drop" with `clock="worker"`, where no push is ever too late. Leave it '

@@ -24,6 +24,7 @@ from tfdist_ext.update_policies import (
         (Synchronous(num_backup_workers=1, max_staleness=2), 2, 2),
         (BoundedStaleness(0), 0, 1),
         (BoundedStaleness(3), 3, 1),
+        (BoundedStaleness(3, late="merge"), 3, 1),
         (BoundedStaleness(2, late="drop"), 2, 1),
         (BoundedStaleness(1, clock="worker"), float("inf"), 1),
         (BoundedStaleness(4, damping=InverseStaleness()), 4, 1),

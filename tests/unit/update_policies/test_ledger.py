@@ -16,6 +16,7 @@ def test_p10_ten_rows_in_shards_of_seven_and_three_each_once_and_a_clean_end():
         Synchronous(num_backup_workers=1),
         BoundedStaleness(0),
         BoundedStaleness(2),
+        BoundedStaleness(2, late="merge"),
         BoundedStaleness(2, late="drop"),
         BoundedStaleness(1, clock="worker"),
         Asynchronous(),
@@ -170,7 +171,7 @@ def test_with_nobody_there_training_waits_and_goes_on_with_who_comes():
 
 
 def test_a_lost_worker_takes_its_held_and_admitted_sets_with_it():
-    table = Table(BoundedStaleness(2), 2)
+    table = Table(BoundedStaleness(2, late="merge"), 2)
     table.dispatch()
     for _ in range(2):
         table.arrive(1), table.apply(), table.dispatch()

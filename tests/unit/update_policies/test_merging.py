@@ -12,7 +12,7 @@ from tfdist_ext.update_policies import BoundedStaleness, InverseStaleness
 
 def blocked():
     """Three workers, s = 2: at version 2 the push of worker 0 is at its deadline, and two others have come."""
-    table = Table(BoundedStaleness(2), 3)
+    table = Table(BoundedStaleness(2, late="merge"), 3)
     table.dispatch()
     for position in (0, 1):
         for worker in (1, 2):
@@ -57,9 +57,9 @@ def test_what_is_left_of_a_group_is_applied_later_and_still_in_time():
 
 
 def test_with_bound_zero_nothing_is_merged():
-    table = Table(BoundedStaleness(0), 2, [1, 1])
+    table = Table(BoundedStaleness(0, late="merge"), 2, [1, 1])
     assert table.dispatch() == {0: (0, 0)}
-    assert not BoundedStaleness(0).merges and not BoundedStaleness(3, clock="worker").merges
+    assert not BoundedStaleness(0, late="merge").merges and not BoundedStaleness(3, clock="worker").merges
 
 
 @RUNS
@@ -68,7 +68,7 @@ def test_with_bound_zero_nothing_is_merged():
 )
 def test_every_batch_is_applied_once_and_in_time(bound, cluster, seed, known, fetch, push, damped):
     num_workers, lengths = cluster
-    policy = BoundedStaleness(bound, damping=InverseStaleness() if damped else None)
+    policy = BoundedStaleness(bound, damping=InverseStaleness() if damped else None, late="merge")
     options = {"known": known, "fetch_every_steps": fetch, "push_every_steps": push}
     chaos = Chaos(policy, num_workers, lengths, seed, **options)
     chaos.run_epoch()
@@ -84,7 +84,9 @@ def test_every_batch_is_applied_once_and_in_time(bound, cluster, seed, known, fe
 @RUNS
 @hypothesis.given(st.integers(2, 6), st.integers(1, 6), SEEDS, st.floats(1.0, 30.0))
 def test_nobody_ever_waits(num_workers, bound, seed, slowness):
-    simulation = Simulation(BoundedStaleness(bound), num_workers, exponential(seed, {0: slowness}))
+    simulation = Simulation(
+        BoundedStaleness(bound, late="merge"), num_workers, exponential(seed, {0: slowness})
+    )
     simulation.run_batches(100)
     waited = [simulation.ledger.statistics.of(worker).waited_seconds for worker in range(num_workers)]
     assert waited == [0.0] * num_workers

@@ -6,6 +6,7 @@ Each gain is what the recorded times allow if that one thing were mended and all
 from __future__ import annotations
 
 import dataclasses
+import re
 import statistics
 import time
 
@@ -17,6 +18,10 @@ from tfdist_ext.diagnostics.recording.windows import AFTERWARDS
 # Of the time of a step; below that there is nothing to say.
 _WORTH_A_WORD = 0.1
 _MOST_TIMES = 20
+_INSTEAD_OF_WAITING = (
+    'Use a larger staleness bound, `late="merge"` (fewer optimizer updates) '
+    'or `late="drop"` (discards late gradients).'
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -43,6 +48,8 @@ def advice(run: Run, split: TimeSplit, slow: list[Straggler]) -> list[Advice]:
     found = [_for_straggler(run, one) for one in slow]
     if split.tasks:
         found += _for_all(run, split, {one.phase for one in slow})
+        if run.kind == "pushes" and _waits_at_bound(run):
+            found += _for_staleness_bound(run)
     return sorted((one for one in found if one.gain >= _WORTH_A_WORD / 2), key=lambda one: -one.gain)
 
 
@@ -84,7 +91,27 @@ def _remedy(run: Run, one: Straggler) -> str:
         return "Nobody waits for it; what it computes is older than the rest. Replace the machine."
     if policy.startswith("Synchronous"):
         return "A backup worker (`Synchronous(num_backup_workers=1)`) lets steps go on without it."
-    return 'A larger staleness bound, or `late="merge"`, lets the others go on. Replace the machine.'
+    if _waits_at_bound(run):
+        return f"{_INSTEAD_OF_WAITING} Or replace the machine."
+    return "Raise the staleness bound, or replace the machine."
+
+
+def _waits_at_bound(run: Run) -> bool:
+    """Returns whether workers wait at a staleness bound that another value of `late` would relieve."""
+    policy = str(run.about.get("policy", ""))
+    return "clock='version', late='wait'" in policy and not re.search(r"max_staleness=(0|inf),", policy)
+
+
+def _for_staleness_bound(run: Run) -> list[Advice]:
+    """Returns advice if workers are idle for longer than applying the updates explains."""
+    windows = [record["seconds"] for records in run.windows.values() for record in records]
+    total = sum(
+        value for seconds in windows for phase, value in seconds.items() if phase not in AFTERWARDS[run.kind]
+    )
+    idle = sum(seconds.get("wait", 0.0) for seconds in windows) / total if total else 0.0
+    gain = idle - _share_of_updates(run)
+    text = f"Workers wait at the staleness bound {gain:.0%} of the time. {_INSTEAD_OF_WAITING}"
+    return [Advice(text, gain)] if gain >= _WORTH_A_WORD else []
 
 
 def _gain(run: Run, one: Straggler) -> float:
