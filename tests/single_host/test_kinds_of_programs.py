@@ -10,7 +10,6 @@ import tensorflow as tf
 
 from tests.single_host import oracle
 from tests.single_host import programs_of_a_kind as programs
-from tests.sweeping import short
 
 pytestmark = pytest.mark.usefixtures("float64")
 
@@ -23,110 +22,6 @@ def assert_equal_to_one_device(make, data, replicas=2):
     actual = oracle.train(oracle.mirrored(replicas), make, data)
     oracle.assert_same_run(actual, oracle.train(None, make, data))
     return actual
-
-
-@pytest.mark.parametrize("name", short(["Dice", "in-batch negatives"], sorted(programs.COMPILED_LOSSES)))
-def test_f19_any_compiled_loss(name):
-    weighted = name in ("Dice", "own __call__")
-    arrays = programs.fractions()
-    arrays = (*arrays, np.linspace(0.1, 2.0, 13)) if weighted else arrays
-    loss = programs.COMPILED_LOSSES[name]
-    replicas = 3 if weighted else 2
-    assert_equal_to_one_device(lambda: programs.compiled(loss()), oracle.batched(arrays, 4), replicas)
-
-
-def test_f19_loss_on_pairs_of_rows():
-    # Circle compares every row with every other; classes are its targets.
-    x, _ = oracle.regression_data(rows=13)
-    data = oracle.batched((x, np.arange(13) % 2), 4)
-    # Its exponents are of order 100 (gamma 80), so that roundings grow by that much.
-    actual = oracle.train(oracle.mirrored(2), lambda: programs.compiled(keras.losses.Circle()), data)
-    expected = oracle.train(None, lambda: programs.compiled(keras.losses.Circle()), data)
-    oracle.assert_same_run(actual, expected, tolerance=100 * oracle.TOLERANCE)
-
-
-def test_f19_functions_as_metrics():
-    # A root of a mean and a sum, as metrics; the loss is Keras' own.
-    def make():
-        metrics = [programs.root_of_mean, programs.sum_over_batch_size, programs.in_batch_negatives]
-        return programs.compiled("mse", metrics=metrics)
-
-    assert_equal_to_one_device(make, oracle.batched(programs.fractions(), 4))
-
-
-def test_f19_one_of_several_outputs_has_such_a_loss():
-    def make():
-        inputs = keras.Input((3,))
-        outputs = {
-            "mask": keras.layers.Dense(2, activation="sigmoid", name="mask")(inputs),
-            "value": keras.layers.Dense(1, name="value")(inputs),
-        }
-        model = keras.Model(inputs, outputs)
-        losses = {"mask": keras.losses.Dice(), "value": "mse"}
-        model.compile(keras.optimizers.SGD(0.1), losses, loss_weights={"mask": 0.3, "value": 1.0})
-        return model
-
-    (x, mask), (_, value) = programs.fractions(), oracle.regression_data(rows=13)
-    assert_equal_to_one_device(make, oracle.batched((x, {"mask": mask, "value": value}), 4))
-
-
-@pytest.mark.parametrize("name", short(["ratio of sums", "mean and sum"], sorted(programs.STEP_LOSSES)))
-def test_f19_losses_by_hand(name):
-    make = lambda: programs.by_hand(programs.STEP_LOSSES[name])  # noqa: E731
-    assert_equal_to_one_device(make, regression())
-
-
-def test_f19_losses_by_hand_run_eagerly():
-    loss_of = programs.STEP_LOSSES["rows' losses over the batch size"]
-    assert_equal_to_one_device(lambda: programs.by_hand(loss_of, run_eagerly=True), regression())
-
-
-def test_f19_own_compute_loss():
-    def make():
-        model = programs.OwnComputeLoss()
-        model.build((None, 3))
-        model.compile(keras.optimizers.SGD(0.01))
-        return model
-
-    assert_equal_to_one_device(make, regression())
-
-
-def test_f19_a_layer_that_adds_a_sum():
-    # Keras' loss is a mean and the layer's a sum: one replica computes the whole batch.
-    def make():
-        layers = [keras.layers.Dense(2), programs.SumsUp(), keras.layers.Dense(1)]
-        model = keras.Sequential([keras.Input((3,)), *layers])
-        model.compile(keras.optimizers.SGD(0.01), "mse")
-        return model
-
-    assert_equal_to_one_device(make, regression())
-
-
-class DividesByTheLargest(keras.layers.Layer):
-    """Divides each column by the largest value that it ever had."""
-
-    def __init__(self, first):
-        super().__init__()
-        self._first = first
-
-    def build(self, shape):
-        self.largest = self.add_weight(shape=shape[-1:], initializer=self._first, trainable=False)
-
-    def call(self, x, training=False):
-        if training:
-            self.largest.assign(keras.ops.maximum(self.largest, keras.ops.max(keras.ops.abs(x), axis=0)))
-        return x / self.largest
-
-
-@pytest.mark.parametrize("first", ["zeros", "ones"])
-def test_f19_a_layer_whose_running_maximum_begins_above_all_rows_it_is_tried_on(first):
-    def make():
-        layers = [DividesByTheLargest(first), keras.layers.Dense(1)]
-        model = keras.Sequential([keras.Input((3,)), *layers])
-        model.compile(keras.optimizers.SGD(0.1), "mse")
-        return model
-
-    assert_equal_to_one_device(make, regression())
 
 
 class CountsNegatives(keras.layers.Layer):
@@ -229,38 +124,6 @@ def test_f9_a_float_step_counter_is_exact_for_thousands_of_steps():
     model.fit(data, verbose=0)
     counting = model.layers[0]
     assert (int(counting.rows), int(counting.steps), float(counting.float_steps)) == (29970, 9990, 9990.0)
-
-
-@pytest.mark.parametrize(
-    "scaled",
-    [
-        "one loss for both",
-        "the first",
-        *(pytest.param(n, marks=pytest.mark.sweep) for n in ("the second", "each", "none")),
-    ],
-)
-def test_f10_two_optimizers_in_a_step(scaled):
-    assert_equal_to_one_device(lambda: programs.two_optimizers(scaled), regression())
-
-
-@pytest.mark.parametrize("name", short(["own apply in a MultiOptimizer"], sorted(programs.OWN_OPTIMIZERS)))
-def test_f10_optimizers_that_apply_by_themselves(name):
-    assert_equal_to_one_device(lambda: programs.with_optimizer(programs.OWN_OPTIMIZERS[name]), regression())
-
-
-@pytest.mark.parametrize(
-    "name", short(["all_gather of both sides", "all_reduce of a sum"], sorted(programs.COLLECTIVES))
-)
-def test_f11_collectives_in_a_step(name):
-    make = lambda: programs.with_collective(programs.COLLECTIVES[name])  # noqa: E731
-    assert_equal_to_one_device(make, regression())
-
-
-def test_f11_collectives_with_fixed_sizes():
-    # Batches of 5 rows, known when the step is traced: replicas of 3 and 2.
-    make = lambda: programs.with_collective(programs.COLLECTIVES["all_gather of negatives"])  # noqa: E731
-    data = tf.data.Dataset.from_tensor_slices(oracle.regression_data(rows=10)).batch(5, drop_remainder=True)
-    assert_equal_to_one_device(make, data)
 
 
 def test_f11_a_merge_call_in_a_step_is_refused():

@@ -10,6 +10,7 @@ import tensorflow as tf
 import tfdist_ext
 from tests.single_host import oracle
 from tests.sweeping import short
+from tfdist_ext import compat
 
 pytestmark = pytest.mark.usefixtures("float64")
 
@@ -43,105 +44,7 @@ def test_compiled_loss_without_keras_own_mean(name):
     assert oracle.largest_difference(runs[1], runs[0]) <= oracle.TOLERANCE
 
 
-class StepOf(keras.Model):
-    """A train_step around one loss function of `(model, x, y)`; logs what it is given to log."""
-
-    def __init__(self, loss_of, logs_of):
-        super().__init__()
-        hidden = keras.layers.Dense(4, activation="tanh", kernel_regularizer=keras.regularizers.L2(0.1))
-        self.net = keras.Sequential([keras.Input((3,)), hidden, keras.layers.Dense(1)])
-        self.loss_of, self.logs_of = loss_of, logs_of
-        self.tracker = keras.metrics.Mean(name="loss")
-
-    def call(self, x):
-        return self.net(x)
-
-    @property
-    def metrics(self):
-        return [self.tracker, self.tracker]  # Twice: some models do.
-
-    def train_step(self, data):
-        x, y = data
-        with tf.GradientTape() as tape:
-            loss = self.loss_of(self, x, y)
-        gradients = tape.gradient(loss, self.trainable_variables)
-        self.optimizer.apply_gradients(zip(gradients, self.trainable_variables, strict=True))
-        return self.logs_of(self, loss, x, y)
-
-    def test_step(self, data):
-        return {"zero": tf.zeros((), "float64")}
-
-
-def plain_log(model, loss, x, y):
-    model.tracker.update_state(loss)
-    return {"loss": model.tracker.result(), "raw": loss}
-
-
-def log_with_rows(model, loss, x, y):
-    model.tracker.update_state(loss, sample_weight=tf.shape(x)[0])
-    return {"loss": model.tracker.result(), "twice": 2.0 * loss, "rows": tf.shape(x)[0]}
-
-
 MSE = keras.losses.MeanSquaredError
-STEP_LOSSES = {
-    "mean of reduction none": lambda m, x, y: tf.reduce_mean(MSE(reduction="none")(y, m(x))),
-    "keras loss plus the model's losses": lambda m, x, y: MSE()(y, m(x)) + tf.add_n(m.losses),
-    "keras loss plus a penalty": lambda m, x, y: MSE()(y, m(x)) + 0.5 * tf.reduce_mean(tf.square(m(x))),
-    "sum plus a mean": lambda m, x, y: 0.01 * MSE(reduction="sum")(y, m(x)) + tf.reduce_mean(tf.abs(m(x))),
-    "compute_loss": lambda m, x, y: m.compute_loss(x, y, m(x)),
-}
-
-
-# Each loss with the one or the other logs in the short run.
-STEPS = [
-    pytest.param(name, logs_of, marks=pytest.mark.sweep if (index + other) % 2 else ())
-    for index, name in enumerate(sorted(STEP_LOSSES))
-    for other, logs_of in enumerate((plain_log, log_with_rows))
-]
-
-
-@pytest.mark.parametrize(("name", "logs_of"), STEPS)
-def test_losses_of_a_train_step(name, logs_of):
-    def make():
-        model = StepOf(STEP_LOSSES[name], logs_of)
-        model.build((None, 3))
-        model.compile(keras.optimizers.SGD(0.1), "mse")
-        return model
-
-    data = oracle.batched(oracle.regression_data(rows=13), 4)
-    expected = oracle.train(None, make, data)
-    actual = oracle.train(oracle.mirrored(2), make, data)
-    oracle.assert_same_run(actual, expected)
-
-
-def test_a_total_scaled_by_the_optimizer():
-    # As in Keras' own step: the scaled loss is for the gradient, and is not logged.
-    def scaled(model, x, y):
-        return model.optimizer.scale_loss(MSE()(y, model(x)))
-
-    def make():
-        model = StepOf(scaled, lambda model, loss, x, y: {"zero": tf.zeros((), "float64")})
-        model.build((None, 3))
-        model.compile(keras.optimizers.SGD(0.1), "mse")
-        return model
-
-    data = oracle.batched(oracle.regression_data(rows=13), 4)
-    oracle.assert_same_run(oracle.train(oracle.mirrored(2), make, data), oracle.train(None, make, data))
-
-
-def test_average_loss_as_in_tensorflows_tutorial():
-    # Divides by the global batch size, also in a train_step and in a custom loop.
-    def average(model, x, y):
-        return tf.nn.compute_average_loss(tf.reduce_mean(squares(y, model(x)), axis=-1), global_batch_size=4)
-
-    def make():
-        model = StepOf(average, lambda model, loss, x, y: {"zero": tf.zeros((), "float64")})
-        model.build((None, 3))
-        model.compile(keras.optimizers.SGD(0.1), "mse")
-        return model
-
-    data = oracle.batched(oracle.regression_data(rows=13), 4)
-    oracle.assert_same_run(oracle.train(oracle.mirrored(2), make, data), oracle.train(None, make, data))
 
 
 def loop_weights(strategy, as_function, loss_of):
@@ -313,3 +216,18 @@ def test_plain_models_load_with_their_optimizer_while_strategies_are_in_use(tmp_
     assert int(loaded.optimizer.iterations) == 2
     loaded.fit(data, verbose=0)
     assert int(loaded.optimizer.iterations) == 4
+
+
+def test_the_logged_loss_of_an_output_is_the_mean_over_rows():
+    """One device gives a last batch of another size the weight of one row (3.16), or all batches the same (3.15)."""
+    x = np.arange(11.0)[:, None]
+    with oracle.mirrored(2).scope():
+        inputs = keras.Input((1,))
+        model = keras.Model(
+            inputs, [keras.layers.Identity(name="a")(inputs), keras.layers.Identity(name="b")(inputs)]
+        )
+        model.compile(loss=["mae", "mse"])
+    logs = model.evaluate(oracle.batched((x, (0 * x, 0 * x)), 4), verbose=0, return_dict=True)
+    # Means of 0 to 3, 4 to 7 and 8 to 10.
+    rows = [4, 4, 3] if compat.KERAS_LOGS_OUTPUTS_BY_ROWS else [1, 1, 1]
+    assert logs["a_loss"] == pytest.approx(np.average([1.5, 5.5, 9.0], weights=rows), abs=1e-14)

@@ -1,13 +1,10 @@
 """Runs on the chief: losses, states and pipelines of a user's own."""
 
-import functools
-
 import keras
 import numpy as np
 import tensorflow as tf
 
 from tests.processes.in_process_cluster import models
-from tests.single_host import oracle
 from tests.single_host import programs_of_a_kind as programs
 
 
@@ -21,25 +18,6 @@ def counted_states(cluster):
     model.fit(models.batched((np.ones((12, 3)), np.ones((12, 1))), 2), verbose=0)
     layer = model.layers[0]
     return {name: float(getattr(layer, name).numpy()) for name in ("rows", "steps", "float_steps")}
-
-
-def losses(cluster):
-    """Returns, by loss, the largest difference from one device."""
-    keras.config.set_floatx("float64")
-    data = oracle.batched(programs.fractions(rows=12), 2)
-    made = {
-        "Dice": keras.losses.Dice,
-        "in-batch negatives": lambda: programs.in_batch_negatives,
-        "sum over the batch size": lambda: programs.sum_over_batch_size,
-        "mean": keras.losses.MeanSquaredError,
-    }
-    results = {}
-    for name, loss in made.items():
-        make = functools.partial(lambda loss: programs.compiled(loss()), loss)
-        expected = oracle.train(None, make, data)
-        actual = oracle.train(models.strategy(cluster, "bounded 0"), make, data)
-        results[name] = oracle.largest_difference(actual, expected)
-    return results
 
 
 def unordered_rows(cluster):

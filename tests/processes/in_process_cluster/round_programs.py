@@ -27,63 +27,6 @@ def _difference(make, data, placed, **arguments):
     return float(max(oracle.largest_difference(actual, expected), *logs))
 
 
-def _dice_metric(y_true, y_pred):
-    return keras.losses.dice(y_true, y_pred)
-
-
-def _root_metric(y_true, y_pred):
-    return keras.ops.sqrt(keras.ops.mean(keras.ops.square(y_true - y_pred)))
-
-
-def _mean_metric(y_true, y_pred):
-    return keras.ops.mean(keras.ops.abs(y_true - y_pred))
-
-
-def _with_metrics(loss):
-    return programs.compiled(loss(), metrics=[_dice_metric, _root_metric, _mean_metric, "mae"])
-
-
-class _Masked(keras.layers.Layer):
-    """Masks rows whose first number is below the given bound."""
-
-    def __init__(self, bound):
-        super().__init__()
-        self.bound, self.supports_masking = bound, True
-
-    def call(self, x):
-        return x
-
-    def compute_mask(self, x, mask=None):
-        return x[:, :, 0] > self.bound
-
-
-def _sequences():
-    generator = np.random.default_rng(3)
-    # The last batch of one device has one row: Keras 3.16 gives it the weight of one in the logged loss of an output.
-    rows = 4 * BATCH + 1
-    x = generator.normal(size=(rows, 5, 3))
-    return x, {"one": generator.normal(size=(rows, 5, 1)), "two": generator.uniform(size=(rows, 5, 1))}
-
-
-def _two_outputs(losses, bounds=(None, None)):
-    inputs = keras.Input((5, 3))
-    outputs = {}
-    for name, bound in zip(("one", "two"), bounds, strict=True):
-        part = inputs if bound is None else _Masked(bound)(inputs)
-        outputs[name] = keras.layers.Dense(1, activation="sigmoid", name=name)(part)
-    model = keras.Model(inputs, outputs)
-    model.compile(keras.optimizers.Adam(0.05), dict(zip(("one", "two"), losses(), strict=True)))
-    return model
-
-
-def _mean_with_weight():
-    return keras.losses.MeanSquaredError(reduction="mean_with_sample_weight")
-
-
-def _sum():
-    return keras.losses.MeanSquaredError(reduction="sum")
-
-
 def read_after_assignment(cluster):
     """Returns the difference from one device of a layer that reads what it assigned, under `BoundedStaleness(0)`."""
     keras.config.set_floatx("float64")
@@ -98,67 +41,6 @@ def read_after_assignment(cluster):
     expected = oracle.train(None, make, data)
     actual = oracle.train(models.strategy(cluster, "bounded 0"), make, data)
     return oracle.largest_difference(actual, expected)
-
-
-def masked_losses(cluster):
-    """Returns, by loss with a denominator of its own, the difference from one device."""
-    keras.config.set_floatx("float64")
-    x, _ = oracle.regression_data(ROWS)
-    ignored = np.arange(ROWS)[:, None] % 3 * (np.arange(ROWS)[:, None] > 2)
-    data = {
-        "ignored class": (x, ignored),
-        "sum of weights": (x, ignored, np.linspace(0.5, 2.0, ROWS)),
-    }
-    losses = {
-        "ignored class": lambda: keras.losses.SparseCategoricalCrossentropy(ignore_class=0),
-        "sum of weights": lambda: keras.losses.SparseCategoricalCrossentropy(
-            reduction="mean_with_sample_weight"
-        ),
-    }
-
-    def make(name):
-        model = keras.Sequential(
-            [keras.Input((3,)), keras.layers.Dense(3, "softmax", kernel_regularizer="l2")]
-        )
-        model.compile(keras.optimizers.Adam(0.05), losses[name]())
-        return model
-
-    return {
-        name: _difference(functools.partial(make, name), data[name], models.strategy(cluster, "synchronous"))
-        for name in losses
-    }
-
-
-MIXTURES = {
-    "a mean and Dice": (lambda: ("mse", keras.losses.Dice()), (None, None)),
-    "a mask and a sum": (lambda: ("mse", _sum()), (0.0, None)),
-    "two denominators": (lambda: (_mean_with_weight(), _mean_with_weight()), (0.0, -0.5)),
-}
-
-
-def mixtures(cluster):
-    """Returns, by mixture of two outputs, the difference from one device."""
-    keras.config.set_floatx("float64")
-    return {
-        name: _difference(
-            functools.partial(_two_outputs, *mixture), _sequences(), models.strategy(cluster, "synchronous")
-        )
-        for name, mixture in MIXTURES.items()
-    }
-
-
-def compiled_losses(cluster):
-    """Returns, by loss, the difference from one device, with metrics of every kind."""
-    keras.config.set_floatx("float64")
-    data = programs.fractions(ROWS)
-    weighted = (*data, np.linspace(0.5, 2.0, ROWS))
-    results = {}
-    for name in ("Dice, summed", "in-batch negatives", "own __call__", "sum over the batch size"):
-        make = functools.partial(_with_metrics, programs.COMPILED_LOSSES[name])
-        results[name] = _difference(make, data, models.strategy(cluster, "synchronous"))
-    make = functools.partial(programs.compiled, keras.losses.Dice())
-    results["weighted"] = _difference(make, weighted, models.strategy(cluster, "synchronous"))
-    return results
 
 
 def _table_model():
@@ -179,24 +61,6 @@ def tables(cluster):
     return {
         "whole": _difference(_table_model, data, models.strategy(cluster, "synchronous")),
         "sharded": _difference(_table_model, data, models.strategy(cluster, "synchronous", sharded)),
-    }
-
-
-def steps_by_hand(cluster):
-    """Returns, by loss, the difference from one device of a `train_step` by hand around a layer that counts.
-
-    A mean, a ratio and Dice are like those that are left in.
-    """
-    keras.config.set_floatx("float64")
-    data = oracle.regression_data(ROWS)
-    return {
-        name: _difference(
-            functools.partial(programs.by_hand, loss, counts=True),
-            data,
-            models.strategy(cluster, "synchronous"),
-        )
-        for name, loss in programs.STEP_LOSSES.items()
-        if name not in ("mean", "root of the mean", "Keras' Dice")
     }
 
 

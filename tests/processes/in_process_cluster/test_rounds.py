@@ -1,7 +1,6 @@
 """F19: in a round of several batches every loss is that of one device on all their rows, whatever it is."""
 
 import numpy as np
-import pytest
 
 from tests.processes.in_process_cluster import round_programs as programs
 from tests.single_host import oracle
@@ -11,28 +10,9 @@ def _assert_small(differences):
     assert differences and {k: d for k, d in differences.items() if not d <= oracle.TOLERANCE} == {}
 
 
-def test_f19_compiled_losses_and_metrics_of_any_kind_in_rounds(chief):
-    _assert_small(chief(programs.compiled_losses))
-
-
-@pytest.mark.sweep
-def test_f19_mixtures_of_means_sums_and_masks_in_rounds(chief):
-    _assert_small(chief(programs.mixtures))
-
-
-def test_the_logged_loss_of_a_ragged_round_whose_loss_has_a_denominator_of_its_own(chief):
-    """The last round has two rows and one: pushes count by their denominators, the loss of a step by its rows."""
-    _assert_small(chief(programs.masked_losses))
-
-
 def test_no_gradient_flows_through_an_assignment(chief):
     """What a layer reads behind its own assignment is a constant to the tape, as on one device."""
     assert chief(programs.read_after_assignment) <= oracle.TOLERANCE
-
-
-@pytest.mark.sweep
-def test_f19_steps_by_hand_of_any_kind_in_rounds(chief):
-    _assert_small(chief(programs.steps_by_hand))
 
 
 def test_f19_tables_whole_and_sharded_in_rounds(chief):

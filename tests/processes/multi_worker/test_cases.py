@@ -10,7 +10,6 @@ import tensorflow as tf
 
 from tests.processes.multi_worker.agreement import assert_identical, linear_model, make_strategy, pairs
 from tests.single_host import oracle
-from tests.single_host.test_train_steps import Batches
 from tfdist_ext.testing import start_processes
 
 
@@ -47,29 +46,6 @@ def test_M1_the_tutorial_trains_with_equal_logs(worker_pool):
     # float32 logits of order 1 from sums of 16 rows: 2**-24 * 16 * a few layers.
     np.testing.assert_allclose(results[0]["loss"], expected["loss"], rtol=1e-5)
     assert results[0]["accuracy"] == expected["accuracy"]
-
-
-def named_inputs(distributed):
-    keras.config.set_floatx("float64")
-
-    def make():
-        inputs = {"a": keras.Input((3,), name="a"), "b": keras.Input((1,), name="b")}
-        out = keras.layers.Dense(1)(keras.layers.Concatenate()([inputs["a"], inputs["b"]]))
-        model = keras.Model(inputs, out)
-        model.compile(keras.optimizers.SGD(0.1), "mse", metrics=["mae"])
-        return model
-
-    run = oracle.train(make_strategy(distributed), make, lambda: Batches(11, 4))
-    del run["model"]
-    return run
-
-
-def test_M2_py_dataset_with_named_inputs(worker_pool):
-    # K#20329.
-    (expected,) = worker_pool.run(named_inputs, num_workers=1, distributed=False)
-    results = worker_pool.run(named_inputs, distributed=True)
-    assert_identical(results)
-    oracle.assert_same_run(results[0], expected)
 
 
 def train_and_end_when_told(path):

@@ -8,9 +8,9 @@ import pytest
 import tensorflow as tf
 
 import tfdist_ext
+from tests.conformance.matrix.models import sequence_data, sgd
 from tests.processes.multi_worker.agreement import assert_identical, logged, make_strategy
 from tests.single_host import oracle
-from tests.single_host.test_equivalence import sequence_data, sgd
 from tfdist_ext.data.digits import load_digits
 
 # The last of four batches has one row, so that all replicas but one are empty.

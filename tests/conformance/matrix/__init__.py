@@ -1,0 +1,1 @@
+"""The equivalence matrix: training programs under every strategy, compared with one device."""

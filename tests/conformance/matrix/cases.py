@@ -1,0 +1,331 @@
+"""The cases of the equivalence matrix, by group. The first case of a group runs in the quick tier."""
+
+import dataclasses
+from collections.abc import Callable
+from functools import partial
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tests.conformance.matrix import models
+from tests.single_host import oracle
+from tests.single_host import programs_of_a_kind as custom
+
+EXAMPLES, BATCH_SIZE = 12, 4
+MIRRORED, WORKERS, ROUNDS, SEQUENTIAL = "mirrored 2", "workers", "rounds", "one at a time"
+
+
+def uneven_batches(arrays, batch_size):
+    """Batches 12 examples as 4, 4, 3 and 1: one step is split unevenly, and one leaves replicas empty."""
+    head, tail = (tf.nest.map_structure(lambda a, s=s: a[s], arrays) for s in (np.s_[:-1], np.s_[-1:]))
+    return oracle.batched(head, batch_size).concatenate(oracle.batched(tail, batch_size))
+
+
+def fit(model, case, batch_size, epochs=2, **arguments):
+    data = case.batches(case.data(), batch_size)
+    return model.fit(data, epochs=epochs, verbose=0, shuffle=False, **arguments).history, {}
+
+
+def fit_and_evaluate(model, case, batch_size, steps=None, **arguments):
+    history, _ = fit(model, case, batch_size, **arguments)
+    data = case.batches(case.data(), BATCH_SIZE)
+    return history, model.evaluate(data, steps=steps, verbose=0, return_dict=True)
+
+
+def fit_with_class_weight(model, case, batch_size):
+    validation = oracle.batched(tuple(array[:5] for array in case.data()), BATCH_SIZE)
+    return fit(model, case, batch_size, class_weight={0: 0.3, 1: 2.0}, validation_data=validation)
+
+
+def fit_shuffled_arrays(model, case, batch_size):
+    return model.fit(*case.data(), batch_size=batch_size, epochs=3, shuffle=True, verbose=0).history, {}
+
+
+def on_batches(model, case, batch_size):
+    x, y = case.data()
+    logs = [model.train_on_batch(x[:size], y[:size], return_dict=True) for size in (5, 5, 1)]
+    history = {name: [log[name] for log in logs] for name in logs[0]}
+    return history, {**model.test_on_batch(x, y, return_dict=True), "predicted": model.predict_on_batch(x)}
+
+
+regression = partial(oracle.regression_data, EXAMPLES)
+fractions = partial(custom.fractions, EXAMPLES)
+
+
+@dataclasses.dataclass(frozen=True)
+class Case:
+    """A training program.
+
+    Attributes:
+        model: Returns the compiled model.
+        data: Returns the examples as arrays.
+        batches: Creates the input from the arrays and a batch size.
+        train: Returns the training logs and the evaluation logs.
+        reference: Returns the single-device model, if that is a different one.
+        floatx: Keras' default dtype.
+        tolerance: Largest allowed absolute difference.
+        ci: Layouts that run in the `ci` tier.
+        full: Additional layouts for the `full` tier.
+        excluded: Layouts in which equality is not promised. A comment gives the reason.
+    """
+
+    model: Callable
+    data: Callable = regression
+    batches: Callable = uneven_batches
+    train: Callable = fit_and_evaluate
+    reference: Callable | None = None
+    floatx: str = "float64"
+    tolerance: float = oracle.TOLERANCE
+    ci: tuple[str, ...] = ()
+    full: tuple[str, ...] = ()
+    excluded: tuple[str, ...] = ()
+
+
+def variants(label, build, table, ci=None, **arguments):
+    """Returns a case for each entry of a table; `ci` maps some of its keys to their layouts in that tier."""
+    ci = ci or {}
+    assert ci.keys() <= table.keys()
+    return {
+        f"{label}: {name}": Case(partial(build, value), ci=ci.get(name, ()), **arguments)
+        for name, value in table.items()
+    }
+
+
+def weighted(data):
+    return lambda: (*data(), np.linspace(0.1, 2.0, EXAMPLES))
+
+
+def labelled(label):
+    def data():
+        x, _ = regression()
+        return x, label(x, np.arange(EXAMPLES))
+
+    return data
+
+
+two_classes = labelled(lambda x, index: index % 2)
+three_classes = labelled(lambda x, index: (index % 3 * (index > 2))[:, None])
+plain = partial(models.dense_model, models.sgd)
+
+# Every optimizer class with its defaults is in `recipes_optimizers`; these are the options and subclasses.
+OPTIMIZERS = {
+    "Adam with global_clipnorm": Case(
+        partial(models.dense_model, lambda: keras.optimizers.Adam(0.01, global_clipnorm=0.05)),
+        ci=("workers 2x2",),
+        full=("workers 3",),
+    ),
+    **variants(
+        "optimizer",
+        models.dense_model,
+        models.OPTIMIZERS,
+        {"ema": (MIRRORED,), "loss_scale": (MIRRORED,), "accumulation": (WORKERS,)},
+        train=fit,
+    ),
+    **variants(
+        "custom optimizer",
+        custom.with_optimizer,
+        custom.OWN_OPTIMIZERS,
+        {"own apply in a MultiOptimizer": (MIRRORED, WORKERS)},
+        train=fit,
+    ),
+    # Activations are float16 (2**-11 relative), and weights move by at most 0.1 * gradient in each of 8 steps.
+    "mixed precision": Case(
+        models.mixed_precision,
+        lambda: tuple(array.astype("float32") for array in regression()),
+        floatx="float32",
+        tolerance=8 * 0.1 * 2**-11,
+        ci=(WORKERS,),
+    ),
+}
+
+REDUCTIONS = {
+    **variants(
+        "weighted reduction",
+        models.with_reduction,
+        models.LOSSES,
+        {"sum": (MIRRORED,), "mean_with_sample_weight": ("workers 3", ROUNDS)},
+        data=weighted(regression),
+    ),
+    **variants("reduction", models.with_reduction, models.LOSSES),
+    "ignored class": Case(partial(models.classifier, ignore_class=0), three_classes, ci=(ROUNDS,)),
+    "regularizer and sum of weights": Case(
+        partial(models.classifier, reduction="mean_with_sample_weight"), weighted(three_classes)
+    ),
+    "regularizers and add_loss": Case(models.regularized, ci=(MIRRORED,)),
+    "add_loss of a sum": Case(partial(models.around, custom.SumsUp), ci=(MIRRORED,)),
+    "several outputs": Case(models.several_outputs, models.several_outputs_data, ci=(MIRRORED,)),
+    "stateful metrics": Case(
+        models.with_stateful_metrics,
+        labelled(lambda x, index: (x[:, :1] > 0).astype("int32")),
+        ci=("mirrored 3",),
+    ),
+}
+
+BATCH_WIDE_LOSSES = {
+    "weighted Dice": Case(
+        lambda: custom.compiled(keras.losses.Dice()), weighted(fractions), full=("mirrored 3", "workers 2x2")
+    ),
+    "weighted custom __call__": Case(lambda: custom.compiled(custom.RatioOfSums()), weighted(fractions)),
+    "weighted in-batch negatives": Case(
+        partial(custom.compiled, custom.in_batch_negatives), weighted(fractions), ci=(WORKERS,)
+    ),
+    **variants("loss", lambda loss: custom.compiled(loss()), custom.COMPILED_LOSSES, data=fractions),
+    **variants(
+        "batch-wide metrics",
+        models.with_batch_wide_metrics,
+        {"mse": "mse", "in-batch negatives": custom.in_batch_negatives, "sum": custom.sum_over_batch_size},
+        {"mse": (MIRRORED,), "in-batch negatives": (ROUNDS,)},
+        data=fractions,
+    ),
+    # Its exponents are of order 100 (gamma 80), which amplifies rounding by that factor.
+    "Circle": Case(
+        lambda: custom.compiled(keras.losses.Circle()), two_classes, tolerance=100 * oracle.TOLERANCE
+    ),
+    **variants(
+        "two outputs",
+        lambda mixture: models.two_outputs(*mixture),
+        models.MIXTURES,
+        {"a mean and Dice": (MIRRORED,)},
+        data=models.two_outputs_data,
+    ),
+}
+
+CUSTOM_STEPS = {
+    "compute_loss in the logs": Case(partial(models.built, models.ComputeLossInLogs), full=("workers 2x2",)),
+    "custom mean": Case(partial(models.built, models.HandMadeLoss)),
+    "mean teacher": Case(partial(models.built, models.MeanTeacher), ci=(MIRRORED,)),
+    "custom compute_loss": Case(partial(models.built, custom.OwnComputeLoss, loss=None), ci=(MIRRORED,)),
+    "GAN": Case(models.gan, train=fit, ci=(MIRRORED,), full=("mirrored 3",)),
+    **variants(
+        "step",
+        partial(custom.by_hand, counts=True),
+        custom.STEP_LOSSES,
+        {
+            "ratio of sums": (WORKERS, ROUNDS),
+            "mean and sum": (MIRRORED,),
+            "sum over the batch size": (WORKERS,),
+        },
+        train=fit,
+    ),
+    "eager step": Case(
+        partial(custom.by_hand, custom.STEP_LOSSES["rows' losses over the batch size"], run_eagerly=True),
+        train=fit,
+    ),
+    **variants(
+        "regularized step",
+        partial(models.logging_step, logs_of=models.plain_log),
+        models.STEP_LOSSES,
+        {"keras loss plus the model's losses": (MIRRORED,)},
+        train=fit,
+    ),
+    **variants(
+        "step that logs its size",
+        partial(models.logging_step, logs_of=models.log_with_rows),
+        models.STEP_LOSSES,
+        {"sum plus a mean": (MIRRORED,)},
+        train=fit,
+    ),
+    **variants(
+        "scaled step",
+        models.logging_step,
+        models.SCALED_LOSSES,
+        {"compute_average_loss": (MIRRORED,)},
+        train=fit,
+    ),
+    **variants(
+        "two optimizers scale",
+        custom.two_optimizers,
+        {name: name for name in ("one loss for both", "the first", "the second", "each", "none")},
+        {"one loss for both": (WORKERS,), "the first": (MIRRORED,)},
+        train=fit,
+    ),
+    # Each parameter-server worker is a single replica, so a collective covers its own batch, not the round.
+    **variants(
+        "collective",
+        custom.with_collective,
+        custom.COLLECTIVES,
+        {"all_gather of negatives": ("workers 2x2",), "all_reduce of a sum": (MIRRORED,)},
+        train=fit,
+    ),
+    "collective with static shapes": Case(
+        partial(custom.with_collective, custom.COLLECTIVES["all_gather of negatives"]),
+        batches=lambda arrays, size: tf.data.Dataset.from_tensor_slices(arrays).batch(
+            size, drop_remainder=True
+        ),
+        train=fit,
+        full=("mirrored 3",),
+    ),
+}
+
+LAYERS = {
+    # The reference has dense gradients: for a repeated id, Keras squares each occurrence instead of their sum.
+    "sparse gradients": Case(
+        partial(models.with_table, keras.layers.Embedding),
+        models.sequence_data,
+        reference=partial(models.with_table, models.DenseEmbedding),
+        ci=("workers 3",),
+    ),
+    "masked LSTM": Case(models.masked_lstm, models.sequence_data, ci=(MIRRORED,), full=("workers 2x2",)),
+    # E[x^2] - E[x]^2 loses about two bits more than the two-pass formula, and 1 / sqrt(var + 1e-3) multiplies that
+    # by at most 500.
+    "synchronized BatchNormalization": Case(
+        partial(models.around, partial(keras.layers.BatchNormalization, synchronized=True)),
+        tolerance=500 * oracle.TOLERANCE,
+        ci=("workers 2x2",),
+        full=("mirrored 3", "workers 3"),
+    ),
+    **variants(
+        "running maximum from",
+        models.with_running_maximum,
+        {"zeros": "zeros", "ones": "ones"},
+        {"ones": (MIRRORED,)},
+    ),
+}
+
+INPUT_AND_LOOPS = {
+    "reshuffled dataset": Case(
+        plain,
+        partial(oracle.regression_data, 13),
+        lambda arrays, size: tf.data.Dataset.from_tensor_slices(arrays).shuffle(13, seed=5).batch(size),
+    ),
+    "shuffled arrays": Case(
+        plain, partial(oracle.regression_data, 11), train=fit_shuffled_arrays, ci=(MIRRORED,)
+    ),
+    "PyDataset with named inputs": Case(
+        models.named_inputs, partial(oracle.regression_data, 11), models.Batches, ci=(WORKERS,)
+    ),
+    # A pass has four batches, so epochs begin in the middle of one.
+    "steps_per_epoch": Case(
+        plain,
+        partial(oracle.regression_data, 15),
+        lambda arrays, size: oracle.batched(arrays, size).repeat(),
+        partial(fit_and_evaluate, epochs=3, steps_per_epoch=3, steps=5),
+        ci=(WORKERS,),
+    ),
+    "class_weight and validation": Case(
+        partial(models.classifier, 2), two_classes, train=fit_with_class_weight, ci=(MIRRORED,)
+    ),
+    "train_on_batch": Case(plain, train=on_batches, ci=("workers 2x2",)),
+    **variants(
+        "compile",
+        lambda options: plain(**options),
+        {
+            "steps_per_execution": {"steps_per_execution": 3},
+            "run_eagerly": {"run_eagerly": True},
+            "both": {"steps_per_execution": 3, "run_eagerly": True},
+        },
+        {"steps_per_execution": (MIRRORED, WORKERS), "run_eagerly": (MIRRORED,)},
+        reference=plain,
+    ),
+}
+
+GROUPS = {
+    "optimizers": OPTIMIZERS,
+    "reductions": REDUCTIONS,
+    "batch-wide losses": BATCH_WIDE_LOSSES,
+    "custom steps": CUSTOM_STEPS,
+    "layers": LAYERS,
+    "input and loops": INPUT_AND_LOOPS,
+}
+CASES = {name: case for cases in GROUPS.values() for name, case in cases.items()}

@@ -1,0 +1,37 @@
+"""Runs one case of the matrix in one layout, inside a worker process."""
+
+import contextlib
+import dataclasses
+
+import keras
+import numpy as np
+
+from tests.conformance import places
+from tests.conformance.matrix.cases import BATCH_SIZE, CASES
+from tests.one_device import in_written_order
+
+LAYOUTS = {
+    **places.PLACES,
+    "workers 3": dataclasses.replace(places.PLACES["workers"], num_workers=3),
+    "workers 2x2": dataclasses.replace(places.PLACES["workers"], devices=2),
+}
+
+
+def run_case(name, layout):
+    """Returns the weights, optimizer state, training logs and evaluation logs of a case."""
+    case, place = CASES[name], LAYOUTS[layout]
+    keras.config.set_floatx(case.floatx)
+    keras.utils.set_random_seed(11)
+    strategy = place.make()
+    with place.scope(strategy):
+        model = case.reference() if strategy is None and case.reference else case.model()
+    with in_written_order() if strategy is None else contextlib.nullcontext():
+        history, evaluation = case.train(model, case, BATCH_SIZE // place.batches_a_step)
+    optimizers = [value for value in vars(model).values() if isinstance(value, keras.optimizers.Optimizer)]
+    assert optimizers
+    return {
+        "weights": [np.asarray(weight) for weight in model.get_weights()],
+        "optimizer": [np.asarray(v.numpy()) for optimizer in optimizers for v in optimizer.variables],
+        "history": {key: np.asarray(values) for key, values in history.items()},
+        "evaluation": {key: np.asarray(value) for key, value in evaluation.items()},
+    }

@@ -1,0 +1,62 @@
+"""Every case equals the single-device run under every kind of strategy.
+
+The quick tier is a pairwise slice: each group of cases under each kind of strategy. The `ci` tier adds the layouts
+that a case asks for, and the `full` tier all remaining pairs of case and kind.
+"""
+
+import functools
+
+import pytest
+
+from tests.conformance.matrix.cases import CASES, GROUPS
+from tests.conformance.matrix.running import LAYOUTS, run_case
+from tests.processes.multi_worker.agreement import assert_identical
+from tests.single_host import oracle
+from tfdist_ext.testing import WorkerPool
+
+KINDS = ("mirrored 2", "workers", "rounds", "one at a time")
+
+
+def cells():
+    for cases in GROUPS.values():
+        covered = set()
+        for name, case in cases.items():
+            for layout in dict.fromkeys([*KINDS, *case.ci, *case.full]):
+                if layout in case.excluded:
+                    continue
+                if layout in KINDS and layout not in covered:
+                    tier = pytest.mark.quick
+                else:
+                    tier = pytest.mark.ci if layout in case.ci else pytest.mark.full
+                covered.add(layout)
+                yield pytest.param(name, layout, marks=tier)
+        assert covered >= set(KINDS)
+
+
+@pytest.fixture(scope="module")
+def run():
+    """Returns each worker's result for a case and layout. Results are cached, so a reference is trained once."""
+    # A process that has started an in-process cluster keeps it.
+    with WorkerPool() as replicas, WorkerPool() as servers:
+
+        @functools.cache
+        def results(name, layout):
+            place = LAYOUTS[layout]
+            return (servers if "ParameterServer" in place.title else replicas).run(
+                run_case,
+                num_workers=place.num_workers,
+                devices=place.devices,
+                timeout_seconds=240,
+                name=name,
+                layout=layout,
+            )
+
+        yield results
+
+
+@pytest.mark.parametrize(("name", "layout"), list(cells()))
+def test_equals_one_device(run, name, layout):
+    (expected,) = run(name, "one device")
+    results = run(name, layout)
+    assert_identical(results)
+    oracle.assert_same_run(results[0], expected, CASES[name].tolerance)
