@@ -194,3 +194,4 @@ from tfdist_ext.compat.strategies import (
     variable_policy_mapping,
 )
 from tfdist_ext.compat.versions import KERAS_LOGS_OUTPUTS_BY_ROWS, check_versions
+from tfdist_ext.compat.worker_contexts import close_worker_context, is_context_aborted

@@ -157,6 +157,20 @@ def test_the_chiefs_threads_run_while_it_sends_something_to_a_stopped_worker(clu
     assert cluster.run("send_to_a_stopped_worker", what=what) == 3.0
 
 
+def test_a_worker_rejoins_only_after_its_abandoned_calls_have_ended(cluster, tmp_path):
+    found = cluster.run("rejoin_after_the_call", module="rejoining", path=str(tmp_path / "pipe"))
+    assert found == {"rejoined_during_the_call": False, "read": 3.0}
+
+
+def test_a_context_aborted_by_a_very_late_call_is_replaced_at_the_first_failure(cluster, tmp_path):
+    found = cluster.run("rejoin_during_the_call", module="rejoining", path=str(tmp_path / "pipe"))
+    assert found["error"].startswith("Cleanup ")
+    # Weight i is i.
+    assert found["predicted"] == list(range(8)) and found["read"] == 3.0
+    (reported,) = [line for line in cluster.chief_lines() if "worker:1" in line and found["error"] in line]
+    assert "is lost" in reported
+
+
 def test_a_stopped_ps_is_waited_for_and_named(cluster):
     cluster.begin("train_while_a_ps_is_stopped")
     cluster.wait_for("stopped ps:0")

@@ -87,6 +87,7 @@ UNAVAILABLE = tf.errors.UnavailableError(None, None, "the peer is not available"
 def no_cluster(monkeypatch):
     """Connecting works, whatever listens there: TensorFlow knows no task of these tests."""
     monkeypatch.setattr(worker_threads.compat, "update_cluster", lambda *arguments: None)
+    monkeypatch.setattr(worker_threads.compat, "close_worker_context", lambda *arguments: True)
     monkeypatch.setattr(worker_threads.LostServers, "reach_all", lambda self: None)
 
 

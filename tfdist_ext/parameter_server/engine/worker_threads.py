@@ -26,6 +26,8 @@ from tfdist_ext.parameter_server.engine.worker import Job, Owner, Probe, Worker
 _SHORTEST_WATCH_SECONDS = 0.25
 _LONGEST_WATCH_SECONDS = 2.0
 _LONGEST_CHANGE_SECONDS = 10.0
+# How long a returning worker may take to finish the calls it received before it was lost. One may never end.
+_OLD_CALLS_SECONDS = 30.0
 
 
 class WorkerThreads:
@@ -177,7 +179,7 @@ class WorkerThreads:
         failure = Failure(
             is_remote=is_remote,
             unreachable=compat.is_unreachable(error),
-            forgot=compat.has_forgotten(error),
+            forgot=compat.has_forgotten(error) or compat.is_context_aborted(error),
             answers=not is_remote or answers(self.address(worker.index)),
             servers_are_reached=not is_remote or self.servers.are_reached(),
         )
@@ -256,7 +258,15 @@ class WorkerThreads:
             self.members.leaves(worker.index, False)
 
     def _connected(self, worker: Worker) -> bool:
-        if not answers(self.address(worker.index)):
+        address = self.address(worker.index)
+        if not answers(address):
+            return False
+        if not compat.close_worker_context(address, _OLD_CALLS_SECONDS):
+            logging.warning(
+                "%s at %s is still running an abandoned call; reconnecting anyway.", worker.task, address
+            )
+        # The worker may have gone during the wait, and TensorFlow would block until it is back.
+        if not answers(address):
             return False
         try:
             self._update(worker.index)
