@@ -66,7 +66,9 @@ def test_a_push_may_hold_several_batches():
     assert run.rest() == [["abc"], ["def"], ["g"]]
 
 
-@pytest.mark.parametrize("policy", [Synchronous(), BoundedStaleness(0), BoundedStaleness(3)])
+@pytest.mark.parametrize(
+    "policy", [Synchronous(), BoundedStaleness(0), BoundedStaleness(3), BoundedStaleness(3, late="merge")]
+)
 @pytest.mark.parametrize("done", range(4))
 def test_batches_of_a_dead_worker_are_applied_once_all_the_same(policy, done):
     """Worker 1 dies after so many jobs were done, with what it holds."""
@@ -118,7 +120,7 @@ def test_with_nobody_there_the_wait_ends_with_who_is_missing():
 
 def merged_while_the_first_worker_is_slow():
     """Three workers, s = 1: the push of worker 0 blocks version 1, and the others go on."""
-    run = Run(BoundedStaleness(1), num_workers=3, letters=LONG)
+    run = Run(BoundedStaleness(1, late="merge"), num_workers=3, letters=LONG)
     slow = run.threads.jobs.pop(0)
     assert run.threads.do() is run.threads.do() is None
     assert run.driver.next_step() == ["bc"]
