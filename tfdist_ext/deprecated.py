@@ -245,16 +245,24 @@ def _extend_push_record(cls: Any) -> None:
 def _extend_admitted_push(cls: Any) -> None:
     initialize, num_fields = cls.__init__, len(cls.__dataclass_fields__)
 
-    def set_weights(self: object, weight: object, share: object) -> None:
+    def set_weights(self: object, weight: object = None, share: object = None) -> None:
         deprecation.warn("AdmittedPush(weight=, share=)", "rows=")
-        vars(self).update(_weight=weight, _share=share)
+        given = {"_weight": weight, "_share": share}
+        vars(self).update({name: value for name, value in given.items() if value is not None})
 
     @functools.wraps(initialize)
     def initialize_with_weights(self: object, *args: object, **kwargs: object) -> None:
-        if len(args) > num_fields or "share" in kwargs:
+        if len(args) > num_fields or "weight" in kwargs or "share" in kwargs:
             weights = {name: kwargs.pop(name) for name in ("weight", "share") if name in kwargs}
             set_weights(self, *args[num_fields:], **weights)
         initialize(self, *args[:num_fields], **kwargs)
+
+    signature = inspect.signature(initialize)
+    *fields, rows = signature.parameters.values()
+    optional = [
+        rows.replace(name=name, default=None, annotation="float | None") for name in ("weight", "share")
+    ]
+    vars(initialize_with_weights)["__signature__"] = signature.replace(parameters=[*fields, rows, *optional])
 
     def share(self: object) -> float:
         """Deprecated. The weight of this push divided by the total weight of its step."""

@@ -57,7 +57,7 @@ def accept_keywords(
     parameters = list(signature.parameters.values())
     if parameters[-1].kind is not inspect.Parameter.VAR_KEYWORD:
         parameters.append(inspect.Parameter("deprecated", inspect.Parameter.VAR_KEYWORD))
-    vars(wrapper)["__signature__"] = signature.replace(parameters=parameters)
+    vars(wrapper).update(__signature__=signature.replace(parameters=parameters), deprecated_keywords=renamed)
     return wrapper
 
 

@@ -1,0 +1,63 @@
+"""Checkpoints written by earlier releases resume and match the uninterrupted run of that release."""
+
+import json
+import pathlib
+import shutil
+from typing import Any
+
+import numpy as np
+import pytest
+
+from tfdist_ext.checkpoint.format import plain_data
+from tfdist_ext.testing import WorkerPool
+
+GOLDEN = pathlib.Path(__file__).parent / "golden"
+pytestmark = pytest.mark.parametrize("release", sorted(path.name for path in GOLDEN.iterdir()))
+
+
+def resume(
+    pool: WorkerPool, release: str, setup: str, directory: pathlib.Path
+) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    """Returns the result of each resumed worker, and that of the uninterrupted run."""
+    shutil.copytree(GOLDEN / release / setup, directory, dirs_exist_ok=True)
+    expected = json.loads((GOLDEN / release / f"{setup}.json").read_text())
+    has_servers = expected["rows_applied"] is not None
+    results = pool.run(
+        "tests.compatibility.golden_programs:train",
+        num_workers=2 if setup == "two_workers" else 1,
+        fresh=has_servers,
+        timeout_seconds=240,
+        setup=setup,
+        directory=str(directory),
+        save_every_steps=100,
+    )
+    for result in results:
+        assert result["restored_step"] == expected["restored_step"]
+        assert result["rows_applied"] == expected["rows_applied"]
+        if has_servers:
+            assert result["history"]["applied_sets"] == result["history"]["applied_pushes"] == [8, 16, 24]
+    return results, expected
+
+
+@pytest.mark.parametrize("setup", ["one_device", "two_workers", "parameter_servers"])
+def test_a_resumed_run_matches_the_uninterrupted_run(
+    release: str, setup: str, worker_pool: WorkerPool, tmp_path: pathlib.Path
+) -> None:
+    results, expected = resume(worker_pool, release, setup, tmp_path)
+    for result in results:
+        assert result["iterations"] == 24
+        # Rounding differs between CPUs and Keras versions: 13 float32 steps of about 1e-7 each.
+        np.testing.assert_allclose(result["weights"], expected["weights"], rtol=0, atol=2e-6)
+        for key in ("loss", "learning_rate"):
+            np.testing.assert_allclose(result["history"][key], expected["history"][key], rtol=0, atol=2e-6)
+
+
+def test_either_default_of_late_resumes_with_one_update_per_batch(
+    release: str, worker_pool: WorkerPool, tmp_path: pathlib.Path
+) -> None:
+    # Asynchronous training is not deterministic, so only counts are compared.
+    (result,), _ = resume(worker_pool, release, "default_staleness", tmp_path)
+    (saved,) = (GOLDEN / release / "default_staleness").glob("*/worker-00000.json")
+    ledger = plain_data.loads(saved.read_bytes())["books"]
+    batches_left = 24 - sum(worker["applied"] for worker in ledger["statistics"].values())
+    assert result["iterations"] == ledger["version"] + batches_left

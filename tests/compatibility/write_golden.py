@@ -1,0 +1,39 @@
+"""Writes the golden checkpoints of a release; see README.md."""
+
+import argparse
+import json
+import pathlib
+import shutil
+import tempfile
+
+from tfdist_ext.testing import WorkerPool
+
+# The step whose checkpoint is kept. Merged updates can cover several batches, so that run may have few steps.
+STEPS = {"one_device": 11, "two_workers": 11, "parameter_servers": 11, "default_staleness": 6}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("release", help="name of the new folder under golden/")
+    golden = pathlib.Path(__file__).parent / "golden" / parser.parse_args().release
+    with WorkerPool() as pool:
+        for setup, step in STEPS.items():
+            with tempfile.TemporaryDirectory() as directory:
+                result, *_ = pool.run(
+                    "golden_programs:train",
+                    num_workers=2 if setup == "two_workers" else 1,
+                    fresh=True,
+                    timeout_seconds=300,
+                    setup=setup,
+                    directory=directory,
+                    save_every_steps=step,
+                )
+                if result.pop("source_tree") != str(pathlib.Path.cwd()):
+                    parser.error("the working directory must be the release, and first on PYTHONPATH")
+                (checkpoint,) = pathlib.Path(directory).glob(f"checkpoint-{step:010}-*")
+                shutil.copytree(checkpoint, golden / setup / checkpoint.name)
+            (golden / f"{setup}.json").write_text(json.dumps({**result, "restored_step": step}) + "\n")
+
+
+if __name__ == "__main__":
+    main()
