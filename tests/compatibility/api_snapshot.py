@@ -87,17 +87,24 @@ def help_text(*arguments: str) -> str:
     return output.getvalue()
 
 
+def flag_entries(*subcommand: str) -> Iterator[Entry]:
+    """Yields the flags of a subcommand and of its own subcommands."""
+    text = help_text(*subcommand)
+    for flag in re.findall(r"(?m)^  (?:-\w.*?, )?(--[\w-]+)", text):
+        yield ["flag", " ".join(subcommand), flag]
+    for name in re.findall(r"(?m)^    (\w+)", text.partition("options:")[0]):
+        yield from flag_entries(*subcommand, name)
+
+
 @functools.cache
 def string_entries() -> list[Entry]:
     """Returns the command-line flags, environment variables, events and event fields."""
     entries = []
     for name in re.findall(r"(?m)^  (\w+) ", help_text()):
-        entries += [
-            ["flag", name, flag] for flag in re.findall(r"(?m)^  (?:-\w.*?, )?(--[\w-]+)", help_text(name))
-        ]
+        entries += flag_entries(name)
     for path in PACKAGE.rglob("*.py"):
         source = path.read_text()
-        entries += [["variable", name] for name in re.findall(r'"(TFDIST_EXT_[A-Z_]+)"', source)]
+        entries += [["variable", name] for name in re.findall(r'"(TFDIST_[A-Z_]+)"', source)]
         for node in ast.walk(ast.parse(source)) if "events.emit" in source else ():
             if isinstance(node, ast.Call) and ast.unparse(node.func) == "events.emit":
                 event = ["event", ast.literal_eval(node.args[0])]
