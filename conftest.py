@@ -1,11 +1,12 @@
 """Fixtures that several folders share."""
 
+import compileall
 import gc
 import signal
 
 import pytest
 
-from tests import preloaded
+from tests import preloaded, tiers
 
 
 @pytest.fixture(scope="session")
@@ -24,9 +25,29 @@ def preloaded_python():
         yield
 
 
-def pytest_configure():
-    """Lets programs be interrupted also where the tests run in the background of a shell, which ignores Ctrl-C."""
+def pytest_addoption(parser):
+    """Adds `--tier`."""
+    parser.addoption(
+        "--tier",
+        action="append",
+        choices=[*tiers.TIERS, "all"],
+        help="Tier to run; may be repeated. Default: quick; quick and ci with paths or -k; all with test IDs or -m.",
+    )
+
+
+def pytest_configure(config):
+    """Prepares the processes that tests start."""
+    # A shell's background jobs ignore SIGINT, and their children would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    # With PYTHONDONTWRITEBYTECODE, common in containers, each of them would compile the package again.
+    compileall.compile_dir(config.rootpath / "tfdist_ext", quiet=2)
+
+
+def pytest_collection_modifyitems(config, items):
+    """Deselects the tests of other tiers."""
+    selected = tiers.selected_tiers(config)
+    config.hook.pytest_deselected(items=[item for item in items if tiers.tier_of(item) not in selected])
+    items[:] = [item for item in items if tiers.tier_of(item) in selected]
 
 
 def pytest_collection_finish():

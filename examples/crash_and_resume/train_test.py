@@ -9,7 +9,7 @@ from examples.crash_and_resume import compare
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_killed_and_the_same_bits(tmp_path, monkeypatch):
     monkeypatch.chdir(compare.__file__.rsplit("/examples/", 1)[0])
     # Neither knows of the other, and a worker that starts keeps one core busy.

@@ -17,7 +17,7 @@ def test_a_round_of_the_ledger_ends(name):
     assert chief.round_seconds(chief.POLICIES[name], num_workers=5) > 0
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_a_toy_run(tmp_path):
     path = tmp_path / "results.json"
     command = [sys.executable, "-m", "benchmarks.chief", "--quick", "--json", str(path)]

@@ -36,7 +36,7 @@ def test_trainings_that_differ_are_not_compared():
             fit.check_same_training({"plain": kernel, "ours": wrong})
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_a_toy_run(tmp_path):
     path = tmp_path / "fit.json"
     done = subprocess.run(

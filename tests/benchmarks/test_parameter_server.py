@@ -52,7 +52,7 @@ def test_models_and_ids_are_what_they_are_called():
     assert [len(np.unique(batch)) for batch in small] == [len(np.unique(batch)) for batch in large]
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_a_toy_run(tmp_path):
     path = tmp_path / "parameter_server.json"
     done = subprocess.run(

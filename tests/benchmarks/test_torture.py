@@ -8,7 +8,7 @@ from benchmarks.torture_train import NUM_ROWS
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_six_kills(tmp_path):
     for result in torture.run(num_kills=6, seed=20, folder=tmp_path):
         assert result["problems"] == []

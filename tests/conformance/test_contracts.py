@@ -6,7 +6,7 @@ import pytest
 from tests.conformance import contract_programs
 from tests.conformance.contract_programs import BATCH, KINDS, NUM_ROWS
 from tests.conformance.places import PLACES
-from tests.sweeping import short
+from tests.tiers import short
 from tfdist_ext.testing import WorkerPool
 
 

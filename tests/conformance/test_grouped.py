@@ -1,4 +1,4 @@
-"""A few names of each family under `MirroredStrategy` on 2 devices; `test_sweep` has all names at all places."""
+"""A few names of each family under `MirroredStrategy` on 2 devices; `.ci/full conformance` runs all."""
 
 import keras
 import pytest
@@ -19,7 +19,7 @@ def verdicts():
 
 
 @pytest.mark.parametrize("program", CHOSEN)
-@pytest.mark.sweep
+@pytest.mark.full
 def test_names_of_each_family_are_equal(verdicts, program):
     for name in CHOSEN[program]:
         found = verdicts[PROGRAMS[program].family][name]
@@ -27,7 +27,7 @@ def test_names_of_each_family_are_equal(verdicts, program):
 
 
 @pytest.mark.parametrize("program", [name for name in PROGRAMS if isinstance(PROGRAMS[name], Branches)])
-@pytest.mark.sweep
+@pytest.mark.full
 def test_the_branches_of_a_program_can_be_made(program):
     policy = keras.config.dtype_policy()
     keras.config.set_floatx(PROGRAMS[program].floatx)

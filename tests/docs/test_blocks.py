@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.docs.pages import PAGES, ROOT, commands, read
-from tests.sweeping import short
+from tests.tiers import short
 from tests.unit.cluster.processes import environment_of_a_task
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")

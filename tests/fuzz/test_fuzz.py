@@ -12,7 +12,7 @@ from tests.fuzz import draws, known, programs, script
 from tests.fuzz.found import FOUND
 from tests.fuzz.running import Runner, Verdict
 from tests.fuzz.searching import Search
-from tests.sweeping import short
+from tests.tiers import short
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +30,7 @@ def test_a_program_that_differed_once_is_equal_to_one_device(runner, name):
     assert verdict.kind == "equal", verdict.text
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_programs_of_a_fixed_seed_are_equal_to_one_device(runner):
     # Not seconds but readings of the clock, one for each program: the same programs on any machine.
     clock = itertools.count().__next__
@@ -40,7 +40,7 @@ def test_programs_of_a_fixed_seed_are_equal_to_one_device(runner):
     assert search.counts["equal"] == 2
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_a_planted_fault_is_found_and_its_script_runs(runner, tmp_path):
     """Each weight of the distributed run is moved by 0.01, which shows in the simplest program of all."""
     clock = itertools.count().__next__

@@ -22,7 +22,7 @@ CELL_TIMEOUT_SECONDS = 300
 INSTALLS = "# Installs what this notebook needs, unless it is there"
 
 
-@pytest.fixture(params=[pytest.param(name, marks=[pytest.mark.sweep] * (name in LONG)) for name in NOTEBOOKS])
+@pytest.fixture(params=[pytest.param(name, marks=[pytest.mark.full] * (name in LONG)) for name in NOTEBOOKS])
 def path(request):
     return NOTEBOOKS[request.param]
 

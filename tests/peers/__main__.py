@@ -40,7 +40,9 @@ def results_at(place, folders):
         environ = {
             **os.environ,
             "KERAS_BACKEND": "tensorflow",
-            "PYTHONPATH": str(pathlib.Path(__file__).parents[2]),
+            "PYTHONPATH": os.pathsep.join(
+                filter(None, [str(pathlib.Path(__file__).parents[2]), os.environ.get("PYTHONPATH")])
+            ),
             "TFDIST_EXT_TESTS_PEERS": json.dumps({"place": place, "results": str(results)}),
         }
         command = [sys.executable, "-m", "pytest", "-q", "-c", os.devnull, "--rootdir", empty]

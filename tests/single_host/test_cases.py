@@ -28,7 +28,7 @@ def fit_linear(num_devices, optimizer, x, y, batch_size, loss="mse", **arguments
     return model, history
 
 
-@pytest.mark.parametrize("num_devices", [1, pytest.param(2, marks=pytest.mark.sweep), 4])
+@pytest.mark.parametrize("num_devices", [1, pytest.param(2, marks=pytest.mark.full), 4])
 def test_S1_loss_and_weights_do_not_depend_on_replicas(num_devices):
     # K#19891. Dense(10) on one batch of 12 rows: the gradient of the mean over 12 rows and 10 outputs.
     generator = np.random.default_rng(0)

@@ -114,7 +114,7 @@ def test_f9_a_number_of_the_last_batch_is_no_total():
     assert int(last.numpy()) == 3
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_f9_a_float_step_counter_is_exact_for_thousands_of_steps():
     # 9,990 steps, as in the report: float32 shares of a third made 9,991.2 of them.
     with oracle.mirrored(3).scope():

@@ -9,7 +9,7 @@ import tensorflow as tf
 
 import tfdist_ext
 from tests.single_host import oracle
-from tests.sweeping import short
+from tests.tiers import short
 from tfdist_ext import compat
 
 pytestmark = pytest.mark.usefixtures("float64")

@@ -85,7 +85,7 @@ def assert_same_bits(model, other):
         np.testing.assert_array_equal(value, expected, err_msg=path)
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_fit_that_crashed_on_a_tpu_goes_on_bit_for_bit(monkeypatch, tmp_path):
     strategy = tpu_stand_in.make_strategy(monkeypatch)
     assert isinstance(strategy, tf.distribute.TPUStrategy) and strategy.num_replicas_in_sync == 4
@@ -100,7 +100,7 @@ def test_fit_that_crashed_on_a_tpu_goes_on_bit_for_bit(monkeypatch, tmp_path):
         assert len(copies) == 4 and all((copy == copies[0]).all() for copy in copies)
 
 
-@pytest.mark.parametrize("other", [pytest.param("one_device", marks=pytest.mark.sweep), "mirrored"])
+@pytest.mark.parametrize("other", [pytest.param("one_device", marks=pytest.mark.full), "mirrored"])
 def test_the_state_of_a_tpu_is_restored_elsewhere(monkeypatch, tmp_path, other):
     trained = train(tpu_stand_in.make_strategy(monkeypatch), tmp_path)
     elsewhere = (

@@ -30,6 +30,6 @@ def faults(worker_pool):
 
 
 @pytest.mark.parametrize("program", programs.with_and_without_seeds(programs.COVER))
-@pytest.mark.sweep
+@pytest.mark.full
 def test_f22_rows_and_their_order_are_those_of_one_device(faults, program):
     assert program not in faults

@@ -1,10 +1,10 @@
-"""Every recipe alone, and kinds of steps in pairs, at all places: minutes, with `-m sweep`."""
+"""Every recipe alone, and kinds of steps in pairs, at all places: minutes, with `.ci/full datasets`."""
 
 import pytest
 
 from tests.conformance.datasets import programs, sweep
 
-pytestmark = pytest.mark.sweep
+pytestmark = pytest.mark.full
 
 
 def test_every_public_name_gives_the_rows_of_one_device_or_is_refused_by_name(worker_pool):

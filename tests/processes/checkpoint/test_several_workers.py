@@ -194,7 +194,7 @@ def stock_loop(directory, steps):
         return float(total.numpy())
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_stock_workers_save_and_resume_within_an_epoch(tmp_path):
     # 0 + ... + 39, twice. In processes of their own: a stock strategy cannot be made anew in a process.
     for steps, expected in [(13, None), (99, 1560)]:

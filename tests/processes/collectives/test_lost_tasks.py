@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.sweeping import short
+from tests.tiers import short
 from tests.unit.collectives.groups import free_addresses, names
 
 _PROGRAM = """

@@ -106,7 +106,7 @@ def test_an_unknown_split_is_named():
         digits.load_digits("validation")
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_several_processes_prepare_at_once_and_leave_the_home_alone(tmp_path, monkeypatch):
     for name in ("home", "temporary"):
         (tmp_path / name).mkdir()

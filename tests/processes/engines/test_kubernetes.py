@@ -10,7 +10,7 @@ from examples.crash_and_resume import compare
 from tests.processes.engines.kubelet import Kubelet, action_after
 from tfdist_ext.launch import manifest
 
-pytestmark = [pytest.mark.sweep, pytest.mark.usefixtures("preloaded_python")]
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("preloaded_python")]
 # Two cores are enough for all pods together.
 ONE_THREAD = {"TF_NUM_INTRAOP_THREADS": "1", "TF_CPP_MIN_LOG_LEVEL": "3"}
 

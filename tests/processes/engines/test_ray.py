@@ -9,7 +9,7 @@ from tfdist_ext.errors import StartupTimeoutError, TaskFailedError
 from tfdist_ext.launch import ray as ray_launcher
 
 pytestmark = [
-    pytest.mark.sweep,
+    pytest.mark.full,
     pytest.mark.skipif(
         os.environ.get("TFDIST_EXT_ENGINES") != "1",
         reason="Ray starts a dozen daemons and takes a third of the memory: ask for it with TFDIST_EXT_ENGINES=1.",
@@ -18,12 +18,18 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module")
-def ray():
+def ray(tmp_path_factory):
     """Ray with room for four tasks, whatever this machine has; it ends with the module."""
     import ray
 
     secret = {"TFDIST_EXT_CLUSTER_SECRET": secrets.token_hex(32), "TF_NUM_INTRAOP_THREADS": "1"}
-    ray.init(num_cpus=4, include_dashboard=False, runtime_env={"env_vars": secret})
+    # Without this file Ray queries cloud metadata servers, even if usage statistics are disabled.
+    home = tmp_path_factory.mktemp("home")
+    (home / "ray_bootstrap_config.yaml").write_text("provider: {type: local}")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HOME", str(home))
+        patch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+        ray.init(num_cpus=4, include_dashboard=False, runtime_env={"env_vars": secret})
     yield ray
     ray.shutdown()
 

@@ -13,7 +13,7 @@ from tfdist_ext.launch import manifest
 
 WHY_NOT = slurm_cluster.why_not()
 pytestmark = [
-    pytest.mark.sweep,
+    pytest.mark.full,
     pytest.mark.usefixtures("preloaded_python"),
     pytest.mark.skipif(WHY_NOT is not None, reason=str(WHY_NOT)),
 ]

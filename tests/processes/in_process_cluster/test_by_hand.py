@@ -3,7 +3,7 @@
 import pytest
 
 from tests.processes.in_process_cluster import by_hand_programs as programs
-from tests.sweeping import short
+from tests.tiers import short
 
 
 @pytest.mark.parametrize("num_shards", short([2], [1, 2]))
@@ -18,14 +18,14 @@ def test_every_optimizer_applied_by_hand_in_the_scope_does_what_it_does_on_one_d
             assert difference < 1e-11, name
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_ragged_and_sparse_batches_of_a_generator_give_what_one_device_gives(chief):
     found = chief(programs.odd_batches)
     assert len(found) == len(programs.BATCHES) * len(programs.USES)
     assert {name: difference for name, difference in found.items() if not difference < 1e-12} == {}
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_optimizers_that_look_at_whole_variables_train_sharded_ones_as_one_device_does(chief):
     """The shards are put together and taken apart again: every number goes through the same operations."""
     found = chief(programs.trained_in_shards)

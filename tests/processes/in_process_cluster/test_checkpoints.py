@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from tests.processes.in_process_cluster import checkpoint_programs
-from tests.sweeping import short
+from tests.tiers import short
 from tfdist_ext.checkpoint import verify_resume
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")

@@ -7,7 +7,7 @@ import pytest
 
 from tests import timestamps
 from tests.processes.in_process_cluster import diagnostics_programs as programs
-from tests.sweeping import short
+from tests.tiers import short
 
 
 def check_each_contains_a_stamp(intervals, path):
@@ -37,7 +37,7 @@ def test_forward_passes_and_updates_run_within_their_phases(chief, tmp_path, pol
     assert found["timed_sends"] == found["sent"]
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_both_halves_of_a_push_are_timed(chief, tmp_path):
     """Dice needs the rows of the whole step, so that each worker computes its batch twice."""
     found = chief(

@@ -4,7 +4,7 @@ import pytest
 
 from tests.processes.in_process_cluster import inner_graph_programs as programs
 from tests.single_host.oracle import TOLERANCE
-from tests.sweeping import short
+from tests.tiers import short
 from tfdist_ext.testing import WorkerPool
 
 

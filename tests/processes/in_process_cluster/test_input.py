@@ -76,7 +76,7 @@ def test_d7_the_report_says_on_which_task_the_input_runs(chief):
     )
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_h7_the_chief_keeps_a_bounded_number_of_batches(chief):
     """Two workers may be 4 batches apart, which are 2 * (4 + 1) of the data, and each has one more on its way."""
     result = chief(input_programs.kept_by_the_chief)

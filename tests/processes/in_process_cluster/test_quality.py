@@ -4,7 +4,7 @@ import pytest
 
 from tests.processes.in_process_cluster import quality_programs
 
-pytestmark = pytest.mark.sweep
+pytestmark = pytest.mark.full
 
 
 def test_digits_reach_the_accuracy_of_one_device_under_every_policy(chief):

@@ -42,7 +42,7 @@ def test_f7_compensation_sees_gradients_that_are_not_scaled(chief, counted):
     assert scaled == plain and factor == plain
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_h4_optimizers_that_override_apply_train_as_on_one_device(chief):
     result = chief(programs.of_their_own)
     assert result.keys() == {*programs.OWN, "multi, shards"}

@@ -15,7 +15,7 @@ def test_a_step_that_reads_what_it_applied_runs_as_a_whole_and_is_that_of_one_de
     assert found["eager"] == 0.0
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 @pytest.mark.parametrize("name", programs.CASES)
 def test_every_such_step_is_that_of_one_device_where_steps_are_merged(chief, name):
     assert chief(programs.whole_steps, names=[name], policy="merged 4")[name] < ROUNDINGS

@@ -8,7 +8,7 @@ from tests.processes.lab.tasks import PORT, start_cluster
 from tfdist_ext.testing import lab
 
 pytestmark = [
-    pytest.mark.sweep,
+    pytest.mark.full,
     pytest.mark.usefixtures("preloaded_python"),
     pytest.mark.skipif(lab.why_not() is not None, reason=f"{lab.why_not()}"),
 ]
@@ -81,8 +81,8 @@ def test_a_clock_that_is_an_hour_ahead_changes_nothing(start, places):
 
 
 def wrong_address(hosts, port):
-    """TF_CONFIG has an address that nobody has."""
-    return {"addresses": {"worker:1": f"10.77.0.77:{port}"}}
+    """TF_CONFIG has the address of a host that runs no task."""
+    return {"addresses": {"worker:1": f"{hosts.hosts[3].address}:{port}"}}
 
 
 def wrong_port(hosts, port):
@@ -109,7 +109,7 @@ def test_who_cannot_be_reached_is_named_with_the_address(start, places, words):
     with contextlib.ExitStack() as stack:
         running = []
         for make_wrong in (wrong_address, wrong_port, blocked_port):
-            hosts = stack.enter_context(lab.Lab(3))
+            hosts = stack.enter_context(lab.Lab(4))
             options = make_wrong(hosts, port)
             addresses = {
                 task: f"{hosts.hosts[number].address}:{PORT + place}"
@@ -122,6 +122,6 @@ def test_who_cannot_be_reached_is_named_with_the_address(start, places, words):
             assert 0 not in codes.values(), (make_wrong, codes)
             tasks[leader].wait_for(words.format(f"worker:1 at {address}"), 1.0)
             said = "\n".join(tasks["worker:1"].lines)
-            assert ("10.77.0.77, which is no address of this machine" in said) == (
+            assert (f"{address.partition(':')[0]}, which is no address of this machine" in said) == (
                 make_wrong is wrong_address
             ), said

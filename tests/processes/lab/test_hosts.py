@@ -15,7 +15,7 @@ import pytest
 
 from tfdist_ext.testing import lab
 
-pytestmark = pytest.mark.skipif(lab.why_not() is not None, reason=f"{lab.why_not()}")
+pytestmark = [pytest.mark.full, pytest.mark.skipif(lab.why_not() is not None, reason=f"{lab.why_not()}")]
 
 # Who looks for an address asks again after a second, and forgets what was to go there if nobody has answered three
 # times.

@@ -116,7 +116,7 @@ def test_a_mistake_is_one_message(flags, message, capsys):
 
 
 # `.ci/run` runs it from the wheel too.
-@pytest.mark.sweep
+@pytest.mark.full
 def test_the_real_demo(tmp_path):
     done = subprocess.run(
         [sys.executable, "-m", "tfdist_ext.launch.command", "demo", "--out", str(tmp_path)],

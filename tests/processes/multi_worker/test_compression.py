@@ -72,11 +72,11 @@ def train(name, fraction):
 @pytest.mark.parametrize(
     ("name", "layout"),
     [
-        pytest.param("adam", (2, 1), marks=pytest.mark.sweep),
-        pytest.param("adam", (3, 1), marks=pytest.mark.sweep),
-        pytest.param("sparse", (2, 2), marks=pytest.mark.sweep),
-        pytest.param("steps_per_execution", (2, 1), marks=pytest.mark.sweep),
-        pytest.param("run_eagerly", (2, 1), marks=pytest.mark.sweep),
+        pytest.param("adam", (2, 1), marks=pytest.mark.full),
+        pytest.param("adam", (3, 1), marks=pytest.mark.full),
+        pytest.param("sparse", (2, 2), marks=pytest.mark.full),
+        pytest.param("steps_per_execution", (2, 1), marks=pytest.mark.full),
+        pytest.param("run_eagerly", (2, 1), marks=pytest.mark.full),
         ("mixed_precision", (2, 1)),
     ],
 )
@@ -161,7 +161,7 @@ def descend_from_zero(fraction=0.25, **arguments):
     return descend(make_strategy(compression=compression), num_steps=10, **arguments)
 
 
-@pytest.mark.parametrize("devices", [pytest.param(1, marks=pytest.mark.sweep), 2])
+@pytest.mark.parametrize("devices", [pytest.param(1, marks=pytest.mark.full), 2])
 def test_nothing_is_lost(worker_pool, devices):
     results = worker_pool.run(descend_from_zero, devices=devices)
     assert_identical([result["weights"] for result in results])
@@ -173,7 +173,7 @@ def test_nothing_is_lost(worker_pool, devices):
     np.testing.assert_array_equal(-results[0]["weights"] + left, expected)
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_a_growing_loss_scale_changes_nothing(worker_pool):
     # Powers of two multiply and divide without rounding.
     plain = worker_pool.run(descend_from_zero)
@@ -246,7 +246,7 @@ def train_on_digits(fraction):
     }
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_s23_one_percent_of_the_gradient_trains_digits_nearly_as_well(worker_pool):
     plain, _ = worker_pool.run(train_on_digits, fraction=None)
     results = worker_pool.run(train_on_digits, fraction=0.01)

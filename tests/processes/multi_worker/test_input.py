@@ -99,7 +99,7 @@ KINDS = (
 )  # fmt: skip
 # Each in one of the layouts in the short run.
 READINGS = [
-    pytest.param(name, layout, marks=pytest.mark.sweep if (index + other) % 2 else ())
+    pytest.param(name, layout, marks=pytest.mark.full if (index + other) % 2 else ())
     for index, name in enumerate(KINDS)
     for other, layout in enumerate([(2, 2), (3, 1)])
 ]

@@ -106,7 +106,7 @@ def models_that_are_deleted():
     return left_of_models(make_strategy())
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_h15_models_are_freed_with_their_graphs(worker_pool):
     for left in worker_pool.run(models_that_are_deleted, num_workers=2, devices=2):
         assert left == (0, 0)

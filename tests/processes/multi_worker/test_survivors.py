@@ -186,7 +186,7 @@ def lose_the_last_again_and_again(address_lists, rank):
     return found
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_stopped_in_fit_and_dead_in_evaluate_predict_reduce_and_function(worker_pool):
     address_lists = [free_addresses(count) for count in (6, 5, 4, 3, 2)]
     per_worker = [{"rank": rank} for rank in range(6)]

@@ -8,7 +8,7 @@ from tfdist_ext.cluster import ServingExit
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_a_killed_ps_is_one_typed_error_and_a_killed_chief_ends_the_others():
     # TF#7767. Both clusters are started at once; the second one is looked at when the first one is done.
     with (
@@ -29,7 +29,7 @@ def test_a_killed_ps_is_one_typed_error_and_a_killed_chief_ends_the_others():
         assert dies.exit_code("worker", 0) == dies.exit_code("ps", 0) == ServingExit.CHIEF_LOST == 82
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_a_stopped_ps_is_given_up_after_a_while_and_the_chief_ends():
     with Cluster(num_workers=1, num_ps=2, spare=False) as cluster:
         fact = cluster.run("train_and_stop_a_ps", index=1, patience_seconds=6.0)

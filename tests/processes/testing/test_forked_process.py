@@ -117,7 +117,7 @@ print(parent, worker.pid)
 """
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_nothing_stays_when_the_process_ends():
     done = subprocess.run(
         [sys.executable, "-c", LEAVES_A_WORKER], capture_output=True, text=True, timeout=60, check=True

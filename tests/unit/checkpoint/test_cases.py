@@ -6,7 +6,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist_ext
-from tests.sweeping import short
+from tests.tiers import short
 from tests.unit.checkpoint import jobs
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
 
@@ -135,7 +135,7 @@ def test_c10_loss_scale_and_its_counter(tmp_path):
     assert int(optimizer.step_counter) == 3
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_c11_the_curve_of_a_run_cut_in_three(tmp_path):
     whole = jobs.fit(jobs.manager(tmp_path / "whole"), keras.callbacks.ReduceLROnPlateau("loss", patience=1))
     for steps in (4, 13):

@@ -132,7 +132,7 @@ def test_f16_a_run_that_is_cut_is_the_run_that_was_not(tmp_path, arguments):
         assert checkpoints.state.step == iterations == counts.sum()
 
 
-@pytest.mark.parametrize("first, second", [(1, 4), (4, 3), pytest.param(3, 1, marks=pytest.mark.sweep)])
+@pytest.mark.parametrize("first, second", [(1, 4), (4, 3), pytest.param(3, 1, marks=pytest.mark.full)])
 def test_f16_another_number_of_steps_in_an_execution_reads_each_row_once(tmp_path, first, second):
     trained(tmp_path, cut=6, epochs=2, execution=first)
     counts, iterations, checkpoints = trained(tmp_path, epochs=2, execution=second)

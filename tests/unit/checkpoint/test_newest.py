@@ -99,7 +99,7 @@ def test_f5_the_callback_goes_on_from_a_loop_of_the_users_own(tmp_path):
     assert checkpoints.state.step == 13
 
 
-@pytest.mark.parametrize("interrupt", [4, pytest.param(7, marks=pytest.mark.sweep)])
+@pytest.mark.parametrize("interrupt", [4, pytest.param(7, marks=pytest.mark.full)])
 def test_f5_a_branch_that_is_cut_goes_on_as_itself(tmp_path, interrupt):
     jobs.fit(jobs.manager(tmp_path, keep=LatestN(2)), epochs=2)
     first = jobs.manager(tmp_path, keep=LatestN(2))

@@ -6,7 +6,7 @@ import keras
 import pytest
 import tensorflow as tf
 
-from tests.sweeping import short
+from tests.tiers import short
 from tfdist_ext import errors
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
 

@@ -7,7 +7,7 @@ import keras
 import numpy as np
 import pytest
 
-from tests.sweeping import short
+from tests.tiers import short
 from tests.unit.checkpoint import jobs
 from tfdist_ext import errors
 from tfdist_ext.checkpoint import EverySteps, LatestN
@@ -119,7 +119,7 @@ def results(directory, kind, ours_first, cut=None, epochs=2):
 
 
 @pytest.mark.parametrize(
-    "ours_first", [True, pytest.param(False, marks=pytest.mark.sweep)], ids=["ours first", "ours last"]
+    "ours_first", [True, pytest.param(False, marks=pytest.mark.full)], ids=["ours first", "ours last"]
 )
 def test_f13_a_warm_up_goes_on_from_the_rate_of_the_first_begin(tmp_path, ours_first):
     # One epoch of ten steps: 1.0 * 10 / 35. Cut in its sixth.
@@ -133,7 +133,7 @@ def test_f13_a_warm_up_goes_on_from_the_rate_of_the_first_begin(tmp_path, ours_f
     "kind", short([Anchor], [ScalesTheRate, KnewTheRate, Anchor, FirstBatchesOfAnEpoch, Draws])
 )
 @pytest.mark.parametrize(
-    "ours_first", [True, pytest.param(False, marks=pytest.mark.sweep)], ids=["ours first", "ours last"]
+    "ours_first", [True, pytest.param(False, marks=pytest.mark.full)], ids=["ours first", "ours last"]
 )
 def test_f13_what_begins_change_is_as_without_the_cut(tmp_path, kind, ours_first):
     whole_rates, whole_weights = results(tmp_path / "whole", kind, ours_first)
@@ -195,8 +195,8 @@ class GivesMaxASign(keras.callbacks.EarlyStopping):
 
 # Cut twice is both of the others in one.
 CUTS = [
-    pytest.param([2], id="epoch 1", marks=pytest.mark.sweep),
-    pytest.param([3], id="epoch 2", marks=pytest.mark.sweep),
+    pytest.param([2], id="epoch 1", marks=pytest.mark.full),
+    pytest.param([3], id="epoch 2", marks=pytest.mark.full),
     pytest.param([2, 2], id="twice"),
 ]
 

@@ -38,9 +38,9 @@ def geometric_mean(values):
 @pytest.mark.parametrize(
     "communication, bound",
     [
-        pytest.param(0.3, 1.05, marks=pytest.mark.sweep),
+        pytest.param(0.3, 1.05, marks=pytest.mark.full),
         (1.0, 1.05),
-        pytest.param(3.0, 1.10, marks=pytest.mark.sweep),
+        pytest.param(3.0, 1.10, marks=pytest.mark.full),
     ],
 )
 def test_against_every_placement(communication, bound, capsys):

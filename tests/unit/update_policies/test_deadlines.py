@@ -226,7 +226,7 @@ SHORT = REFERENCE[1], REFERENCE[3]
 
 @pytest.mark.parametrize("late", ["wait", "merge"])
 @pytest.mark.parametrize(
-    "case", [pytest.param(case, marks=() if case in SHORT else pytest.mark.sweep) for case in REFERENCE]
+    "case", [pytest.param(case, marks=() if case in SHORT else pytest.mark.full) for case in REFERENCE]
 )
 def test_reference_simulation(case, late):
     num_workers, bound, slowness, waiting, merging = case

@@ -27,7 +27,7 @@ def begin(cluster, host, timeout_seconds):
     host.unplug()
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_a_link_that_is_cut_for_ten_seconds_costs_no_row_and_none_counts_twice():
     with lab.Lab(2) as hosts, cluster_on(hosts.hosts) as cluster:
         begin(cluster, hosts.hosts[0], 600.0)
@@ -39,7 +39,7 @@ def test_a_link_that_is_cut_for_ten_seconds_costs_no_row_and_none_counts_twice()
     assert fact["total"]["applied"] == 500
 
 
-@pytest.mark.sweep
+@pytest.mark.full
 def test_a_link_that_stays_cut_ends_both_sides_after_the_time_that_both_were_given():
     with lab.Lab(2) as hosts, cluster_on(hosts.hosts, timeout_seconds=12.0) as cluster:
         begin(cluster, hosts.hosts[0], 12.0)
