@@ -43,6 +43,12 @@ def pytest_configure(config):
     compileall.compile_dir(config.rootpath / "tfdist_ext", quiet=2)
 
 
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_setupnodes():
+    """Imports TensorFlow once for the programs of all pytest-xdist workers."""
+    preloaded.share_with_children()
+
+
 def pytest_collection_modifyitems(config, items):
     """Deselects the tests of other tiers."""
     selected = tiers.selected_tiers(config)

@@ -31,7 +31,6 @@ def in_double_precision(directory, epochs):
         keras.config.set_floatx("float32")
 
 
-@pytest.mark.full
 def test_synchronous_steps_are_those_of_one_device(worker_pool, tmp_path):
     one, two = str(tmp_path / "one"), str(tmp_path / "two")
     run = functools.partial(worker_pool.run, in_double_precision, timeout_seconds=200)

@@ -14,7 +14,6 @@ POLICIES = ["one device", "synchronous", "backup", "bounded 16", "asynchronous"]
 JOB = train.Job(num_pushes=240, delay_seconds=0.004, slow_factor=20.0, measure_every_seconds=1.0)
 
 
-@pytest.mark.full
 def test_every_policy_reaches_the_log_loss_of_one_device():
     """A quarter of the rows that the README's margin was measured on: fewer rows leave all policies closer together.
 

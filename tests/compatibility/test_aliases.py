@@ -26,7 +26,7 @@ from tfdist_ext.update_policies import (
     Synchronous,
 )
 
-pytestmark = pytest.mark.filterwarnings("error:tfdist_ext:DeprecationWarning")
+pytestmark = [pytest.mark.quick, pytest.mark.filterwarnings("error:tfdist_ext:DeprecationWarning")]
 
 
 @contextlib.contextmanager

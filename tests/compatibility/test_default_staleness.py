@@ -8,6 +8,8 @@ from tfdist_ext.diagnostics.analysis.split import split_of
 from tfdist_ext.testing import LedgerChaos
 from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, Policy
 
+pytestmark = pytest.mark.quick
+
 
 def update_counts(policy: Policy) -> set[int]:
     """Returns the numbers of updates that 40 batches produce in several random arrival orders."""

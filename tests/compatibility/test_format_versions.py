@@ -9,6 +9,8 @@ from tfdist_ext.diagnostics.recording.files import read_records
 from tfdist_ext.launch import command
 from tfdist_ext.placement import PlacementTable, Plan
 
+pytestmark = pytest.mark.quick
+
 PLAN = Plan(devices={"a": "CPU:0"}, method="greedy", predicted_seconds=1.0, cut_bytes=0)
 TABLE = PlacementTable.largest_first({"kernel": 8, "bias": 4}, 2)
 

@@ -9,7 +9,7 @@ import pytest
 from tests.compatibility import api_snapshot
 from tfdist_ext import deprecated
 
-pytestmark = pytest.mark.filterwarnings("ignore:tfdist_ext:DeprecationWarning")
+pytestmark = [pytest.mark.quick, pytest.mark.filterwarnings("ignore:tfdist_ext:DeprecationWarning")]
 LINES = api_snapshot.SNAPSHOT.read_text().splitlines()
 
 

@@ -9,7 +9,6 @@ import sys
 import pytest
 
 from tests.docs.pages import PAGES, ROOT, commands, read
-from tests.tiers import short
 from tests.unit.cluster.processes import environment_of_a_task
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
@@ -52,11 +51,14 @@ def test_pages_have_code_and_no_other_languages():
         assert set(page.languages) <= LANGUAGES, page.path
 
 
-OF_README = [program for program in PROGRAMS if program.page == "README.md"]
+def tier_of(page):
+    return pytest.mark.quick if page == "README.md" else pytest.mark.full
 
 
 @pytest.mark.parametrize(
-    "program", short(OF_README, PROGRAMS), ids=[f"{program.page}:{program.line}" for program in PROGRAMS]
+    "program",
+    [pytest.param(program, marks=tier_of(program.page)) for program in PROGRAMS],
+    ids=[f"{program.page}:{program.line}" for program in PROGRAMS],
 )
 def test_python_runs(program, tmp_path):
     # As many empty lines as put each line where an error message can name it.
@@ -68,11 +70,14 @@ def test_python_runs(program, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("page", "line", "command"), COMMANDS, ids=[f"{page.path}:{line}" for page, line, _ in COMMANDS]
+    ("page", "line", "command"),
+    [
+        pytest.param(page, line, command, marks=tier_of(page.path), id=f"{page.path}:{line}")
+        for page, line, command in COMMANDS
+        if command not in RUN_BY_CI
+    ],
 )
 def test_commands_run(page, line, command, tmp_path):
-    if command in RUN_BY_CI:
-        return
     words = shlex.split(command)
     assert words[0] in ("tfdist-ext", "python"), f"{page.path}:{line}: who runs `{command}`?"
     programs = {"tfdist-ext": [sys.executable, "-m", "tfdist_ext.launch.command"], "python": [sys.executable]}

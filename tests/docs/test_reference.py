@@ -20,7 +20,6 @@ pytestmark = pytest.mark.usefixtures("preloaded_python")
 ROOT = pathlib.Path(__file__).parents[2]
 
 
-@pytest.mark.full
 def test_the_documentation_builds_without_warnings(tmp_path):
     done = subprocess.run(
         [sys.executable, "-m", "sphinx", "-q", "-W", "--keep-going", "-b", "text", "docs", str(tmp_path)],

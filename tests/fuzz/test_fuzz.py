@@ -1,4 +1,4 @@
-"""The fuzzer: a few programs in every test run, and that it would find a fault."""
+"""The fuzzer: the programs that it found, and that it would find a fault."""
 
 import dataclasses
 import itertools

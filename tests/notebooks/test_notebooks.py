@@ -16,13 +16,11 @@ pytestmark = pytest.mark.usefixtures("preloaded_python")
 
 FOLDER = pathlib.Path(__file__).parents[2] / "notebooks"
 NOTEBOOKS = {path.stem: path for path in sorted(FOLDER.glob("*.ipynb"))}
-# One of each length in the test command.
-LONG = ("synchronous_and_asynchronous", "crash_and_resume", "colab_tpu", "why_is_it_slow")
 CELL_TIMEOUT_SECONDS = 300
 INSTALLS = "# Installs what this notebook needs, unless it is there"
 
 
-@pytest.fixture(params=[pytest.param(name, marks=[pytest.mark.full] * (name in LONG)) for name in NOTEBOOKS])
+@pytest.fixture(params=NOTEBOOKS)
 def path(request):
     return NOTEBOOKS[request.param]
 
@@ -67,6 +65,7 @@ def executed(path):
     return notebook
 
 
+@pytest.mark.full
 def test_runs_from_its_first_to_its_last_cell_and_draws(path, jupyter_folders):
     outputs = [output for cell in executed(path).cells for output in cell.get("outputs", [])]
     assert any("image/png" in output.get("data", {}) for output in outputs), "no plot"
@@ -90,6 +89,7 @@ def test_there_are_notebooks():
     }  # fmt: skip
 
 
+@pytest.mark.full
 def test_a_cell_that_fails_is_shown(tmp_path, jupyter_folders):
     cells = [
         nbformat.v4.new_code_cell("kept = 1"),

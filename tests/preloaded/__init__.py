@@ -22,6 +22,7 @@ from tfdist_ext.cluster import environment
 FOLDER = pathlib.Path(__file__).parent
 # Programs hash texts differently, as when each is started by itself: what depends on the order of a set shows.
 _HASH_SEEDS = ("1", "2")
+_SHARED = "PRELOADED_PYTHON_SERVERS"
 
 
 @contextlib.contextmanager
@@ -43,9 +44,16 @@ def pid_of(process):
     return process
 
 
+def share_with_children():
+    """Starts the fork servers and lets pytest-xdist workers use them instead of starting their own."""
+    os.environ[_SHARED] = os.pathsep.join(_servers())
+
+
 @functools.cache
 def _servers():
     """Starts the processes that fork, and returns the paths of their sockets; they end with this process."""
+    if _SHARED in os.environ:
+        return os.environ[_SHARED].split(os.pathsep)
     folder = tempfile.TemporaryDirectory(prefix="preloaded-")
     atexit.register(folder.cleanup)
     return [_start(os.path.join(folder.name, seed), seed) for seed in _HASH_SEEDS]

@@ -95,7 +95,8 @@ def test_S4_empty_replica_with_a_loss_that_divides_by_its_size():
     assert history["loss"] == [5.0]  # Mean of the two batches' losses: 1 and 9.
 
 
-def test_S6_metrics_stay_finite_and_equal_over_2000_steps():
+@pytest.mark.full
+def test_metrics_stay_finite_and_equal_over_2000_steps():
     # K#21467. All-integer sums below 2**24 are exact in float32, so the values must be equal to the last bit.
     model, history = fit_linear(
         2, lambda: keras.optimizers.SGD(0.0), [1] * 4001, [0, 1, 1, 1] * 1000 + [1], 2,

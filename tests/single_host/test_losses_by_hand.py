@@ -150,7 +150,7 @@ def logs_of_masked_rows(strategy, metric, batch_size, weighted):
     return logs[metric.__name__][0]
 
 
-@pytest.mark.parametrize("weighted", [False, True])
+@pytest.mark.parametrize("weighted", short([True], [False, True]))
 @pytest.mark.parametrize(
     ("metric", "batch_size"), [(relative_to_mean, 4), (mean_of_batch, 1), (root_of_mean, 1)]
 )

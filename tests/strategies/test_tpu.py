@@ -101,6 +101,7 @@ def test_fit_that_crashed_on_a_tpu_goes_on_bit_for_bit(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize("other", [pytest.param("one_device", marks=pytest.mark.full), "mirrored"])
+@pytest.mark.ci
 def test_the_state_of_a_tpu_is_restored_elsewhere(monkeypatch, tmp_path, other):
     trained = train(tpu_stand_in.make_strategy(monkeypatch), tmp_path)
     elsewhere = (
@@ -116,6 +117,7 @@ def test_the_state_of_a_tpu_is_restored_elsewhere(monkeypatch, tmp_path, other):
     assert_same_bits(model, trained)
 
 
+@pytest.mark.ci
 def test_the_state_of_one_device_is_restored_on_a_tpu(monkeypatch, tmp_path):
     trained = train(tf.distribute.get_strategy(), tmp_path)
     strategy = tpu_stand_in.make_strategy(monkeypatch)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.cluster.processes import environment_of_a_task
 
-pytestmark = [pytest.mark.full, pytest.mark.usefixtures("preloaded_python")]
+pytestmark = pytest.mark.usefixtures("preloaded_python")
 
 
 @pytest.fixture

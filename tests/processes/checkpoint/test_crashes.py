@@ -14,6 +14,7 @@ import sys
 import pytest
 
 from tests.processes.checkpoint.power import PoweredDisk
+from tests.tiers import short
 from tests.unit.checkpoint.disks import (
     SCENARIOS,
     TEN,
@@ -91,8 +92,8 @@ def test_a_power_failure_at_any_call_leaves_the_old_or_the_new_checkpoint(scenar
             assert number < total or left == states[-1]
 
 
-@pytest.mark.parametrize("name", [*SAVES, "delete_oldest"])
-def test_c18_kill_9_during_a_save(name, tmp_path):
+@pytest.mark.parametrize("name", short(list(SAVES)[:1], [*SAVES, "delete_oldest"]))
+def test_kill_9_during_a_save(name, tmp_path):
     prepare, _, states = SCENARIOS[name]
     total = num_calls(name, str(tmp_path / "dry run"))
     for number in range(total):

@@ -14,6 +14,7 @@ import keras
 import pytest
 import tensorflow as tf
 
+from tests.tiers import short
 from tests.unit.checkpoint import jobs
 from tests.unit.checkpoint.disks import WatchedFileSystem, failing_at
 from tfdist_ext import errors, events
@@ -181,7 +182,7 @@ def assert_harmless(job, path, error, newest=2):
     assert job.checkpoints.steps() == [*range(1, newest + 1), 4]
 
 
-@pytest.mark.parametrize("error_number", ERRORS)
+@pytest.mark.parametrize("error_number", short(list(ERRORS)[:1], ERRORS))
 @pytest.mark.parametrize("asynchronous", [True, False])
 def test_a_disk_that_is_full_or_read_only_is_told_once_and_harms_nothing(path, error_number, asynchronous):
     """Each of the calls of a save fails in turn."""
@@ -232,6 +233,7 @@ def test_the_same_where_tensorflow_or_the_early_flush_meets_it(path, monkeypatch
     assert_harmless(job, path, caught.value)
 
 
+@pytest.mark.full
 def test_a_disk_that_is_really_full(tmp_path):
     """In a child, on a disk of 1 MB of its own if the system lets it have one; else its file system says so."""
     command = [sys.executable, "-m", "tests.processes.checkpoint.full_disk_program", str(tmp_path / "disk")]

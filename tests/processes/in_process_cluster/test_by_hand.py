@@ -3,10 +3,10 @@
 import pytest
 
 from tests.processes.in_process_cluster import by_hand_programs as programs
-from tests.tiers import short
 
 
-@pytest.mark.parametrize("num_shards", short([2], [1, 2]))
+@pytest.mark.parametrize("num_shards", [1, 2])
+@pytest.mark.full
 def test_every_optimizer_applied_by_hand_in_the_scope_does_what_it_does_on_one_device(chief, num_shards):
     """Five numbers behind the point less than double precision has: sums in another order, nothing else."""
     found = chief(programs.by_hand, num_shards=num_shards)

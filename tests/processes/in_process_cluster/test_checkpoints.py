@@ -86,7 +86,8 @@ def test_c15_a_custom_loop_of_scheduled_steps_goes_on_with_other_workers(chief, 
     assert second["version"] == 24
 
 
-def test_c11_in_new_processes_the_cut_run_has_the_same_rows_logs_and_state():
+@pytest.mark.full
+def test_in_new_processes_the_cut_run_has_the_same_rows_logs_and_state():
     """Cut in the second epoch of 3 rounds; also the accounts, the leases and every random stream are compared."""
     report = verify_resume("tests.processes.in_process_cluster.resume_states:synchronous_state", k=5, n=3)
     assert report.is_exact, report.first_difference

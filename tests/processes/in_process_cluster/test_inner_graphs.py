@@ -21,7 +21,8 @@ def test_f1_a_layer_that_is_a_function_is_traced_for_each_use(chief):
     assert max(chief(programs.traced_again)) < TOLERANCE
 
 
-def test_f1_a_large_table_that_is_read_in_a_loop_trains(chief):
+@pytest.mark.full
+def test_a_large_table_that_is_read_in_a_loop_trains(chief):
     result = chief(programs.table_in_a_loop)
     assert max(result.values()) < TOLERANCE
 
@@ -53,6 +54,7 @@ def test_functions_that_are_named_by_their_content_stay_for_the_next_model(chief
     assert chief(programs.freed_function_of_an_old_kind) == [True, True]
 
 
+@pytest.mark.full
 def test_functions_that_are_named_by_their_content_reach_a_cluster_that_comes_after_them():
     """The loops of CTC have the same names on one device, where TensorFlow has sent them to nobody."""
     with WorkerPool() as pool:

@@ -41,6 +41,7 @@ def test_each_step_is_that_of_the_textbook(chief, line_search):
 
 
 @pytest.mark.parametrize("reduction", ["sum_over_batch_size", "sum"])
+@pytest.mark.full
 def test_the_optimum_is_that_of_scipy(chief, reduction):
     """Both stop where no element of the gradient is above 1e-9; the curvature of the loss there is above 2^-7."""
     of_sums = reduction == "sum"
@@ -55,12 +56,14 @@ def test_the_optimum_is_that_of_scipy(chief, reduction):
     assert result["history"]["binary_accuracy"][-1] == pytest.approx(right.mean(), abs=1e-12)
 
 
+@pytest.mark.full
 def test_tables_networks_and_steps_of_ones_own_reach_a_lower_loss_and_it_is_the_one_of_evaluate(chief):
     for name, outcome in chief(lbfgs_programs.kinds_of_models).items():
         assert outcome["reached"] < 0.8 * outcome["before"], name
         assert outcome["seen"] == pytest.approx(outcome["reached"], abs=1e-12), name
 
 
+@pytest.mark.full
 def test_the_same_rows_have_the_same_minimum_however_they_come(chief):
     """It stops where a step of length d would lower the loss by less than its rounding.
 
@@ -71,6 +74,7 @@ def test_the_same_rows_have_the_same_minimum_however_they_come(chief):
         np.testing.assert_allclose(weights, result["best"], rtol=0, atol=3e-8, err_msg=name)
 
 
+@pytest.mark.full
 def test_a_dataset_of_the_caller_is_left_as_it_was(chief):
     """A filter that draws may leave other batches in the next pass, which `fit` must find."""
     assert chief(lbfgs_programs.distributed) == [None, None]

@@ -34,19 +34,6 @@ def test_bounded_staleness_0_is_the_one_device_run(chief):
     assert result["statistics"]["ages"] == {"0": 18}
 
 
-def test_p3_synchronous_is_the_one_device_run_on_the_batches_of_a_round(chief):
-    """Two batches of 4 make one of 8; the last round has 4 + 2 rows, so that pushes of unequal size are averaged."""
-    result = chief(
-        programs.against_one_device,
-        policy="synchronous",
-        randomness=False,
-        batch_size=4,
-        one_device_batch_size=8,
-    )
-    assert_same(result["distributed"], result["alone"], oracle.TOLERANCE)
-    assert result["statistics"]["ages"] == {"0": 18}
-
-
 def test_p3_synchronous_equals_all_reduce_with_normalization_and_dropout(chief, worker_pool):
     """Each worker's dropout mask is that of the replica with its sub-batch."""
     actual = chief(programs.synchronous_with_randomness)

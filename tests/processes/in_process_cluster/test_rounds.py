@@ -1,6 +1,7 @@
 """F19: in a round of several batches every loss is that of one device on all their rows, whatever it is."""
 
 import numpy as np
+import pytest
 
 from tests.processes.in_process_cluster import round_programs as programs
 from tests.single_host import oracle
@@ -23,11 +24,13 @@ def test_f19_a_custom_loop_in_rounds(chief):
     assert chief(programs.custom_loop) <= oracle.TOLERANCE
 
 
-def test_f19_batches_that_the_chief_sends_in_rounds(chief):
+@pytest.mark.full
+def test_batches_that_the_chief_sends_in_rounds(chief):
     assert chief(programs.fed_by_the_chief) <= oracle.TOLERANCE
 
 
-def test_f19_both_halves_draw_the_same_random_numbers(chief):
+@pytest.mark.full
+def test_both_halves_draw_the_same_random_numbers(chief):
     one, other = chief(programs.dropped_units)
     for a, b in zip(one, other, strict=True):
         np.testing.assert_array_equal(a, b)

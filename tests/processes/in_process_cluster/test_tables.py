@@ -5,10 +5,11 @@ import pytest
 
 from tests.processes.in_process_cluster import table_programs
 from tests.single_host import oracle
+from tests.tiers import short
 
 
 @pytest.mark.parametrize("num_shards", [pytest.param(1, marks=pytest.mark.full), 2])
-@pytest.mark.parametrize("optimizer", sorted(table_programs.OPTIMIZERS))
+@pytest.mark.parametrize("optimizer", short(["sgd", "adagrad", "clipped"], sorted(table_programs.OPTIMIZERS)))
 def test_a_table_trains_as_with_the_gradient_of_all_its_rows(chief, optimizer, num_shards):
     result = chief(table_programs.against_a_dense_gradient, optimizer=optimizer, num_shards=num_shards)
     assert result["shards"] == num_shards

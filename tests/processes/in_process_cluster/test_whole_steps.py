@@ -21,6 +21,7 @@ def test_every_such_step_is_that_of_one_device_where_steps_are_merged(chief, nam
     assert chief(programs.whole_steps, names=[name], policy="merged 4")[name] < ROUNDINGS
 
 
+@pytest.mark.full
 def test_a_round_of_two_batches_is_one_step_on_both(chief):
     """On one device the batches are twice as large: 5 batches of 5 rows make rounds of 10, 10 and 3."""
     found = chief(

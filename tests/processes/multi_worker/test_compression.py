@@ -80,6 +80,7 @@ def train(name, fraction):
         ("mixed_precision", (2, 1)),
     ],
 )
+@pytest.mark.full
 def test_everything_sent_is_no_compression(worker_pool, name, layout):
     num_workers, devices = layout
     job = {"num_workers": num_workers, "devices": devices, "name": name}

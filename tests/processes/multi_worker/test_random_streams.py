@@ -2,7 +2,6 @@
 
 import keras
 import numpy as np
-import pytest
 import tensorflow as tf
 
 from tests.processes.multi_worker.agreement import assert_identical, make_strategy
@@ -26,7 +25,6 @@ def train_with_dropout(seed=9):
     return {"weights": model.get_weights(), "history": history}
 
 
-@pytest.mark.full
 def test_dropout_is_the_same_for_1x4_2x2_and_4x1(worker_pool):
     runs = []
     for num_workers, devices in [(1, 4), (2, 2), (4, 1)]:

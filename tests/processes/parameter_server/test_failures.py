@@ -92,6 +92,7 @@ def test_evaluate_and_predict_count_every_row_once_and_keep_the_order(cluster):
     cluster.restart("worker", 1)
 
 
+@pytest.mark.full
 def test_a_worker_killed_within_a_gradient_changes_no_bit_of_what_l_bfgs_finds(cluster):
     cluster.begin("minimize_while_a_worker_dies")
     cluster.wait_for("signalled 1")
@@ -182,6 +183,7 @@ def test_a_stopped_ps_is_waited_for_and_named(cluster):
     assert (facts["total"]["applied"], facts["total"]["lost"]) == (20, 0)
 
 
+@pytest.mark.full
 def test_the_chief_ends_by_itself_though_a_worker_was_stopped_and_nobody_has_noticed():
     with Cluster(spare=False) as cluster:
         assert cluster.run("train_and_stop_a_worker") == [1.0]

@@ -8,7 +8,6 @@ from tfdist_ext.cluster import ServingExit
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
 
-@pytest.mark.full
 def test_a_killed_ps_is_one_typed_error_and_a_killed_chief_ends_the_others():
     # TF#7767. Both clusters are started at once; the second one is looked at when the first one is done.
     with (

@@ -81,7 +81,8 @@ def test_c6_sigterm_at_a_worker_makes_the_chief_save_and_everybody_end_with_143(
     assert saved_steps(tmp_path)[-1] >= 25
 
 
-def test_c6_a_chief_killed_in_mid_epoch_starts_again_and_every_row_is_applied_once_an_epoch(tmp_path):
+@pytest.mark.quick
+def test_a_chief_killed_in_mid_epoch_starts_again_and_every_row_is_applied_once_an_epoch(tmp_path):
     """80 rows in 40 batches; killed in the second epoch, with a batch in flight."""
     with Job(tmp_path, step=55) as job:
         job.read("at the step")

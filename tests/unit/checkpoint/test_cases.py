@@ -10,6 +10,8 @@ from tests.tiers import short
 from tests.unit.checkpoint import jobs
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
 
+pytestmark = pytest.mark.ci
+
 
 def mirrored():
     return tfdist_ext.MirroredStrategy(["CPU:0", "CPU:1"])
@@ -31,7 +33,7 @@ STRATEGIES = {
 
 
 @pytest.mark.parametrize("before", short(["ours"], ["none", "ours", "stock"]))
-def test_c1_c2_from_any_strategy_into_any_other(tmp_path, before):
+def test_from_any_strategy_into_any_other(tmp_path, before):
     first = jobs.manager(tmp_path, scoped(STRATEGIES[before]()), save=EverySteps(5))
     assert jobs.fit(first, jobs.Interrupt(before_batch=5)) is None
     saved = jobs.values(first.state)
@@ -48,7 +50,7 @@ def local_rows(strategy, batch):
     return np.concatenate([part.numpy() for part in strategy.experimental_local_results(batch)]).tolist()
 
 
-def test_c3_a_distributed_iterator_in_a_stock_checkpoint_goes_on_with_the_first_unseen_row(tmp_path):
+def test_a_distributed_iterator_in_a_stock_checkpoint_goes_on_with_the_first_unseen_row(tmp_path):
     strategy = mirrored()
     dataset = strategy.experimental_distribute_dataset(tf.data.Dataset.range(24).batch(4))
     iterator = iter(dataset)
@@ -61,7 +63,7 @@ def test_c3_a_distributed_iterator_in_a_stock_checkpoint_goes_on_with_the_first_
 
 
 @pytest.mark.parametrize("how", ["replay", "iterator"])
-def test_c4_rows_that_were_prefetched_and_not_used_are_not_lost(tmp_path, how):
+def test_rows_that_were_prefetched_and_not_used_are_not_lost(tmp_path, how):
     def epochs(steps):
         """Returns the rows of each batch that a loop over two passes takes, at most so many."""
         strategy = mirrored()
@@ -96,7 +98,7 @@ def test_c4_rows_that_were_prefetched_and_not_used_are_not_lost(tmp_path, how):
         ]
 
 
-def test_c6_an_epoch_goes_on_with_its_next_batch_and_shows_all_its_steps(tmp_path, capsys):
+def test_an_epoch_goes_on_with_its_next_batch_and_shows_all_its_steps(tmp_path, capsys):
     assert jobs.fit(jobs.manager(tmp_path), jobs.Interrupt(steps=18)) is None
     seen = jobs.Seen()
     again = jobs.manager(tmp_path)
@@ -108,7 +110,7 @@ def test_c6_an_epoch_goes_on_with_its_next_batch_and_shows_all_its_steps(tmp_pat
     assert "8/10" in shown and "10/10" in shown and "/20" not in shown and "Epoch 2/3" in shown
 
 
-def test_c7_the_second_run_does_the_epochs_that_are_left(tmp_path):
+def test_the_second_run_does_the_epochs_that_are_left(tmp_path):
     assert jobs.fit(jobs.manager(tmp_path, save=EverySteps(10)), jobs.Interrupt(epochs=5), epochs=10) is None
     seen = jobs.Seen()
     history = jobs.fit(jobs.manager(tmp_path), seen, epochs=10)
@@ -125,7 +127,7 @@ def scaled():
     return jobs.network(optimizer)
 
 
-def test_c10_loss_scale_and_its_counter(tmp_path):
+def test_loss_scale_and_its_counter(tmp_path):
     assert jobs.fit(jobs.manager(tmp_path, scaled()), jobs.Interrupt(steps=8)) is None
     again = jobs.manager(tmp_path, scaled())
     again.restore_or_initialize()
@@ -136,7 +138,7 @@ def test_c10_loss_scale_and_its_counter(tmp_path):
 
 
 @pytest.mark.full
-def test_c11_the_curve_of_a_run_cut_in_three(tmp_path):
+def test_the_curve_of_a_run_cut_in_three(tmp_path):
     whole = jobs.fit(jobs.manager(tmp_path / "whole"), keras.callbacks.ReduceLROnPlateau("loss", patience=1))
     for steps in (4, 13):
         keras.backend.clear_session()
@@ -147,7 +149,7 @@ def test_c11_the_curve_of_a_run_cut_in_three(tmp_path):
     assert jobs.fit(jobs.manager(tmp_path / "cut"), plateau) == whole
 
 
-def test_c17_an_optimizer_that_is_not_built_yet(tmp_path):
+def test_an_optimizer_that_is_not_built_yet(tmp_path):
     first = jobs.manager(tmp_path)
     assert jobs.fit(first, jobs.Interrupt(steps=4)) is None
     model = jobs.network()

@@ -9,6 +9,8 @@ import tensorflow as tf
 
 from tfdist_ext.checkpoint import EverySteps, LatestN, TrainingCheckpointManager, TrainingState
 
+pytestmark = pytest.mark.ci
+
 BATCHES = 22
 
 
@@ -97,7 +99,7 @@ def trained(
     return model.get_weights()[0][:, 0], int(model.optimizer.iterations), checkpoints
 
 
-def test_f16_a_short_last_execution_counts_as_the_steps_that_it_had(tmp_path):
+def test_a_short_last_execution_counts_as_the_steps_that_it_had(tmp_path):
     # Epochs of 22 steps: executions of 4, 4, 4, 4, 4 and 2.
     counts, iterations, checkpoints = trained(tmp_path, eagerly=False)
     ends = [0, 4, 8, 12, 16, 20]
@@ -112,15 +114,15 @@ def test_f16_a_short_last_execution_counts_as_the_steps_that_it_had(tmp_path):
     "arguments",
     [
         {"length": "unknown", "cut": 9},
-        {"kind": TwoOptimizers, "length": "unknown", "cut": 8},
-        {"execution": 5, "cut": 7},
+        pytest.param({"kind": TwoOptimizers, "length": "unknown", "cut": 8}, marks=pytest.mark.full),
+        pytest.param({"execution": 5, "cut": 7}, marks=pytest.mark.full),
         # An epoch of 9 steps is three executions of four; the sixth has but two left, the seventh begins a pass.
         {"steps_per_epoch": 9, "epochs": 4, "cut": 8},
-        {"execution": 50, "cut": 1},
+        pytest.param({"execution": 50, "cut": 1}, marks=pytest.mark.full),
     ],
     ids=["unknown length", "two applications a step", "five", "epochs of nine", "more than there are"],
 )
-def test_f16_a_run_that_is_cut_is_the_run_that_was_not(tmp_path, arguments):
+def test_a_run_that_is_cut_is_the_run_that_was_not(tmp_path, arguments):
     cut = arguments.pop("cut")
     whole, iterations, reference = trained(tmp_path / "whole", **arguments)
     trained(tmp_path / "cut", cut=cut, **arguments)
@@ -133,7 +135,7 @@ def test_f16_a_run_that_is_cut_is_the_run_that_was_not(tmp_path, arguments):
 
 
 @pytest.mark.parametrize("first, second", [(1, 4), (4, 3), pytest.param(3, 1, marks=pytest.mark.full)])
-def test_f16_another_number_of_steps_in_an_execution_reads_each_row_once(tmp_path, first, second):
+def test_another_number_of_steps_in_an_execution_reads_each_row_once(tmp_path, first, second):
     trained(tmp_path, cut=6, epochs=2, execution=first)
     counts, iterations, checkpoints = trained(tmp_path, epochs=2, execution=second)
     np.testing.assert_array_equal(counts, np.full(BATCHES, 2.0))

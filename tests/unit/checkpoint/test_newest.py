@@ -9,6 +9,8 @@ from tests.unit.checkpoint.disks import intact, save
 from tfdist_ext.checkpoint import BestN, EverySteps, LatestN, TrainingCheckpointManager, TrainingState
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
 
+pytestmark = pytest.mark.ci
+
 
 def counting(directory, **arguments):
     """Returns a manager, and the variable that its checkpoints hold."""
@@ -32,7 +34,7 @@ def newest(directory):
     return checkpoints.restore_or_initialize().step, int(counter)
 
 
-def test_f5_after_a_restore_by_hand_what_is_saved_stays(tmp_path):
+def test_after_a_restore_by_hand_what_is_saved_stays(tmp_path):
     saved(tmp_path, [8, 9, 10], keep=LatestN(3))
     checkpoints, counter = counting(tmp_path, keep=LatestN(3))
     assert checkpoints.restore_or_initialize(8).step == 8
@@ -43,14 +45,14 @@ def test_f5_after_a_restore_by_hand_what_is_saved_stays(tmp_path):
     assert newest(tmp_path) == (9, 90)
 
 
-def test_f5_a_new_run_in_a_folder_that_is_not_empty_keeps_its_own(tmp_path):
+def test_a_new_run_in_a_folder_that_is_not_empty_keeps_its_own(tmp_path):
     saved(tmp_path, [8, 9, 10], keep=LatestN(3))
     # By hand: each save keeps the three that were committed last.
     assert saved(tmp_path, [1, 2, 3, 4, 5], keep=LatestN(3)).steps() == [3, 4, 5]
     assert newest(tmp_path) == (5, 5)
 
 
-def test_f5_the_callback_does_not_undo_a_restore_by_hand(tmp_path):
+def test_the_callback_does_not_undo_a_restore_by_hand(tmp_path):
     jobs.fit(jobs.manager(tmp_path, save=EverySteps(1), keep=LatestN(99)), epochs=2)
     again = jobs.manager(tmp_path, save=EverySteps(500), keep=LatestN(99))
     assert again.restore_or_initialize(8).step == 8
@@ -61,13 +63,13 @@ def test_f5_the_callback_does_not_undo_a_restore_by_hand(tmp_path):
 
 
 # --- More of the kind ------------------------------------------------------------------------------------------------
-def test_f5_the_only_one_kept_is_the_last_one_committed(tmp_path):
+def test_the_only_one_kept_is_the_last_one_committed(tmp_path):
     saved(tmp_path, [1000], keep=LatestN(1))
     assert saved(tmp_path, [3], keep=LatestN(1)).steps() == [3]
     assert newest(tmp_path) == (3, 3)
 
 
-def test_f5_a_clock_that_went_back_does_not_make_the_newest_old(tmp_path):
+def test_a_clock_that_went_back_does_not_make_the_newest_old(tmp_path):
     directory = CheckpointDirectory(tmp_path)
     save(directory, 10, "a", created=5000.0)
     save(directory, 4, "b", created=100.0)
@@ -75,14 +77,14 @@ def test_f5_a_clock_that_went_back_does_not_make_the_newest_old(tmp_path):
     assert [step for step, _ in intact(tmp_path)] == [4, 10]
 
 
-def test_f5_of_two_equally_good_ones_the_one_committed_last_stays(tmp_path):
+def test_of_two_equally_good_ones_the_one_committed_last_stays(tmp_path):
     checkpoints, _ = counting(tmp_path, keep=BestN("loss", 1))
     checkpoints.save(20, {"loss": 0.5}, wait=True)
     checkpoints.save(5, {"loss": 0.5}, wait=True)
     assert checkpoints.steps() == [5]
 
 
-def test_f5_the_callback_goes_on_from_a_loop_of_the_users_own(tmp_path):
+def test_the_callback_goes_on_from_a_loop_of_the_users_own(tmp_path):
     jobs.fit(jobs.manager(tmp_path, keep=LatestN(99)), epochs=1)
     # A new run, whose own first steps are not in any fit: the folder's ten steps are not its past.
     checkpoints = jobs.manager(tmp_path, keep=LatestN(99))
@@ -100,7 +102,7 @@ def test_f5_the_callback_goes_on_from_a_loop_of_the_users_own(tmp_path):
 
 
 @pytest.mark.parametrize("interrupt", [4, pytest.param(7, marks=pytest.mark.full)])
-def test_f5_a_branch_that_is_cut_goes_on_as_itself(tmp_path, interrupt):
+def test_a_branch_that_is_cut_goes_on_as_itself(tmp_path, interrupt):
     jobs.fit(jobs.manager(tmp_path, keep=LatestN(2)), epochs=2)
     first = jobs.manager(tmp_path, keep=LatestN(2))
     assert first.restore_or_initialize(19).step == 19

@@ -12,6 +12,8 @@ from tests.unit.checkpoint import jobs
 from tfdist_ext import errors
 from tfdist_ext.checkpoint import EverySteps, LatestN
 
+pytestmark = pytest.mark.ci
+
 
 def linear():
     """Returns one weight that a step of SGD moves; nothing in it is random."""
@@ -121,7 +123,7 @@ def results(directory, kind, ours_first, cut=None, epochs=2):
 @pytest.mark.parametrize(
     "ours_first", [True, pytest.param(False, marks=pytest.mark.full)], ids=["ours first", "ours last"]
 )
-def test_f13_a_warm_up_goes_on_from_the_rate_of_the_first_begin(tmp_path, ours_first):
+def test_a_warm_up_goes_on_from_the_rate_of_the_first_begin(tmp_path, ours_first):
     # One epoch of ten steps: 1.0 * 10 / 35. Cut in its sixth.
     results(tmp_path, WarmUp, ours_first, cut=6, epochs=1)
     rates, _ = results(tmp_path, WarmUp, ours_first, epochs=1)
@@ -135,7 +137,7 @@ def test_f13_a_warm_up_goes_on_from_the_rate_of_the_first_begin(tmp_path, ours_f
 @pytest.mark.parametrize(
     "ours_first", [True, pytest.param(False, marks=pytest.mark.full)], ids=["ours first", "ours last"]
 )
-def test_f13_what_begins_change_is_as_without_the_cut(tmp_path, kind, ours_first):
+def test_what_begins_change_is_as_without_the_cut(tmp_path, kind, ours_first):
     whole_rates, whole_weights = results(tmp_path / "whole", kind, ours_first)
     results(tmp_path / "cut", kind, ours_first, cut=6)
     # Again in mid-epoch, at step 14: what was restored once is restored again.
@@ -146,7 +148,7 @@ def test_f13_what_begins_change_is_as_without_the_cut(tmp_path, kind, ours_first
         np.testing.assert_array_equal(found, expected)
 
 
-def test_f13_changes_of_the_program_between_its_restore_and_fit_stay(tmp_path):
+def test_changes_of_the_program_between_its_restore_and_fit_stay(tmp_path):
     results(tmp_path, FirstBatchesOfAnEpoch, True, cut=6, epochs=1)
     checkpoints = jobs.manager(tmp_path, linear())
     assert checkpoints.restore_or_initialize().step == 5
@@ -203,13 +205,13 @@ CUTS = [
 
 @pytest.mark.parametrize("cuts", CUTS)
 @pytest.mark.parametrize("kind", short([OwnStopping], [stopping, OwnStopping, GivesMaxASign]))
-def test_f17_early_stopping_keeps_the_sign_of_min_delta(tmp_path, kind, cuts):
+def test_early_stopping_keeps_the_sign_of_min_delta(tmp_path, kind, cuts):
     # By hand: the first epoch is the best, three more are waited for.
     assert epochs_and_rate(tmp_path, kind, cuts)[0] == 4
 
 
 @pytest.mark.parametrize("cuts", CUTS)
-def test_f17_a_plateau_keeps_the_sign_of_min_delta(tmp_path, cuts):
+def test_a_plateau_keeps_the_sign_of_min_delta(tmp_path, cuts):
     # Epochs 3, 5 and 7 of eight halve it.
     assert epochs_and_rate(tmp_path, plateau, cuts) == (8, 0.125)
 
@@ -226,7 +228,7 @@ class LazySign(keras.callbacks.Callback):
             self.operation, self.delta = np.less, -self.delta
 
 
-def test_f17_a_function_that_training_sets_is_named(tmp_path):
+def test_a_function_that_training_sets_is_named(tmp_path):
     with pytest.raises(
         errors.CheckpointIncompleteError, match="LazySign: `operation` became a .* while training"
     ):
@@ -240,12 +242,12 @@ class Grows(keras.callbacks.EarlyStopping):
         self.patience += 1
 
 
-def test_f17_a_setting_of_keras_that_training_changes_is_named(tmp_path):
+def test_a_setting_of_keras_that_training_changes_is_named(tmp_path):
     with pytest.raises(errors.CheckpointIncompleteError, match="`patience` is a setting of EarlyStopping"):
         jobs.fit(jobs.manager(tmp_path, linear()), Grows("loss"))
 
 
-def test_f13_a_callback_that_two_fits_share_keeps_what_the_first_left(tmp_path):
+def test_a_callback_that_two_fits_share_keeps_what_the_first_left(tmp_path):
     class Once(keras.callbacks.Callback):
         def __init__(self):
             super().__init__()

@@ -221,7 +221,7 @@ REFERENCE = [
     (50, 100, 1.0, 1.39, 1.03),
     (50, 200, 1.0, 1.07, 1.07),
 ]
-SHORT = REFERENCE[1], REFERENCE[3]
+SHORT = (REFERENCE[1],)
 
 
 @pytest.mark.parametrize("late", ["wait", "merge"])
