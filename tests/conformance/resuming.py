@@ -9,7 +9,7 @@ from tests.conformance import branches, recipes_layers, runs
 from tests.conformance.branch_programs import BranchLosses
 from tests.processes.in_process_cluster.checkpoint_programs import trained
 
-# No Embedding: where an id is repeated Adam differs from one device, which README says.
+# No Embedding: where an id is repeated Adam differs from one device, which docs/limitations.md says.
 BRANCHES = ("Dense", "LSTM", "Normalization", "Conv2D", "StringLookup")
 STEPS = 4
 """Of six: the second epoch has begun."""

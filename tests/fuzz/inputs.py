@@ -32,7 +32,7 @@ def _ids(data):
     )
 
 
-# No id but those of "repeated ids" comes twice in a batch: see README on what then differs.
+# No id but those of "repeated ids" comes twice in a batch: see docs/limitations.md on what then differs.
 INPUTS = {
     "array": Input(("inputs = x = keras.Input((4,))",), "inputs", "first"),
     "tuple": Input(

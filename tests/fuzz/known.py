@@ -38,7 +38,7 @@ DIFFERENCES = (
                 or any("clip" in option for option in program.options)
             )
         ),
-        "repeated ids of an embedding are summed into one row of the gradient (README)",
+        "repeated ids of an embedding are summed into one row of the gradient (docs/limitations.md)",
     ),
     (
         lambda program: (
@@ -49,7 +49,7 @@ DIFFERENCES = (
     ),
     (
         lambda program: program.epochs == 1 and "initial_epoch=1" in program.fitting,
-        "a `fit` without a step makes the variables of the optimizer; one device makes them in the first (README)",
+        "a `fit` without a step makes the variables of the optimizer; one device makes them in the first (docs/limitations.md)",
     ),
     (
         lambda program: (
@@ -65,7 +65,7 @@ DIFFERENCES = (
 
 # (which programs, words of the error, reason).
 REFUSALS = (
-    (_uses("spectral norm"), r"trainable", "assigns a trainable variable in its forward pass (README)"),
+    (_uses("spectral norm"), r"trainable", "assigns a trainable variable in its forward pass (docs/limitations.md)"),
 )
 
 

@@ -1,6 +1,6 @@
 """Does what a model computes for a row depend on the other rows of its batch?
 
-Keras' layers have each row to itself (BatchNormalization apart, of which README speaks). Layers and operations of a
+Keras' layers have each row to itself (BatchNormalization apart: docs/limitations.md). Layers and operations of a
 user's own may centre a batch, or score each row against all others: a replica, which has a part of the rows, would then
 compute something else than one device. So the model is tried on random rows, in two parts and whole.
 """
