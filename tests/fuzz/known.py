@@ -49,7 +49,7 @@ DIFFERENCES = (
     ),
     (
         lambda program: program.epochs == 1 and "initial_epoch=1" in program.fitting,
-        "a `fit` without a step makes the variables of the optimizer; one device makes them in the first (docs/limitations.md)",
+        "a `fit` without a step makes the variables of the optimizer; one device does not (docs/limitations.md)",
     ),
     (
         lambda program: (
@@ -65,7 +65,11 @@ DIFFERENCES = (
 
 # (which programs, words of the error, reason).
 REFUSALS = (
-    (_uses("spectral norm"), r"trainable", "assigns a trainable variable in its forward pass (docs/limitations.md)"),
+    (
+        _uses("spectral norm"),
+        r"trainable",
+        "assigns a trainable variable in its forward pass (docs/limitations.md)",
+    ),
 )
 
 

@@ -10,6 +10,7 @@ denominator over the share.
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 
 import keras
 import tensorflow as tf
@@ -118,6 +119,7 @@ def _loss_of_any_kind(original, loss, y_true, y_pred, sample_weight=None):
     if replica is None or replica.is_whole or not (_has_other_parts(replica) or replica.merges):
         return original(loss, y_true, y_pred, sample_weight)
     kind = whole_batch.kind_of_loss(loss, y_true, y_pred, sample_weight)
+    original = functools.partial(_call_loss_object, replica, original)
     if replica.pulled is not None and replica.round is None:
         return _loss_of_any_kind_in_a_round(replica, kind, original, loss, y_true, y_pred, sample_weight)
     if kind is Kind.NEITHER:
@@ -126,6 +128,16 @@ def _loss_of_any_kind(original, loss, y_true, y_pred, sample_weight=None):
     value = original(loss, y_true, y_pred, sample_weight)
     # A sum by the function itself, which Keras then takes for a mean. In a custom loop it got the share with that.
     return tf.math.divide_no_nan(value, tf.cast(replica.share, value.dtype)) if kind is Kind.SUM else value
+
+
+def _call_loss_object(
+    replica: replica_state.ReplicaState, call: Callable[..., tf.Tensor], *args: object
+) -> tf.Tensor:
+    before, replica.in_loss_object = replica.in_loss_object, True
+    try:
+        return call(*args)
+    finally:
+        replica.in_loss_object = before
 
 
 def _has_other_parts(replica) -> bool:
@@ -219,10 +231,16 @@ def _weigh_total(original, optimizer, loss):
 
 
 def _compute_average_loss(original, per_example_loss, sample_weight=None, global_batch_size=None):
+    if _is_probing_a_push():
+        size = tf.shape(per_example_loss)[0] if global_batch_size is None else global_batch_size
+        return original(per_example_loss, sample_weight, size)
     loss = original(per_example_loss, sample_weight, global_batch_size)
     replica = replica_state.distributed_replica()
     if replica is None:
         return loss
+    was_probed = replica.pulled is not None and replica.verdict is not None and replica.verdict.applications
+    if replica.in_loss_object or replica.is_whole or was_probed:
+        return loss if global_batch_size is not None else loss * replica.num_believed
     share = tf.cast(replica.share, loss.dtype)
     if global_batch_size is not None:
         # A sum over rows, divided by a number that is the same everywhere.
@@ -231,7 +249,19 @@ def _compute_average_loss(original, per_example_loss, sample_weight=None, global
     return mean if replica.weighs_total else mean * share
 
 
+def _is_probing_a_push() -> bool:
+    """Returns whether a parameter-server step is being probed.
+
+    A push does not know its share of the round, so the probe must see losses unweighted. It also runs in cross-replica
+    context, where TensorFlow's functions raise instead of counting the replicas.
+    """
+    replica = replica_state.current_replica()
+    return replica is not None and replica.trial is not None and replica.strategy.num_replicas_in_sync == 1
+
+
 def _scale_regularization_loss(original, regularization_loss):
+    if _is_probing_a_push():
+        return tf.reduce_sum(regularization_loss)
     loss = original(regularization_loss)
     replica = replica_state.distributed_replica()
     if replica is None:
@@ -332,7 +362,9 @@ def _note_number_of_a_push(sample_weight, total, *counts) -> None:
     index, replica.num_scalars = replica.num_scalars, replica.num_scalars + 1
     if sample_weight is not None:
         # Keras weights its losses by rows.
-        if pushed_losses.are_all_sums(replica) or pushed_losses.has_own_weight(replica):
+        verdict = replica.verdict
+        is_custom_sum = verdict is not None and verdict.is_all_sums and verdict.is_sum_in_metric(index)
+        if is_custom_sum or pushed_losses.are_all_sums(replica) or pushed_losses.has_own_weight(replica):
             replica.ways[id(total)] = "of rows"
         return
     is_sum = replica.feeds_sum or (replica.verdict is not None and replica.verdict.is_sum_in_metric(index))

@@ -67,6 +67,7 @@ class ReplicaState:
         ways: There, by id of a metric's variable how its changes in the pushes of a round combine, if not added:
             "averaged", or "of rows" where each is a sum over rows times the rows.
         round: There, what tells a push of the others of its round, with `rows_of_all` and `total_of_all`; or None.
+        in_loss_object: True inside a `keras.losses.Loss`, whose result is weighted after it returns.
     """
 
     strategy: Any
@@ -99,6 +100,7 @@ class ReplicaState:
     feeds_sum: bool = False
     ways: dict[int, str] = dataclasses.field(default_factory=dict)
     round: Any = None
+    in_loss_object: bool = False
 
     @property
     def others(self):

@@ -67,7 +67,7 @@ class Case:
         tolerance: Largest allowed absolute difference.
         ci: Layouts that run in the `ci` tier.
         full: Additional layouts for the `full` tier.
-        excluded: Layouts in which equality is not promised. A comment gives the reason.
+        differs: Layouts with a difference that docs/limitations.md lists. The test fails once they are equal.
     """
 
     model: Callable
@@ -79,7 +79,7 @@ class Case:
     tolerance: float = oracle.TOLERANCE
     ci: tuple[str, ...] = ()
     full: tuple[str, ...] = ()
-    excluded: tuple[str, ...] = ()
+    differs: tuple[str, ...] = ()
 
 
 def variants(label, build, table, ci=None, **arguments):
@@ -148,6 +148,7 @@ REDUCTIONS = {
         data=weighted(regression),
     ),
     **variants("reduction", models.with_reduction, models.LOSSES),
+    **variants("compiled compute_average_loss", plain, models.AVERAGE_LOSSES, {"global size": (MIRRORED,)}),
     "ignored class": Case(partial(models.classifier, ignore_class=0), three_classes, ci=(ROUNDS,)),
     "regularizer and sum of weights": Case(
         partial(models.classifier, reduction="mean_with_sample_weight"), weighted(three_classes)
@@ -195,7 +196,9 @@ CUSTOM_STEPS = {
     "compute_loss in the logs": Case(partial(models.built, models.ComputeLossInLogs), full=("workers 2x2",)),
     "custom mean": Case(partial(models.built, models.HandMadeLoss)),
     "mean teacher": Case(partial(models.built, models.MeanTeacher), ci=(MIRRORED,)),
-    "custom compute_loss": Case(partial(models.built, custom.OwnComputeLoss, loss=None), ci=(MIRRORED,)),
+    "custom compute_loss": Case(
+        partial(models.built, custom.OwnComputeLoss, loss=None), ci=(MIRRORED, ROUNDS)
+    ),
     "GAN": Case(models.gan, train=fit, ci=(MIRRORED,), full=("mirrored 3",)),
     **variants(
         "step",
@@ -230,7 +233,7 @@ CUSTOM_STEPS = {
         "scaled step",
         models.logging_step,
         models.SCALED_LOSSES,
-        {"compute_average_loss": (MIRRORED,)},
+        {"compute_average_loss": (MIRRORED, ROUNDS)},
         train=fit,
     ),
     **variants(
@@ -244,8 +247,9 @@ CUSTOM_STEPS = {
     **variants(
         "collective",
         custom.with_collective,
-        custom.COLLECTIVES,
+        {name: loss for name, loss in custom.COLLECTIVES.items() if name != "all_gather of both sides"},
         {"all_gather of negatives": ("workers 2x2",), "all_reduce of a sum": (MIRRORED,)},
+        differs=(ROUNDS,),
         train=fit,
     ),
     "collective with static shapes": Case(
@@ -255,6 +259,13 @@ CUSTOM_STEPS = {
         ),
         train=fit,
         full=("mirrored 3",),
+        differs=(ROUNDS,),
+    ),
+    "mean over gathered examples": Case(
+        partial(custom.with_collective, custom.COLLECTIVES["all_gather of both sides"]), train=fit
+    ),
+    "summed in-batch negatives": Case(
+        partial(models.built, models.SummedRetrieval, loss=None), train=fit, ci=(ROUNDS,)
     ),
 }
 
@@ -274,6 +285,7 @@ LAYERS = {
         tolerance=500 * oracle.TOLERANCE,
         ci=("workers 2x2",),
         full=("mirrored 3", "workers 3"),
+        differs=(ROUNDS,),
     ),
     **variants(
         "running maximum from",

@@ -43,6 +43,17 @@ LOSSES = {
 }
 
 
+def average_loss(targets, outputs, size=4):
+    return tf.nn.compute_average_loss(tf.square(targets - outputs)[:, 0], global_batch_size=size)
+
+
+AVERAGE_LOSSES = {
+    "global size": average_loss,
+    "inferred size": lambda y, p: average_loss(y, p, None),
+    "under a root": lambda y, p: tf.sqrt(average_loss(y, p)),
+}
+
+
 def with_reduction(loss):
     return dense_model(lambda: keras.optimizers.SGD(0.02), loss(), weighted_metrics=["mse"])
 
@@ -339,6 +350,14 @@ class MeanTeacher(HandMadeLoss):
         return logs
 
 
+class SummedRetrieval(custom.OwnComputeLoss):
+    """In-batch negatives under a Keras loss with `reduction="sum"`."""
+
+    def compute_loss(self, x=None, y=None, y_pred=None, sample_weight=None, training=True):
+        entropy = keras.losses.CategoricalCrossentropy(from_logits=True, reduction="sum")
+        return entropy(tf.eye(tf.shape(y)[0]), tf.matmul(y_pred, y, transpose_b=True))
+
+
 def built(kind, loss="mse"):
     model = kind()
     model.build((None, 3))
@@ -453,9 +472,11 @@ STEP_LOSSES = {
 # These are scaled for the gradient, so they are not logged.
 SCALED_LOSSES = {
     "scale_loss": lambda m, x, y: m.optimizer.scale_loss(MSE()(y, m(x))),
-    "compute_average_loss": lambda m, x, y: tf.nn.compute_average_loss(
-        tf.reduce_mean(tf.square(y - m(x)), axis=-1), global_batch_size=4
+    "compute_average_loss": lambda m, x, y: average_loss(y, m(x)),
+    "compute_average_loss and regularizer": lambda m, x, y: (
+        average_loss(y, m(x)) + tf.nn.scale_regularization_loss(tf.add_n(m.losses))
     ),
+    "sum plus a mean": STEP_LOSSES["sum plus a mean"],
 }
 
 

@@ -27,7 +27,11 @@ def run_case(name, layout):
         model = case.reference() if strategy is None and case.reference else case.model()
     with in_written_order() if strategy is None else contextlib.nullcontext():
         history, evaluation = case.train(model, case, BATCH_SIZE // place.batches_a_step)
-    optimizers = [value for value in vars(model).values() if isinstance(value, keras.optimizers.Optimizer)]
+    optimizers = [
+        value for _, value in sorted(vars(model).items()) if isinstance(value, keras.optimizers.Optimizer)
+    ]
+    # A strategy also builds a compiled optimizer that a custom step never uses.
+    optimizers = [optimizer for optimizer in optimizers if optimizer.iterations.numpy()]
     assert optimizers
     return {
         "weights": [np.asarray(weight) for weight in model.get_weights()],

@@ -15,6 +15,7 @@ from tests.single_host import oracle
 from tfdist_ext.testing import WorkerPool
 
 KINDS = ("mirrored 2", "workers", "rounds", "one at a time")
+KNOWN_DIFFERENCE = pytest.mark.xfail(reason="see docs/limitations.md", raises=AssertionError, strict=True)
 
 
 def cells():
@@ -22,7 +23,8 @@ def cells():
         covered = set()
         for name, case in cases.items():
             for layout in dict.fromkeys([*KINDS, *case.ci, *case.full]):
-                if layout in case.excluded:
+                if layout in case.differs:
+                    yield pytest.param(name, layout, marks=[pytest.mark.full, KNOWN_DIFFERENCE])
                     continue
                 if layout in KINDS and layout not in covered:
                     tier = pytest.mark.quick

@@ -244,9 +244,9 @@ class WorkerComputation:
 
     def _compute_whole(self, data, cached, stream_index, arguments, shown, place):
         whole = round_exchange.with_leaves(data, shown[1:])
-        return self._packed(self._run(whole, cached, stream_index, arguments))
+        return self._packed(self._run(whole, cached, stream_index, arguments, is_whole_round=True))
 
-    def _run(self, data, cached, stream_index, arguments, told=None) -> _Run:
+    def _run(self, data, cached, stream_index, arguments, told=None, is_whole_round: bool = False) -> _Run:
         buckets = cached if self._caches else self.plan.read_on_ps()
         backups = list(buckets)
         times = TimedCompute()
@@ -260,7 +260,7 @@ class WorkerComputation:
             recorder=recorder,
             stream_index=stream_index,
             pulled=pulled,
-            round_size=self._round_size,
+            round_size=1 if is_whole_round else self._round_size,
             merges=self._merges,
         )
         rows = batches.num_rows([leaf for leaf in keras.tree.flatten(data) if not batches.is_optional(leaf)])
