@@ -3,6 +3,7 @@
 import compileall
 import gc
 import signal
+import sys
 
 import pytest
 
@@ -23,6 +24,17 @@ def preloaded_python():
     """Python programs that a test starts do not import TensorFlow each for itself; see tests/preloaded."""
     with preloaded.everywhere():
         yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def reset_global_state():
+    """Clears the global seed and dtype policy after each file, because files reach a worker in any order."""
+    yield
+    if tensorflow := sys.modules.get("tensorflow"):
+        tensorflow.random.set_seed(None)
+    if keras := sys.modules.get("keras"):
+        keras.config.set_floatx("float32")
+        keras.backend.clear_session(free_memory=False)
 
 
 def pytest_addoption(parser):
