@@ -6,7 +6,7 @@ Strategies and datasets derive from these classes, and checkpoints ask for them:
 from __future__ import annotations
 
 import abc
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 
@@ -82,8 +82,27 @@ class ResumablePass(abc.ABC):
     def go_to_batch(self, number: int) -> None:
         """Has reading go on at a batch of the dataset, counted from 0."""
 
+    @property
+    @abc.abstractmethod
+    def num_local_reads(self) -> int:
+        """The number of elements that this process has requested from a pipeline; 0 if the workers read."""
 
-class BatchedDataset(abc.ABC):
+    @abc.abstractmethod
+    def replay_local_reads(self, number: int) -> None:
+        """Reads and discards elements of the pipelines that run in this process."""
+
+
+class SourcedDataset:
+    """A distributed dataset that knows the pipelines it was created from.
+
+    Attributes:
+        source_datasets: The user's `tf.data.Dataset` objects in this process; empty if they are unknown.
+    """
+
+    source_datasets: Sequence[Any] = ()
+
+
+class BatchedDataset(SourcedDataset, abc.ABC):
     """A distributed dataset whose elements are no batches."""
 
     @property

@@ -62,6 +62,7 @@ class CheckpointCallback(keras.callbacks.Callback):
         state = self._manager.state
         _require_same_model(state, self.model)
         _require_dataset(state)
+        state.position.begin_fit()
         state.fit += 1
         fit = state.fit
         self._reading = state.position.reading = EpochReading(state.position, lambda: _applied(self.model))
@@ -137,7 +138,15 @@ class CheckpointCallback(keras.callbacks.Callback):
 
     def after_train_batch_end(self, callbacks, batch, logs=None):
         """Notes that a step was done; at the end of data of unknown length Keras begins one that is not."""
+        self._require_tracked_input()
         self._reading.step_ends()
+
+    def _require_tracked_input(self) -> None:
+        if not self._reading.has_begun:
+            raise ValueError(
+                "`fit` does not read the dataset of the TrainingState, so its position cannot be saved. Pass "
+                "`state.dataset`, or a tf.data transformation of it, to `fit`."
+            )
 
     def _after_step(self, num_steps: int) -> None:
         """Saves between two steps; at the last step of an epoch, when the epoch has ended."""
@@ -154,11 +163,7 @@ class CheckpointCallback(keras.callbacks.Callback):
         state = self._manager.state
         if self._undo is not None:
             self._undo = self._undo()
-        if not self._reading.has_begun:
-            raise ValueError(
-                "`fit` does not read the dataset of the TrainingState, so that its position cannot be saved. Pass "
-                "`state.dataset` to `fit`."
-            )
+        self._require_tracked_input()
         state.step += self._reading.take_untold_steps()
         state.epoch, state.batch = epoch + 1, 0
         stopped = self.model.stop_training

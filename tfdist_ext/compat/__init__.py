@@ -13,9 +13,11 @@ from tfdist_ext.compat.checkpoints import (
     keeping_values,
     object_graph,
     operation_seeds,
+    outlasts_a_sampled_input,
     read_for_saving,
     restore_from_values,
     stored_variables,
+    tracked_objects,
     variables_in_containers,
 )
 from tfdist_ext.compat.dataset_seeds import (

@@ -195,6 +195,24 @@ def _watching_assignments(remember: Callable) -> Iterator[None]:
             setattr(kind, name, original)
 
 
+def outlasts_a_sampled_input(node: tf.data.Dataset) -> bool:
+    """Returns whether a transformation, or a function of it, keeps sampling after one of its inputs has ended."""
+    if type(node).__name__ == "_DirectedInterleaveDataset":
+        can_end = any(source.cardinality() != tf.data.INFINITE_CARDINALITY for source in node._data_inputs)
+        return can_end and not node._stop_on_empty_dataset
+    return any(
+        operation.type == "DirectedInterleaveDataset" and not operation.get_attr("stop_on_empty_dataset")
+        for wrapped in node._functions()
+        for operation in wrapped.function.graph.get_operations()
+    )
+
+
+def tracked_objects(root: tf.train.Checkpoint) -> list[object]:
+    """Returns all objects that a checkpoint tracks, and the `tf.Variable` of each Keras variable among them."""
+    objects, _ = graph_view.ObjectGraphView(root).breadth_first_traversal()
+    return [*objects, *(item._value for item in objects if isinstance(item, keras.Variable))]
+
+
 def global_generator():
     """Returns the `tf.random.Generator` of the process, or None where nobody has asked for one."""
     return stateful_random_ops.global_generator

@@ -14,6 +14,7 @@ from keras.src.utils import python_utils as keras_python_utils
 from tensorflow.python.autograph.impl import api as autograph
 
 from tfdist_ext.compat import patches
+from tfdist_ext.compat.datasets import dataset_nodes
 from tfdist_ext.compat.strategies import global_seed
 from tfdist_ext.contracts import batch_spec_of, position_of
 
@@ -226,6 +227,12 @@ def show_metrics_without_steps(model) -> Callable[[], None]:
     return undo
 
 
+def _upstream_position(data):
+    """Returns the input position of `data`, or of a dataset that it transforms, or None."""
+    nodes = dataset_nodes(data) if isinstance(data, tf.data.Dataset) else [data]
+    return next(filter(None, map(position_of, nodes)), None)
+
+
 def watch_epochs(opener, reading_of) -> None:
     """Lets checkpoints know what Keras' loops read.
 
@@ -237,9 +244,9 @@ def watch_epochs(opener, reading_of) -> None:
 
     def initializing(original):
         def initialize(self, *args, **kwargs):
-            self._tfdist_position = position_of(kwargs.get("x"))
+            self._tfdist_position = _upstream_position(kwargs.get("x"))
             if self._tfdist_position is not None:
-                kwargs["x"] = self._tfdist_position.plain
+                kwargs["x"] = self._tfdist_position.pipeline_for_keras(kwargs["x"])
             original(self, *args, **kwargs)
 
         return initialize

@@ -90,7 +90,9 @@ class ParameterServerExtended(compat.ParameterServerExtended):
     def _experimental_distribute_dataset(self, dataset, options):
         if tf.inside_function():
             return super()._experimental_distribute_dataset(dataset, options)
-        return self._owned(WorkerDataset.from_dataset(dataset, self._num_workers))
+        distributed = WorkerDataset.from_dataset(dataset, self._num_workers)
+        distributed.source_datasets = [dataset]
+        return self._owned(distributed)
 
     def _distribute_datasets_from_function(self, dataset_fn, options):
         if tf.inside_function():

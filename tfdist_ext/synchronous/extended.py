@@ -251,12 +251,23 @@ class SynchronousExtended(_Extended):
     # --- Input ----------------------------------------------------------------------------------------------------
     def _experimental_distribute_dataset(self, dataset, options):
         _refuse_per_replica_pipelines(options)
-        return distributed_dataset.from_global_dataset(dataset, self._container_strategy())
+        distributed = distributed_dataset.from_global_dataset(dataset, self._container_strategy())
+        distributed.source_datasets = [dataset]
+        return distributed
 
     def _distribute_datasets_from_function(self, dataset_fn, options):
+        sources = []
+
+        def create(context):
+            sources.append(dataset_fn(context))
+            return sources[-1]
+
         if _asks_for_per_replica_pipelines(options):
-            return datasets_of_functions.from_function_of_replicas(dataset_fn, self._container_strategy())
-        return datasets_of_functions.from_function(dataset_fn, self._container_strategy())
+            distributed = datasets_of_functions.from_function_of_replicas(create, self._container_strategy())
+        else:
+            distributed = datasets_of_functions.from_function(create, self._container_strategy())
+        distributed.source_datasets = sources
+        return distributed
 
 
 def _is_float(variable_arguments) -> bool:

@@ -7,7 +7,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.format.manifest import Piece
 from tfdist_ext.checkpoint.state.input_position import REPLAY, InputPosition
-from tfdist_ext.checkpoint.state.pass_order import not_in_an_iterator
+from tfdist_ext.checkpoint.state.pass_order import not_in_an_iterator, pipelines_of
 
 _HOW = {
     REPLAY: "replay: the passes that were opened and the batches that were read",
@@ -23,26 +23,32 @@ def input_piece(position: InputPosition | None) -> Piece:
     """
     if position is None:
         why: str | None = "no dataset was given; pass dataset= to TrainingState"
+    elif position.has_conflicting_pipelines:
+        why = (
+            "`state.dataset` is read through several transformations that change its shuffle order differently; apply "
+            "`shuffle`, `repeat` and `cache` before passing the dataset to TrainingState"
+        )
     else:
-        why = _why_not(position) if isinstance(position.plain, tf.data.Dataset) else None
+        reasons = (_why_not(pipeline, position.how) for pipeline in pipelines_of(position.pipeline))
+        why = next(filter(None, reasons), None)
     if why is None and position is not None:
         return Piece(name="input", captured=True, reason=_HOW[position.how])
     return Piece(name="input", captured=False, reason=why or "")
 
 
-def _why_not(position: InputPosition) -> str | None:
-    unordered = compat.unordered_steps(position.plain)
+def _why_not(pipeline: tf.data.Dataset, how: str) -> str | None:
+    unordered = compat.unordered_steps(pipeline)
     if unordered:
         return f"{unordered[0]} may give its elements in another order each time; set deterministic=True"
-    if position.how == REPLAY:
-        unseeded = compat.unseeded_steps(position.plain)
+    if how == REPLAY:
+        unseeded = compat.unseeded_steps(pipeline)
         return (
             f"{unseeded[0]} draws other numbers in every process; give it a seed, or call "
             "keras.utils.set_random_seed(...) before the dataset is made"
             if unseeded
             else None
         )
-    why = not_in_an_iterator(position.plain)
+    why = not_in_an_iterator(pipeline)
     return (
         None
         if why is None

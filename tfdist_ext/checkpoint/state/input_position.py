@@ -12,13 +12,20 @@ from __future__ import annotations
 import copy
 import functools
 import itertools
+from collections.abc import Callable
 from typing import Any
 
 import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors
-from tfdist_ext.checkpoint.state.pass_order import Skipping, skipping
+from tfdist_ext.checkpoint.state.pass_order import (
+    Skipping,
+    changes_pass_order,
+    pipelines_of,
+    restored_iterator_may_hang,
+    skipping,
+)
 from tfdist_ext.contracts import CountedDataset, ResumablePass
 
 REPLAY, ITERATOR = "replay", "iterator"
@@ -33,7 +40,9 @@ class InputPosition:
 
     Attributes:
         dataset: The dataset for the user's loop or for `fit`; iterating over it counts.
-        how: "replay" or "iterator".
+        pipeline: What training reads: the given dataset, or the transformation of it that `fit` received.
+        how: "replay" or "iterator"; "replay" if TensorFlow cannot restore the iterator.
+        on_first_pass: Called before training opens its first pass, or None.
         num_opened: Iterators opened so far.
         num_batches: Batches taken from the last of them.
         observers: Functions that get each batch that a custom loop takes.
@@ -52,23 +61,69 @@ class InputPosition:
             )
         self.plain = dataset
         self.dataset = _counting(dataset, self)
-        self.how = how
+        self._requested_how = how
+        self._given_to_keras = dataset
+        self._has_several_pipelines = self._has_reordering_pipeline = False
+        self.on_first_pass: Callable[[], None] | None = None
         self.num_opened = 0
         self.num_batches = 0
         self.observers: list[Any] = []
         self.reading: Any = None
         self._iterator: Any = None
+        self._index_of_iterator = 0
         self._resume: tuple[dict[str, Any], bool, Any] | None = None
         self._at_opening: dict[str, Any] = {}
         self._at_first_opening: dict[str, Any] | None = None
         # Of each pass that was opened: batches that were asked for, the end of the data counted as one.
         self._asked: list[int] = []
-        self._variables = _captured_variables(dataset)
+        self._follow(dataset)
+
+    # --- transformations of the dataset ----------------------------------------------------------------------------
+    def pipeline_for_keras(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
+        """Returns what a Keras loop reads when it receives `self.dataset` or a transformation of it."""
+        pipeline = self.plain if dataset is self.dataset else dataset
+        self._note_reader(pipeline)
+        self._given_to_keras = pipeline
+        return pipeline
+
+    def begin_fit(self) -> None:
+        """Tracks the pipeline of the `fit` that is starting."""
+        self._follow(self._given_to_keras)
+
+    @property
+    def has_conflicting_pipelines(self) -> bool:
+        """Whether earlier passes used transformations whose effect on the order cannot be replayed."""
+        return self._has_several_pipelines and self._has_reordering_pipeline
+
+    def _note_reader(self, pipeline: tf.data.Dataset) -> None:
+        self._has_several_pipelines |= bool(self.num_opened) and pipeline is not self._given_to_keras
+        self._has_reordering_pipeline |= pipeline is not self.plain and changes_pass_order(pipeline)
+
+    def _follow(self, pipeline: tf.data.Dataset) -> None:
+        self.pipeline = pipeline
+        self._variables = _captured_variables([*pipelines_of(self.plain), *pipelines_of(pipeline)])
+        self.how = self._requested_how
+        if self.how == ITERATOR and restored_iterator_may_hang(pipeline):
+            self.how = REPLAY
+            logging.log_first_n(
+                logging.WARNING,
+                'Using input_position="replay": TensorFlow cannot restore an iterator of `sample_from_datasets` or '
+                "`choose_from_datasets` after one input has ended. To save the iterator, repeat the inputs or pass "
+                "stop_on_empty_dataset=True.",
+                1,
+            )
+
+    def _note_local_reads(self) -> None:
+        """Records how far the chief has read the open pass; one step can consume several batches."""
+        if isinstance(self._iterator, ResumablePass):
+            index = self._index_of_iterator
+            self._asked[index] = self._iterator.num_local_reads or self._asked[index]
 
     # --- what is saved ---------------------------------------------------------------------------------------------
     def state(self) -> dict[str, Any]:
         """Returns the position as plain data."""
         of_workers = isinstance(self._iterator, ResumablePass)
+        self._note_local_reads()
         return {
             "how": self.how,
             "num_opened": self.num_opened,
@@ -119,10 +174,20 @@ class InputPosition:
     # --- reading ---------------------------------------------------------------------------------------------------
     def open(self, dataset=None):
         """Opens a pass and counts it; `dataset` is what Keras made of ours."""
-        dataset = self.plain if dataset is None else dataset
+        if dataset is None:
+            dataset = self.plain
+            self._note_reader(dataset)
+            if self.pipeline is not dataset:
+                self._follow(dataset)
+        if self.on_first_pass is not None:
+            self.on_first_pass()
+            self.on_first_pass = None
+        self._note_local_reads()
         if self._resume is not None:
             state, within, restore_iterator = self._resume
             self._resume = None
+            if state["how"] == ITERATOR and restored_iterator_may_hang(self.pipeline):
+                state = {**state, "how": REPLAY}  # Saved by an earlier release.
             # The state of an iterator at its end says nothing of the next pass: that one is found by replay.
             ended = within and state["how"] == ITERATOR and self._is_whole(state["num_batches"])
             # What a cache keeps was made of these.
@@ -139,6 +204,7 @@ class InputPosition:
         if self._at_first_opening is None:
             self._at_first_opening = self._at_opening
         self.num_opened += 1
+        self._index_of_iterator = len(self._asked)
         self._asked.append(0)
         self.num_batches = 0
         self._iterator = iter(dataset)
@@ -146,7 +212,7 @@ class InputPosition:
 
     def _skip_passes(self, dataset, state: dict[str, Any], until: int) -> None:
         """Opens passes that were read before, and reads of them what the order of later ones depends on."""
-        how, step = skipping(self.plain)
+        how, step = skipping(self.pipeline)
         asked = state.get("asked") or []
         if how == Skipping.READ and self.num_opened < until:
             logging.warning(
@@ -160,15 +226,16 @@ class InputPosition:
             number = asked[self.num_opened] if self.num_opened < len(asked) else 0
             wanted = {Skipping.OPENED: 0, Skipping.BEGUN: min(1, number), Skipping.READ: number}[how]
             if isinstance(iterator, ResumablePass):
-                wanted = 0  # Workers of parameter servers open each pass anew, by its number.
-            for _ in itertools.islice(iterator, wanted):
-                pass
+                iterator.replay_local_reads(wanted)  # Workers open each pass anew, by its number.
+            else:
+                for _ in itertools.islice(iterator, wanted):
+                    pass
             self._asked.append(number)
             self.num_opened += 1
 
     def _is_whole(self, num_batches: int) -> bool:
         """Whether so many batches are a whole pass: the state of an iterator at its end says nothing of the next."""
-        return isinstance(self.plain, tf.data.Dataset) and int(self.plain.cardinality()) == num_batches
+        return isinstance(self.pipeline, tf.data.Dataset) and int(self.pipeline.cardinality()) == num_batches
 
     def take(self, num_batches: int = 1) -> None:
         """Counts batches that a loop takes."""
@@ -203,6 +270,7 @@ class InputPosition:
             self._assign(state["variables_at_opening"])
         self._at_opening = state["variables_at_opening"]
         self.num_opened, self.num_batches = state["num_opened"], state["num_batches"]
+        self._index_of_iterator = len(self._asked)
         self._asked.append(self.num_batches)
         self._iterator = iterator = iter(dataset)
         leases = state["leases"]
@@ -281,12 +349,10 @@ def _counting_kind(kind: Any) -> type:
     return type(kind.__name__, (kind, CountedDataset), {"__iter__": iterate, "__module__": kind.__module__})
 
 
-def _captured_variables(dataset) -> dict[str, tf.Variable]:
+def _captured_variables(pipelines: list[tf.data.Dataset]) -> dict[str, tf.Variable]:
     """Returns the variables that functions of a dataset use, such as the state of a random generator."""
-    if not isinstance(dataset, tf.data.Dataset):
-        return {}
     found: dict[int, tf.Variable] = {}
-    for node in compat.dataset_nodes(dataset):
+    for node in itertools.chain.from_iterable(map(compat.dataset_nodes, pipelines)):
         for function in compat.dataset_functions(node):
             for variable in function.graph.variables:
                 found[id(variable)] = variable

@@ -13,6 +13,7 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.contracts import SourcedDataset, position_of
 
 # Seen for each: what they read from is opened with them.
 _OPEN_AT_ONCE = frozenset(
@@ -26,6 +27,7 @@ _OPEN_AT_ONCE = frozenset(
 )  # fmt: skip
 _OPEN_AT_THE_FIRST_ELEMENT = frozenset({"_ShuffleDataset"})
 
+_ONE_TO_ONE = frozenset({"_MapDataset", "_ParallelMapDataset", "_PrefetchDataset", "_OptionsDataset"})
 _KEEP_ROWS = frozenset({"CacheDataset", "_SnapshotDataset", "_LegacySnapshotDataset"})
 
 
@@ -37,6 +39,13 @@ class Skipping(enum.IntEnum):
     READ = 2
 
 
+def pipelines_of(dataset: object) -> list[tf.data.Dataset]:
+    """Returns the known `tf.data` pipelines behind a plain or distributed dataset."""
+    if isinstance(dataset, tf.data.Dataset):
+        return [dataset]
+    return list(dataset.source_datasets) if isinstance(dataset, SourcedDataset) else []
+
+
 def skipping(dataset: Any) -> tuple[Skipping, str]:
     """Returns what must be done with a skipped pass, and the step because of which.
 
@@ -45,7 +54,8 @@ def skipping(dataset: Any) -> tuple[Skipping, str]:
     """
     found = Skipping.OPENED, ""
     if not isinstance(dataset, tf.data.Dataset):
-        return found
+        # Reading the passes is exact for any pipeline.
+        return max(map(skipping, pipelines_of(dataset)), default=(Skipping.READ, type(dataset).__name__))
     for node, readers in compat.steps_with_readers(dataset):
         name = compat.dataset_type_name(node).removeprefix("_")
         if compat.captures_datasets(node) or compat.draws_while_it_is_read(node):
@@ -74,8 +84,6 @@ def not_in_an_iterator(dataset: Any) -> str | None:
     Args:
         dataset: What the iterator reads.
     """
-    if not isinstance(dataset, tf.data.Dataset):
-        return None
     steps = {id(node): node for node, _ in compat.steps_with_readers(dataset)}.values()
     captured = [node for node in steps if compat.captures_datasets(node)]
     if captured:
@@ -86,3 +94,30 @@ def not_in_an_iterator(dataset: Any) -> str | None:
     if len(varying) == 1 and int(dataset.cardinality()) == tf.data.INFINITE_CARDINALITY:
         return None
     return f"{varying[0]} draws a new order for each pass" if varying else None
+
+
+def changes_pass_order(transformed: tf.data.Dataset) -> bool:
+    """Returns whether a pass over a transformation of `state.dataset` cannot be replayed by another pipeline."""
+    if not any(map(compat.differs_by_pass, compat.dataset_nodes(transformed))):
+        return False
+    harmless = _ONE_TO_ONE if skipping(transformed)[0] == Skipping.READ else _OPEN_AT_ONCE
+    node = transformed
+    while position_of(node) is None:
+        inputs = compat.dataset_inputs(node)
+        if compat.dataset_type_name(node) not in harmless or len(inputs) != 1:
+            return True
+        (node,) = inputs
+    return False
+
+
+def restored_iterator_may_hang(dataset: object) -> bool:
+    """Returns whether a dataset samples from inputs of which one can end before the others.
+
+    A restored iterator of `sample_from_datasets` or `choose_from_datasets` counts an exhausted input as active, and
+    keeps polling once the remaining ones have ended.
+    """
+    return any(
+        compat.outlasts_a_sampled_input(node)
+        for pipeline in pipelines_of(dataset)
+        for node in compat.dataset_nodes(pipeline)
+    )

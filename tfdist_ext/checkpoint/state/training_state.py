@@ -144,7 +144,7 @@ class TrainingState:
                     optimizer.build(self._trained_variables())
 
     def _build_model(self, model) -> None:
-        dataset = None if self.position is None else self.position.plain
+        dataset = None if self.position is None else self.position.pipeline
         specs = batch_spec_of(dataset)
         try:
             with self.strategy.scope():

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 
 import tensorflow as tf
 
@@ -25,6 +26,7 @@ class ChiefFeed:
         self._num_shards = num_shards
         self._is_used = is_used
         self._read = 0
+        self.num_reads = 0
         self._kept: dict[int, object] = {}
         # Reading may take long: whoever moves training forward must not wait for it.
         self._reading = threading.Lock()
@@ -38,6 +40,7 @@ class ChiefFeed:
         index = position * self._num_shards + shard
         with self._reading:
             while self._read <= index:
+                self.num_reads = self._read + 1
                 try:
                     # Sparse and ragged batches are put together by operations, which must not run on the worker that
                     # asks: another one may be given the batch.
@@ -54,3 +57,34 @@ class ChiefFeed:
     def release(self, shard: int, position: int) -> None:
         """Forgets a batch that nobody will ask for again."""
         self._kept.pop(position * self._num_shards + shard, None)
+
+
+class PerShardFeed:
+    """A `ChiefFeed` for shards that each have their own pipeline.
+
+    Args:
+        iterators: One iterator per shard.
+        is_used: See `ChiefFeed`.
+    """
+
+    def __init__(self, iterators: Sequence[Iterator], is_used: Callable[[int, int], bool] | None) -> None:
+        def is_used_in(shard: int, _: int, position: int) -> bool:
+            return is_used is not None and is_used(shard, position)
+
+        self._feeds = [
+            ChiefFeed(iterator, 1, functools.partial(is_used_in, shard))
+            for shard, iterator in enumerate(iterators)
+        ]
+
+    @property
+    def num_reads(self) -> int:
+        """The largest number of elements requested from one pipeline."""
+        return max(feed.num_reads for feed in self._feeds)
+
+    def get(self, shard: int, position: int) -> object:
+        """See `ChiefFeed`."""
+        return self._feeds[shard].get(0, position)
+
+    def release(self, shard: int, position: int) -> None:
+        """See `ChiefFeed`."""
+        self._feeds[shard].release(0, position)

@@ -15,6 +15,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.contracts import SourcedDataset
 from tfdist_ext.data import seeding
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 
@@ -68,11 +69,11 @@ class GraphSource:
         return self._order.operations()
 
 
-class WorkerDataset(compat.DistributedDataset):
+class WorkerDataset(compat.DistributedDataset, SourcedDataset):
     """A dataset divided over the workers of a parameter-server cluster.
 
     Attributes:
-        sources: One for each shard; a single one when the chief reads.
+        sources: One for each shard; a single one when the chief reads one sequence.
         num_shards: Number of shards: the number of workers.
         lengths: Batches of each shard, None where unknown.
         is_infinite: True for a dataset that repeats for ever.
@@ -164,14 +165,17 @@ class WorkerDataset(compat.DistributedDataset):
         for dataset in datasets:
             graph, reason = _shippable_graph(dataset)
             if reason is not None:
-                raise ValueError(
-                    f"The dataset that `dataset_fn` returned cannot be sent to a worker: {reason}. Use tf.data "
-                    "operations only, or pass the dataset itself to `fit`, which the chief then reads."
+                logging.warning(
+                    "The chief reads the datasets of all workers and sends the batches: %s.", reason
                 )
+                sources = datasets
+                break
             sources.append(GraphSource(dataset, seeding.pass_order(graph)))
         lengths = [number if number >= 0 else None for number in numbers]
         infinite = any(number == tf.data.INFINITE_CARDINALITY for number in numbers)
-        return cls(sources, datasets[0].element_spec, num_workers, lengths, infinite)
+        distributed = cls(sources, datasets[0].element_spec, num_workers, lengths, infinite, reason)
+        distributed.source_datasets = datasets
+        return distributed
 
     @property
     def element_spec(self):
@@ -199,12 +203,13 @@ class WorkerDataset(compat.DistributedDataset):
         return WorkerIterator(self, next(self._passes))
 
     def open_on_chief(self, pass_number: int):
-        """Returns an iterator over the batches of a pass, in the process of the chief."""
+        """Returns an iterator over each source for one pass, in the process of the chief."""
         while self._num_opened_here < pass_number:
-            iter(self.sources[0])  # A shuffle draws the order of the next pass each time it is opened.
+            for source in self.sources:
+                iter(source)  # A shuffle draws the order of the next pass each time it is opened.
             self._num_opened_here += 1
         self._num_opened_here += 1
-        return iter(self.sources[0])
+        return [iter(source) for source in self.sources]
 
     def report(self) -> str:
         """Says on which task each operation of the input pipeline runs.

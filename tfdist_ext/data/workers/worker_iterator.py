@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
+import sys
 from collections.abc import Callable
 from typing import Any
 
 from tfdist_ext import errors
 from tfdist_ext.contracts import ResumablePass
-from tfdist_ext.data.workers.chief_feed import ChiefFeed
+from tfdist_ext.data.workers.chief_feed import ChiefFeed, PerShardFeed
 
 
 class WorkerIterator(ResumablePass):
@@ -36,7 +38,7 @@ class WorkerIterator(ResumablePass):
         self.source: Any = None
         self.max_steps: int | None = None
         self.next_for_keras: Callable | None = None
-        self._feed: ChiefFeed | None = None
+        self._feed: ChiefFeed | PerShardFeed | None = None
 
     @property
     def element_spec(self):
@@ -44,12 +46,27 @@ class WorkerIterator(ResumablePass):
         return self.dataset.element_spec
 
     @property
-    def feed(self) -> ChiefFeed | None:
+    def feed(self) -> ChiefFeed | PerShardFeed | None:
         """The batches that the chief reads, or None where workers read."""
         if self.dataset.fed_by_chief is not None and self._feed is None:
-            elements = self.dataset.open_on_chief(self.pass_number)
-            self._feed = ChiefFeed(elements, self.dataset.num_shards, self.was_used)
+            iterators = self.dataset.open_on_chief(self.pass_number)
+            if len(iterators) == 1:
+                self._feed = ChiefFeed(iterators[0], self.dataset.num_shards, self.was_used)
+            else:
+                self._feed = PerShardFeed(iterators, self.was_used)
         return self._feed
+
+    @property
+    def num_local_reads(self) -> int:
+        """See `ResumablePass`."""
+        return 0 if self._feed is None else self._feed.num_reads
+
+    def replay_local_reads(self, number: int) -> None:
+        """See `ResumablePass`."""
+        if number and self.dataset.fed_by_chief is not None:
+            for iterator in self.dataset.open_on_chief(self.pass_number):
+                for _ in itertools.islice(iterator, number):
+                    pass
 
     def leases_state(self) -> dict[str, Any] | None:
         """Returns which batches are unread, those in flight among them, as plain data; None where nobody reads yet."""
@@ -83,6 +100,13 @@ class WorkerIterator(ResumablePass):
     def __next__(self):
         if self.next_for_keras is not None:
             return self.next_for_keras(self)
-        raise RuntimeError(
-            "The batches of this dataset are on the workers; use `fit`, `evaluate` or `predict`."
+        message = (
+            "This dataset is read on the workers and cannot be iterated on the chief. Pass it to `fit`, `evaluate` or "
+            "`predict` of a Keras 3 model, or to `ClusterCoordinator.create_per_worker_dataset`."
         )
+        if "tf_keras" in sys.modules:
+            message += (
+                " Keras 2 (`tf_keras`) is loaded, and its models are unsupported: unset TF_USE_LEGACY_KERAS and build "
+                "the model with `import keras`, or use `tf.distribute.ParameterServerStrategy`."
+            )
+        raise RuntimeError(message)
