@@ -175,10 +175,23 @@ py_library(
     ],
 )
 
+py_library(
+    name = "experimental",
+    srcs = glob(["tfdist_ext/experimental/**/*.py"]),
+    deps = [
+        ":base",
+        ":strategies",
+    ],
+)
+
 # The names at the top of the package, loaded when they are first used.
 py_library(
     name = "tfdist_ext",
-    srcs = ["tfdist_ext/__init__.py"],
+    srcs = [
+        "tfdist_ext/__init__.py",
+        "tfdist_ext/cluster_resolver.py",
+        "tfdist_ext/coordinator.py",
+    ],
     data = ["tfdist_ext/py.typed"],
     deps = [
         ":base",
@@ -187,6 +200,7 @@ py_library(
         ":collectives",
         ":data",
         ":diagnostics",
+        ":experimental",
         ":layers",
         ":placement",
         ":strategies",

@@ -17,11 +17,14 @@ from tfdist_ext.diagnostics.recording import listener
 if TYPE_CHECKING:
     from tfdist_ext import checkpoint as checkpoint
     from tfdist_ext import cluster as cluster
+    from tfdist_ext import cluster_resolver as cluster_resolver
     from tfdist_ext import collectives as collectives
+    from tfdist_ext import coordinator as coordinator
     from tfdist_ext import data as data
     from tfdist_ext import diagnostics as diagnostics
     from tfdist_ext import errors as errors
     from tfdist_ext import events as events
+    from tfdist_ext import experimental as experimental
     from tfdist_ext import layers as layers
     from tfdist_ext import placement as placement
     from tfdist_ext import strategies as strategies
@@ -39,11 +42,14 @@ if TYPE_CHECKING:
     from tfdist_ext.errors import CollectiveTimeoutError as CollectiveTimeoutError
     from tfdist_ext.errors import ConfigurationMismatchError as ConfigurationMismatchError
     from tfdist_ext.errors import ParameterServerLostError as ParameterServerLostError
+    from tfdist_ext.errors import PeerInputError as PeerInputError
     from tfdist_ext.errors import PeerLostError as PeerLostError
     from tfdist_ext.errors import SignatureMismatchError as SignatureMismatchError
     from tfdist_ext.errors import StartupTimeoutError as StartupTimeoutError
+    from tfdist_ext.errors import TaskFailedError as TaskFailedError
     from tfdist_ext.errors import TfdistError as TfdistError
     from tfdist_ext.errors import TPUUnavailableError as TPUUnavailableError
+    from tfdist_ext.errors import UnsupportedReleaseError as UnsupportedReleaseError
     from tfdist_ext.errors import WorkersLostError as WorkersLostError
     from tfdist_ext.strategies import ClusterCoordinator as ClusterCoordinator
     from tfdist_ext.strategies import DelayCompensation as DelayCompensation
@@ -66,7 +72,8 @@ __version__ = "0.2.0"
 _ERRORS = """
     AuthenticationError CheckpointCorruptError CheckpointError CheckpointIncompleteError CheckpointMismatchError
     ClusterSpecError CollectiveError CollectiveTimeoutError ConfigurationMismatchError ParameterServerLostError
-    PeerLostError SignatureMismatchError StartupTimeoutError TfdistError TPUUnavailableError WorkersLostError
+    PeerInputError PeerLostError SignatureMismatchError StartupTimeoutError TaskFailedError TfdistError
+    TPUUnavailableError UnsupportedReleaseError WorkersLostError
 """
 _STRATEGIES = """
     ClusterCoordinator DelayCompensation MirroredStrategy MultiWorkerMirroredStrategy ParameterServerStrategy
@@ -76,6 +83,7 @@ _POLICIES = """
     Asynchronous BoundedStaleness ExponentialStaleness HyperbolicStaleness InverseStaleness Synchronous
 """
 _MODULES = """
+    cluster_resolver coordinator experimental
     checkpoint cluster collectives data diagnostics errors events layers placement strategies testing transport
     update_policies
 """
@@ -87,15 +95,27 @@ _HOMES = {
     "TopK": "collectives",
 }
 __all__ = sorted(_HOMES)
-_load, __dir__ = lazy.public_names(__name__, _HOMES)
+# Listed here so that `dir` and `hasattr` do not import TensorFlow.
+_FROM_TENSORFLOW = """
+    CrossDeviceOps DistributedDataset DistributedIterator DistributedValues HierarchicalCopyAllReduce InputContext
+    InputOptions InputReplicationMode NcclAllReduce OneDeviceStrategy ReduceOp ReductionToOneDevice ReplicaContext
+    RunOptions Server Strategy StrategyExtended TPUStrategy experimental_set_strategy get_replica_context get_strategy
+    has_strategy in_cross_replica_context
+""".split()
+_load, _own_names = lazy.public_names(__name__, _HOMES)
+_load_from_tensorflow, _ = lazy.distribute_names(__name__, {})
 
 listener.listen()
+
+
+def __dir__() -> list[str]:
+    return [*_own_names(), *_FROM_TENSORFLOW]
 
 
 def __getattr__(name: str) -> Any:
     """Loads a public name when it is first used (PEP 562)."""
     try:
-        return _load(name)
+        return _load_from_tensorflow(name) if name in _FROM_TENSORFLOW else _load(name)
     except ModuleNotFoundError as error:
         if error.name != "tensorflow":
             raise

@@ -6,6 +6,7 @@ The shell command, and planning without a graph, must not wait for TensorFlow (P
 from __future__ import annotations
 
 import importlib
+import pkgutil
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -39,3 +40,27 @@ def public_names(
         return value
 
     return load, lambda: sorted({*vars(sys.modules[package]), *homes})
+
+
+def distribute_names(
+    module: str, replacements: Mapping[str, str]
+) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
+    """Returns the `__getattr__` and the `__dir__` of a module that mirrors a namespace of `tf.distribute`.
+
+    Args:
+        module: Its dotted name; `tfdist_ext.x` mirrors `tf.distribute.x`.
+        replacements: The names that this package implements, each with a `module:attribute` path below `tfdist_ext`.
+    """
+    original = "tensorflow:distribute" + module.removeprefix("tfdist_ext")
+
+    def names() -> list[str]:
+        return [name for name in dir(pkgutil.resolve_name(original)) if not name.startswith("_")]
+
+    def load(name: str) -> Any:
+        if name in replacements:
+            return pkgutil.resolve_name(f"tfdist_ext.{replacements[name]}")
+        if name.startswith("_") or name not in names():
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return pkgutil.resolve_name(f"{original}.{name}")
+
+    return load, names

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import functools
+import socket
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from tfdist_ext.cluster import environment as environment_lib
 from tfdist_ext.cluster import slurm
+from tfdist_ext.cluster.addresses import is_loopback
+from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.cluster.specification import ClusterSpecification
 from tfdist_ext.cluster.tf_config import from_tf_config
 from tfdist_ext.errors import ClusterSpecError
@@ -41,6 +45,22 @@ def resolve(
     if cluster_resolver is not None:
         return _from_tf_resolver(cluster_resolver)
     return from_environment(environ)[0] or ClusterSpecification()
+
+
+def resolve_for_parameter_servers(cluster_resolver: Any) -> ClusterSpecification:
+    """Like `resolve`, but a resolver without a task makes this process the coordinator, as in TensorFlow."""
+    if cluster_resolver is None or isinstance(cluster_resolver, ClusterSpecification):
+        return resolve(cluster_resolver)
+    return _from_tf_resolver(cluster_resolver, may_coordinate=True)
+
+
+@functools.cache
+def _coordinator_address(is_local: bool) -> str:
+    """Returns an address for a coordinator that its cluster does not list; all strategies of a process share it."""
+    reserved = ReservedPorts(1)
+    (port,) = reserved.ports
+    reserved.release()
+    return f"{'localhost' if is_local else socket.gethostname()}:{port}"
 
 
 def from_environment(environ: Mapping[str, str] | None = None) -> tuple[ClusterSpecification | None, str]:
@@ -81,7 +101,7 @@ def as_tf_resolver(cluster: ClusterSpecification) -> tf.distribute.cluster_resol
     )
 
 
-def _from_tf_resolver(resolver: Any) -> ClusterSpecification:
+def _from_tf_resolver(resolver: Any, may_coordinate: bool = False) -> ClusterSpecification:
     """Reads a ClusterResolver by its public methods, so that users' own kinds work too."""
     if not callable(getattr(resolver, "cluster_spec", None)):
         raise TypeError(
@@ -105,7 +125,12 @@ def _from_tf_resolver(resolver: Any) -> ClusterSpecification:
         "environment": getattr(resolver, "environment", "") or "",
         "rpc_layer": getattr(resolver, "rpc_layer", "") or "",
     }
-    if resolver.task_type:
+    if may_coordinate and "ps" in jobs and (resolver.task_type or "chief") == "chief":
+        config["task"] = {"type": "chief", "index": resolver.task_id or 0}
+        if "chief" not in jobs:
+            lists = [tasks.values() if isinstance(tasks, dict) else tasks for tasks in jobs.values()]
+            jobs["chief"] = [_coordinator_address(all(is_loopback(one) for tasks in lists for one in tasks))]
+    elif resolver.task_type:
         config["task"] = {"type": resolver.task_type, "index": resolver.task_id}
     elif len(jobs) == 1 and len(next(iter(jobs.values()))) == 1:
         config["task"] = {"type": next(iter(jobs))}

@@ -16,6 +16,7 @@ from tensorflow.python.checkpoint import graph_view, save_util
 from tensorflow.python.eager import context as eager_context
 from tensorflow.python.ops import resource_variable_ops, stateful_random_ops
 from tensorflow.python.trackable import base as trackable_base
+from tensorflow.python.trackable import data_structures
 from tensorflow.python.training.saving import saveable_object
 
 from tfdist_ext.compat.strategies import DistributedVariable, ShardedVariable, SyncOnReadVariable
@@ -23,6 +24,7 @@ from tfdist_ext.compat.strategies import DistributedVariable, ShardedVariable, S
 TrackableObjectGraph = trackable_object_graph_pb2.TrackableObjectGraph
 OBJECT_GRAPH_KEY = trackable_base.OBJECT_GRAPH_PROTO_KEY
 Trackable = trackable_base.Trackable
+CONTAINER_PROXIES = data_structures._DictWrapper, data_structures._TupleWrapper
 
 
 def object_graph(root) -> tuple[dict[str, tuple[Any, Any]], Any]:

@@ -6,6 +6,8 @@ user writes is TensorFlow's own `ClusterCoordinator` loop.
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable
 from typing import Any
 
 import tensorflow as tf
@@ -19,6 +21,41 @@ from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.scheduled_call import ScheduledCall
 
 _MANY_TRACES = 5
+
+
+class _DatasetCall(threading.local):
+    """The worker for which a dataset function is running, and whether the function has asked for its index."""
+
+    worker_index: int | None = None
+    used_index = False
+
+
+_dataset_call = _DatasetCall()
+
+
+def current_worker_index() -> int:
+    """Returns the index of the worker whose dataset is being created.
+
+    Raises:
+        RuntimeError: It is called outside a function given to `create_per_worker_dataset`.
+    """
+    if _dataset_call.worker_index is None:
+        raise RuntimeError(
+            "The worker index is available only in a function given to `create_per_worker_dataset`, because a "
+            "scheduled step can run on any worker. To use the index in a step, add it to the dataset's elements."
+        )
+    _dataset_call.used_index = True
+    return _dataset_call.worker_index
+
+
+def _dataset_of_worker(dataset_fn: Callable[[], tf.data.Dataset], index: int) -> tf.data.Dataset:
+    _dataset_call.worker_index, _dataset_call.used_index = index, False
+    # Inside a tf.function, the strategy would return datasets that only TensorFlow's coordinator can read.
+    function = getattr(dataset_fn, "python_function", dataset_fn)
+    try:
+        return function()
+    finally:
+        _dataset_call.worker_index = None
 
 
 class RemoteValue:
@@ -40,6 +77,12 @@ class RemoteValue:
         if self._read is not None and self._value is None:
             self._value = self._read()
         return self._value
+
+    def get(self) -> Any:
+        """Like `fetch`, but returns tensors."""
+        return tf.nest.map_structure(
+            lambda value: None if value is None else tf.constant(value), self.fetch()
+        )
 
 
 class PerWorkerIterator:
@@ -132,7 +175,7 @@ class ClusterCoordinator:
         self._pending: list[RemoteValue] = []
         self._num_scheduled = 0
 
-    def create_per_worker_dataset(self, dataset) -> PerWorkerDataset:
+    def create_per_worker_dataset(self, dataset=None, *, dataset_fn=None) -> PerWorkerDataset:
         """Puts a dataset on every worker.
 
         Args:
@@ -140,9 +183,17 @@ class ClusterCoordinator:
                 all of it. What `strategy.experimental_distribute_dataset` or
                 `strategy.distribute_datasets_from_function` returned is divided over the workers, each row once.
                 `TrainingState.dataset` of any of them goes on where a checkpoint stood.
+            dataset_fn: TensorFlow's name for `dataset`.
         """
+        if (dataset is None) == (dataset_fn is None):
+            raise TypeError("`create_per_worker_dataset` takes exactly one of `dataset` and `dataset_fn`.")
+        dataset = dataset_fn if dataset is None else dataset
         if callable(dataset) and not isinstance(dataset, tf.data.Dataset):
-            dataset = dataset()
+            function, dataset = dataset, _dataset_of_worker(dataset, 0)
+            if _dataset_call.used_index:
+                dataset = self.strategy.distribute_datasets_from_function(
+                    lambda context: _dataset_of_worker(function, context.input_pipeline_id)
+                )
         position = position_of(dataset)
         if position is not None:
             dataset = position.plain
@@ -170,7 +221,7 @@ class ClusterCoordinator:
         Raises:
             Whatever made an earlier step fail.
         """
-        call = ScheduledCall(fn, args, kwargs, PerWorkerIterator, RemoteValue)
+        call = ScheduledCall(fn, args or (), kwargs, PerWorkerIterator, RemoteValue)
         if not call.continues(self._running):
             self.join()
             self._start(fn, call)
