@@ -5,6 +5,7 @@ new release is checked against this one folder; `patches.py` lists what is repla
 """
 
 from tfdist_ext.compat.checkpoints import (
+    CONTAINER_PROXIES,
     OBJECT_GRAPH_KEY,
     Trackable,
     TrackableObjectGraph,
@@ -28,6 +29,7 @@ from tfdist_ext.compat.dataset_seeds import (
     shuffle_of_nothing,
     unseeded_steps,
 )
+from tfdist_ext.compat.dataset_sources import dataset_tables, reader_inputs, reads_files, shard_steps, source_strings
 from tfdist_ext.compat.datasets import (
     VariantDataset,
     auto_shard_dataset,
@@ -49,6 +51,7 @@ from tfdist_ext.compat.datasets import (
     serialized_graph,
     steps_with_readers,
     unordered_steps,
+    zips_batch_sizes,
 )
 from tfdist_ext.compat.failures import (
     cause_in,
@@ -130,6 +133,7 @@ from tfdist_ext.compat.keras_optimizers import (
     variables_of,
     warn_of_missing_gradients,
 )
+from tfdist_ext.compat.keras_state import LookupTable, attribute_values, first_epoch, hidden_settings, keras_files, keras_h5_saving, keras_saving, read_without_copy
 from tfdist_ext.compat.patches import TensorFlowTrainer, replace, replace_property
 from tfdist_ext.compat.remote import (
     connect_to_cluster,
