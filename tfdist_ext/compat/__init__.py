@@ -29,7 +29,13 @@ from tfdist_ext.compat.dataset_seeds import (
     shuffle_of_nothing,
     unseeded_steps,
 )
-from tfdist_ext.compat.dataset_sources import dataset_tables, reader_inputs, reads_files, shard_steps, source_strings
+from tfdist_ext.compat.dataset_sources import (
+    dataset_tables,
+    reader_inputs,
+    reads_files,
+    shard_steps,
+    source_strings,
+)
 from tfdist_ext.compat.datasets import (
     VariantDataset,
     auto_shard_dataset,
@@ -63,6 +69,7 @@ from tfdist_ext.compat.failures import (
     server_in,
     server_that_forgot,
 )
+from tfdist_ext.compat.functions import inlined
 from tfdist_ext.compat.graphs import (
     collected_graphs,
     concrete_graphs,
@@ -133,7 +140,16 @@ from tfdist_ext.compat.keras_optimizers import (
     variables_of,
     warn_of_missing_gradients,
 )
-from tfdist_ext.compat.keras_state import LookupTable, attribute_values, first_epoch, hidden_settings, keras_files, keras_h5_saving, keras_saving, read_without_copy
+from tfdist_ext.compat.keras_state import (
+    LookupTable,
+    attribute_values,
+    first_epoch,
+    hidden_settings,
+    keras_files,
+    keras_h5_saving,
+    keras_saving,
+    read_without_copy,
+)
 from tfdist_ext.compat.patches import TensorFlowTrainer, replace, replace_property
 from tfdist_ext.compat.remote import (
     connect_to_cluster,
