@@ -168,13 +168,13 @@ def test_a_number_for_a_batch_of_weighted_rows_is_refused_as_by_keras():
         logs_of_masked_rows(oracle.mirrored(2), root_of_mean, 4, weighted=True)
 
 
-def test_components_of_unequal_length_are_refused():
+def test_more_labels_than_examples_fail_as_on_one_device():
     def make():
         return compiled("mse")
 
     x, y = np.zeros((4, 3)), np.zeros((8, 1))
     data = tf.data.Dataset.from_tensors((x, y)).repeat(2).map(lambda a, b: (tf.identity(a), tf.identity(b)))
-    with pytest.raises((ValueError, tf.errors.InvalidArgumentError), match="another number of rows"):
+    with pytest.raises((ValueError, tf.errors.InvalidArgumentError), match="Incompatible shapes"):
         oracle.train(oracle.mirrored(2), make, data)
 
 

@@ -178,3 +178,16 @@ def batches_before_repeat(dataset) -> float | None:
 
 _BATCHES = ("BatchDataset", "ParallelBatchDataset")
 _KEEPS_NUMBER = ("MapDataset", "ParallelMapDataset", "PrefetchDataset", "ShuffleDataset", "OptionsDataset")
+
+
+def zips_batch_sizes(dataset: tf.data.Dataset) -> bool:
+    """Returns whether a pipeline ends by zipping batches of different sizes."""
+    pending, sizes = [dataset], set()
+    while pending:
+        node = pending.pop()
+        kind = dataset_type_name(node).lstrip("_")
+        if kind in (*_BATCHES, "PaddedBatchDataset"):
+            sizes.add(int(tf.get_static_value(node._batch_size) or 0))
+        elif kind in (*_KEEPS_NUMBER, "ZipDataset", "RepeatDataset", "TakeDataset", "CacheDataset"):
+            pending += dataset_inputs(node)
+    return len(sizes) > 1

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import tensorflow as tf
 
 
@@ -28,11 +30,35 @@ def num_rows(structure) -> tf.Tensor:
 
 
 def static_num_rows(spec_structure) -> int | None:
-    """Returns the rows of a batch when its spec fixes them, else None."""
-    for spec in tf.nest.flatten(spec_structure):
-        if isinstance(spec, tf.TensorSpec) and spec.shape.rank:
-            return spec.shape[0]
-    return None
+    """Returns the rows of a batch when its spec fixes them and no component has another number, else None."""
+    sizes = _static_sizes(spec_structure)
+    return sizes[0] if sizes and not has_mixed_sizes(spec_structure) else None
+
+
+def has_mixed_sizes(spec_structure: Any) -> bool:
+    """Returns whether the specs show that the components of a batch have different batch sizes."""
+    return len(set(_static_sizes(spec_structure)) - {None}) > 1
+
+
+def _static_sizes(spec_structure: Any) -> list[int | None]:
+    specs = tf.nest.flatten(spec_structure)
+    return [spec.shape[0] for spec in specs if isinstance(spec, tf.TensorSpec) and spec.shape.rank]
+
+
+def component_sizes(structure: Any) -> tf.Tensor:
+    """Returns the batch size of each component as an int64 vector."""
+    return tf.stack([num_rows(leaf) for leaf in tf.nest.flatten(structure) if leaf is not None])
+
+
+def common_num_rows(structure: Any, remedy: str) -> tf.Tensor:
+    """Returns the batch size, and fails at run time with `remedy` unless all components have it."""
+    sizes = component_sizes(structure)
+    check = tf.raw_ops.Assert(
+        condition=tf.reduce_all(sizes == sizes[0]),
+        data=[f"A component of a batch has another number of rows than the first. {remedy} Sizes:", sizes],
+    )
+    with tf.control_dependencies([check]):
+        return tf.identity(sizes[0])
 
 
 def digest(structure) -> tf.Tensor:
@@ -75,6 +101,9 @@ def slice_rows(structure, start, size):
 def split_over_replicas(structure, replica_ids, num_replicas, known_rows: int | None):
     """Cuts a global batch into the sub-batches of some replicas.
 
+    If the components have different batch sizes, no split is known to preserve the result, so replica 0 receives the
+    whole batch. Its row count is then that of the first component.
+
     Args:
         structure: The global batch.
         replica_ids: Replicas to cut out.
@@ -85,50 +114,35 @@ def split_over_replicas(structure, replica_ids, num_replicas, known_rows: int | 
         Pair of a tuple of sub-batches, one for each of `replica_ids`, and the int64 tensor `[num_replicas]` of the
         rows of every replica.
     """
-    if known_rows is not None and known_rows < num_replicas:
-        # Some replica would be empty, and known to be: layers are then traced for an axis of no length.
-        known_rows = None
-        structure = tf.nest.map_structure(_with_rows_forgotten, structure)
-    rows = tf.constant(known_rows, tf.int64) if known_rows is not None else num_rows(structure)
-    with tf.control_dependencies(_equal_rows(structure, rows)):
-        rows = tf.identity(rows)
-    counts = rows // num_replicas + tf.cast(
-        tf.range(num_replicas, dtype=tf.int64) < rows % num_replicas, tf.int64
-    )
-    starts = tf.cumsum(counts, exclusive=True)
-    parts = []
-    for replica_id in replica_ids:
-        if known_rows is None:
-            start, size = starts[replica_id], counts[replica_id]
-        else:
-            quotient, remainder = divmod(known_rows, num_replicas)
-            size = quotient + (replica_id < remainder)
-            start = replica_id * quotient + min(replica_id, remainder)
-        parts.append(slice_rows(structure, start, size))
-    return tuple(parts), counts
+    # With fewer rows some replica would be empty, and known to be: layers are then traced for an axis of no length.
+    if known_rows is not None and known_rows >= num_replicas:
+        rows = common_num_rows(structure, "Give all components a static batch size, or none of them.")
+        quotient, remainder = divmod(known_rows, num_replicas)
+        parts = [
+            slice_rows(structure, index * quotient + min(index, remainder), quotient + (index < remainder))
+            for index in replica_ids
+        ]
+        return tuple(parts), _even_counts(rows, num_replicas)
+    structure = tf.nest.map_structure(_with_rows_forgotten, structure)
+    sizes = component_sizes(structure)
+    is_uniform = tf.reduce_all(sizes == sizes[0])
+    even, first = _even_counts(sizes[0], num_replicas), tf.one_hot(0, num_replicas, dtype=tf.int64)
+    # A slice stops at the end of a shorter component.
+    lengths = tf.where(is_uniform, even, first * tf.reduce_max(sizes))
+    starts = tf.cumsum(even, exclusive=True) * tf.cast(is_uniform, tf.int64)
+    parts = [slice_rows(structure, starts[index], lengths[index]) for index in replica_ids]
+    return tuple(parts), tf.where(is_uniform, even, first * sizes[0])
+
+
+def _even_counts(rows: tf.Tensor, num_replicas: int) -> tf.Tensor:
+    has_extra = tf.range(num_replicas, dtype=tf.int64) < rows % num_replicas
+    return rows // num_replicas + tf.cast(has_extra, tf.int64)
 
 
 def _with_rows_forgotten(value):
-    if not isinstance(value, tf.Tensor):
+    if not isinstance(value, tf.Tensor) or not value.shape.rank or value.shape[0] is None:
         return value
     return tf.compat.v1.placeholder_with_default(value, [None, *value.shape[1:]])
-
-
-def _equal_rows(structure, rows) -> list:
-    """Returns checks that every dense component has the rows of the first: rows would be lost silently."""
-    return [
-        tf.raw_ops.Assert(
-            condition=tf.equal(tf.shape(value, out_type=tf.int64)[0], rows),
-            data=[
-                f"Component {position} of a batch has another number of rows than the first. All components of a "
-                "batch must have one batch dimension.",
-                tf.shape(value),
-                rows,
-            ],
-        )
-        for position, value in enumerate(tf.nest.flatten(structure))
-        if position and isinstance(value, tf.Tensor) and value.shape.rank != 0
-    ]
 
 
 def empty_batch(spec_structure):

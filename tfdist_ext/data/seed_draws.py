@@ -6,12 +6,16 @@ at a later pass lets its shuffles draw as often as they would have drawn before,
 
 from __future__ import annotations
 
+from typing import Any
+
 import tensorflow as tf
 
 # Position of the input that is the handle of a generator of seeds.
 GENERATOR_INPUTS = {"ShuffleDatasetV3": 4, "ShuffleAndRepeatDatasetV2": 5, "RandomDatasetV2": 2}
 
 _COUNT_INPUTS = {"RepeatDataset": 1, "ShuffleAndRepeatDatasetV2": 4}
+_NO_OP_ARGUMENTS = {"TakeDataset": -1, "SkipDataset": 0, "ShardDataset": 1}
+_MAPS = ("MapDataset", "ParallelMapDatasetV2")
 _READ_ALL_INPUTS = ("ZipDataset", "DirectedInterleaveDataset", "ConcatenateDataset")
 # What they read is kept for all later passes, in the order of the first.
 _KEEP = ("CacheDataset", "SnapshotDataset")
@@ -24,20 +28,22 @@ class SeedDraws:
 
     Args:
         graph: The GraphDef.
+        is_read: False to count the draws of a pass that is opened but never read.
 
     Attributes:
         kept: Names of the nodes whose elements a cache keeps.
         unknown: Type of a step because of which nobody knows how often a shuffle draws; or None.
     """
 
-    def __init__(self, graph):
+    def __init__(self, graph, is_read: bool = True):
         self._nodes = {node.name: node for node in graph.node}
+        self._identities = {one.signature.name for one in graph.library.function if _is_identity(one)}
         self._draws: dict[str, int] = {}
         self.kept: set[str] = set()
         self.unknown: str | None = None
         for node in graph.node:
             if node.op == "_Retval":
-                self._walk(node.input[0], 1, 0, ends_early=False)
+                self._walk(node.input[0], int(is_read), int(not is_read), ends_early=False)
 
     def of(self, name: str) -> int:
         """Returns how often a node draws in one pass."""
@@ -73,9 +79,22 @@ class SeedDraws:
             return read * abs(self._count(node)), 0  # Opened when its first element is asked for.
         if node.op == "RepeatDataset" and self._count(node) >= 0:
             # It opens its source once more than it needs. TensorFlow makes one step of a shuffle and its repetition.
-            is_one_step = self._node(source).op == "ShuffleDatasetV3"
+            is_one_step = self._node(self._without_no_ops(source)).op == "ShuffleDatasetV3"
             return read * self._count(node), idle + (0 if is_one_step else read)
         return read, idle
+
+    def _without_no_ops(self, name: str) -> str:
+        """Skips the steps that TensorFlow removes from a pipeline before it fuses the remaining ones."""
+        node = self._node(name)
+        if node.op in _NO_OP_ARGUMENTS:
+            argument = self._node(node.input[1])
+            is_no_op = (
+                argument.op == "Const"
+                and tf.make_ndarray(argument.attr["value"].tensor) == _NO_OP_ARGUMENTS[node.op]
+            )
+        else:
+            is_no_op = node.op in _MAPS and node.attr["f"].func.name in self._identities
+        return self._without_no_ops(node.input[0]) if is_no_op else name
 
     def _node(self, name: str):
         return self._nodes[name.partition(":")[0]]
@@ -94,3 +113,17 @@ class SeedDraws:
     def _draws_below(self, name: str) -> bool:
         node = self._node(name)
         return node.op in GENERATOR_INPUTS or any(self._draws_below(source) for source in self._sources(node))
+
+
+def _is_identity(function: Any) -> bool:
+    """Returns whether a FunctionDef returns its arguments unchanged."""
+    sources = {f"{node.name}:output:0": node.input[0] for node in function.node_def if node.op == "Identity"}
+    returned = []
+    for output in function.signature.output_arg:
+        name = function.ret[output.name]
+        while name in sources:
+            name = sources[name]
+        returned.append(name)
+    return not function.signature.is_stateful and returned == [
+        one.name for one in function.signature.input_arg
+    ]

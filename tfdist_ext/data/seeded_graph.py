@@ -27,6 +27,7 @@ class SeededGraph:
         _with_generators(graph)
         self._graph, self._base = graph, base
         self._draws = SeedDraws(graph)
+        self._unread_draws = SeedDraws(graph, is_read=False)
         self._kept_functions = {
             attribute.func.name
             for node in graph.node
@@ -52,8 +53,14 @@ class SeededGraph:
             node.op in GENERATOR_INPUTS or compat.has_no_seed(node, constants) for node in self._graph.node
         )
 
-    def open(self, number: int, element_spec) -> tf.data.Dataset:
-        """Makes the dataset, on the device in force, such that it is read first in the order of a pass."""
+    def open(self, number: int, element_spec, num_unread: int = 0) -> tf.data.Dataset:
+        """Makes the dataset, on the device in force, such that it is read first in the order of a pass.
+
+        Args:
+            number: Number of passes that were opened before.
+            element_spec: Structure of specs of an element.
+            num_unread: How many of the earlier passes were never read.
+        """
         graph = tf.compat.v1.GraphDef()
         graph.CopyFrom(self._graph)
         constants = _constants(graph.node)
@@ -67,7 +74,8 @@ class SeededGraph:
                 for name in node.input[first : first + 2]
             ]
             is_fixed = node.name in self._draws.kept or not _draws_anew(node)
-            skipped = 0 if is_fixed else number * self._draws.of(node.name)
+            drawn = (number - num_unread) * self._draws.of(node.name)
+            skipped = 0 if is_fixed else drawn + num_unread * self._unread_draws.of(node.name)
             if seeds == [0, 0]:
                 seed = _seed(self._base, 0 if is_fixed else number, place)
                 seeds, skipped = [seed, seed + 1], 0

@@ -13,8 +13,10 @@ import json
 
 import numpy as np
 import tensorflow as tf
+from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.data import shuffle_races
 from tfdist_ext.data.seeded_graph import SeededGraph
 
 
@@ -33,6 +35,11 @@ def agreed_order(dataset, extended):
     """
     if extended.num_workers == 1:
         return (lambda _: dataset), True
+    if shuffle_races.has_race(dataset):
+        logging.warning(
+            "Workers may read different examples: %s. Repeat and shuffle after the branches are merged.",
+            shuffle_races.DESCRIPTION,
+        )
     base = int(extended.process_group.broadcast(_fresh_seed(), name="input/seed")[0])
     unseeded, unordered = compat.unseeded_steps(dataset), compat.unordered_steps(dataset)
     nodes = list(compat.dataset_nodes(dataset))

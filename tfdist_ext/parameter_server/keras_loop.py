@@ -144,6 +144,8 @@ def enumerate_steps(original):
             yield from original(self)
             return
         self.data_adapter.on_epoch_begin()
+        skips_a_pass = bool(not self.steps_per_epoch and self.data_adapter.num_batches)
+        epochs.dataset.skips_odd_passes = skips_a_pass
         data = epochs.open_pass
         goes_on = data is not None and self.steps_per_epoch and data.leases_state() is not None
         if not (goes_on and _has_unread(self, data)):
@@ -163,7 +165,7 @@ def enumerate_steps(original):
                 data.source.close(data)
         if self.steps_per_epoch and step < self.steps_per_epoch:
             epochs.warn_of_early_end()
-        if not self.steps_per_epoch and (self.data_adapter.num_batches or epochs.num_batches):
+        if skips_a_pass:
             # Keras opens an iterator here that it never reads. A dataset that reshuffles counts it.
             epochs.new_pass()
         epochs.num_batches = epochs.num_batches or step

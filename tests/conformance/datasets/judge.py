@@ -3,7 +3,7 @@
 import itertools
 import re
 
-from tests.conformance.datasets.known import NO_SEED, REFUSED
+from tests.conformance.datasets.known import NO_SEED, NOT_REPRODUCIBLE, REFUSED
 from tests.conformance.datasets.programs import is_seeded, rows_are_known, steps_of
 
 
@@ -21,6 +21,8 @@ def fault_of(place, program, expected, seen):
     errors = [one["error"] for one in seen if "error" in one]
     if errors:
         return "" if len(errors) == len(seen) and _is_refused(place, program, seen) else f"fails: {errors}"
+    if program in NOT_REPRODUCIBLE:
+        return ""
     if place == "resumed":
         return seen[0]["difference"]
     found, right = _joined([one["passes"] for one in seen]), expected["passes"]

@@ -43,3 +43,8 @@ REFUSED = {
     },
 }
 """Place -> recipe -> why a program with it may be refused, in words that name a step."""
+
+NOT_REPRODUCIBLE = (
+    "experimental.make_batched_features_dataset > experimental.shuffle_and_repeat > Dataset.rejection_resample",
+)
+"""Seeded programs with no reference: without any strategy, two threads race for the seeds of one shuffle."""

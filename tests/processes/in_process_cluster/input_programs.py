@@ -343,3 +343,59 @@ def epochs_of_arrays(cluster):
         model.fit(x, x, batch_size=2, epochs=4, steps_per_epoch=steps, callbacks=[callback], verbose=0)
         found[str(steps)] = callback.counts
     return found
+
+
+NESTED_SHUFFLES = {
+    "repeat": lambda rows: rows.shuffle(8, seed=3).repeat(2),
+    "concatenate": lambda rows: rows.shuffle(8, seed=3).concatenate(rows.shuffle(8, seed=4)),
+    "unknown length": lambda rows: rows.shuffle(8, seed=3).filter(lambda x, y: True),
+    "map and repeat": lambda rows: rows.shuffle(8, seed=3).map(lambda x, y: (x, -y)).repeat(2),
+    "no-ops and repeat": lambda rows: (
+        rows.shuffle(8, seed=3).map(lambda x, y: (x, y)).skip(0).take(-1).shard(1, 0).repeat(2)
+    ),
+    "two shuffles": lambda rows: rows.shuffle(8, seed=3).shuffle(4, seed=4),
+}
+
+
+def order_of_nested_shuffles(cluster, kind):
+    """Returns the weight after each step of three epochs, on the cluster and on one device."""
+    results = []
+    for placed in (models.strategy(cluster, BoundedStaleness(0)), tf.distribute.get_strategy()):
+        models.in_double_precision()
+        with placed.scope():
+            model = models.weight_only(learning_rate=0.5)
+        x, seen = np.arange(1.0, 8.0)[:, None] / 8, models.Weights()
+        data = NESTED_SHUFFLES[kind](tf.data.Dataset.from_tensor_slices((x, x))).batch(1)
+        model.fit(data, epochs=3, verbose=0, callbacks=[seen])
+        results.append(seen.seen)
+    return results
+
+
+def counts_from_data_service(cluster, job_name, from_function):
+    """Returns how often three epochs train on each example that a tf.data service provides."""
+    service = tf.data.experimental.service
+    dispatcher = service.DispatchServer()
+    address = dispatcher.target.split("://")[1]
+    servers = [
+        service.WorkerServer(service.WorkerConfig(address, heartbeat_interval_ms=100)) for _ in range(2)
+    ]
+    models.in_single_precision()
+    placed = models.strategy(cluster, "bounded 1")
+    with placed.scope():
+        model = models.row_counter(12)
+    source = tf.data.Dataset.from_tensor_slices(_rows()).shuffle(12).batch(2)
+    name = service.register_dataset(dispatcher.target, source)
+
+    def read(context=None):
+        return service.from_dataset_id(
+            "distributed_epoch", dispatcher.target, name, source.element_spec, job_name
+        )
+
+    try:
+        model.fit(
+            placed.distribute_datasets_from_function(read) if from_function else read(), epochs=3, verbose=0
+        )
+    finally:
+        for server in (*servers, dispatcher):
+            server.stop()
+    return model.get_weights()[0].ravel().tolist()

@@ -104,3 +104,30 @@ def test_a_batch_of_another_structure_is_traced_anew(chief):
     """The model returns its input, so that its loss on the same targets is 0."""
     result = chief(input_programs.batches_of_another_structure)
     assert result == {"said": [[0.0, 1.0, 2.0, 3.0]] * 4, "losses": [0.0, 0.0]}
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        kind if kind in ("repeat", "concatenate") else pytest.param(kind, marks=pytest.mark.full)
+        for kind in input_programs.NESTED_SHUFFLES
+    ],
+)
+def test_nested_shuffles_have_the_order_of_one_device(chief, kind):
+    distributed, alone = chief(input_programs.order_of_nested_shuffles, kind=kind)
+    assert distributed == alone
+
+
+@pytest.mark.parametrize(
+    ("job_name", "from_function"),
+    [
+        (None, False),
+        pytest.param("shared", False, marks=pytest.mark.full),
+        pytest.param("shared", True, marks=pytest.mark.full),
+    ],
+)
+def test_the_data_service_provides_each_example_once_per_epoch(chief, job_name, from_function):
+    assert (
+        chief(input_programs.counts_from_data_service, job_name=job_name, from_function=from_function)
+        == [3.0] * 12
+    )

@@ -6,7 +6,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
-from tfdist_ext.data.replicas import sharding_policy
+from tfdist_ext.data.replicas import input_agreement, sharding_policy
 from tfdist_ext.data.replicas.distributed_dataset import (
     DistributedDataset,
     OpenLocal,
@@ -42,6 +42,7 @@ def from_function(dataset_fn, strategy) -> DistributedDataset:
             int(dataset.cardinality()),
             plain=dataset,
         )
+    _check_sources(dataset, extended.num_workers, extended.process_group)
     num_local = len(extended.local_replica_ids)
     spec = batches.with_unknown_rows(dataset.element_spec)
 
@@ -89,6 +90,7 @@ def from_function_of_replicas(dataset_fn, strategy) -> DistributedDataset:
         _made_by(dataset_fn, compat.InputContext(num_replicas, replica_id, num_replicas))
         for replica_id in extended.local_replica_ids
     ]
+    _check_sources(datasets[0], num_replicas, extended.process_group)
     spec = batches.with_unknown_rows(datasets[0].element_spec)
     for replica_id, dataset in zip(extended.local_replica_ids, datasets, strict=True):
         if batches.with_unknown_rows(dataset.element_spec) != spec:
@@ -137,6 +139,14 @@ def _made_by(dataset_fn, context) -> tf.data.Dataset:
         )
     require_batched(dataset)
     return dataset
+
+
+def _check_sources(
+    dataset: tf.data.Dataset, num_pipelines: int, group: input_agreement.Workers | None
+) -> None:
+    if group is not None:
+        input_agreement.check_tables(dataset, group)
+        input_agreement.check_sharded_files(dataset, num_pipelines, group)
 
 
 def _rows_counted(parts, extended):

@@ -13,13 +13,20 @@ from collections.abc import Callable
 
 import numpy as np
 import tensorflow as tf
+from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.contracts import BatchedDataset
 from tfdist_ext.data import batches, seeding
 from tfdist_ext.data.replicas import sharding_policy
 from tfdist_ext.data.replicas.distributed_iterator import DistributedIterator
-from tfdist_ext.data.replicas.exchanging_pipeline import ExchangingPipeline, endless, plain
+from tfdist_ext.data.replicas.exchanging_pipeline import (
+    ExchangingPipeline,
+    allows_read_ahead,
+    endless,
+    plain,
+    prefetched,
+)
 from tfdist_ext.data.replicas.replica_values import PerReplicaBatchSpec
 
 
@@ -89,6 +96,11 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         """Number of global batches, or tf.data's INFINITE (-1) and UNKNOWN (-2)."""
         return self._cardinality
 
+    @property
+    def length_varies(self) -> bool:
+        """Whether the number of steps depends on how the input is divided, which can change with each pass."""
+        return self._strategy.num_replicas_in_sync > 1 and not self.sharding.by_rows
+
     def __iter__(self):
         if not tf.executing_eagerly():
             raise RuntimeError(
@@ -143,8 +155,10 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
 
     def _local_pipeline(self) -> tf.data.Dataset:
         if not self._open_local.same_each_pass:
-            return self._open_local(next(self._passes)).prefetch(2)
-        self._local = self._local or self._open_local(0).prefetch(2)
+            return prefetched(self._open_local(next(self._passes)))
+        # The cached pipeline outlives the tf.function that first asks for it.
+        with tf.init_scope():
+            self._local = self._local or prefetched(self._open_local(0))
         return self._local
 
     def _pipeline(self) -> ExchangingPipeline:
@@ -196,6 +210,13 @@ def from_global_dataset(dataset, strategy) -> DistributedDataset:
         cardinality = tf.data.UNKNOWN_CARDINALITY
         reopen, same_each_pass = (lambda _: local), True
     known = batches.static_num_rows(local.element_spec)
+    if sharding.by_rows and _may_mix_batch_sizes(dataset):
+        known = None
+        logging.warning(
+            "This dataset combines batches of different sizes. If the components of a batch differ in size, one "
+            "replica computes the whole batch and the others receive an empty one. To use all replicas, batch each "
+            "component per replica in `strategy.distribute_datasets_from_function`."
+        )
 
     @plain
     def split(*batch):
@@ -211,6 +232,8 @@ def from_global_dataset(dataset, strategy) -> DistributedDataset:
         return parts, tf.concat([counts, [seen]], axis=0)
 
     def open_local(index):
+        if not allows_read_ahead(dataset):
+            return reopen(index).map(split)
         return reopen(index).map(split, num_parallel_calls=tf.data.AUTOTUNE, deterministic=True)
 
     spec = batches.with_unknown_rows(local.element_spec)
@@ -218,6 +241,13 @@ def from_global_dataset(dataset, strategy) -> DistributedDataset:
     opening = OpenLocal(open_local, same_each_pass, exchanges)
     repeats = compat.batches_before_repeat(dataset)
     return DistributedDataset(strategy, opening, sharding, spec, cardinality, batches_a_pass=repeats)
+
+
+def _may_mix_batch_sizes(dataset: tf.data.Dataset) -> bool:
+    specs = tf.nest.flatten(dataset.element_spec)
+    if len(specs) == 1 or all(batches.static_num_rows(spec) for spec in specs):
+        return batches.has_mixed_sizes(specs)
+    return batches.has_mixed_sizes(specs) or compat.zips_batch_sizes(dataset)
 
 
 def _all_know_the_end(cardinality: int, extended) -> bool:

@@ -30,7 +30,7 @@ class ExchangingPipeline:
         self._extended = extended
         self._next_number = -1
         self._read: HeldIterator | None = None
-        self._dataset = self._with_exchange(elements).prefetch(2)
+        self._dataset = prefetched(self._with_exchange(elements))
 
     @property
     def is_free(self) -> bool:
@@ -100,6 +100,21 @@ class ExchangingPipeline:
         numbered = tf.data.Dataset.zip(tf.data.Dataset.counter(), elements)
         exchanges = numbered.scan((tf.constant(-1, tf.int64), tf.constant(0, tf.int64)), exchanged)
         return exchanges.take_while(anyone_has_data).map(without_flag)
+
+
+def allows_read_ahead(dataset: tf.data.Dataset) -> bool:
+    """Returns False for a dataset whose options turn off background threads.
+
+    Keras sets these options for a `PyDataset` with workers, which prefetches by itself and fails if it is read between
+    epochs.
+    """
+    options = dataset.options()
+    return not (options.autotune.enabled is False and options.threading.private_threadpool_size == 1)
+
+
+def prefetched(dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """Adds prefetching if the dataset allows it."""
+    return dataset.prefetch(2) if allows_read_ahead(dataset) else dataset
 
 
 def endless(local, extended):

@@ -16,6 +16,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
+from tfdist_ext.data.replicas import input_agreement
 
 _FILE_READERS = ("TFRecordDataset", "TextLineDataset", "FixedLengthRecordDataset", "ParquetDataset")
 # Steps that give the same rows, in whatever order, when each worker does them on files of its own.
@@ -63,9 +64,19 @@ def decide(dataset, extended) -> tuple[Sharding, tf.data.Dataset]:
 
     Raises:
         ValueError: Policy FILE was asked for and the files cannot be divided; the same on all workers.
+        ConfigurationMismatchError: The workers have different files or lookup tables.
     """
     if extended.num_workers == 1:
         return Sharding("NONE", "there is one worker"), dataset
+    sharding, local = _choose(dataset, extended)
+    input_agreement.check_tables(dataset, extended.process_group)
+    if sharding.policy != "OFF":
+        readers = _file_sources(dataset)[0] if sharding.policy == "FILE" else []
+        input_agreement.check_global_files(dataset, readers, extended.process_group)
+    return sharding, local
+
+
+def _choose(dataset, extended) -> tuple[Sharding, tf.data.Dataset]:
     policy = dataset.options().experimental_distribute.auto_shard_policy
     if policy == _POLICIES.OFF:
         return Sharding("OFF", "the dataset's auto_shard_policy is OFF: every worker reads all rows"), dataset
@@ -175,7 +186,7 @@ def split_batches(dataset, num_parts: int):
     @tf.autograph.experimental.do_not_convert
     def cut(*batch):
         batch = batch[0] if len(batch) == 1 and not isinstance(spec, tuple) else batch
-        rows = batches.num_rows(batch)
+        rows = batches.common_num_rows(batch, "Set the dataset's auto_shard_policy to DATA.")
 
         @tf.autograph.experimental.do_not_convert
         def part(index):

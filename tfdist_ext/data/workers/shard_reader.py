@@ -54,7 +54,8 @@ class ShardReader:
         with tf.device(self._device):
             dataset = self._datasets.get(source)
             if dataset is None:
-                dataset = source.dataset(data.pass_number)
+                num_unread = data.pass_number // 2 if data.dataset.skips_odd_passes else 0
+                dataset = source.dataset(data.pass_number, num_unread)
                 if source.is_the_same_in_each_pass:
                     self._datasets[source] = dataset
             return source.open(dataset, position)

@@ -16,7 +16,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.contracts import SourcedDataset
-from tfdist_ext.data import seeding
+from tfdist_ext.data import seeding, shuffle_races
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 
 _LARGEST_GRAPH_BYTES = 512 << 20
@@ -45,9 +45,9 @@ class GraphSource:
         """True where what `dataset` returned for one pass serves all."""
         return not self._order.differs_by_pass
 
-    def dataset(self, pass_number: int) -> tf.data.Dataset:
-        """Makes the dataset of a pass on the device in force."""
-        return self._order.open(pass_number, self._spec)
+    def dataset(self, pass_number: int, num_unread: int = 0) -> tf.data.Dataset:
+        """Makes the dataset of a pass on the device in force; `num_unread` earlier passes were only opened."""
+        return self._order.open(pass_number, self._spec, num_unread)
 
     def open(self, dataset: tf.data.Dataset, position: int):
         """Returns an iterator whose next element is the shard's `position`-th batch."""
@@ -80,6 +80,7 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         fed_by_chief: None, or the reason why the chief reads the dataset and sends its batches.
         strategy: The strategy it was distributed by.
         is_one_sequence: True where the shards are every n-th batch of one dataset, False where each is its own.
+        skips_odd_passes: Set by a loop that opens a pass after each epoch and never reads it, as Keras does.
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         self.fed_by_chief = fed_by_chief
         self.strategy: Any = None
         self.is_one_sequence = is_one_sequence
+        self.skips_odd_passes = False
         self._element_spec = element_spec
         self._passes = itertools.count()
         self._num_opened_here = 0
@@ -127,6 +129,10 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         ]
         infinite = number == tf.data.INFINITE_CARDINALITY
         graph, reason = _shippable_graph(dataset)
+        if graph is not None and _reads_data_service(graph):
+            graph, reason = None, "the tf.data service gives each reader a different order"
+        elif graph is not None and shuffle_races.has_race(dataset):
+            graph, reason = None, shuffle_races.DESCRIPTION
         order = None if graph is None else seeding.pass_order(graph)
         if order is not None and order.unknown is not None:
             reason = (
@@ -253,6 +259,11 @@ def _shippable_graph(dataset):
     if any(node.op == "VarHandleOp" for node in graph.node):
         return None, "it uses a variable of this process"
     return graph, None
+
+
+def _reads_data_service(graph: tf.compat.v1.GraphDef) -> bool:
+    nodes = itertools.chain(graph.node, *(function.node_def for function in graph.library.function))
+    return any(node.op.startswith("DataServiceDataset") for node in nodes)
 
 
 def _bound_to_the_chief(dataset) -> str | None:

@@ -1,0 +1,89 @@
+"""Finds what a `tf.data` pipeline reads from outside its graph: files and lookup tables."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import tensorflow as tf
+
+from tfdist_ext.compat.datasets import dataset_functions, dataset_inputs, dataset_type_name
+
+# Tokenizers fill their caches in conditional branches.
+_MAY_WRITE = frozenset({"LookupTableInsertV2", "If", "Case", "While"})
+_READERS = ("tfrecord", "textline", "fixedlengthrecord", "csvdataset", "parquet", "readfile")
+
+
+def reader_inputs(node: tf.data.Dataset) -> list[tf.data.Dataset]:
+    """Returns the inputs of a dataset, including the dataset of file names that some readers do not report."""
+    names = getattr(node, "_filenames", None)
+    return [names] if isinstance(names, tf.data.Dataset) else dataset_inputs(node)
+
+
+def _nodes(dataset: tf.data.Dataset) -> Iterator[tf.data.Dataset]:
+    pending, seen = [dataset], set()
+    while pending:
+        node = pending.pop()
+        if id(node) not in seen:
+            seen.add(id(node))
+            yield node
+            pending.extend(reader_inputs(node))
+
+
+def _operation_types(graph: tf.Graph) -> Iterator[str]:
+    yield from (operation.type for operation in graph.get_operations())
+    for function in graph._functions.values():
+        yield from (node.op for node in function.cached_definition.node_def)
+
+
+def reads_files(dataset: tf.data.Dataset) -> bool:
+    """Returns whether a pipeline opens files, directly or in one of its functions."""
+    for node in _nodes(dataset):
+        types = {dataset_type_name(node)}
+        for function in dataset_functions(node):
+            types.update(_operation_types(function.graph))
+        if any(name.lstrip("_").lower().startswith(_READERS) for name in types):
+            return True
+    return False
+
+
+def source_strings(dataset: tf.data.Dataset) -> list[tf.Tensor]:
+    """Returns the string tensors that a pipeline starts from, such as the result of `list_files`."""
+    return [
+        tensor
+        for node in _nodes(dataset)
+        for tensor in (*getattr(node, "_tensors", ()), getattr(node, "_filenames", None))
+        if isinstance(tensor, tf.Tensor) and tensor.dtype == tf.string
+    ]
+
+
+def shard_steps(dataset: tf.data.Dataset) -> list[tuple[tf.data.Dataset, int, int]]:
+    """Returns each `shard` of a pipeline with its number of shards and its index."""
+    return [
+        (node, int(node._num_shards), int(node._index))
+        for node in _nodes(dataset)
+        if dataset_type_name(node) == "_ShardDataset"
+    ]
+
+
+def dataset_tables(dataset: tf.data.Dataset) -> list[tuple[tf.Tensor, tf.DType, tf.DType]]:
+    """Returns the handle, key dtype and value dtype of each table that a function of a pipeline only reads."""
+    found = {}
+    for node in _nodes(dataset):
+        for function in dataset_functions(node):
+            for handle, placeholder in function.graph.captures:
+                uses = {operation.type: operation for operation in _consumers(placeholder)}
+                lookup = uses.get("LookupTableFindV2")
+                if handle.dtype == tf.resource and lookup is not None and _MAY_WRITE.isdisjoint(uses):
+                    found[id(handle)] = handle, lookup.get_attr("Tin"), lookup.get_attr("Tout")
+    return list(found.values())
+
+
+def _consumers(tensor: tf.Tensor) -> Iterator[tf.Operation]:
+    """Yields the operations that use a tensor, following it into nested `tf.function`s."""
+    for operation in tensor.consumers():
+        yield operation
+        if operation.type == "StatefulPartitionedCall":
+            inner = operation.graph._get_function(operation.get_attr("f").name).graph
+            for argument, parameter in zip(operation.inputs, inner.inputs, strict=False):
+                if argument is tensor:
+                    yield from _consumers(parameter)

@@ -1,0 +1,51 @@
+"""Exposes the private state of Keras objects that workers compare or save."""
+
+from __future__ import annotations
+
+import keras
+import tensorflow as tf
+from keras.src.legacy.saving import legacy_h5_format
+from keras.src.saving import saving_lib
+from keras.src.utils import file_utils
+from tensorflow.python.ops import lookup_ops
+
+LookupTable = lookup_ops.LookupInterface
+keras_saving = saving_lib
+keras_h5_saving = legacy_h5_format
+keras_files = file_utils
+
+_BOOKKEEPING = ("_self_", "_compile", "_functional", "_nodes", "_operations", "_tfdist", "_tracked")
+
+
+def attribute_values(owner: object) -> list[tuple[str, object]]:
+    """Returns the attributes of an object by name, without those that Keras and TensorFlow derive from others."""
+    return [item for item in sorted(vars(owner).items()) if not item[0].startswith(_BOOKKEEPING)]
+
+
+def hidden_settings(owner: object) -> dict[str, object]:
+    """Returns the arguments of a built-in loss, or a layer's dtype policy, compiled loss and `keras.ops` calls."""
+    if not isinstance(owner, keras.Layer):
+        return dict(getattr(owner, "_fn_kwargs", {}))
+    found: dict[str, object] = {"dtype_policy": owner.dtype_policy.name}
+    loss = getattr(owner, "_compile_loss", None)
+    if loss is not None:
+        found.update(loss=loss._user_loss, loss_weights=loss._user_loss_weights)
+    if isinstance(owner, keras.Function):
+        found["operations"] = [
+            (node.operation, node.arguments.args, node.arguments.kwargs)
+            for _, nodes in sorted(owner._nodes_by_depth.items())
+            for node in nodes
+            if not isinstance(node.operation, keras.Layer)
+        ]
+    return found
+
+
+def read_without_copy(variable: tf.Variable) -> tf.Tensor:
+    """Returns a tensor that shares the variable's buffer; ordinary reads copy a variable after a sparse access."""
+    with tf.device(variable.device):
+        return variable.read_value_no_copy()
+
+
+def first_epoch(model: keras.Model) -> int:
+    """Returns the epoch at which a callback asked `fit` to resume, or 0."""
+    return int(model._initial_epoch or 0)
