@@ -29,7 +29,7 @@ from tensorflow.python.framework import auto_control_deps, constant_op, ops
 from tensorflow.python.framework import function as framework_function
 
 from tfdist_ext import errors
-from tfdist_ext.compat import versions
+from tfdist_ext.compat import keras_state, versions
 
 # Keras 3.16 calls it by the shorter name.
 TensorFlowTrainer: Any = getattr(keras_trainer, "TensorFlowTrainer", None) or keras_trainer.Trainer
@@ -89,6 +89,7 @@ _SHARDED = "A variable may lie in shards on several parameter servers."
 _LOSS = "Replicas have unequal rows, and a loss that is no mean is not divided by their number."
 _METRIC = "A metric that is fed one number a batch is fed one for all replicas together."
 _CALLBACKS = "A checkpoint is saved when all callbacks have had their turn, and restored before any."
+_STAGED = "Several workers may save to one path."
 _PLACED = "The devices of operations are chosen while a function is traced."
 
 TABLE: tuple[Patch, ...] = (
@@ -112,7 +113,7 @@ TABLE: tuple[Patch, ...] = (
     Patch(TensorFlowTrainer, "compile", "self, ...", "What a strategy cannot run is refused here."),
     Patch(
         keras_trainer.TFEpochIterator, "_enumerate_iterator", "self",
-        "An epoch of parameter servers ends when nothing of it is left to apply.",
+        "An epoch ends when all workers have read their input and nothing of it is left to apply.",
     ),
     Patch(
         keras_trainer.TFEpochIterator, "num_batches", NO_FUNCTION,
@@ -136,7 +137,20 @@ TABLE: tuple[Patch, ...] = (
         keras.callbacks.CSVLogger, "on_epoch_end", "self, epoch, logs",
         "Appended rows match a header that has only the old or only the new keys of UpdateLogs.",
     ),
-    *_all(keras.Model, "save save_weights", "self, filepath, overwrite, ...", "Several workers may save to one path."),
+    *_all(
+        keras.callbacks.CallbackList, "on_test_begin on_predict_begin", "self, logs",
+        "Workers compare their models after the callbacks have run, as in on_train_begin.",
+    ),
+    # --- Saving ---
+    *_all(keras_state.keras_saving, "save_model save_weights_only", "model, filepath, ...", _STAGED),
+    Patch(keras_state.keras_h5_saving, "save_model_to_hdf5", "model, filepath, ...", _STAGED),
+    Patch(keras_state.keras_files, "makedirs", "path", _STAGED),
+    Patch(keras.Model, "export", "self, filepath, format, ...", _STAGED),
+    Patch(tf.saved_model, "save", "obj, export_dir, ...", _STAGED),
+    *_all(
+        keras.callbacks.BackupAndRestore, "on_train_begin on_train_batch_end on_epoch_end on_train_end", "self, ...",
+        "Only the chief reads, writes and deletes the backup.",
+    ),
     # --- Data ---
     Patch(py_dataset_adapter, "random", NO_FUNCTION, "All workers read a PyDataset in the same order."),
     Patch(ArrayDataAdapter, "get_tf_dataset", "self", "All workers read arrays in the same order."),

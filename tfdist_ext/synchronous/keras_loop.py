@@ -5,17 +5,21 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import keras
+import numpy as np
 import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, events
 from tfdist_ext.cluster import environment
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
-from tfdist_ext.keras_seams import batching, building, patches, row_states
+from tfdist_ext.keras_seams import batching, building, loops, patches, row_states
 from tfdist_ext.step_trials import without_chance
-from tfdist_ext.synchronous import agreement, atomic_save, process_groups
+from tfdist_ext.synchronous import agreement, process_groups, saving
+from tfdist_ext.synchronous.consistency import checks
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.steps import applying
 from tfdist_ext.synchronous.steps.predict_step import PredictStep
@@ -32,8 +36,10 @@ def install() -> None:
     patches.install()
     without_chance.install()
     compat.keep_losses_of_replicas_apart()
-    for name in ("save", "save_weights"):
-        compat.replace(keras.Model, name, atomic_save.atomically)
+    for name in ("on_train_begin", "on_test_begin", "on_predict_begin"):
+        compat.replace(keras.callbacks.CallbackList, name, _synchronizing)
+    compat.replace(compat.KerasEpochIterator, "_enumerate_iterator", _reading_whole_epochs)
+    saving.install()
     agreement.install()
     patches.check_lone_models(_warn_of_lone_model)
 
@@ -49,6 +55,7 @@ class SynchronousHooks:
 
     def __init__(self, strategy):
         self.strategy = strategy
+        self._loops: list[tuple[str, keras.Model]] = []
 
     @functools.cached_property
     def _clock(self) -> StepClock:
@@ -62,7 +69,7 @@ class SynchronousHooks:
     # --- what Keras calls for each step ------------------------------------------------------------------------------
     def train_function(self, model):
         """See `KerasHooks`."""
-        agreement.check_model(self.strategy, model)
+        self._synchronize_first_batch()
         if environment.switches_diagnostics_off():
             return compat.function_of_steps(model, TrainStep(model))
         step = TrainStep(model, self._clock)
@@ -71,11 +78,13 @@ class SynchronousHooks:
 
     def test_function(self, model):
         """See `KerasHooks`."""
+        self._synchronize_first_batch()
         return compat.function_of_steps(model, TestStep(model))
 
     def predict_function(self, model):
         """See `KerasHooks`."""
         row_states.check(model, self.strategy)
+        self._synchronize_first_batch()
         step = PredictStep(model)
         predict_one = compat.without_optionals(model, lambda data: self.strategy.run(step, args=(data,)))
 
@@ -112,12 +121,40 @@ class SynchronousHooks:
     @contextlib.contextmanager
     def running(self, loop: str, model):
         """See `KerasHooks`."""
-        with self.strategy.translating_failures(), _whole_metrics(model):
-            yield
+        self._loops.append((loop, model))
+        try:
+            with self.strategy.translating_failures(), _whole_metrics(model):
+                yield
+        finally:
+            self._loops.pop()
+        if loop == "fit" and self.process_group is not None:
+            checks.record_baselines(model)
+
+    def synchronize_workers(self) -> None:
+        """Gives all workers the chief's weights and first epoch at the start of the innermost Keras loop."""
+        group = self.process_group
+        if group is None or not self._loops:
+            return
+        loop, model = self._loops[-1]
+        # A broadcast during validation would hide a divergence from the check at the end of the epoch.
+        if ("fit", model) in self._loops[:-1]:
+            return
+        checks.synchronize(model, group, loop)
+        if loop == "fit":
+            (epoch,) = group.broadcast(np.array([compat.first_epoch(model)], np.int64), name="model/epoch")
+            compat.set_first_epoch(model, int(epoch))
+
+    def _synchronize_first_batch(self) -> None:
+        """Covers `train_on_batch` and similar methods, which have no callbacks."""
+        if self._loops and self._loops[-1][0].endswith("_on_batch"):
+            self.synchronize_workers()
 
     def epoch_ends(self, model) -> None:
         """See `KerasHooks`."""
         self._clock.tell(model, ends_epoch=True)
+        # A custom loop may drive callbacks on some workers only.
+        if self.process_group is not None and ("fit", model) in self._loops:
+            checks.verify(model, self.process_group)
 
     # --- gradients that a program applies ----------------------------------------------------------------------------
     def is_outside_of_replicas(self) -> bool:
@@ -135,6 +172,27 @@ class SynchronousHooks:
     def stream_of_replica(self, local_replica: int) -> int:
         """See `KerasHooks`."""
         return self.strategy.extended.replica_id_of(local_replica)
+
+
+def _synchronizing(original: Callable[..., None]) -> Callable[..., None]:
+    def begin(self: keras.callbacks.CallbackList, logs: dict[str, Any] | None = None) -> None:
+        original(self, logs)
+        hooks = loops.innermost()
+        if isinstance(hooks, SynchronousHooks):
+            hooks.synchronize_workers()
+
+    return begin
+
+
+def _reading_whole_epochs(original: Callable[..., Iterator[Any]]) -> Callable[..., Iterator[Any]]:
+    def enumerate_steps(self: Any) -> Iterator[Any]:
+        epochs = compat.Epochs(self)
+        if isinstance(epochs.dataset, DistributedDataset) and epochs.dataset.length_varies:
+            # Keras would end this epoch after as many steps as the first one had.
+            epochs.num_batches = self.data_adapter.num_batches
+        return original(self)
+
+    return enumerate_steps
 
 
 def _warn_of_long_epochs(epochs) -> None:

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import re
+from collections.abc import Callable
+from typing import Any
+
 import tensorflow as tf
 from absl import logging
 
@@ -11,6 +16,7 @@ from tfdist_ext.collectives.cross_device import RingAllReduce
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.synchronous import texts
 from tfdist_ext.synchronous.compressed_sums import CompressedSums
+from tfdist_ext.synchronous.consistency import values as variable_values
 from tfdist_ext.synchronous.extended import SynchronousExtended
 from tfdist_ext.synchronous.mirrored import copies
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
@@ -81,6 +87,18 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         # Asked by Keras alone, to average logs over workers once more: ours are the global batch's already.
         return False
 
+    def _create_variable(self, next_creator: Callable[..., tf.Variable], **kwargs: Any) -> tf.Variable:
+        variable = super()._create_variable(next_creator, **kwargs)
+        if (
+            self._host is not None
+            and tf.executing_eagerly()
+            and isinstance(variable, compat.MirroredVariable)
+        ):
+            # `tf.saved_model.load` creates variables without a value.
+            with contextlib.suppress(tf.errors.FailedPreconditionError):
+                variable_values.set_baseline(variable, variable_values.fingerprint(variable))
+        return variable
+
     def _get_variable_creator_initial_value(self, replica_id, device, primary_var, **kwargs):
         if replica_id > 0:
             return compat.MirroredExtended._get_variable_creator_initial_value(
@@ -94,9 +112,11 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
             value = tf.convert_to_tensor(value, dtype=kwargs.get("dtype"))
             if self._host is None:
                 return value
+            # Names of optimizer variables contain layer names, which Keras numbers per process.
+            name = re.sub(r"_\d+", "", str(kwargs.get("name")))
             # The chief's value, so that unseeded workers start from the same weights.
             try:
-                return self._host.broadcast(value, f"variable/{kwargs.get('name')}")
+                return self._host.broadcast(value, f"variable/{name}")
             except errors.SignatureMismatchError as error:
                 raise self._models_differ(error) from None
 

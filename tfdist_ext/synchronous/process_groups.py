@@ -155,3 +155,8 @@ def join(
 def is_in_a_group() -> bool:
     """Returns True where this process trains together with others that are still there."""
     return any(membership.group.last_failure is None for membership in _groups.values())
+
+
+def has_joined_a_group() -> bool:
+    """Returns whether this process is one of several workers, even if some of them have failed."""
+    return bool(_groups)

@@ -17,6 +17,7 @@ from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.synchronous import keras_loop
+from tfdist_ext.synchronous.consistency import model_state
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
 
 # A type checker sees the mixin on top of what it is mixed into.
@@ -36,6 +37,20 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
         """Has Keras' loops ask this strategy; called when it is made."""
         keras_loop.install()
         self.keras_hooks = keras_loop.SynchronousHooks(self)
+
+    def mark_per_worker(self, *objects: object) -> None:
+        """Declares state that differs between workers on purpose, so that it is neither compared nor broadcast.
+
+        This does not change how gradients are aggregated or what is saved.
+
+        Runs on: every worker.
+
+        Args:
+            *objects: Variables, lookup tables, layers or optimizers. Marking a layer or an optimizer covers its own
+                settings and tables, but not its variables or sublayers.
+        """
+        for value in objects:
+            model_state.mark_per_worker(value)
 
     def run(self, fn, args=(), kwargs=None, options=None):
         """Runs `fn` on each local replica; see `tf.distribute.Strategy.run`.

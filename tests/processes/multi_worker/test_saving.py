@@ -4,6 +4,8 @@ import os
 
 import keras
 import numpy as np
+import pytest
+import tensorflow as tf
 
 from tests.processes.multi_worker.agreement import assert_identical, linear_model, make_strategy, pairs
 from tests.single_host import oracle
@@ -84,3 +86,87 @@ def test_the_chief_alone_reads_metrics_and_saves(worker_pool, tmp_path):
         "iterations": 2,
         "saved": 6.0,
     }
+
+
+def save_in_every_format(directory, scheme="", distributed=True, ranks=(0, 1)):
+    strategy = make_strategy(distributed)
+    rank = strategy.extended.worker_index if distributed else 0
+    for _ in range(rank):
+        keras.layers.Dense(1)  # Generated names, and therefore the exported bytes, differ between workers.
+    model, url = linear_model(strategy, lambda: keras.optimizers.SGD(0.25)), scheme + directory
+    callbacks = [keras.callbacks.ModelCheckpoint(url + "/epochs/{epoch}.keras")] if rank in ranks else []
+    model.fit(pairs([4, 4], 2), verbose=0, callbacks=callbacks)
+    if rank in ranks:
+        model.save(f"{url}/model.keras")
+        model.save(f"{url}/legacy.h5")
+        keras.saving.save_model(model, f"{url}/unzipped", zipped=False)
+        keras.saving.save_weights(model, f"{url}/model.weights.h5")
+        model.save_weights(f"{url}/sharded.weights.h5", max_shard_size=1e-8)
+        model.export(f"{url}/served", verbose=False)
+        model.export(url, verbose=False)  # An existing directory keeps its other files.
+
+
+@pytest.mark.parametrize(
+    ("scheme", "ranks"), [("file://", (0, 1)), ("", (0,)), pytest.param("", (0, 1), marks=pytest.mark.full)]
+)
+def test_workers_leave_the_files_of_one_device(worker_pool, tmp_path, scheme, ranks):
+    shared, single = tmp_path / "shared", tmp_path / "single"
+    worker_pool.run(save_in_every_format, directory=str(shared), scheme=scheme, ranks=ranks)
+    save_in_every_format(str(single), distributed=False)
+    actual, expected = (
+        sorted(path.relative_to(root) for path in root.rglob("*")) for root in (shared, single)
+    )
+    assert actual == expected
+    for name in ("model.keras", "legacy.h5", "unzipped", "epochs/1.keras"):
+        assert keras.saving.load_model(shared / name, compile=False).get_weights()[0].item() == 2.0
+    for name in ("model.weights.h5", "sharded.weights.json"):
+        model = linear_model(None)
+        model.load_weights(shared / name)
+        assert model.get_weights()[0].item() == 2.0
+    for path in (shared, shared / "served"):
+        served = tf.saved_model.load(path)
+        assert served.serve(tf.ones((1, 1))).numpy().item() == 2.0
+
+
+def load_export_in_scope(directory):
+    strategy = make_strategy()
+    with strategy.scope():
+        model = linear_model(strategy)
+        model.set_weights([np.full((1, 1), 3.0)])
+        model.export(directory, verbose=False)
+        strategy.process_group.barrier("exported")
+        return tf.saved_model.load(directory).variables[0].numpy().item()
+
+
+def test_an_export_can_be_loaded_in_the_scope(worker_pool, tmp_path):
+    assert worker_pool.run(load_export_in_scope, directory=str(tmp_path)) == [3.0, 3.0]
+
+
+def resume_from_backup(directory, is_shared, new_model):
+    strategy = make_strategy()
+    directory = os.path.join(directory, "backup" if is_shared else str(strategy.extended.worker_index))
+
+    class Interrupt(keras.callbacks.Callback):
+        def on_train_batch_end(self, batch, logs=None):
+            if int(self.model.optimizer.iterations) == 2:
+                raise InterruptedError
+
+    def fit(*callbacks):
+        backup = keras.callbacks.BackupAndRestore(directory, double_checkpoint=True)
+        return model.fit(pairs([4, 4], 2), epochs=3, verbose=0, callbacks=[backup, *callbacks]).epoch
+
+    model = linear_model(strategy, lambda: keras.optimizers.SGD(0.25))
+    with pytest.raises(InterruptedError):
+        fit(Interrupt())
+    if new_model:
+        model = linear_model(strategy, lambda: keras.optimizers.SGD(0.25))
+    return fit(), model.get_weights()[0].item(), int(model.optimizer.iterations)
+
+
+@pytest.mark.parametrize(("is_shared", "new_model"), [(True, True), (False, False)])
+def test_backup_and_restore_resumes_all_workers(worker_pool, tmp_path, is_shared, new_model):
+    results = worker_pool.run(
+        resume_from_backup, directory=str(tmp_path), is_shared=is_shared, new_model=new_model
+    )
+    assert results == [([1, 2], 3.5, 3)] * 2
+    assert not os.listdir(tmp_path)

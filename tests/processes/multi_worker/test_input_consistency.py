@@ -1,0 +1,112 @@
+"""Each example is read once per epoch, or all workers raise an error about their input."""
+
+import shutil
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+from tests.processes.multi_worker.agreement import facts_of, linear_model, make_strategy
+from tests.single_host.test_input import fit_endless_py_dataset
+from tfdist_ext import errors
+
+Dataset, Lines = tf.data.Dataset, tf.data.TextLineDataset
+
+
+@pytest.fixture
+def folder(tmp_path):
+    """Holds the numbers 0 to 23 in `a`, a copy in `b`, and other numbers under the same file names in `c`."""
+    for name, first in (("a", 0), ("c", 50)):
+        (tmp_path / name).mkdir()
+        for index, numbers in enumerate(np.arange(first, first + 24).reshape(4, 6)):
+            np.savetxt(tmp_path / name / f"part{index}", numbers, "%d")
+    shutil.copytree(tmp_path / "a", tmp_path / "b")
+    return str(tmp_path)
+
+
+def read(kind, folder):
+    strategy = make_strategy()
+    rank = strategy.extended.worker_index
+    files = [f"{folder}/a/part{index}" for index in range(4)]
+    reordered = files[::-1] if rank else files
+    lookup = keras.layers.StringLookup(vocabulary=["1", "2"] if rank else ["2", "1"])
+    if kind == "marked vocabulary":
+        strategy.mark_per_worker(lookup)
+    names = Dataset.from_tensor_slices(files)
+    dataset = {
+        "order": lambda: Lines(reordered),
+        "slice": lambda: Lines(files[rank::2]),
+        "longer": lambda: Lines(files[: 3 + rank]),
+        "shard": lambda: Lines(names.shard(2, rank)),
+        "filter": lambda: Lines(names.filter(lambda name: name != files[rank])),
+        "interleave": lambda: Dataset.list_files(files[rank:]).interleave(Lines),
+        "other content": lambda: Lines(Dataset.list_files(f"{folder}/{'ac'[rank]}/*")),
+        "function": lambda: Dataset.from_tensor_slices(reordered).shard(2, rank).flat_map(Lines),
+        "vocabulary": lambda: Lines(files).map(lookup),
+        "nested vocabulary": lambda: Lines(files).map(tf.function(lambda line: lookup(line))),
+        "marked vocabulary": lambda: Lines(files).filter(lambda line: lookup(line) >= 0),
+        "copies": lambda: Lines(Dataset.list_files(f"{folder}/{'ab'[rank]}/*")),
+        "seeds": lambda: Lines(Dataset.list_files(files, seed=rank + 1)),
+        "function of own files": lambda: Lines(files[rank::2]),
+    }[kind]().batch(4)
+    try:
+        if kind.startswith("function"):
+            distributed = strategy.distribute_datasets_from_function(lambda _: dataset)
+        else:
+            distributed = strategy.experimental_distribute_dataset(dataset)
+    except errors.ConfigurationMismatchError as error:
+        return facts_of(error)
+    return [int(line) for batch in distributed for line in batch.values[0].numpy()]
+
+
+@pytest.mark.parametrize(
+    ("kind", "words"),
+    [
+        ("order", "part3` on worker:1"),
+        ("slice", "part1` on worker:1"),
+        ("longer", "number of file names is 3 on worker:0 and 4 on worker:1"),
+        ("shard", "shard(2, 1) on worker:1"),
+        ("filter", "part0` on worker:1"),
+        ("interleave", "number of file names is 4 on worker:0 and 3 on worker:1"),
+        ("other content", "c/part0` on worker:1"),
+        ("function", "part3` on worker:1"),
+        ("vocabulary", "lookup tables"),
+        ("nested vocabulary", "lookup tables"),
+    ],
+)
+def test_different_input_is_an_error_on_every_worker(worker_pool, folder, kind, words):
+    first, second = worker_pool.run(read, kind=kind, folder=folder)
+    assert first == second
+    assert words in first["message"]
+
+
+@pytest.mark.parametrize("kind", ["copies", "seeds", "function of own files", "marked vocabulary"])
+def test_equivalent_input_is_read_once(worker_pool, folder, kind):
+    first, second = worker_pool.run(read, kind=kind, folder=folder)
+    assert sorted(first + second) == list(range(24))
+
+
+def fit_on_changing_shards():
+    strategy = make_strategy()
+    sizes = iter([[3, 5, 0], [3, 1, 6]][strategy.extended.worker_index])
+
+    def batches():
+        yield from [([[1.0]], [[1.0]])] * next(sizes)
+
+    dataset = Dataset.from_generator(batches, output_signature=(tf.TensorSpec((None, 1)),) * 2)
+    model = linear_model(strategy)
+    model.fit(strategy.distribute_datasets_from_function(lambda _: dataset), epochs=3, verbose=0)
+    return int(model.optimizer.iterations)
+
+
+def test_a_later_epoch_can_be_longer_than_the_first(worker_pool):
+    assert worker_pool.run(fit_on_changing_shards) == [3 + 5 + 6] * 2
+
+
+def fit_py_dataset():
+    return fit_endless_py_dataset(make_strategy())
+
+
+def test_a_threaded_py_dataset_is_not_read_between_epochs(worker_pool):
+    assert worker_pool.run(fit_py_dataset) == [([0.5, 2.5, 4.5], 6)] * 2

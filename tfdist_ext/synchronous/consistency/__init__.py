@@ -1,0 +1,1 @@
+"""Keeps the model state of synchronous workers identical, and reports differences."""

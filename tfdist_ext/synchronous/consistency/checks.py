@@ -1,0 +1,157 @@
+"""Compares a model across workers, and either adopts the chief's variables or raises an error.
+
+Every decision is based on gathered data, so all workers take the same branch and raise the same error.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+
+import keras
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext import compat, errors
+from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.data import fingerprints
+from tfdist_ext.synchronous.consistency import values
+from tfdist_ext.synchronous.consistency.model_state import Item, ModelState
+
+_REMEDIES = {
+    "model_variables": "Build the model from the same code and arguments on every task.",
+    "model_settings": (
+        "Use the same arguments, vocabularies, `adapt` data and callbacks on every worker. If the difference is "
+        "intended, pass the layer or table to `strategy.mark_per_worker`."
+    ),
+    "model_values": (
+        "Load weights before the call, on the chief or on every worker, and run callbacks that change weights or the "
+        "learning rate on every worker."
+    ),
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class _Difference:
+    """An item of this worker, the chief's label for it, and the chief and first other worker that disagree."""
+
+    item: Item
+    label: str
+    tasks: tuple[str, str]
+    summaries: tuple[str, str]
+
+    def error(self, field: str, when: str) -> errors.ConfigurationMismatchError:
+        if self.item.value is None:
+            detail = f"is {self.summaries[0]} on {self.tasks[0]} and {self.summaries[1]} on {self.tasks[1]}"
+        else:
+            detail = f"has a different value on {self.tasks[1]} than on {self.tasks[0]}"
+        return errors.ConfigurationMismatchError(
+            f"The workers have different models {when}: {self.label} {detail}. {_REMEDIES[field]}",
+            field=field,
+            tasks=self.tasks,
+            values=self.summaries,
+        )
+
+
+def synchronize(model: keras.Model, group: ProcessGroup, loop: str) -> None:
+    """Broadcasts the variables that the chief changed before a Keras loop, and compares all other state.
+
+    Args:
+        model: Keras model.
+        group: The workers, all of which must call this function.
+        loop: Name of the model's method that is starting.
+
+    Raises:
+        ConfigurationMismatchError: The models differ in something else, or only other workers changed variables.
+    """
+    when, trains = f"at the start of `{loop}`", loop in ("fit", "train_on_batch")
+    state = ModelState(model, with_optimizers=trains)
+    _require_equal(state.structure(), group, "model_variables", when)
+    items = state.variable_values()
+    differences = _differences(items, group)
+    if differences:
+        _adopt_chief_values(differences, state, group, when)
+    _require_equal(state.settings(), group, "model_settings", when)
+    adopted = {difference.item: difference.summaries[0] for difference in differences}
+    for item in items.values():
+        values.set_baseline(item.value, None if trains else adopted.get(item, item.summary))
+
+
+def verify(model: keras.Model, group: ProcessGroup) -> None:
+    """Checks at the end of an epoch that the workers have not diverged, and removes rounding differences.
+
+    Raises:
+        ConfigurationMismatchError: A variable, setting or lookup table differs.
+    """
+    when = "at the end of an epoch"
+    state = ModelState(model, with_optimizers=True)
+    _require_equal(state.structure(), group, "model_variables", when)
+    _require_equal(state.settings(), group, "model_settings", when)
+    rounded = _require_equal(state.variable_values(), group, "model_values", when)
+    for difference in rounded:
+        values.broadcast(difference.item.value, group)
+    if rounded:
+        logging.warning("Rounding errors differed between workers %s. %s", when, _broadcast_note(rounded))
+
+
+def record_baselines(model: keras.Model) -> None:
+    """Records the values that training left behind. Does not communicate."""
+    for item in ModelState(model, with_optimizers=True).variable_values().values():
+        values.set_baseline(item.value, item.summary)
+
+
+def _adopt_chief_values(
+    differences: list[_Difference], state: ModelState, group: ProcessGroup, when: str
+) -> None:
+    changed = any(one.item.summary != values.baseline(one.item.value) for one in differences)
+    on_chief, *on_others = (
+        answer[0] for answer in group.all_gather_bytes(bytes([changed]), name="model/changed")
+    )
+    variables: list[tf.Variable] = [difference.item.value for difference in differences]
+    for difference, variable in zip(differences, variables, strict=True):
+        if not on_chief or variable.dtype == tf.string:
+            raise difference.error("model_values", when)
+    for variable in variables:
+        values.broadcast(variable, group)
+    logging.warning("The workers had different weights %s. %s", when, _broadcast_note(differences))
+    # Normalization computes with constants that `load_weights` derives from its variables. If the workers adapted it
+    # to different data instead, the constants are left for the comparison of settings to report.
+    if group.rank and (not any(on_others) or any(variable.trainable for variable in variables)):
+        adopted = set(map(id, variables))
+        for _, layer in state.owners:
+            if isinstance(layer, keras.layers.Normalization):
+                if any(id(compat.stored(weight)) in adopted for weight in layer.weights):
+                    layer.finalize_state()
+
+
+def _broadcast_note(differences: list[_Difference]) -> str:
+    first, others = differences[0], f" and {len(differences) - 1} more" if len(differences) > 1 else ""
+    return f"The values of {first.tasks[0]} were broadcast for {first.label}{others}."
+
+
+def _require_equal(items: dict[str, Item], group: ProcessGroup, field: str, when: str) -> list[_Difference]:
+    """Raises the first difference that is no rounding error, and returns the rounding errors."""
+    differences = _differences(items, group)
+    for difference in differences:
+        if difference.item.value is None or not values.differs_by_rounding(difference.item.value, group):
+            raise difference.error(field, when)
+    return differences
+
+
+def _differences(items: dict[str, Item], group: ProcessGroup) -> list[_Difference]:
+    """Returns the items that differ, in the chief's order. Equal workers exchange only one fingerprint."""
+    digest = fingerprints.of_bytes(json.dumps({key: item.summary for key, item in items.items()}).encode())
+    if len(set(group.all_gather_bytes(digest.encode(), name="model/digest"))) == 1:
+        return []
+    payload = json.dumps({key: (item.label, item.summary) for key, item in items.items()}).encode()
+    workers = [json.loads(answer) for answer in group.all_gather_bytes(payload, name="model/items")]
+    found = []
+    for key, (label, summary) in workers[0].items():
+        # A layer that only some workers have called has additional attributes there.
+        if not all(key in worker for worker in workers):
+            continue
+        rank = next((rank for rank, worker in enumerate(workers) if worker[key][1] != summary), None)
+        if rank is not None:
+            tasks = group.task_names[0], group.task_names[rank]
+            found.append(_Difference(items[key], label, tasks, (summary, workers[rank][key][1])))
+    return found

@@ -1,0 +1,82 @@
+"""Makes the saving functions and callbacks of Keras and TensorFlow safe for workers that share storage."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.keras_seams.hooks import hooks_of_model
+from tfdist_ext.synchronous import process_groups, staged_files
+
+_Function = Callable[..., Any]
+
+
+def install() -> None:
+    """Replaces the functions through which every public way of saving a model goes."""
+    compat.replace(compat.keras_saving, "save_model", _staging)
+    compat.replace(compat.keras_saving, "save_weights_only", _staging)
+    compat.replace(compat.keras_h5_saving, "save_model_to_hdf5", _staging)
+    compat.replace(tf.saved_model, "save", _staging)
+    compat.replace(keras.Model, "export", _staging_other_formats)
+    compat.replace(compat.keras_files, "makedirs", _allowing_existing)
+    for name in ("on_train_begin", "on_train_batch_end", "on_epoch_end", "on_train_end"):
+        compat.replace(keras.callbacks.BackupAndRestore, name, _on_chief_only)
+
+
+def _staging(original: _Function) -> _Function:
+    """Wraps a function whose second parameter is the path that it writes."""
+    signature = inspect.signature(original)
+    parameter = list(signature.parameters)[1]
+
+    def save(*args: Any, **kwargs: Any) -> Any:
+        if not process_groups.has_joined_a_group():
+            return original(*args, **kwargs)
+        call = signature.bind(*args, **kwargs)
+        path = call.arguments[parameter]
+        if not isinstance(path, (str, os.PathLike)) or str(path).startswith("hf://"):
+            return original(*args, **kwargs)
+        with staged_files.staged(os.fspath(path)) as private:
+            call.arguments[parameter] = private
+            return original(*call.args, **call.kwargs)
+
+    return save
+
+
+def _staging_other_formats(original: _Function) -> _Function:
+    staging = _staging(original)
+
+    def export(
+        self: keras.Model, filepath: Any, format: str = "tf_saved_model", *args: Any, **kwargs: Any
+    ) -> Any:
+        # `tf.saved_model.save` stages by itself, and Keras then prints the final path.
+        return (original if format == "tf_saved_model" else staging)(self, filepath, format, *args, **kwargs)
+
+    return export
+
+
+def _allowing_existing(original: _Function) -> _Function:
+    def makedirs(path: str) -> None:
+        try:
+            original(path)
+        except FileExistsError:
+            if not (process_groups.has_joined_a_group() and os.path.isdir(path)):
+                raise
+
+    return makedirs
+
+
+def _on_chief_only(original: _Function) -> _Function:
+    """Wraps a callback method. `fit` broadcasts the variables and the epoch that the chief restores."""
+
+    def method(self: keras.callbacks.Callback, *args: Any, **kwargs: Any) -> None:
+        hooks = hooks_of_model(self.model)
+        if hooks is None or hooks.process_group is None or hooks.process_group.rank == 0:
+            original(self, *args, **kwargs)
+
+    return method
