@@ -63,15 +63,6 @@ py_library(
 )
 
 py_library(
-    name = "diagnostics",
-    srcs = glob(["tfdist_ext/diagnostics/**/*.py"]),
-    deps = [
-        ":base",
-        ":cluster",
-    ],
-)
-
-py_library(
     name = "keras_seams",
     srcs = glob(["tfdist_ext/keras_seams/**/*.py"]),
     deps = [
@@ -155,6 +146,19 @@ py_library(
         ":data",
         ":keras_seams",
         ":step_trials",
+    ],
+)
+
+py_library(
+    name = "diagnostics",
+    srcs = glob(["tfdist_ext/diagnostics/**/*.py"]),
+    deps = [
+        ":base",
+        ":checkpoint",
+        ":cluster",
+        ":compat",
+        ":parameter_server",
+        ":update_policies",
     ],
 )
 

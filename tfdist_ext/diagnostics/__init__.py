@@ -1,4 +1,4 @@
-"""Where does the time of a run go, who is slow, and what did it cost?
+"""Diagnoses a run: its time, stragglers and cost, and its equivalence to one device.
 
 Every process listens to its own events from the first import on; whatever else is here is loaded when first used.
 """
@@ -15,15 +15,21 @@ if TYPE_CHECKING:
     from tfdist_ext.diagnostics.analysis.split import TimeSplit as TimeSplit
     from tfdist_ext.diagnostics.analysis.straggler import Straggler as Straggler
     from tfdist_ext.diagnostics.callback import RunRecorder as RunRecorder
+    from tfdist_ext.diagnostics.equivalence.check import check_equivalence as check_equivalence
+    from tfdist_ext.diagnostics.equivalence.report import Difference as Difference
+    from tfdist_ext.diagnostics.equivalence.report import EquivalenceReport as EquivalenceReport
     from tfdist_ext.diagnostics.so_far import find_stragglers as find_stragglers
     from tfdist_ext.diagnostics.so_far import time_split as time_split
 
 _HOMES = {
+    "Difference": "equivalence.report",
+    "EquivalenceReport": "equivalence.report",
     "Run": "analysis.run",
     "RunRecorder": "callback",
     "Straggler": "analysis.straggler",
     "TaskSplit": "analysis.split",
     "TimeSplit": "analysis.split",
+    "check_equivalence": "equivalence.check",
     "find_stragglers": "so_far",
     "time_split": "so_far",
 }

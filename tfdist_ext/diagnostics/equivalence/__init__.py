@@ -1,0 +1,1 @@
+"""Compares training under a strategy with training on one device."""

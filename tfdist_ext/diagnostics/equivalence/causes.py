@@ -1,0 +1,55 @@
+"""Infers likely causes from the variables and logs that differ."""
+
+from __future__ import annotations
+
+import keras
+import numpy as np
+
+from tfdist_ext import compat
+from tfdist_ext.diagnostics.equivalence import report
+from tfdist_ext.diagnostics.equivalence.comparison import Mismatches
+from tfdist_ext.diagnostics.equivalence.model_run import ModelRun, Values
+
+
+def advanced_a_generator(run: ModelRun, before: Values, after: Values) -> bool:
+    """Returns whether a step used a Keras `SeedGenerator` or a `tf.random.Generator` of the model."""
+    return any(
+        run.name_of(key).endswith(("seed_generator_state", "_state_var"))
+        and not np.array_equal(value, after[key])
+        for key, value in before.items()
+    )
+
+
+def likely_causes(run: ModelRun, found: Mismatches, *, is_random: bool, is_lossy: bool) -> list[str]:
+    """Returns the causes for which a step shows evidence.
+
+    Args:
+        run: The single-device model.
+        found: What differs.
+        is_random: Whether the step generates random numbers.
+        is_lossy: Whether the strategy compresses or rounds what it transfers.
+    """
+    if any(not np.isfinite(found[key]).all() for key in found if key in run.variables):
+        return [report.NON_FINITE]
+    differing = {id(run.variables[key]) for key in found if key in run.variables}
+    layers = compat.layers_of(run.model)
+    normalizes_locally = any(
+        differing & set(map(id, layer.non_trainable_weights))
+        and not (layer.synchronized and (is_random or is_lossy))
+        for layer in layers
+        if isinstance(layer, keras.layers.BatchNormalization)
+    )
+    evidence = {
+        report.BATCH_NORMALIZATION: normalizes_locally,
+        report.RANDOM_DRAWS: is_random,
+        report.LOSSY_TRANSFER: is_lossy,
+    }
+    if any(evidence.values()):
+        return [cause for cause, is_present in evidence.items() if is_present]
+    # Optimizer slots are named after their variable.
+    if all("embeddings" in run.name_of(key) for key in found):
+        return [report.SPARSE_UPDATES]
+    state = set(map(id, run.model.non_trainable_variables))
+    return [
+        report.LOSS_REDUCTION if differing - state or ("log", "loss") in found else report.STATE_AGGREGATION
+    ]
