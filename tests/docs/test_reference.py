@@ -34,7 +34,8 @@ def test_the_documentation_builds_without_warnings(tmp_path):
         name for name in tfdist_ext.__all__ if f".{name}(" not in reference and f".{name}\n" not in reference
     ]
     folders = {"checkpoint", "cluster", "collectives", "data", "diagnostics", "errors", "events", "layers", "placement",
-               "strategies", "testing", "transport", "update_policies"}  # fmt: skip
+               "strategies", "testing", "transport", "update_policies", "cluster_resolver", "coordinator",
+               "experimental"}  # fmt: skip
     assert set(missing) == folders
 
 

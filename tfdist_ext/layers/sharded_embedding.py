@@ -18,7 +18,7 @@ class ShardedEmbedding(keras.layers.Embedding):
     Adagrad only those rows are updated, and the result is Keras' own. Adam and momentum move all rows in every step,
     touched or not; so do they here, on the ps, unless `lazy` is set.
 
-    Without a ParameterServerStrategy it is a `keras.layers.Embedding`.
+    Without a ParameterServerStrategy, and on an evaluator, it is a `keras.layers.Embedding`.
 
     Args:
         input_dim: Number of rows.
@@ -48,7 +48,7 @@ class ShardedEmbedding(keras.layers.Embedding):
     def build(self, input_shape=None):
         """See `keras.layers.Layer`."""
         strategy = tf.distribute.get_strategy()
-        if isinstance(strategy, ParameterServerStrategy):
+        if isinstance(strategy, ParameterServerStrategy) and not strategy.runs_alone:
             number = self.num_shards or strategy.num_ps
             partitioner = tf.distribute.experimental.partitioners.FixedShardsPartitioner(number)
             with strategy.extended.placer.splitting_by(partitioner):

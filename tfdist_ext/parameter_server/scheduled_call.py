@@ -8,6 +8,8 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
+from tfdist_ext import compat
+
 
 class ScheduledCall:
     """One call that a user has scheduled.
@@ -72,7 +74,7 @@ class ScheduledCall:
         Args:
             batch_iterator: Makes what stands for the iterator out of a batch.
         """
-        function = getattr(self._fn, "python_function", self._fn)
+        function = compat.inlined(self._fn)
 
         def run(batch, *inputs):
             rest = iter(inputs)

@@ -19,11 +19,13 @@ from tfdist_ext import cluster as clusters
 from tfdist_ext import compat, deprecated, errors
 from tfdist_ext.cluster import environment
 from tfdist_ext.cluster.reachability import wait_for_tasks
+from tfdist_ext.cluster.resolver import resolve_for_parameter_servers
 from tfdist_ext.cluster.serving import serve_until_chief_ends
 from tfdist_ext.cluster.shutdown import tell_of_shutdown_at_exit
 from tfdist_ext.cluster.stopping import asked_to_stop, stop_all_at_exit
 from tfdist_ext.contracts import SavableStrategy
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
+from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.parameter_server import arguments, keras_loop
 from tfdist_ext.parameter_server.connection import connect, require_one_cluster
@@ -78,6 +80,13 @@ class ParameterServerExtended(compat.ParameterServerExtended):
         """Number of workers of the cluster."""
         return self._num_workers
 
+    def _call_for_each_replica(self, fn, args, kwargs):
+        if replica_state.current_replica() is None:
+            return super()._call_for_each_replica(fn, args, kwargs)
+        # TensorFlow would call `fn` on a new thread, where its gradients bypass the update policy.
+        with tf.distribute.ReplicaContext(self._container_strategy(), replica_id_in_sync_group=0):
+            return fn(*args, **kwargs)
+
     def _create_variable(self, next_creator, **kwargs):
         if kwargs.pop("per_worker_variable", False):
             return self._create_per_worker_variable(next_creator, **kwargs)
@@ -121,7 +130,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
 
     Args:
         cluster_resolver: A `tf.distribute.cluster_resolver.ClusterResolver`, what `tfdist_ext.cluster.in_process`
-            returned, or None for TF_CONFIG.
+            returned, or None for TF_CONFIG. With a resolver that has no task, this process is the chief.
         variable_partitioner: One of `tf.distribute.experimental.partitioners`; splits large variables into shards over
             the ps along their first dimension. None keeps each variable whole.
         update_policy: `Synchronous`, `BoundedStaleness` or `Asynchronous` (the default, what TensorFlow does).
@@ -185,15 +194,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         self.transfer_dtype = arguments.transfer_dtype(transfer_dtype)
         self.delay_compensation = delay_compensation
         arguments.check_policy(self)
-        specification = clusters.resolve(cluster_resolver)
-        specification.require_parameter_servers()
-        if not specification.jobs.get("worker"):
-            raise errors.ClusterSpecError(
-                "ParameterServerStrategy needs at least one worker, and the cluster has none. Add a `worker` job to "
-                f"TF_CONFIG; the jobs are {', '.join(sorted(specification.jobs))}."
-            )
-        # Refuses here what does not fit the number of workers, and not when training begins.
-        self.update_policy.rule(len(specification.jobs["worker"]), too_few_workers)
+        specification = resolve_for_parameter_servers(cluster_resolver)
         self.specification = specification
         self.runs_alone = False
         self.saved_ledger = SavedLedger()
@@ -202,11 +203,19 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         self._version: tf.Variable | None = None
         # What `version_variable` must be, if all went well.
         self.num_steps_applied = 0
-        if specification.task.type in ("ps", "worker"):
-            sys.exit(serve_until_chief_ends(specification, startup_timeout_seconds=startup_timeout_seconds))
         if specification.task.type == "evaluator":
             self._run_alone()
             return
+        specification.require_parameter_servers()
+        if not specification.jobs.get("worker"):
+            raise errors.ClusterSpecError(
+                "ParameterServerStrategy needs at least one worker, and the cluster has none. Add a `worker` job to "
+                f"TF_CONFIG; the jobs are {', '.join(sorted(specification.jobs))}."
+            )
+        # Refuses here what does not fit the number of workers, and not when training begins.
+        self.update_policy.rule(len(specification.jobs["worker"]), too_few_workers)
+        if specification.task.type in ("ps", "worker"):
+            sys.exit(serve_until_chief_ends(specification, startup_timeout_seconds=startup_timeout_seconds))
         require_one_cluster(specification)
         wait_for_tasks(specification, timeout_seconds=environment.seconds_to_start(startup_timeout_seconds))
         resolver = clusters.as_tf_resolver(specification)
@@ -232,6 +241,9 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
     def _run_alone(self) -> None:
         """Makes this the strategy of one device: nobody trains with an evaluator, and nobody waits for it."""
         self.runs_alone = True
+        jobs = self.specification.jobs
+        self._num_workers, self._num_ps = len(jobs.get("worker", ())), len(jobs.get("ps", ()))
+        self._cluster_resolver = clusters.as_tf_resolver(self.specification)
         tf.distribute.Strategy.__init__(self, compat.OneDeviceExtended(self, "/device:CPU:0"))
         logging.info(
             "%s runs alone, on one device. It finds out about training from checkpoints.",
@@ -254,9 +266,23 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         """Number of parameter servers of the cluster."""
         return self._num_ps
 
+    def run(self, fn, args=(), kwargs=None, options=None):
+        """See `tf.distribute.Strategy.run`. In a scheduled step, updates follow the update policy."""
+        is_scheduled = replica_state.current_replica() is not None
+        return super().run(compat.inlined(fn) if is_scheduled else fn, args, kwargs, options)
+
+    @property
+    def cluster_resolver(self) -> tf.distribute.cluster_resolver.ClusterResolver:
+        """The cluster, and the task of this process."""
+        return self._cluster_resolver
+
     @functools.cached_property
     def worker_threads(self) -> WorkerThreads:
         """The threads of the workers, started at first use; all strategies of the process share them."""
+        if self.runs_alone:
+            raise RuntimeError(
+                "An evaluator is not connected to the workers. Create the coordinator on the chief only."
+            )
         return WorkerThreads.shared(self.specification, self._connection.server_def)
 
     def version_variable(self) -> tf.Variable:
@@ -301,4 +327,6 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
     @property
     def placement(self) -> PlacementTable:
         """Which ps holds which variable, how many bytes, and how even that is; prints as a table."""
+        if self.runs_alone:
+            return VariablePlacer(max(1, self._num_ps), None, FULL_PS_BYTES).table()
         return self.extended.placer.table()
