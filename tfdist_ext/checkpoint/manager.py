@@ -18,11 +18,12 @@ from tfdist_ext.checkpoint.policies.keep_policies import KeepPolicy, LatestN
 from tfdist_ext.checkpoint.policies.pace import Pace
 from tfdist_ext.checkpoint.policies.save_decision import SaveDecision
 from tfdist_ext.checkpoint.policies.save_policies import EverySteps, SavePolicy
-from tfdist_ext.checkpoint.restoring import Restored, Restoring
+from tfdist_ext.checkpoint.restoring import Restored, Restoring, restore_deferred_metrics
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.stores.opening import lock_of, open_directory
 from tfdist_ext.checkpoint.workers import joining, preemption, save_part
 from tfdist_ext.checkpoint.workers.background import BackgroundWriter
+from tfdist_ext.checkpoint.workers.participants import evaluator_name
 from tfdist_ext.contracts import savable
 
 
@@ -41,7 +42,7 @@ class TrainingCheckpointManager:
         asynchronous: Whether to write while training goes on. It is held up for the copy only: for as long as it takes
             to read the variables, and then by what the next steps overwrite.
         stop_on_sigterm: Whether SIGTERM at any worker makes all of them save at the same step and end with exit code
-            143.
+            143. Takes effect when training begins.
 
     Attributes:
         statistics: Counts and seconds so far: `num_saves`, `blocking_seconds`, `waited_seconds` (for a write before),
@@ -121,6 +122,13 @@ class TrainingCheckpointManager:
         """
         self._writer.wait()
         self._join()
+        # SIGTERM is deferred only once training begins: a process that only restores would never act on it.
+        if (
+            self._stop is not None
+            and self.state.position is not None
+            and not evaluator_name(self.state.strategy)
+        ):
+            self.state.position.on_first_pass = self._stop.listen
         restoring = Restoring(self.state, self._participants, self.directory, self._joined.sees_directory)
         restored = restoring.run(step)
         if restored is not None:
@@ -144,12 +152,12 @@ class TrainingCheckpointManager:
         joining.require_own(self._participants, self.directory.path, self)
         if self._restored is None and not self._num_attempts:
             self.restore_or_initialize()
+        if self._restored is not None:
+            restore_deferred_metrics(self.state, self._restored)
         return self._restored
 
     def _join(self) -> None:
         if self._joined is None:
-            if self._stop is not None:
-                self._stop.listen()
             self._joined = joining.join(self._participants, self.directory.path)
 
     def _give_directory_back(self) -> None:
@@ -231,6 +239,8 @@ class TrainingCheckpointManager:
         Until the next save then, SIGTERM does what it did before, and another job may write to the directory.
         """
         self._writer.wait(timeout_seconds)
+        if self.state.position is not None:
+            self.state.position.on_first_pass = None
         self._give_directory_back()
         if self._stop is not None and not self._stop.received:
             self._stop.stop_listening()

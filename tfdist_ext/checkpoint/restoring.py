@@ -17,8 +17,10 @@ from absl import logging
 
 from tfdist_ext import errors, events
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
+from tfdist_ext.checkpoint.state.skipped_parts import UNBUILT_METRICS, skipped_parts
+from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.stores.opening import AnyDirectory
-from tfdist_ext.checkpoint.tensors import snapshot
+from tfdist_ext.checkpoint.tensors import object_graph, snapshot
 from tfdist_ext.checkpoint.workers.save_part import (
     SHARED,
     arrays_prefix,
@@ -64,6 +66,18 @@ class Restored:
         if position is not None and saved is not None:
             restore_iterator = iterator_restorer(self.path, self.python["worker"])
             position.load(saved, within=self.python["within"], restore_iterator=restore_iterator)
+
+
+def restore_deferred_metrics(state: TrainingState, restored: Restored) -> None:
+    """Restores the metrics that could not be built before `fit` had preprocessed its dataset."""
+    if UNBUILT_METRICS not in restored.notes or state.fit > restored.python["fit"]:
+        return
+    variables, prefix = state.variables(), os.path.join(restored.path, SHARED)
+    graphs = variables.graph, snapshot.saved_graph(prefix)
+    others = [name for graph in graphs for name in object_graph.children_at(graph, "") if name != "metrics"]
+    snapshot.restore(
+        variables, prefix, path_of=restored.python["paths"], allow_missing=state.allow_missing, skipped=others
+    )
 
 
 class Restoring:
@@ -222,8 +236,9 @@ class Restoring:
         variables = state.variables()
         prefix = os.path.join(record.path, SHARED)
 
-        notes = snapshot.restore(
-            variables, prefix, path_of=python["paths"], allow_missing=state.allow_missing
+        skipped, notes = skipped_parts(state, prefix)
+        notes += snapshot.restore(
+            variables, prefix, path_of=python["paths"], allow_missing=state.allow_missing, skipped=skipped
         )
         notes += state.load_python_state(python, steps_aside=index if index >= workers else 0)
         self._restore_arrays(record, workers)

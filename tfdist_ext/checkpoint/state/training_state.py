@@ -17,6 +17,7 @@ from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.format.manifest import Piece
 from tfdist_ext.checkpoint.state import random_streams
 from tfdist_ext.checkpoint.state.callback_states import Baselines, CallbackStates
+from tfdist_ext.checkpoint.state.held_variables import Variable, held_variables
 from tfdist_ext.checkpoint.state.input_piece import input_piece
 from tfdist_ext.checkpoint.state.input_position import REPLAY, InputPosition
 from tfdist_ext.checkpoint.tensors import object_graph
@@ -93,7 +94,7 @@ class TrainingState:
         self._found: tuple = ()
 
     def _add(self, name: str, value: Any) -> None:
-        if name in ("model", "optimizer", "metrics", "more", "random"):
+        if name in ("model", "optimizer", "metrics", "more", "random", "in_objects"):
             raise ValueError(
                 f"Argument `{name}` is taken: the state has something of that name. Try another one."
             )
@@ -125,9 +126,11 @@ class TrainingState:
         """
         self.build()
         others = random_streams.generators() | compat.variables_in_containers(self.model)
-        found = tuple(map(id, [*self._keras_variables(), *others.values()]))
+        roots = {**self._trackables, **self._variable_owners, "optimizer": self.optimizer}
+        reachable = held_variables(self.model, roots)
+        found = tuple(map(id, [*self._keras_variables(), *others.values(), *reachable.values()]))
         if self._variables is None or not self._variables.is_lasting or found != self._found:
-            self._variables, self._found = self._listed(), found
+            self._variables, self._found = self._listed(reachable), found
         return self._variables
 
     def build(self) -> None:
@@ -187,7 +190,7 @@ class TrainingState:
             found += owner.variables
         return list({id(variable): variable for variable in found}.values())
 
-    def _listed(self) -> VariableList:
+    def _listed(self, reachable: dict[str, Variable]) -> VariableList:
         children: dict[str, Any] = dict(self._trackables)
         children |= {name: list(owner.variables) for name, owner in self._variable_owners.items()}
         if self.model is not None:
@@ -202,7 +205,11 @@ class TrainingState:
             children["in_containers"] = held
         listed = VariableList(tf.train.Checkpoint(**children))
         more = [variable for variable in self._keras_variables() if id(variable) not in listed.ids]
-        return VariableList(tf.train.Checkpoint(**children, more=more)) if more else listed
+        known = [*compat.tracked_objects(listed.root), *more]
+        ids = set(map(id, known))
+        untracked = {name: variable for name, variable in reachable.items() if id(variable) not in ids}
+        added = {name: found for name, found in (("more", more), ("in_objects", untracked)) if found}
+        return VariableList(tf.train.Checkpoint(**children, **added)) if added else listed
 
     # --- Python state ----------------------------------------------------------------------------------------------
     def python_state(self) -> dict[str, Any]:

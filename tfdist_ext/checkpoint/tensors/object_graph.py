@@ -6,6 +6,7 @@ alone.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import fnmatch
 from collections.abc import Collection, Mapping, Sequence
@@ -156,3 +157,30 @@ def _named(key: str, path_of: Mapping[str, str]) -> str:
 
 def _short(key: str) -> str:
     return key.removesuffix("/.ATTRIBUTES/VARIABLE_VALUE").replace("/.ATTRIBUTES/", "/")
+
+
+def children_at(graph: Any, path: str) -> dict[str, int]:
+    """Returns the node IDs of the children of the object at a path such as "model/optimizer", by name."""
+    children = {child.local_name: child.node_id for child in graph.nodes[0].children}
+    for name in filter(None, path.split("/")):
+        if name not in children:
+            return {}
+        children = {child.local_name: child.node_id for child in graph.nodes[children[name]].children}
+    return children
+
+
+def without(graph: Any, paths: Collection[str]) -> Any:
+    """Returns a `TrackableObjectGraph` without the values that are reachable only through the given paths."""
+    if not paths:
+        return graph
+    pruned = copy.deepcopy(graph)
+    cut = {children_at(graph, parent).get(name) for parent, _, name in (p.rpartition("/") for p in paths)}
+    reachable, pending = {0}, [0]
+    while pending:
+        found = {child.node_id for child in graph.nodes[pending.pop()].children} - cut - reachable
+        reachable |= found
+        pending += found
+    for number, node in enumerate(pruned.nodes):
+        if number not in reachable:
+            node.Clear()
+    return pruned

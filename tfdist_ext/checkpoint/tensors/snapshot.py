@@ -182,11 +182,11 @@ class VariableList:
         for trackable, values in others.values():
             compat.restore_from_values(trackable, values)
 
-    def read(self, prefix: str) -> None:
+    def read(self, prefix: str, skipped: Sequence[str] = ()) -> None:
         """Gives all variables that a file has their values; see `restore`."""
         targets: list[tuple[str, str, tf.Variable]] = []
         others: dict[int, tuple[Any, dict[str, str]]] = {}
-        matched = object_graph.matched(saved_graph(prefix), self.graph)
+        matched = object_graph.matched(object_graph.without(saved_graph(prefix), skipped), self.graph)
         for key, saved_key in object_graph.with_parts(matched, self._values).items():
             trackable, _ = self._values[key]
             stored = compat.stored_variables(trackable)
@@ -232,7 +232,12 @@ def saved_specs(prefix: str) -> dict[str, tuple[str, tuple[int, ...]]]:
 
 
 def restore(
-    variables: VariableList, prefix: str, *, path_of: Mapping[str, str], allow_missing: Sequence[str] = ()
+    variables: VariableList,
+    prefix: str,
+    *,
+    path_of: Mapping[str, str],
+    allow_missing: Sequence[str] = (),
+    skipped: Sequence[str] = (),
 ) -> list[str]:
     """Gives variables the values of a file, or changes nothing.
 
@@ -243,6 +248,7 @@ def restore(
         prefix: The file.
         path_of: Readable names of keys of the file, for messages.
         allow_missing: Patterns of names that may be in the file or in the program alone.
+        skipped: Paths of objects that are neither compared nor restored.
 
     Returns:
         Sentences about names that were allowed to be missing.
@@ -251,9 +257,8 @@ def restore(
         CheckpointMismatchError: Names, shapes or dtypes differ; the message has all of them.
         tf.errors.DataLossError: The file is damaged.
     """
-    difference = object_graph.compare(
-        saved_graph(prefix), saved_specs(prefix), variables.graph, variables.specs(), path_of
-    )
+    saved, here = (object_graph.without(graph, skipped) for graph in (saved_graph(prefix), variables.graph))
+    difference = object_graph.compare(saved, saved_specs(prefix), here, variables.specs(), path_of)
     notes, problems = difference.sorted_out(allow_missing)
     if problems:
         raise errors.CheckpointMismatchError(
@@ -261,7 +266,7 @@ def restore(
             "Build the model and the optimizer as they were when it was saved, or pass `allow_missing=[...]` with "
             "patterns of the names to go on without."
         )
-    variables.read(prefix)
+    variables.read(prefix, skipped)
     return notes
 
 

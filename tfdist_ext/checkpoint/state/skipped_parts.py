@@ -1,0 +1,49 @@
+"""Selects the parts of a checkpoint that a restore leaves out."""
+
+from __future__ import annotations
+
+from tfdist_ext import compat
+from tfdist_ext.checkpoint.state.training_state import TrainingState
+from tfdist_ext.checkpoint.tensors import object_graph, snapshot
+
+UNBUILT_METRICS = (
+    "the metrics are not built yet; only a `fit` with the checkpoint callback restores them later"
+)
+_NO_HELD_VARIABLES = "it has no variables held by plain Python objects, so these keep their current values"
+
+
+def skipped_parts(state: TrainingState, prefix: str) -> tuple[list[str], list[str]]:
+    """Returns the paths of the objects to skip, and notes for the user.
+
+    Args:
+        state: The state to restore into.
+        prefix: The checkpoint's variable files.
+    """
+    variables = state.variables()
+    saved, here = snapshot.saved_graph(prefix), variables.graph
+    paths, notes = [], []
+    if object_graph.children_at(here, "in_objects") and not object_graph.children_at(saved, "in_objects"):
+        paths.append("in_objects")  # Earlier releases did not save them.
+        notes.append(_NO_HELD_VARIABLES)
+    if state.model is None:
+        return paths, notes
+
+    def differs(path: str) -> bool:
+        return object_graph.children_at(saved, path).keys() != object_graph.children_at(here, path).keys()
+
+    # A state without input cannot be saved, so it serves evaluation or export.
+    if state.position is None and not object_graph.matches("input", state.allow_missing):
+        paths += [
+            path for path in ("optimizer", "model/optimizer") if not object_graph.children_at(here, path)
+        ]
+        changed = object_graph.compare(
+            saved, snapshot.saved_specs(prefix), here, variables.specs(), {}
+        ).changed
+        if differs("metrics") or any(key.startswith("metrics/") for key, _ in changed):
+            paths.append("metrics")
+        if differs("random"):
+            paths.append("random")
+    elif differs("metrics") and not compat.is_built(state.model):
+        paths.append("metrics")
+        notes.append(UNBUILT_METRICS)
+    return paths, notes
