@@ -39,6 +39,7 @@ def run(
     resources: Mapping[str, float] | Mapping[str, Mapping[str, float]] | None = None,
     max_restarts: int = 0,
     worker_restarts: int = 3,
+    evaluator_timeout_seconds: float = 600.0,
     start_timeout_seconds: float = 600.0,
 ) -> Any:
     """Runs a function as every task of a cluster, and returns what it returned on the chief.
@@ -60,6 +61,7 @@ def run(
             `{"worker": {"CPU": 4}, "ps": {"CPU": 1}}`. One CPU by default.
         max_restarts: How often all tasks are started again after a failure.
         worker_restarts: How often each worker is started again alone, where there are parameter servers.
+        evaluator_timeout_seconds: How long the evaluator may run after training.
         start_timeout_seconds: How long to wait for room.
 
     Returns:
@@ -76,7 +78,8 @@ def run(
     import ray
 
     shape = JobShape(num_workers=workers, chief=chief or ps > 0, num_ps=ps, evaluator=evaluator)
-    rules, restarts = Rules(worker_restarts=worker_restarts), RestartRules(max_restarts=max_restarts)
+    rules = Rules(worker_restarts=worker_restarts, evaluator_timeout_seconds=evaluator_timeout_seconds)
+    restarts = RestartRules(max_restarts=max_restarts)
     if not ray.is_initialized():
         ray.init()
     places = _Places(

@@ -67,7 +67,11 @@ def main(argv: Sequence[str]) -> int:
             num_ps=arguments.ps,
             evaluator=arguments.evaluator,
         )
-        rules = Rules(grace_seconds=arguments.grace_seconds, worker_restarts=arguments.worker_restarts)
+        rules = Rules(
+            grace_seconds=arguments.grace_seconds,
+            worker_restarts=arguments.worker_restarts,
+            evaluator_timeout_seconds=arguments.evaluator_timeout_seconds,
+        )
         restart_rules = RestartRules(
             max_restarts=arguments.max_restarts, backoff_seconds=arguments.restart_backoff_seconds
         )
@@ -213,6 +217,13 @@ def _parser() -> argparse.ArgumentParser:
         help="wait before the first of them, doubled for each further one up to 60 (default 1)",
     )
     add("--grace-seconds", type=float, default=10.0, metavar="S", help="from asking to killing (default 10)")
+    add(
+        "--evaluator-timeout-seconds",
+        type=float,
+        default=Rules.evaluator_timeout_seconds,
+        metavar="S",
+        help="seconds that the evaluator may run after training (default 600)",
+    )
     add(
         "--threads",
         type=_positive,

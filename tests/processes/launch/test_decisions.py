@@ -84,14 +84,22 @@ def test_a_chief_that_ends_before_its_fellow_workers_does_not_end_synchronous_tr
     assert job.phase is Phase.TRAINING
 
 
-def test_M14_training_does_not_wait_for_an_evaluator_but_its_own_failure_counts():
+def test_an_evaluator_runs_until_its_timeout_and_its_own_failure_counts():
     job = JobDecisions([WORKER0, EVALUATOR], RULES)
     job.task_exited(WORKER0, 0, time=1)
-    assert job.tick(time=11) == [SendSignal(EVALUATOR, signal.SIGTERM)]
-    assert job.task_exited(EVALUATOR, -15, time=12) == [Finish(0, None)]
+    assert job.tick(time=600) == []
+    assert job.tick(time=601) == [SendSignal(EVALUATOR, signal.SIGTERM)]
+    assert job.task_exited(EVALUATOR, -15, time=602) == [Finish(0, None)]
     job = JobDecisions([WORKER0, EVALUATOR], RULES)
     job.task_exited(WORKER0, 0, time=1)
     assert job.task_exited(EVALUATOR, 4, time=2) == [Finish(4, Failure(EVALUATOR, 4))]
+
+
+def test_servers_are_stopped_once_the_evaluator_has_finished():
+    job = JobDecisions([CHIEF, PS, EVALUATOR], RULES)
+    job.task_exited(CHIEF, 0, time=1)
+    job.task_exited(EVALUATOR, 0, time=30)
+    assert job.tick(time=30) == [SendSignal(PS, signal.SIGTERM)]
 
 
 def test_a_first_signal_is_passed_on_and_a_second_one_kills():

@@ -273,3 +273,10 @@ def test_wrong_arguments(arguments, part):
     done = subprocess.run([*LAUNCHER, *arguments], capture_output=True, text=True, timeout=DEADLINE_SECONDS)
     assert done.returncode == 2
     assert part in done.stderr
+
+
+def test_an_evaluator_that_times_out_is_reported(script):
+    command = script("if task == 'evaluator:0': stay()")
+    done = run(command, "--evaluator", "--grace-seconds", "0.1", "--evaluator-timeout-seconds", "0.2")
+    assert "waiting up to 0.2 s for the evaluator" in done.stderr
+    assert "the evaluator timed out" in done.stderr and "--evaluator-timeout-seconds" in done.stderr

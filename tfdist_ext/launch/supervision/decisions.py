@@ -6,6 +6,7 @@ Time is an argument and actions are returned, so that every rule here is tested 
 - a failed `worker` of a job that has `ps` is restarted alone, a bounded number of times;
 - once training is done (the chief of a job with ps, else everybody who trains, has ended well), the tasks
   that only serve get time to end by themselves, and are then stopped without blame;
+- an evaluator gets a longer time to finish its last evaluation;
 - a first signal is passed on, a second one kills.
 """
 
@@ -27,12 +28,19 @@ class Rules:
         grace_seconds: Time between asking tasks to stop and killing them; also what serving tasks get to end
             by themselves when training is done.
         worker_restarts: How often each worker of a job with ps may be restarted.
+        evaluator_timeout_seconds: How long an evaluator may run after training; at least `grace_seconds`.
     """
 
     grace_seconds: float = 10.0
     worker_restarts: int = 3
+    evaluator_timeout_seconds: float = 600.0
 
     def __post_init__(self):
+        if not self.evaluator_timeout_seconds >= 0:
+            raise ValueError(
+                "Argument `evaluator_timeout_seconds` must not be negative; received "
+                f"{self.evaluator_timeout_seconds}."
+            )
         if self.grace_seconds < 0 or self.worker_restarts < 0:
             raise ValueError(
                 "Arguments `grace_seconds` and `worker_restarts` must not be negative; received "
@@ -146,6 +154,19 @@ class JobDecisions:
         self._leaders = _leaders(tasks)
         self._num_restarts = dict.fromkeys(tasks, 0)
         self._interrupted_by: int | None = None
+        self._training_ended_at = 0.0
+
+    @property
+    def awaits_evaluator(self) -> bool:
+        """Whether training has finished and an evaluator is still running."""
+        return self.phase is Phase.DRAINING and any(task.type == "evaluator" for task in self.running)
+
+    @property
+    def draining_seconds(self) -> float:
+        """How long the remaining tasks may run after training."""
+        return max(
+            self._rules.grace_seconds, self._rules.evaluator_timeout_seconds if self.awaits_evaluator else 0
+        )
 
     def task_exited(self, task: Task, code: int, time: float) -> list[Action]:
         """Reacts to the end of a task.
@@ -169,7 +190,9 @@ class JobDecisions:
             return self._stop(signal.SIGTERM, time)
         if self.phase is Phase.TRAINING and not self._leaders & set(self.running):
             self.phase = Phase.DRAINING
-            self.deadline = time + self._rules.grace_seconds
+            self._training_ended_at = time
+        if self.phase is Phase.DRAINING:
+            self.deadline = self._training_ended_at + self.draining_seconds
         return self._finish_if_empty()
 
     def interrupted(self, signum: int, time: float) -> list[Action]:

@@ -223,7 +223,13 @@ class Supervisor:
     def _next_actions(self) -> list[Action]:
         """Waits for an event or for the deadline, and asks what to do."""
         event = self._next_event(self._decisions.deadline)
+        awaited_evaluator = self._decisions.awaits_evaluator
         if event is None:
+            if awaited_evaluator:
+                self._say(
+                    f"the evaluator timed out {self._decisions.draining_seconds:g} s after training and is being "
+                    "stopped; its last evaluation may be lost. Increase --evaluator-timeout-seconds to wait longer"
+                )
             return self._decisions.tick(time.monotonic())
         if isinstance(event, _Interrupted):
             self._say(f"received {signal.Signals(event.signum).name}; stopping all tasks")
@@ -232,6 +238,10 @@ class Supervisor:
         actions = self._decisions.task_exited(event.task, event.code, time.monotonic())
         if self._decisions.first_failure is not None and not had_failed:
             self._say(f"{self._name(event.task)} {ending(event.code)}; stopping the others")
+        if self._decisions.awaits_evaluator and not awaited_evaluator:
+            self._say(
+                f"training finished; waiting up to {self._decisions.draining_seconds:g} s for the evaluator"
+            )
         for action in actions:
             if isinstance(action, Restart):
                 times = f"restart {action.attempt} of {self._rules.worker_restarts}"
