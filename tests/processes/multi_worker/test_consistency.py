@@ -125,6 +125,8 @@ def fit_with_difference(kind):
         hidden = normalization(inputs) + keras.ops.cast(lookup(keras.ops.cast(inputs, "int64")), "float32")
         scale = Scale(1.0 + differs("custom layer"))
         scale.table = tf.lookup.experimental.MutableHashTable(tf.int64, tf.int64, 0)
+        scale.buckets = keras.layers.Discretization(num_bins=2, name="buckets")
+        scale.buckets.adapt(np.arange(8.0) + differs("boundaries"))
         dense = keras.layers.Dense(
             1, name="head", kernel_regularizer=keras.regularizers.L2(differs("penalty"))
         )
@@ -156,6 +158,7 @@ def fit_with_difference(kind):
         ("adapted", "`mean` of layer `scaler`"),
         ("vocabulary", "`lookup_table` of layer `ids`"),
         ("momentum", "`momentum` of optimizer `SGD` is 0.5 on worker:0 and 0.9 on worker:1"),
+        ("boundaries", "`bin_boundaries` of layer `buckets`"),
         ("custom layer", "`multiplier` of layer"),
         ("weights", "variable `head/bias`"),
         ("rate callback", "at the end of an epoch: variable `SGD/learning_rate`"),

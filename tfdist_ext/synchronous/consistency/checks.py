@@ -26,7 +26,8 @@ _REMEDIES = {
     ),
     "model_values": (
         "Load weights before the call, on the chief or on every worker, and run callbacks that change weights or the "
-        "learning rate on every worker."
+        "learning rate on every worker. If the difference is intended, pass the variable to "
+        "`strategy.mark_per_worker`."
     ),
 }
 

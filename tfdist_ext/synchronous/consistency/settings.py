@@ -3,6 +3,7 @@
 `get_config` is unsuitable: custom classes may lack it, and it omits adapted state and later assignments. Instead, a
 setting is an attribute named after a constructor argument, or a number or array that only setup methods assign.
 Attributes that other methods assign, such as call counters and cached activations, differ between workers by design.
+So do containers that a custom class fills while it runs.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ _PER_WORKER = re.compile(
     r"(^|_)(names?|seeds?|initializer|built|verbose|device|dir|path|file|filename|pid)$"
     r"|^_?((local_)?rank|is_chief|(worker|task)(_id|_index|_type)?)$"
 )
+_MUTATORS = frozenset("add append extend insert pop setdefault update".split())
 _AUTOMATIC_NUMBER = re.compile(r"_\d+$")
 _MAX_LENGTH = 80
 
@@ -33,8 +35,10 @@ _MAX_LENGTH = 80
 def of(owner: object) -> Iterator[tuple[str, object]]:
     """Yields the name and value of each setting of an object."""
     kind: type = type(owner)
-    arguments, constants = _setting_names(kind)
+    arguments, constants, mutated = _setting_names(kind)
     for name, value in sorted(vars(owner).items()):
+        if name in mutated and isinstance(value, (list, Mapping, np.ndarray)):
+            continue
         if name in arguments or (
             name in constants and (isinstance(value, numbers.Number) or is_array(value))
         ):
@@ -78,28 +82,39 @@ def _key(key: object) -> str:
 
 
 @functools.lru_cache(maxsize=1024)
-def _setting_names(kind: type) -> tuple[set[str], set[str]]:
-    """Returns the attributes that hold constructor arguments, and those that only setup methods assign."""
+def _setting_names(kind: type) -> tuple[set[str], set[str], set[str]]:
+    """Returns attribute names: constructor arguments, those assigned only in setup, and those possibly mutated."""
     arguments: set[str] = set()
     in_setup: set[str] = set()
     elsewhere: set[str] = set()
+    mutated: set[str] = set()
+    for base, name, method in _methods(kind):
+        if name == "__init__":
+            parameters = inspect.signature(method).parameters
+            arguments.update(parameters, (f"_{parameter}" for parameter in parameters))
+        if base in keras.Model.__mro__ or name == "get_config":
+            continue
+        code = list(_instructions(method.__code__))
+        is_setup = _SETUP_METHOD.fullmatch(name)
+        (in_setup if is_setup else elsewhere).update(one.argval for one in code if one.opname == "STORE_ATTR")
+        if not is_setup and not base.__module__.startswith("keras."):
+            loaded = {one.argval for one in code if one.opname in ("LOAD_ATTR", "LOAD_METHOD")}
+            if loaded & _MUTATORS or any(one.opname == "STORE_SUBSCR" for one in code):
+                mutated |= loaded
+    per_worker = set(filter(_PER_WORKER.search, arguments | in_setup))
+    return arguments - per_worker, in_setup - elsewhere - per_worker, mutated | elsewhere
+
+
+def _methods(kind: type) -> Iterator[tuple[type, str, types.FunctionType]]:
     for base in kind.__mro__:
         for name, member in vars(base).items():
             method = inspect.unwrap(member) if callable(member) else None
-            if not isinstance(method, types.FunctionType):
-                continue
-            if name == "__init__":
-                parameters = inspect.signature(method).parameters
-                arguments.update(parameters, (f"_{parameter}" for parameter in parameters))
-            if base not in keras.Model.__mro__:
-                (in_setup if _SETUP_METHOD.fullmatch(name) else elsewhere).update(_assigned(method.__code__))
-    per_worker = set(filter(_PER_WORKER.search, arguments | in_setup))
-    return arguments - per_worker, in_setup - elsewhere - per_worker
+            if isinstance(method, types.FunctionType):
+                yield base, name, method
 
 
-def _assigned(code: types.CodeType) -> Iterator[str]:
+def _instructions(code: types.CodeType) -> Iterator[dis.Instruction]:
     for instruction in dis.get_instructions(code):
-        if instruction.opname == "STORE_ATTR":
-            yield instruction.argval
-        elif isinstance(instruction.argval, types.CodeType):
-            yield from _assigned(instruction.argval)
+        yield instruction
+        if isinstance(instruction.argval, types.CodeType):
+            yield from _instructions(instruction.argval)
