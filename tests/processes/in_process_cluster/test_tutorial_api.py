@@ -38,7 +38,7 @@ def train_on_stock_servers():
         with tf.GradientTape() as tape:
             loss = tf.nn.compute_average_loss(table(ids)[:, 0] ** 2)
         optimizer.apply(tape.gradient(loss, table.weights), table.weights)
-        count.update_state(tf.size(ids) if loss > 0 else 0)  # Needs AutoGraph.
+        count.update_state(tf.ones_like(ids) if loss > 0 else tf.zeros_like(ids))  # Needs AutoGraph.
         return loss
 
     @tf.function

@@ -89,13 +89,12 @@ def test_rows_that_were_prefetched_and_not_used_are_not_lost(tmp_path, how):
     assert [len(part) for part in parts] == [2, 5, 5]
     first, second = np.concatenate(parts)[:6].ravel(), np.concatenate(parts)[6:].ravel()
     assert sorted(first) == sorted(second) == list(range(24))
-    if how == "replay":
-        # Without a cut the second pass has this order.
-        reference = tf.data.Dataset.range(24).shuffle(24, seed=5).batch(4)
-        assert [list(reference.unbatch().as_numpy_iterator()) for _ in range(2)] == [
-            list(first),
-            list(second),
-        ]
+    # Without a cut the second pass has this order.
+    reference = tf.data.Dataset.range(24).shuffle(24, seed=5).batch(4)
+    assert [list(reference.unbatch().as_numpy_iterator()) for _ in range(2)] == [
+        list(first),
+        list(second),
+    ]
 
 
 def test_an_epoch_goes_on_with_its_next_batch_and_shows_all_its_steps(tmp_path, capsys):

@@ -133,7 +133,7 @@ CANNOT_BE_SAVED = [
 @pytest.mark.parametrize("name", PIPELINES)
 def test_f20_the_state_of_an_iterator_is_exact_or_the_step_is_named(tmp_path, name):
     make = PIPELINES[name]
-    if name not in EXACT_IN_AN_ITERATOR:
+    if name not in EXACT_IN_AN_ITERATOR and name != "sample":  # Sampling falls back to replay.
         step = (
             r"(Shuffle|Random)Dataset draws a new order for each pass|FlatMapDataset refers to whole datasets"
         )

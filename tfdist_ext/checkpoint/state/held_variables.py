@@ -8,13 +8,14 @@ import inspect
 import sys
 import types
 from collections.abc import Iterable, Mapping
+from typing import TypeAlias
 
 import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
 
-Variable = tf.Variable | keras.Variable
+Variable: TypeAlias = tf.Variable | keras.Variable
 _VARIABLES = (tf.Variable, keras.Variable, compat.ShardedVariable)
 _SEQUENCES = (list, tuple, collections.deque)
 _KERAS_OWNERS = (keras.Layer, keras.optimizers.Optimizer, keras.metrics.Metric)

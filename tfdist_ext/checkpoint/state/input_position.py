@@ -25,6 +25,7 @@ from tfdist_ext.checkpoint.state.pass_order import (
     pipelines_of,
     restored_iterator_may_hang,
     skipping,
+    why_replay_is_needed,
 )
 from tfdist_ext.contracts import CountedDataset, ResumablePass
 
@@ -103,15 +104,9 @@ class InputPosition:
         self.pipeline = pipeline
         self._variables = _captured_variables([*pipelines_of(self.plain), *pipelines_of(pipeline)])
         self.how = self._requested_how
-        if self.how == ITERATOR and restored_iterator_may_hang(pipeline):
+        if self.how == ITERATOR and (reason := why_replay_is_needed(pipeline)):
             self.how = REPLAY
-            logging.log_first_n(
-                logging.WARNING,
-                'Using input_position="replay": TensorFlow cannot restore an iterator of `sample_from_datasets` or '
-                "`choose_from_datasets` after one input has ended. To save the iterator, repeat the inputs or pass "
-                "stop_on_empty_dataset=True.",
-                1,
-            )
+            logging.log_first_n(logging.WARNING, 'Using input_position="replay": %s.', 1, reason)
 
     def _note_local_reads(self) -> None:
         """Records how far the chief has read the open pass; one step can consume several batches."""

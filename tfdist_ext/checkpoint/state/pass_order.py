@@ -121,3 +121,16 @@ def restored_iterator_may_hang(dataset: object) -> bool:
         for pipeline in pipelines_of(dataset)
         for node in compat.dataset_nodes(pipeline)
     )
+
+
+def why_replay_is_needed(dataset: object) -> str | None:
+    """Returns why a dataset is replayed although its iterator was to be saved, or None."""
+    if restored_iterator_may_hang(dataset):
+        return (
+            "TensorFlow cannot restore `sample_from_datasets` or `choose_from_datasets` after one input has ended. To "
+            "save the iterator, repeat the inputs or pass stop_on_empty_dataset=True"
+        )
+    if isinstance(dataset, tf.data.Dataset):
+        return None
+    # This is an error for plain datasets, but earlier releases accepted distributed ones.
+    return next(filter(None, map(not_in_an_iterator, pipelines_of(dataset))), None)

@@ -35,7 +35,7 @@ def check_input(
         )
     read = list(_distributed_pass(dataset, strategy))
     actual = collections.Counter(itertools.chain(*workers.gather(read, "equivalence/read")))
-    expected = functools.reduce(operator.or_, map(collections.Counter, of_workers))
+    expected: collections.Counter[int] = functools.reduce(operator.or_, map(collections.Counter, of_workers))
     if actual == expected:
         return True, f"each of the {expected.total()} examples was read once."
     advice = "Give all workers the same unsharded dataset, and do not set `auto_shard_policy` to OFF."
