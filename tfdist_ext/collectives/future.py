@@ -33,7 +33,7 @@ class Future:
     """
 
     def __init__(self, describe_timeout: Callable[[float], Exception]):
-        self._describe_timeout = describe_timeout
+        self._describe_timeout: Callable[[float], Exception] | None = describe_timeout
         # A bare lock, held until the end: half the cost of an Event, and this is waited on in every training
         # step.
         self._unfinished = threading.Lock()
@@ -61,10 +61,13 @@ class Future:
             CollectiveTimeoutError: If a task did not join in time.
             StreamAbandoned: If the stream was abandoned.
         """
-        begin = time.monotonic()
-        if not self._unfinished.acquire(timeout=-1 if timeout_seconds is None else max(0.0, timeout_seconds)):
-            raise self._describe_timeout(time.monotonic() - begin)
-        self._unfinished.release()
+        begin, describe_timeout = time.monotonic(), self._describe_timeout
+        if describe_timeout is not None:
+            if not self._unfinished.acquire(
+                timeout=-1 if timeout_seconds is None else max(0.0, timeout_seconds)
+            ):
+                raise describe_timeout(time.monotonic() - begin)
+            self._unfinished.release()
         if self._error is not None:
             raise self._error
         # The last pieces this task sends lie in the result, which the caller may overwrite from here on.
@@ -86,4 +89,6 @@ class Future:
     def _finish(self) -> None:
         self.finished_at = time.time()
         self._finished = True
+        # It refers to the operation, and the cycle would keep the buffers until the next garbage collection.
+        self._describe_timeout = None
         self._unfinished.release()
