@@ -149,6 +149,7 @@ from tfdist_ext.compat.keras_state import (
     keras_h5_saving,
     keras_saving,
     read_without_copy,
+    saved_model_saving,
 )
 from tfdist_ext.compat.patches import TensorFlowTrainer, replace, replace_property
 from tfdist_ext.compat.remote import (

@@ -8,11 +8,14 @@ from keras.src.legacy.saving import legacy_h5_format
 from keras.src.saving import saving_lib
 from keras.src.utils import file_utils
 from tensorflow.python.ops import lookup_ops
+from tensorflow.python.saved_model import save
 
 LookupTable = lookup_ops.LookupInterface
 keras_saving = saving_lib
 keras_h5_saving = legacy_h5_format
 keras_files = file_utils
+# `import tensorflow.saved_model` replaces the public module, so a patch there would be lost.
+saved_model_saving = save
 
 _BOOKKEEPING = ("_self_", "_compile", "_functional", "_nodes", "_operations", "_tfdist", "_tracked")
 

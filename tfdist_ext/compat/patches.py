@@ -146,7 +146,7 @@ TABLE: tuple[Patch, ...] = (
     Patch(keras_state.keras_h5_saving, "save_model_to_hdf5", "model, filepath, ...", _STAGED),
     Patch(keras_state.keras_files, "makedirs", "path", _STAGED),
     Patch(keras.Model, "export", "self, filepath, format, ...", _STAGED),
-    Patch(tf.saved_model, "save", "obj, export_dir, ...", _STAGED),
+    Patch(keras_state.saved_model_saving, "save_and_return_nodes", "obj, export_dir, ...", _STAGED),
     *_all(
         keras.callbacks.BackupAndRestore, "on_train_begin on_train_batch_end on_epoch_end on_train_end", "self, ...",
         "Only the chief reads, writes and deletes the backup.",

@@ -11,6 +11,8 @@ import tensorflow as tf
 CHUNK_BYTES = 16 << 20
 """Amount of a tensor that is held in host memory at a time."""
 
+# Up to this number of elements, hashing in Python is cheaper than dispatching operations.
+_SMALL_SIZE = 1 << 14
 # Keyed by identity, because variables and tensors are not hashable.
 _excluded: weakref.WeakValueDictionary[int, object] = weakref.WeakValueDictionary()
 
@@ -33,6 +35,8 @@ def of_bytes(content: bytes) -> str:
 def of_tensor(tensor: tf.Tensor) -> str:
     """Returns a fingerprint of all elements of an eager tensor, in order."""
     size, step = tensor.shape.num_elements(), CHUNK_BYTES // (tensor.dtype.size or 1)
+    if size <= _SMALL_SIZE and tensor.dtype != tf.string:
+        return of_bytes(tensor.numpy().tobytes())
     parts = []
     for start in range(0, size, step):
         # Aligned slices of a vector share its buffer.

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Any
 
 import keras
-import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams.hooks import hooks_of_model
@@ -22,7 +21,7 @@ def install() -> None:
     compat.replace(compat.keras_saving, "save_model", _staging)
     compat.replace(compat.keras_saving, "save_weights_only", _staging)
     compat.replace(compat.keras_h5_saving, "save_model_to_hdf5", _staging)
-    compat.replace(tf.saved_model, "save", _staging)
+    compat.replace(compat.saved_model_saving, "save_and_return_nodes", _staging)
     compat.replace(keras.Model, "export", _staging_other_formats)
     compat.replace(compat.keras_files, "makedirs", _allowing_existing)
     for name in ("on_train_begin", "on_train_batch_end", "on_epoch_end", "on_train_end"):

@@ -123,6 +123,7 @@ def fit_with_difference(kind):
         vocabulary = [2, 1] if differs("vocabulary") else [1, 2]
         lookup = keras.layers.IntegerLookup(vocabulary=vocabulary, name="ids")
         hidden = normalization(inputs) + keras.ops.cast(lookup(keras.ops.cast(inputs, "int64")), "float32")
+        hidden = keras.ops.reshape(hidden, (-1, 1))
         scale = Scale(1.0 + differs("custom layer"))
         scale.table = tf.lookup.experimental.MutableHashTable(tf.int64, tf.int64, 0)
         scale.buckets = keras.layers.Discretization(num_bins=2, name="buckets")
@@ -202,7 +203,7 @@ def fit_with_harmless_differences():
     if rank == 0:
         model(np.zeros((3, 1)), training=True)
     with logged() as lines:
-        model.fit(np.arange(4.0)[:, None], np.ones((4, 1)), epochs=2, verbose=0)
+        model.fit(np.arange(4.0)[:, None], np.ones((4, 1)), epochs=2, shuffle=False, verbose=0)
     return float(shard.numpy()), [line for line in lines if "broadcast" in line]
 
 
