@@ -102,12 +102,9 @@ py_library(
 )
 
 py_library(
-    name = "step_trials",
-    srcs = glob(["tfdist_ext/step_trials/**/*.py"]),
-    deps = [
-        ":compat",
-        ":keras_seams",
-    ],
+    name = "step_analysis",
+    srcs = glob(["tfdist_ext/step_analysis/**/*.py"]),
+    deps = [":compat"],
 )
 
 py_library(
@@ -130,7 +127,7 @@ py_library(
         ":data",
         ":keras_seams",
         ":placement",
-        ":step_trials",
+        ":step_analysis",
         ":update_policies",
     ],
 )
@@ -145,7 +142,7 @@ py_library(
         ":compat",
         ":data",
         ":keras_seams",
-        ":step_trials",
+        ":step_analysis",
     ],
 )
 

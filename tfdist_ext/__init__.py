@@ -15,6 +15,7 @@ from tfdist_ext import builds, deprecated, lazy
 from tfdist_ext.diagnostics.recording import listener
 
 if TYPE_CHECKING:
+    from tfdist_ext import batch as batch
     from tfdist_ext import checkpoint as checkpoint
     from tfdist_ext import cluster as cluster
     from tfdist_ext import cluster_resolver as cluster_resolver
@@ -83,7 +84,7 @@ _POLICIES = """
     Asynchronous BoundedStaleness ExponentialStaleness HyperbolicStaleness InverseStaleness Synchronous
 """
 _MODULES = """
-    cluster_resolver coordinator experimental
+    batch cluster_resolver coordinator experimental
     checkpoint cluster collectives data diagnostics errors events layers placement strategies testing transport
     update_policies
 """

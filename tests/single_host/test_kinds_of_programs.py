@@ -36,7 +36,7 @@ class CountsNegatives(keras.layers.Layer):
         return x
 
 
-def test_f9_a_count_of_what_random_rows_seldom_have():
+def test_a_count_of_negative_values_is_summed():
     x, y = oracle.regression_data(rows=11)
 
     def make():
@@ -65,28 +65,14 @@ class RunningMaximum(keras.metrics.Metric):
         return self.largest
 
 
-def test_f19_a_metric_that_is_no_sum_is_right_in_evaluation(caplog):
+def test_a_running_maximum_is_exact_and_data_parallel(caplog):
     def make():
         model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(1)])
         model.compile(keras.optimizers.SGD(0.01), "mse", metrics=[RunningMaximum()])
         return model
 
-    runs = [oracle.train(strategy, make, regression()) for strategy in (None, oracle.mirrored(2))]
-    assert runs[0]["evaluation"] == pytest.approx(runs[1]["evaluation"], abs=oracle.TOLERANCE)
-    assert "`largest_error/largest`" in caplog.text  # In training it is named.
-
-
-def test_f19_a_step_that_cannot_be_tried_says_so(caplog):
-    # Two of three targets are refused by the step's own check, so that random rows never pass.
-    def checked(model, x, y):
-        tf.debugging.assert_less(tf.reduce_max(tf.abs(x)), tf.constant(0.05, x.dtype), message="too large")
-        return tf.reduce_mean(tf.square(y - model(x)))
-
-    x, y = oracle.regression_data(rows=8)
-    with oracle.mirrored(2).scope():
-        model = programs.by_hand(checked)
-    model.fit(oracle.batched((0.001 * x, y), 4), verbose=0)
-    assert "could not be tried on random rows" in caplog.text
+    assert_equal_to_one_device(make, regression())
+    assert "not data-parallel" not in caplog.text
 
 
 @pytest.mark.parametrize("eager", [False, True])

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
-import functools
-import threading
-from collections.abc import Callable, Iterator
 from typing import Any
 
 import keras
-import numpy as np
 import tensorflow as tf
 from tensorflow.core.protobuf import trackable_object_graph_pb2
 from tensorflow.python.checkpoint import graph_view, save_util
 from tensorflow.python.eager import context as eager_context
-from tensorflow.python.ops import resource_variable_ops, stateful_random_ops
+from tensorflow.python.ops import stateful_random_ops
 from tensorflow.python.trackable import base as trackable_base
 from tensorflow.python.trackable import data_structures
 from tensorflow.python.training.saving import saveable_object
@@ -136,65 +131,6 @@ def variables_in_containers(model) -> dict[str, tf.Variable]:
             if isinstance(value, (dict, list, tuple)):
                 look(f"{number}/{name}", value)
     return found
-
-
-@contextlib.contextmanager
-def keeping_values(model) -> Iterator[None]:
-    """Gives variables that are no Keras variables the values back that they have now, whoever assigns them meanwhile.
-
-    Args:
-        model: Keras model. What its attributes hold is kept even if a function that was traced before assigns it.
-    """
-    objects, _ = graph_view.ObjectGraphView(model).breadth_first_traversal()
-    of_keras = {id(item._value) for item in objects if isinstance(item, keras.Variable)}
-    before: dict[int, tuple[Any, np.ndarray]] = {}
-    this_thread = threading.get_ident()
-
-    def remember(variable) -> None:
-        # What other threads assign meanwhile is theirs, and stays.
-        is_ours = threading.get_ident() == this_thread
-        if is_ours and id(variable) not in before and id(variable) not in of_keras:
-            with tf.init_scope():
-                before[id(variable)] = variable, variable.numpy()
-
-    for item in [*objects, *variables_in_containers(model).values()]:
-        if isinstance(item, (tf.Variable, DistributedVariable)):
-            remember(item)
-    try:
-        with _watching_assignments(remember):
-            yield
-    finally:
-        for variable, value in before.values():
-            if not np.array_equal(variable.numpy(), value):
-                variable.assign(value)
-
-
-@contextlib.contextmanager
-def _watching_assignments(remember: Callable) -> Iterator[None]:
-    """Calls a function with each variable before Python code assigns it."""
-    kinds = resource_variable_ops.ResourceVariable, resource_variable_ops.BaseResourceVariable
-    originals = {
-        (kind, name): vars(kind)[name]
-        for kind in kinds
-        for name in vars(kind)
-        if name.startswith(("assign", "scatter_", "batch_scatter_", "_strided_slice_assign"))
-    }
-
-    def watched(original):
-        @functools.wraps(original)
-        def assign(self, *args, **kwargs):
-            remember(self)
-            return original(self, *args, **kwargs)
-
-        return assign
-
-    try:
-        for (kind, name), original in originals.items():
-            setattr(kind, name, watched(original))
-        yield
-    finally:
-        for (kind, name), original in originals.items():
-            setattr(kind, name, original)
 
 
 def outlasts_a_sampled_input(node: tf.data.Dataset) -> bool:

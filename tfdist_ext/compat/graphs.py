@@ -5,13 +5,16 @@ from __future__ import annotations
 import contextlib
 import functools
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
+import numpy as np
 import tensorflow as tf
 from tensorflow.python.eager import context as eager_context
 from tensorflow.python.eager.polymorphic_function import function_context
-from tensorflow.python.framework import auto_control_deps, ops
+from tensorflow.python.framework import auto_control_deps, func_graph, ops, tensor_util
+from tensorflow.python.ops import gen_math_ops
+from tensorflow.python.ops.ragged import ragged_math_ops
 from tensorflow.python.util import deprecation, nest
 
 from tfdist_ext.compat import patches
@@ -23,6 +26,26 @@ _STATEFUL_RANDOM = frozenset(
     }
 )  # fmt: skip
 _EARLY = "_returns_early"  # Attribute of a graph.
+
+FuncGraph = func_graph.FuncGraph
+math_operations: Any = gen_math_ops
+ragged_math: Any = ragged_math_ops
+# Modules that implement operations on behalf of their caller.
+OPERATION_MODULES = ("tensorflow.", "keras.src.ops.", "keras.src.backend.", "keras.src.utils.")
+
+
+def constant_value(tensor: tf.Tensor) -> np.ndarray | None:
+    """Returns the value of a small integer tensor if it follows from constants and static shapes."""
+    if not (tensor.dtype.is_integer or tensor.dtype.is_bool):
+        return None
+    value = tf.get_static_value(tensor)
+    return tensor_util.try_evaluate_constant(tensor) if value is None else value
+
+
+def custom_gradient_of(op: tf.Operation) -> Callable[..., list[tf.Tensor | None]] | None:
+    """Returns the gradient function of an operation that `tf.custom_gradient` created."""
+    is_custom = op.type == "IdentityN" and "_gradient_op_type" in op.node_def.attr
+    return ops.get_gradient_function(op) if is_custom else None
 
 
 def stateful_random_operations(graph) -> list[str]:

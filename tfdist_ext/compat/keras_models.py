@@ -11,9 +11,10 @@ from typing import Any
 import keras
 from keras.src.backend.common import global_state as keras_global_state
 from keras.src.backend.common import masking as keras_masking
-from keras.src.backend.tensorflow import random as keras_random
 from keras.src.losses import loss as keras_loss_module
+from keras.src.losses.losses import LossFunctionWrapper
 from keras.src.optimizers.base_optimizer import BaseOptimizer
+from keras.src.random import seed_generator
 from keras.src.trainers import compile_utils
 
 from tfdist_ext.compat import patches
@@ -22,7 +23,8 @@ from tfdist_ext.compat.versions import KERAS_LOGS_OUTPUTS_BY_ROWS
 KerasBaseOptimizer = BaseOptimizer
 KerasLossModule: Any = keras_loss_module
 KerasCompileLoss = compile_utils.CompileLoss
-KerasRandom: Any = keras_random
+KerasSeedModule: Any = seed_generator
+GLOBAL_SEED_GENERATOR = "global_seed_generator"
 keras_mask = keras_masking.get_keras_mask
 set_keras_mask = keras_masking.set_keras_mask
 
@@ -35,6 +37,30 @@ def current_stateless_scope():
 def set_stateless_scope(scope) -> None:
     """Makes `scope` (or None) the `keras.StatelessScope` of this thread."""
     keras_global_state.set_global_attribute("stateless_scope", scope)
+
+
+def keras_thread_state() -> dict[str, Any]:
+    """Returns this thread's global Keras state, as a dictionary that other threads can modify."""
+    return vars(keras_global_state.GLOBAL_STATE_TRACKER)
+
+
+def attachments_of(tensor: object) -> dict[str, Any]:
+    """Returns the mask and the logits that Keras attached to a tensor, by attribute name."""
+    found = {name: getattr(tensor, name, None) for name in ("_keras_mask", "_keras_logits")}
+    return {name: value for name, value in found.items() if value is not None}
+
+
+def attach(tensor: object, attachments: dict[str, Any]) -> None:
+    """Sets what `attachments_of` returns."""
+    for name, value in attachments.items():
+        setattr(tensor, name, value)
+
+
+def function_of_loss(loss: keras.Loss) -> Callable[..., Any]:
+    """Returns the function that a loss wraps, with its settings, or else its `call`."""
+    if isinstance(loss, LossFunctionWrapper) and type(loss).call is LossFunctionWrapper.call:
+        return functools.partial(loss.fn, **loss._fn_kwargs)
+    return loss.call
 
 
 # --- what variables, models and optimizers hold ---
@@ -66,11 +92,6 @@ def strategy_of(model):
 def layers_of(model, include_self: bool = True) -> list:
     """Returns all layers of a model, those within layers too."""
     return list(model._flatten_layers(include_self=include_self))
-
-
-def keeps_state(layer) -> bool:
-    """Whether a layer itself has variables that no optimizer trains."""
-    return bool(layer._non_trainable_variables)
 
 
 def call_model(model, x, training: bool):

@@ -15,10 +15,10 @@ from typing import Any
 
 import keras
 import tensorflow as tf
-from keras.src.backend.tensorflow import random as keras_random
 from keras.src.backend.tensorflow import trainer as keras_trainer
 from keras.src.losses import loss as keras_loss_module
 from keras.src.optimizers.base_optimizer import BaseOptimizer
+from keras.src.random import seed_generator
 from keras.src.trainers.compile_utils import CompileLoss
 from keras.src.trainers.data_adapters import py_dataset_adapter
 from keras.src.trainers.data_adapters.array_data_adapter import ArrayDataAdapter
@@ -27,6 +27,8 @@ from tensorflow.python.eager import context as eager_context
 from tensorflow.python.eager.polymorphic_function import function_context
 from tensorflow.python.framework import auto_control_deps, constant_op, ops
 from tensorflow.python.framework import function as framework_function
+from tensorflow.python.ops import gen_math_ops
+from tensorflow.python.ops.ragged import ragged_math_ops
 
 from tfdist_ext import errors
 from tfdist_ext.compat import keras_state, versions
@@ -84,7 +86,8 @@ def _all(owner, names: str, takes: str, because: str) -> tuple[Patch, ...]:
     return tuple(Patch(owner, name, takes, because) for name in names.split())
 
 
-_DRAWS = "A step that is tried on random rows must not depend on chance."
+_ADJUSTED = "A result that a custom step uses nonlinearly is reduced across replicas."
+_TRUSTED = "The analysis of a custom step learns that the call treats examples independently."
 _SHARDED = "A variable may lie in shards on several parameter servers."
 _LOSS = "Replicas have unequal rows, and a loss that is no mean is not divided by their number."
 _METRIC = "A metric that is fed one number a batch is fed one for all replicas together."
@@ -210,12 +213,16 @@ TABLE: tuple[Patch, ...] = (
         _SHARDED,
     ),
     Patch(keras.layers.Embedding, "call", "self, inputs", "Only the touched rows of a large table travel."),
-    # --- Steps that are tried on random rows ---
-    *_all(keras_random, "normal uniform truncated_normal randint", "shape, ...", _DRAWS),
-    *_all(keras_random, "categorical gamma binomial beta shuffle", "...", _DRAWS),
-    Patch(keras_random, "dropout", "inputs, ...", _DRAWS),
-    Patch(keras.layers.BatchNormalization, "call", "self, inputs, training, mask", _DRAWS),
-    *_all(tf, "numpy_function py_function", "func, ...", "A function of Python may note the rows that it sees."),
+    # --- Analysis of custom steps ---
+    *_all(gen_math_ops, "_sum mean _max _min", "input, axis, keep_dims, name", _ADJUSTED),
+    Patch(tf.GradientTape, "gradient", "self, target, sources, output_gradients, unconnected_gradients", _ADJUSTED),
+    Patch(ragged_math_ops, "ragged_reduce_aggregate", "reduce_op, unsorted_segment_op, rt_input, axis, ...", _TRUSTED),
+    *_all(tf.nn, "embedding_lookup_sparse safe_embedding_lookup_sparse", "...", _TRUSTED),
+    Patch(seed_generator, "global_seed_generator", "...", "Replicas share one generator for calls without a seed."),
+    Patch(
+        tf.distribute.ReplicaContext, "replica_id_in_sync_group", NO_FUNCTION,
+        "A replica without examples computes valid offsets into a gathered batch.",
+    ),
     # --- Tasks of a cluster ---
     Patch(
         eager_context.Context, "add_c_function", "self, c_func",

@@ -1,115 +1,102 @@
-"""Is a function of a batch a mean over its rows, a sum over them, or neither?
-
-It is tried, not read: on two random batches and on both together. What is true of random rows to rounding is taken for
-true of all. A name or a class says nothing: a user's function may be called `mse` and divide by what it likes.
-"""
+"""Classifies a loss or metric function: per example, a mean, a sum, or not decomposable."""
 
 from __future__ import annotations
 
-import enum
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import Callable, Hashable, Iterator
+from typing import Any
 
+import keras
 import numpy as np
+import tensorflow as tf
 
-# Rows of the two batches: unequal, so that a mean of means shows.
-_ROWS = (3, 2)
-_UNKNOWN_SIZE = 3
-# A sum of some tens of terms in another order differs by some tens of roundings; what is no mean by a hundredth.
-ROUNDINGS = 2**12
+from tfdist_ext import compat
+from tfdist_ext.keras_seams import gathered_calls, known_code, replica_state
+from tfdist_ext.step_analysis import planning
+from tfdist_ext.step_analysis.trace import Trace
+from tfdist_ext.step_analysis.values import Rows, Unknown
+from tfdist_ext.step_analysis.verdict import Kind, Verdict
 
-
-class Kind(enum.Enum):
-    """How the values of a function on parts of a batch make its value on the whole."""
-
-    ROWS = "one value for each row, from that row alone"
-    MEAN = "the mean of the parts' values, weighted by rows"
-    SUM = "the sum of the parts' values"
-    NEITHER = "not made of the parts' values"
+# Up to this many values per example, the arguments are gathered; above it, batch-wide sums are reduced instead.
+_MAX_GATHERED_WIDTH = 4096
+_verdicts: weakref.WeakKeyDictionary[object, dict[Hashable, Verdict]] = weakref.WeakKeyDictionary()
 
 
-def classify(function: Callable, arguments: list) -> Kind:
-    """Tries `function` on random batches.
+def classify_loss(loss: keras.Loss, y_true: Any, y_pred: Any, sample_weight: Any) -> tuple[Kind, Verdict]:
+    """Like `classify`, for a Keras loss before its reduction."""
+    if type(loss).__call__ is not keras.losses.Loss.__call__:
+        return classify(loss, loss, [y_true, y_pred, sample_weight])
+    if _is_known(compat.function_of_loss(loss), y_pred):
+        return Kind.ROWS, Verdict()
 
-    Args:
-        function: Takes NumPy arrays, returns a NumPy array: a number, or one value for each row. What it raises on
-            random numbers counts as "not known".
-        arguments: `(shape, dtype)` of each argument; the first dimension is that of the rows, None is unknown.
-
-    Returns:
-        The kind; `Kind.NEITHER` where nothing could be found out.
-    """
-    doubles = [(shape, "float64" if np.dtype(dtype).kind == "f" else dtype) for shape, dtype in arguments]
-    # In double precision small parts show that are no mean; not every function takes it.
-    kinds = _kinds(function, doubles) or _kinds(function, arguments)
-    return kinds.pop() if len(kinds) == 1 else Kind.NEITHER
-
-
-def _kinds(function, arguments) -> set[Kind]:
-    kinds = set()
-    for first, second in _batches(arguments):
-        try:
-            kind = _compare(function, first, second)
-        except Exception:  # Whatever a user's function does with rows that make no sense to it.
-            continue
-        if kind is not None:
-            kinds.add(kind)
-    return kinds
-
-
-def _batches(arguments) -> Iterator[tuple[list, list]]:
-    """Yields pairs of batches: targets as classes, as fractions, as any numbers."""
-    for targets, outputs in (("classes", "fractions"), ("fractions", "fractions"), ("numbers", "numbers")):
-        generator = np.random.default_rng(7)
-        kinds = [targets, *[outputs] * (len(arguments) - 1)]
-        first, second = (
-            [
-                draw(generator, kind, shape, dtype, rows)
-                for kind, (shape, dtype) in zip(kinds, arguments, strict=True)
-            ]
-            for rows in _ROWS
+    def call(*arguments: Any) -> tf.Tensor:
+        return loss.call(
+            *keras.tree.map_structure(lambda x: keras.ops.convert_to_tensor(x, loss.dtype), arguments)
         )
-        yield first, second
+
+    kind, verdict = classify(loss, call, [y_true, y_pred])
+    is_masked = any(compat.keras_mask(leaf) is not None for leaf in keras.tree.flatten(y_pred))
+    if kind is not Kind.ROWS and (sample_weight is not None or is_masked):
+        return Kind.NEITHER, Verdict()  # Keras multiplies the batch's value by the weight of every example.
+    return kind, verdict
 
 
-def draw(generator, kind: str, shape, dtype, rows: int, classes: int = 2):
-    """Returns a random array of some rows.
+def _is_known(function: Callable[..., Any], y_pred: Any) -> bool:
+    rank = y_pred.shape.rank if isinstance(y_pred, tf.Tensor) else None
+    return rank is not None and rank > 0 and known_code.is_per_example_function(function, rank)
+
+
+def classify(owner: object, function: Callable[..., Any], arguments: list[Any]) -> tuple[Kind, Verdict]:
+    """Returns how a function's results on parts of a batch combine, and the verdict to run it under.
 
     Args:
-        generator: `np.random.Generator`.
-        kind: "classes", "fractions" between 0.1 and 0.9, or "numbers".
-        shape: Its shape; the first dimension is that of the rows, None is unknown.
-        dtype: Its dtype; integers are always classes.
-        rows: Number of rows.
-        classes: Above every class, from 0.
+        owner: The loss or metric, for which the result is cached.
+        function: The function.
+        arguments: Its arguments: targets, predictions and possibly weights.
     """
-    size = [rows, *(_UNKNOWN_SIZE if length is None else length for length in shape[1:])]
-    dtype = np.dtype(dtype)
-    if kind == "classes" or dtype.kind in "iub":
-        return generator.integers(0, classes, size).astype(dtype)
-    if kind == "fractions":
-        return generator.uniform(0.1, 0.9, size).astype(dtype)
-    return generator.normal(size=size).astype(dtype)
+    leaves = [leaf for leaf in keras.tree.flatten(arguments) if leaf is not None]
+    is_dense = all(isinstance(leaf, (tf.Tensor, np.ndarray)) and leaf.shape != () for leaf in leaves)
+    if not is_dense or _is_known(function, arguments[1]):
+        return Kind.ROWS, Verdict()
+    arguments = keras.tree.map_structure(lambda x: None if x is None else tf.convert_to_tensor(x), arguments)
+    key = tuple((str(x.shape[1:]), str(x.dtype), *compat.attachments_of(x)) for x in leaves)
+    known, replica = _verdicts.setdefault(owner, {}), replica_state.current_replica()
+    if key not in known:
+        strategy = None if replica is None else replica.strategy
+        known[key] = replica_state.outside_of_everything(
+            lambda: planning.analyze(lambda trace: _record(trace, strategy, function, arguments))
+        )
+    verdict = known[key]
+    widths = [tf.TensorShape(leaf.shape)[1:].num_elements() for leaf in leaves]
+    is_small = all(width is not None and width <= _MAX_GATHERED_WIDTH for width in widths)
+    can_adjust = not is_small and replica is not None and replica.weighs_total and replica.share is not None
+    if verdict.coupling or (verdict.adjustments and not can_adjust):
+        return Kind.NEITHER, Verdict()
+    return verdict.logs[0], verdict
 
 
-def _compare(function, first, second) -> Kind | None:
-    """Returns the kind as one pair of batches shows it; None where the values are not finite."""
-    one, other = np.asarray(function(*first)), np.asarray(function(*second))
-    whole = np.asarray(function(*[np.concatenate(pair) for pair in zip(first, second, strict=True)]))
-    if not all(np.all(np.isfinite(value)) for value in (one, other, whole)):
-        return None
-    tolerance = ROUNDINGS * np.finfo(whole.dtype).eps if whole.dtype.kind == "f" else 0.0
-    scale = max(float(np.max(np.abs(value), initial=0.0)) for value in (one, other, whole))
+def _record(
+    trace: Trace, strategy: object, function: Callable[..., Any], arguments: list[Any]
+) -> planning.Judge:
+    replica = replica_state.ReplicaState(strategy, 0, 1, is_whole=True)
+    with trace.recording(), replica_state.entered(replica), keras.StatelessScope():
+        inputs = gathered_calls.map_tensors(
+            lambda _, x: trace.batch(tf.TensorSpec(x.shape, x.dtype)), arguments
+        )
+        result = tf.convert_to_tensor(function(*inputs))
 
-    def equal(expected) -> bool:
-        return bool(np.all(np.abs(expected - whole) <= tolerance * scale))
+    def judge() -> Iterator[Unknown]:
+        value = trace.value(result)
+        if isinstance(value, Rows):
+            is_regular = planning.is_batch(value) and value.layout.selection is None
+            kind = Kind.ROWS if is_regular else Unknown(result.op)
+        else:
+            kind = planning.kind_of(value, result)
+            if isinstance(kind, Kind) and result.shape.rank != 0:
+                kind = Unknown(result.op)
+        if isinstance(kind, Unknown):
+            yield kind
+        else:
+            trace.verdict.logs = [kind]
 
-    if whole.ndim:
-        rows = sum(_ROWS)
-        by_row = whole.shape[0] == rows and one.shape[0] == _ROWS[0] and one.shape[1:] == whole.shape[1:]
-        return Kind.ROWS if by_row and equal(np.concatenate([one, other])) else Kind.NEITHER
-    if scale == 0.0:
-        return None
-    mean = equal((_ROWS[0] * one + _ROWS[1] * other) / sum(_ROWS))
-    if mean and equal(one + other):
-        return None
-    return Kind.MEAN if mean else Kind.SUM if equal(one + other) else Kind.NEITHER
+    return judge

@@ -9,6 +9,7 @@ denominator over the share.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable
 
@@ -16,9 +17,11 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import pushed_losses, replica_state, whole_batch
-from tfdist_ext.keras_seams.batch_functions import Kind
+from tfdist_ext.keras_seams import adjustments, batch_functions, metrics, replica_state, whole_batch
 from tfdist_ext.keras_seams.hooks import hooks_outside_of_replicas
+from tfdist_ext.step_analysis import annotate, call_sites
+from tfdist_ext.step_analysis import trace as trace_lib
+from tfdist_ext.step_analysis.verdict import Kind
 
 _MEANS = ("sum_over_batch_size", "mean", "mean_with_sample_weight")
 
@@ -35,9 +38,9 @@ def install() -> None:
         (keras.optimizers.LossScaleOptimizer, "scale_loss", _weigh_total),
         (tf.nn, "compute_average_loss", _compute_average_loss),
         (tf.nn, "scale_regularization_loss", _scale_regularization_loss),
-        (keras.metrics.MeanMetricWrapper, "update_state", _update_mean_of_function),
-        (keras.metrics.Mean, "update_state", _update_mean),
-        (keras.metrics.Sum, "update_state", _update_sum),
+        (keras.metrics.MeanMetricWrapper, "update_state", metrics.update_mean_of_function),
+        (keras.metrics.Mean, "update_state", metrics.update_mean),
+        (keras.metrics.Sum, "update_state", metrics.update_sum),
     ):
         compat.replace(owner, name, functools.partial(_with_original, replacement))
 
@@ -45,6 +48,7 @@ def install() -> None:
 def _with_original(replacement, original):
     """Returns a function that gives the replacement what it replaces, as its first argument."""
 
+    @call_sites.forwards_user_calls
     def replaced(*args, **kwargs):
         return replacement(original, *args, **kwargs)
 
@@ -56,12 +60,13 @@ def _scale_loss(original, value):
     replica = replica_state.current_replica()
     if replica is None or replica.reduces_loss:
         return scaled
-    index = len(replica.added)
+    if replica.is_declared_sum:
+        raise ValueError(
+            'The step is declared with `reduction("sum")`, but the model adds regularization losses, which would be '
+            "counted once per replica. Remove the declaration."
+        )
     replica.added.append(value)
-    is_sum = replica.verdict is not None and replica.verdict.is_sum_among_added(index)
-    if not is_sum or replica_state.distributed_replica() is None or replica.is_whole:
-        return scaled
-    return tf.math.divide_no_nan(scaled, tf.cast(replica.share, scaled.dtype))
+    return scaled
 
 
 def _unscale_loss(original, value):
@@ -86,10 +91,16 @@ def _reduce_weighted_values(original, *args, **kwargs):
 
 def _reduced(original, values, sample_weight=None, mask=None, reduction="sum_over_batch_size", dtype=None):
     replica = replica_state.current_replica()
-    if replica is not None and replica.pulled is not None and replica.round is None:
+    if (
+        replica is None
+        or replica.is_whole
+        or (call_sites.verdict().is_analyzed and not replica.in_loss_object)
+    ):
+        return original(values, sample_weight, mask, reduction, dtype)
+    if replica.pulled is not None and replica.round is None:
         return _loss_of_a_push(replica, original, values, sample_weight, mask, reduction, dtype)
     replica = replica_state.distributed_replica()
-    if replica is None or replica.is_whole:
+    if replica is None or trace_lib.current():
         return original(values, sample_weight, mask, reduction, dtype)
     denominator = _own_denominator(values, sample_weight, mask, reduction, dtype)
     weight = None if denominator is None else replica_state.weight_of_denominator(denominator)
@@ -114,36 +125,47 @@ def _reduced(original, values, sample_weight=None, mask=None, reduction="sum_ove
 
 
 def _loss_of_any_kind(original, loss, y_true, y_pred, sample_weight=None):
-    """Computes a loss that is neither a mean nor a sum over rows on the rows of all replicas."""
-    replica = replica_state.current_replica()
-    if replica is None or replica.is_whole or not (_has_other_parts(replica) or replica.merges):
-        return original(loss, y_true, y_pred, sample_weight)
-    kind = whole_batch.kind_of_loss(loss, y_true, y_pred, sample_weight)
-    original = functools.partial(_call_loss_object, replica, original)
+    """Computes a Keras loss so that its mean over the replicas, weighted by examples, is that of the global batch."""
+    replica, arguments = replica_state.current_replica(), (y_true, y_pred, sample_weight)
+    with call_sites.inside(annotate.LOSS) as site:
+        if replica is None or replica.is_whole or not (replica.has_other_parts or replica.merges):
+            return original(loss, *arguments)
+        if trace := trace_lib.current():
+            kind, _ = batch_functions.classify_loss(loss, *arguments)
+            with compat.replaced(replica, is_whole=True):
+                result = original(loss, *arguments)
+            return annotate.loss(trace, site, trace_lib.with_masks(arguments), result, kind)
+        is_declared = replica.is_declared_sum or (replica.has_gathered and replica.is_declared)
+        if replica.in_loss_object or is_declared or site in call_sites.verdict().unweighted:
+            with compat.replaced(replica, is_whole=True):
+                return original(loss, *arguments)
+        with compat.replaced(replica, in_loss_object=True):
+            result = _weighted_loss(replica, original, loss, *arguments)
+        return adjustments.adjusted(site, [result])[0]
+
+
+def _weighted_loss(
+    replica: replica_state.ReplicaState,
+    original: Callable[..., tf.Tensor],
+    loss: keras.Loss,
+    y_true: object,
+    y_pred: object,
+    sample_weight: object,
+) -> tf.Tensor:
+    kind, verdict = batch_functions.classify_loss(loss, y_true, y_pred, sample_weight)
     if replica.pulled is not None and replica.round is None:
         return _loss_of_any_kind_in_a_round(replica, kind, original, loss, y_true, y_pred, sample_weight)
-    if kind is Kind.NEITHER:
-        given = [y_true, y_pred] if sample_weight is None else [y_true, y_pred, sample_weight]
-        return whole_batch.loss_on_all_rows(replica, loss.name, lambda *whole: original(loss, *whole), given)
-    value = original(loss, y_true, y_pred, sample_weight)
-    # A sum by the function itself, which Keras then takes for a mean. In a custom loop it got the share with that.
-    return tf.math.divide_no_nan(value, tf.cast(replica.share, value.dtype)) if kind is Kind.SUM else value
-
-
-def _call_loss_object(
-    replica: replica_state.ReplicaState, call: Callable[..., tf.Tensor], *args: object
-) -> tf.Tensor:
-    before, replica.in_loss_object = replica.in_loss_object, True
-    try:
-        return call(*args)
-    finally:
-        replica.in_loss_object = before
-
-
-def _has_other_parts(replica) -> bool:
-    return replica_state.distributed_replica() is not None or (
-        replica.pulled is not None and replica.round_size > 1
-    )
+    if kind is not Kind.NEITHER:
+        with contextlib.suppress(call_sites.TraceMismatch), call_sites.following(verdict):
+            if kind is Kind.ROWS:
+                return original(loss, y_true, y_pred, sample_weight)
+            with compat.replaced(replica, is_whole=True):
+                value = original(loss, y_true, y_pred, sample_weight)
+            share = tf.cast(replica.share, value.dtype)
+            value = tf.math.divide_no_nan(value, share) if kind is Kind.SUM else value
+            return value if replica.weighs_total else value * share
+    given = [y_true, y_pred] if sample_weight is None else [y_true, y_pred, sample_weight]
+    return whole_batch.loss_on_all_rows(replica, loss.name, lambda *whole: original(loss, *whole), given)
 
 
 def _loss_of_any_kind_in_a_round(replica, kind, original, loss, y_true, y_pred, sample_weight):
@@ -151,6 +173,8 @@ def _loss_of_any_kind_in_a_round(replica, kind, original, loss, y_true, y_pred, 
     value = original(loss, y_true, y_pred, sample_weight)
     if kind is Kind.NEITHER:
         replica.reductions[before:] = [("whole", loss.name)]
+    if kind is Kind.MEAN:
+        replica.reductions[before:] = [("mean", None)]
     if kind is not Kind.SUM:
         return value
     replica.reductions[before:] = [("sum", None)]
@@ -223,23 +247,28 @@ class _OwnCall:
 def _weigh_total(original, optimizer, loss):
     """Weights the total before a loss scale can overflow it: float16 gradients are then those of one device."""
     replica = replica_state.distributed_replica()
-    if replica is None or not replica.weighs_total:
+    if replica is None or not replica.weighs_total or trace_lib.current():
         return original(optimizer, loss)
+    verdict = replica.verdict
+    if verdict is not None and verdict.is_analyzed:
+        # The analysis assumes that gradients are weighted where they are applied.
+        is_scaled = isinstance(optimizer, keras.optimizers.LossScaleOptimizer)
+        if not is_scaled or verdict.adjustments or replica.is_declared_sum:
+            return original(optimizer, loss)
     weight = tf.identity(tf.cast(replica.share, loss.dtype), name="share_of_rows")
     replica.weights.append(weight)
     return original(optimizer, loss * weight)
 
 
+@call_sites.forwards_user_calls
 def _compute_average_loss(original, per_example_loss, sample_weight=None, global_batch_size=None):
-    if _is_probing_a_push():
-        size = tf.shape(per_example_loss)[0] if global_batch_size is None else global_batch_size
-        return original(per_example_loss, sample_weight, size)
     loss = original(per_example_loss, sample_weight, global_batch_size)
     replica = replica_state.distributed_replica()
     if replica is None:
         return loss
-    was_probed = replica.pulled is not None and replica.verdict is not None and replica.verdict.applications
-    if replica.in_loss_object or replica.is_whole or was_probed:
+    verdict = replica.verdict
+    is_analyzed = verdict is not None and verdict.is_analyzed and verdict.declared is not Kind.MEAN
+    if replica.in_loss_object or replica.is_whole or is_analyzed:
         return loss if global_batch_size is not None else loss * replica.num_believed
     share = tf.cast(replica.share, loss.dtype)
     if global_batch_size is not None:
@@ -249,134 +278,10 @@ def _compute_average_loss(original, per_example_loss, sample_weight=None, global
     return mean if replica.weighs_total else mean * share
 
 
-def _is_probing_a_push() -> bool:
-    """Returns whether a parameter-server step is being probed.
-
-    A push does not know its share of the round, so the probe must see losses unweighted. It also runs in cross-replica
-    context, where TensorFlow's functions raise instead of counting the replicas.
-    """
-    replica = replica_state.current_replica()
-    return replica is not None and replica.trial is not None and replica.strategy.num_replicas_in_sync == 1
-
-
 def _scale_regularization_loss(original, regularization_loss):
-    if _is_probing_a_push():
-        return tf.reduce_sum(regularization_loss)
     loss = original(regularization_loss)
     replica = replica_state.distributed_replica()
     if replica is None:
         return loss
     whole = loss * replica.num_believed
     return whole if replica.weighs_total else whole * tf.cast(replica.share, loss.dtype)
-
-
-def _update_mean_of_function(original, metric, y_true, y_pred, sample_weight=None):
-    """Feeds a metric whose function is neither a mean nor a sum over rows the rows of all replicas."""
-    replica = replica_state.current_replica()
-    if replica is None or not replica.weighs_total or replica.is_whole or not _has_other_parts(replica):
-        return original(metric, y_true, y_pred, sample_weight)
-    function = compat.function_of_metric(metric)
-    kind = whole_batch.kind_of_function(metric, function, y_true, y_pred)
-    if replica_state.distributed_replica() is None:
-        return _update_in_a_round(replica, kind, original, metric, y_true, y_pred, sample_weight)
-    weight = _weight_of_rows(replica, metric, y_pred, sample_weight)
-    if kind is Kind.SUM and weight is None:
-        value = keras.ops.convert_to_tensor(function(y_true, y_pred))
-        return keras.metrics.Mean.update_state(
-            metric, tf.math.divide_no_nan(value, tf.cast(replica.share, value.dtype))
-        )
-    if kind is Kind.ROWS or (kind is Kind.MEAN and weight is None):
-        return original(metric, y_true, y_pred, sample_weight)
-    values = keras.ops.convert_to_tensor(
-        whole_batch.on_all_rows(replica, metric.name, function, [y_true, y_pred])
-    )
-    if len(values.shape):
-        values = whole_batch.rows_of_this_replica(replica, values)
-    elif weight is not None:
-        weight = _weight_of_only_row(replica, metric, weight)
-    return keras.metrics.Mean.update_state(metric, values, weight)
-
-
-def _weight_of_rows(replica, metric, y_pred, sample_weight):
-    """Returns what a metric weights this replica's rows by, its mask among it; None if nothing does."""
-    weight = compat.KerasLossModule.apply_mask(
-        sample_weight, compat.keras_mask(y_pred), dtype=metric.dtype, reduction="sum"
-    )
-    return None if weight is None else keras.ops.convert_to_tensor(weight)[: replica.num_rows]
-
-
-def _weight_of_only_row(replica, metric, weight):
-    """Returns the weight of a number that stands for a whole batch, which Keras only knows for a batch of one row."""
-    tf.debugging.assert_less_equal(
-        tf.reduce_sum(replica.rows),
-        tf.ones([], replica.rows.dtype),
-        f"The metric `{metric.name}` returns one number for a batch, whose rows have a mask or weights. Return a "
-        "value for each row, or compile it with `metrics=` and without a mask.",
-    )
-    return tf.reduce_sum(weight)
-
-
-def _update_in_a_round(replica, kind, original, metric, y_true, y_pred, sample_weight):
-    if kind is Kind.NEITHER:
-        replica.other_metrics.append(metric.name)
-    replica.feeds_sum = kind is Kind.SUM
-    try:
-        return original(metric, y_true, y_pred, sample_weight)
-    finally:
-        replica.feeds_sum = False
-
-
-def _update_mean(original, metric, values, sample_weight=None):
-    """Lets a mean that is fed one number a batch count the replicas of a batch as that one batch."""
-    replica = replica_state.distributed_replica()
-    values = keras.ops.convert_to_tensor(values)
-    innermost = replica_state.current_replica()
-    if innermost is not None and sample_weight is None and not len(values.shape):
-        sample_weight = innermost.logged_rows
-    if replica is None or not replica.weighs_total or len(values.shape):
-        if not len(values.shape):
-            _note_number_of_a_push(sample_weight, metric.total, metric.count)
-        return original(metric, values, sample_weight)
-    values = _of_whole_batch(replica, values)
-    if sample_weight is not None:
-        return original(metric, values, sample_weight)
-    return original(metric, values, tf.cast(replica.share, metric.dtype))
-
-
-def _update_sum(original, metric, values, sample_weight=None):
-    """Lets a sum that is fed one mean a batch add the mean of the global batch."""
-    replica = replica_state.distributed_replica()
-    values = keras.ops.convert_to_tensor(values)
-    if replica is None and not len(values.shape):
-        _note_number_of_a_push(sample_weight, metric.total)
-    if replica is not None and replica.weighs_total and not len(values.shape):
-        values = replica_state.times(_of_whole_batch(replica, values), replica.share)
-    return original(metric, values, sample_weight)
-
-
-def _note_number_of_a_push(sample_weight, total, *counts) -> None:
-    """Notes that a metric is fed one number for a push of a round, which on one device is one for all of them."""
-    replica = replica_state.current_replica()
-    if replica is None or replica.pulled is None or replica.round_size == 1:
-        return
-    index, replica.num_scalars = replica.num_scalars, replica.num_scalars + 1
-    if sample_weight is not None:
-        # Keras weights its losses by rows.
-        verdict = replica.verdict
-        is_custom_sum = verdict is not None and verdict.is_all_sums and verdict.is_sum_in_metric(index)
-        if is_custom_sum or pushed_losses.are_all_sums(replica) or pushed_losses.has_own_weight(replica):
-            replica.ways[id(total)] = "of rows"
-        return
-    is_sum = replica.feeds_sum or (replica.verdict is not None and replica.verdict.is_sum_in_metric(index))
-    averaged = counts if is_sum else (total, *counts)
-    replica.ways.update((id(variable), "averaged") for variable in averaged)
-
-
-def _of_whole_batch(replica, value):
-    """Returns a number that a metric is fed so that the mean over replicas, weighted by rows, is that of the batch."""
-    index, replica.num_scalars = replica.num_scalars, replica.num_scalars + 1
-    if replica.trial is not None:
-        replica.trial.scalars.append(value.numpy())
-    if replica.verdict is not None and replica.verdict.is_sum_in_metric(index):
-        return tf.math.divide_no_nan(value, tf.cast(replica.share, value.dtype))
-    return value

@@ -16,8 +16,10 @@ import tensorflow as tf
 from tfdist_ext import compat, events
 from tfdist_ext.compat import TensorFlowTrainer
 from tfdist_ext.keras_seams import (
+    adjustments,
     belonging,
     building,
+    global_seeds,
     loops,
     losses,
     optimizers,
@@ -47,6 +49,11 @@ def install() -> None:
     compat.replace(keras.callbacks.CallbackList, "on_epoch_end", _telling_epochs)
     optimizers.install()
     losses.install()
+    adjustments.install()
+    compat.replace(compat.KerasSeedModule, "global_seed_generator", global_seeds.generator_in_steps)
+    compat.replace_property(
+        tf.distribute.ReplicaContext, "replica_id_in_sync_group", replica_collectives.replica_id
+    )
 
 
 def check_lone_models(check: Callable) -> None:
@@ -103,7 +110,8 @@ def _running(original):
             with loops.running(None):
                 return original(self, *args, **kwargs)
         with loops.running(hooks), hooks.running(original.__name__, self):
-            return original(self, *args, **kwargs)
+            with global_seeds.continuing_stream(compat.strategy_of(self)):
+                return original(self, *args, **kwargs)
 
     return run
 
@@ -118,7 +126,7 @@ def _drawing(original):
             replica.used_stream_index = True
             offset = tf.cast((replica.stream_index * _GOLDEN_RATIO) % 2**31, seed.dtype)
             return seed + tf.stack([offset, tf.zeros_like(offset)])
-        stream = 0 if replica is not None and replica.trial is not None else _stream_of_this_replica()
+        stream = 0 if replica is not None and replica.has_whole_batch else _stream_of_this_replica()
         if not stream:
             return seed
         offset = (stream * _GOLDEN_RATIO) % 2**31

@@ -5,7 +5,8 @@ from __future__ import annotations
 import tensorflow as tf
 
 from tfdist_ext.keras_seams import reach
-from tfdist_ext.keras_seams.batch_functions import Kind
+from tfdist_ext.keras_seams.replica_state import ReplicaState
+from tfdist_ext.step_analysis.verdict import Verdict
 
 
 def are_all_sums(replica) -> bool:
@@ -37,6 +38,16 @@ def added_needs_other_pushes(replica) -> bool:
     return bool(replica.added) and are_all_sums(replica) or has_own_weight(replica) and from_rows
 
 
+def mixes_reductions(replica: ReplicaState, verdict: Verdict) -> bool:
+    """Returns whether custom terms would be weighted like Keras losses that are not plain means."""
+    kinds = {kind for kind, _ in replica.reductions}
+    if "sum" in kinds and verdict.is_custom_step:
+        return True
+    return bool(kinds - {"mean"}) and bool(
+        verdict.has_custom_terms or verdict.is_all_sums or verdict.declared
+    )
+
+
 def way_to_merge(replica, verdict) -> str | None:
     """Returns how gradients of pushes make that of all their rows: "mean", "sum", or None where neither does.
 
@@ -45,10 +56,9 @@ def way_to_merge(replica, verdict) -> str | None:
         verdict: `verdict.Verdict` on a step of the user's own, or None. It takes sums of Keras for means.
     """
     if verdict is not None:
-        kinds = {*verdict.applications, *verdict.added}
-        if len(kinds) > 1 or Kind.NEITHER in kinds or "sum" in {kind for kind, _ in replica.reductions}:
+        if verdict.needs_others or mixes_reductions(replica, verdict):
             return None
-        if kinds == {Kind.SUM}:
+        if verdict.is_all_sums:
             return "sum"
     if that_need_other_pushes(replica) is not None or added_needs_other_pushes(replica):
         return None

@@ -12,7 +12,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import replica_state
+from tfdist_ext.keras_seams import adjustments, replica_collectives, replica_state
 from tfdist_ext.keras_seams.missing_gradients import warn_once
 
 
@@ -82,6 +82,7 @@ class Recorder(ResultNotes):
         if self.applied:
             raise NeedsInPlace("it applies gradients more than once in a step")
         variables = list(compat.variables_of(optimizer) if variables is None else variables)
+        check_not_assigned(variables)
         pairs = [(g, v) for g, v in zip(gradients, variables, strict=True) if g is not None]
         if not pairs:
             raise ValueError(
@@ -114,10 +115,17 @@ class RecordingScope(keras.StatelessScope):
     def add_update(self, update):
         """See `keras.StatelessScope`."""
         variable, value = update
+        replica = replica_state.current_replica()
+        verdict = None if replica is None else replica.verdict
+        if replica is not None and verdict is not None and id(variable) in verdict.assigned_in_place:
+            if not self._recorder.in_place:
+                raise NeedsInPlace(f"it assigns `{variable.path}` before training it")
+            _assign_now(replica, variable, value)
+            return
         if id(variable) in self._forbidden:
             if self._recorder.applied and not self._recorder.in_place:
                 raise NeedsInPlace(f"it assigns `{variable.path}` after applying gradients")
-            if variable.trainable and not self._recorder.applied:
+            if variable.trainable and not (verdict is not None and verdict.is_analyzed):
                 raise NotImplementedError(
                     f"A layer assigns the trainable variable `{variable.path}` in its forward pass. The replicas of "
                     "a distributed step cannot: only the optimizer changes what is trained. Keep the value that "
@@ -135,6 +143,33 @@ class RecordingScope(keras.StatelessScope):
         # Regularizers read through this method alone, and have no use for None.
         return compat.stored(variable) if value is None else value
 
+    def initial_value(self, variable: keras.Variable) -> tf.Tensor:
+        """Returns the value of a variable before the step."""
+        return tf.convert_to_tensor(compat.stored(variable))
+
+
+def check_not_assigned(variables: list[keras.Variable]) -> None:
+    """Raises `NotImplementedError` if a deferred assignment would overwrite the update of one of these variables."""
+    scope = compat.current_stateless_scope()
+    for variable in variables:
+        if isinstance(scope, RecordingScope) and id(variable) in scope.assigned:
+            raise NotImplementedError(
+                f"The step assigns `{variable.path}` and then trains it. That is supported only in steps that can be "
+                "analyzed: remove `tfdist_ext.batch.reduction`, or assign after applying the gradients."
+            )
+
+
+def _assign_now(replica: replica_state.ReplicaState, variable: keras.Variable, value: tf.Tensor) -> None:
+    """Assigns the first non-empty replica's value on all replicas, whose random numbers may differ."""
+    is_first = tf.argmax(tf.sign(replica.rows)) == replica.index
+    value = tf.where(is_first, tf.stop_gradient(value), tf.zeros_like(value))
+
+    def assign(strategy: tf.distribute.Strategy, values: object) -> None:
+        (copies,) = strategy.extended.sum_over_replicas([list(strategy.experimental_local_results(values))])
+        strategy.extended.update_each_local_replica(lambda local: variable.assign(copies[local]))
+
+    replica_collectives.merge(assign, value)
+
 
 def at_path(structure, path):
     """Returns the leaf of a nested structure at a path of keys."""
@@ -151,7 +186,7 @@ def watching_results(metrics):
         original = type(metric).result
 
         def result():
-            value = original(metric)
+            value = adjustments.metric_result(metric, lambda: original(metric))
             replica = replica_state.current_replica()
             if replica is not None and replica.recorder is not None:
                 replica.recorder.note_result(metric, value)

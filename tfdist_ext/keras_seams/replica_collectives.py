@@ -8,11 +8,14 @@ later, is taken out.
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
 from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.keras_seams.hooks import hooks_of
+from tfdist_ext.step_analysis import annotate
+from tfdist_ext.step_analysis import trace as trace_lib
 
 
 class _Ours(threading.local):
@@ -26,14 +29,9 @@ _ours = _Ours()
 
 def _in_step(replica) -> bool:
     """True where a Keras step of several replicas runs, whose replicas may have no rows."""
-    if replica is None or replica.pulled is not None:
+    if replica is None:
         return False
     return replica.weighs_total and replica.share is not None and replica.num_replicas > 1
-
-
-def _check_trial(replica) -> None:
-    if replica is not None and replica.trial is not None:
-        replica.trial.refuse("it calls a collective of the replica context")
 
 
 def _calling(original, *args):
@@ -60,9 +58,15 @@ def _all_reduce(original):
             return _one_by_one(self, lambda one: _calling(original, self, by, one, options), values)
 
         replica = replica_state.current_replica()
+        if trace := trace_lib.current():
+            return tf.nest.map_structure(lambda x: annotate.collective(trace, "all_reduce", x), value)
         if replica is None:
             return reduce(value)
-        _check_trial(replica)
+        if replica.has_whole_batch:
+            return tf.nest.map_structure(tf.identity, value)
+        if replica.pulled is not None:
+            parts = list(map(tf.identity, tf.nest.flatten(value)))
+            return tf.nest.pack_sequence_as(value, sums(replica, parts, power=int(_is_mean(reduce_op))))
         if replica.has_rows is not None:
             value = tf.nest.map_structure(replica.mask, value)
         if not _in_step(replica):
@@ -86,8 +90,14 @@ def _is_mean(reduce_op) -> bool:
 def _all_gather(original):
     def all_gather(self, value, axis, options=None):
         replica = replica_state.current_replica()
-        _check_trial(replica)
-        if not _in_step(replica):
+        if trace := trace_lib.current():
+            longer = tf.nest.map_structure(
+                lambda x: annotate.with_unknown_length(tf.identity(x), axis), value
+            )
+            return tf.nest.map_structure(lambda x: annotate.collective(trace, "all_gather", x), longer)
+        if replica is not None and replica.has_whole_batch:
+            return tf.nest.map_structure(tf.identity, value)
+        if not _in_step(replica) and (replica is None or replica.pulled is None):
             return _one_by_one(self, lambda one: _calling(original, self, one, axis, options), value)
         return tf.nest.map_structure(
             lambda tensor: gathered(replica, tf.convert_to_tensor(tensor), axis), value
@@ -99,8 +109,7 @@ def _all_gather(original):
 def _merge_call(original):
     def merge_call(self, merge_fn, args=(), kwargs=None):
         replica = replica_state.current_replica()
-        _check_trial(replica)
-        if not _ours.depth and _in_step(replica):
+        if not _ours.depth and _in_step(replica) and replica.pulled is None:
             raise NotImplementedError(
                 "`merge_call` was called in the step of a Keras model. What it computes has no gradient there, and "
                 "replicas without rows would take part. Use `all_reduce` or `all_gather` of the replica context."
@@ -129,28 +138,127 @@ def gathered(replica, value, axis: int):
     axis = axis % value.shape.rank if axis < 0 else axis
     order = [axis, *(i for i in range(value.shape.rank) if i != axis)]
     back = [order.index(i) for i in range(value.shape.rank)]
+    rows = tf.transpose(value, order) if axis else value
 
-    @tf.custom_gradient
-    def gather(own):
-        own = own if replica.has_rows is None else own[: tf.where(replica.has_rows, tf.shape(own)[0], 0)]
-        sizes = _gather_rows(replica, tf.shape(own)[:1])
+    def start_of(own, _):
+        return tf.reduce_sum(_gather_rows(replica, tf.shape(own)[:1])[: replica.index])
 
-        def gradient(upstream):
-            total = _sum(replica_state.weighted_by_share(replica, upstream))
-            start = tf.reduce_sum(sizes[: replica.index])
-            part = total[start : start + sizes[replica.index]]
-            # A replica without rows gets a gradient of the row of zeros it ran on.
-            part = tf.concat([part, tf.zeros_like(value_rows[tf.shape(part)[0] :])], axis=0)
-            return _over_share(tf.ensure_shape(part, value_rows.shape), replica)
+    result = _gathered(replica, rows, start_of)
+    return tf.transpose(result, back) if axis else result
 
-        return _gather_rows(replica, own), gradient
 
-    value_rows = tf.transpose(value, order)
-    return tf.transpose(gather(value_rows), back)
+def gathered_batch(replica: replica_state.ReplicaState, value: tf.Tensor) -> tf.Tensor:
+    """Like `gathered` along axis 0, with one message less, for a fixed number of rows per example."""
+
+    def start_of(_: tf.Tensor, everything: tf.Tensor) -> tf.Tensor:
+        before = tf.cumsum(replica.rows, exclusive=True)[replica.index]
+        return tf.cast(tf.shape(everything, tf.int64)[0] * before // tf.reduce_sum(replica.rows), tf.int32)
+
+    return _gathered(replica, value, start_of)
+
+
+def _gathered(
+    replica: replica_state.ReplicaState,
+    value: tf.Tensor,
+    start_of: Callable[[tf.Tensor, tf.Tensor], tf.Tensor],
+) -> tf.Tensor:
+    if replica.num_replicas == 1:
+        replica.calls_collectives = True
+        return value
+    own = own_rows(replica, value)
+    if own.dtype == tf.bool:
+        return tf.cast(_gather_rows(replica, tf.cast(own, tf.int32)), tf.bool)
+    everything = _gather_rows(replica, own)
+    if not (own.dtype.is_floating or own.dtype.is_complex):
+        return everything
+    start = start_of(own, everything)
+
+    def gradient(upstream: tf.Tensor) -> tf.Tensor:
+        upstream = tf.convert_to_tensor(upstream)
+        if replica.round is None:
+            total = _sum(replica.mask(replica_state.weighted_by_share(replica, upstream)))
+            part = total[start : start + tf.shape(own)[0]]
+            return _over_share(part, replica) if replica.weighs_total else part
+        # The workers of a round cannot communicate here, and need not if they all have the same gradient.
+        replica.round.check_is_shared(upstream)
+        return tf.math.divide_no_nan(
+            upstream[start : start + tf.shape(own)[0]], tf.cast(replica.share, own.dtype)
+        )
+
+    result = tf.custom_gradient(lambda _: (tf.identity(everything), gradient))(own)
+    if replica.round is not None:
+        replica.round.note_shared(result)
+    return result
+
+
+def own_rows(replica: replica_state.ReplicaState, value: tf.Tensor) -> tf.Tensor:
+    """Returns a tensor without the placeholder rows that an empty replica computes on."""
+    return value if replica.has_rows is None else value[: tf.where(replica.has_rows, tf.shape(value)[0], 0)]
+
+
+def sums(replica: replica_state.ReplicaState, values: Sequence[tf.Tensor], power: int = 0) -> list[tf.Tensor]:
+    """Sums values over all replicas, the dense ones in one differentiable collective per dtype.
+
+    Args:
+        replica: The replica.
+        values: Tensors or `tf.IndexedSlices`.
+        power: Each replica's values are weighted by its share of the batch to this power.
+    """
+    if power and replica.share is not None:
+        size = tf.cast(tf.maximum(replica.num_rows, 1), tf.float64)
+        total_size = tf.cast(tf.reduce_sum(replica.rows), tf.float64)
+        if replica.round is None:
+            return sums(
+                replica, [replica_state.times(value, (size / total_size) ** power) for value in values]
+            )
+        # A push learns the size of the global batch only from the exchange.
+        replica.round.note_shared(total_size)
+        totals = sums(replica, [replica_state.times(value, size**power) for value in values])
+        return [replica_state.times(total, total_size**-power) for total in totals]
+    results = list(values)
+    dense: dict[tf.DType, list[int]] = {}
+    for index, value in enumerate(values):
+        if isinstance(value, tf.IndexedSlices):
+            parts = (gathered(replica, part, 0) for part in (value.values, value.indices))
+            results[index] = tf.IndexedSlices(*parts, value.dense_shape)
+        else:
+            dense.setdefault(value.dtype, []).append(index)
+    for indices in dense.values():
+        packed = tf.concat([tf.reshape(values[index], [-1]) for index in indices], axis=0)
+        if replica.pulled is None:
+            total = tf.distribute.get_replica_context().all_reduce(tf.distribute.ReduceOp.SUM, packed)
+        else:
+            total = tf.reduce_sum(
+                _gathered(replica, packed[None], lambda *_: tf.cast(replica.index, tf.int32)), 0
+            )
+        for index, part in zip(indices, tf.split(total, [tf.size(values[i]) for i in indices]), strict=True):
+            results[index] = tf.reshape(part, tf.shape(values[index]))
+    return results
+
+
+def replica_id(original: property) -> property:
+    """Returns the `replica_id_in_sync_group` under which an empty replica takes the place of the first one.
+
+    Its placeholder example is missing from gathered tensors, so its own offset would be out of range.
+    """
+
+    def get(context: tf.distribute.ReplicaContext) -> tf.Tensor:
+        index, replica = original.__get__(context), replica_state.current_replica()
+        if (
+            replica is None
+            or replica.has_rows is None
+            or not (replica.verdict and replica.verdict.gathers_explicitly)
+        ):
+            return index
+        return tf.where(replica.has_rows, index, tf.zeros_like(index))
+
+    return property(get)
 
 
 def _gather_rows(replica, value):
     """Returns the rows of all replicas on every replica, without a gradient."""
+    if replica.round is not None:
+        return replica.round.rows_of_all(tf.stop_gradient(value))
     if replica.guarded:
         raise replica_state.ForwardCollective()
 
@@ -169,8 +277,7 @@ def gather_constant_rows(replica, value):
         replica: ReplicaState of the replica.
         value: Tensor whose rows are those of the replica's batch.
     """
-    own = value if replica.has_rows is None else value[: replica.num_rows]
-    return _gather_rows(replica, own)
+    return _gather_rows(replica, own_rows(replica, value))
 
 
 def _sum(value):

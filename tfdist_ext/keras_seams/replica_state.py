@@ -18,10 +18,15 @@ import tensorflow as tf
 
 from tfdist_ext import compat, deprecated
 from tfdist_ext.keras_seams import reach
+from tfdist_ext.step_analysis.verdict import Kind
 
 
 class ForwardCollective(Exception):
     """A replica tried to communicate inside a branch that an empty replica does not take."""
+
+
+class NeedsWholeBatch(Exception):  # noqa: N818 - a signal between two traces, not an error
+    """A step needs more communication than the one exchange that the workers of a round can make."""
 
 
 @deprecated.with_aliases
@@ -46,16 +51,14 @@ class ReplicaState:
         guarded: True inside a branch that replicas without rows skip: nothing there may communicate.
         loss_weight: Scalar tensor that replaces `share` for the loss that a custom loop reduces right now, or None.
         rows: int64 tensor `[num_replicas]`, rows of every sub-batch; None with `share`.
-        is_whole: True while a loss is computed on the rows of all replicas: nothing is weighted.
+        is_whole: True while losses and metrics run as written, without weights.
         weights: What `optimizer.scale_loss` multiplied losses of this step by; see `is_weighted`.
         added: What the model added to its losses so far: regularizers, and `add_loss`.
         reduces_loss: True while a loss of Keras is reduced, which is none of these.
         in_compiled_loss: True while Keras computes what `compile(loss=...)` asked for.
         logged_rows: Meanwhile, the scalar by which it weights the logged loss of an output; None for all batches alike.
         verdict: `verdict.Verdict` on the step, or None: how its parts combine.
-        trial: `trial.Trial` while the step is tried on random rows, or None.
         num_applications: How often gradients were applied so far in the step.
-        num_scalars: How many numbers were fed to means and sums so far in the step.
         stream_index: Scalar int64 tensor in place of `replica` for random streams, known only when the step runs.
         used_stream_index: True once a random stream asked for `stream_index`.
         pulled: The variables that a worker pulled from parameter servers, or None.
@@ -68,6 +71,9 @@ class ReplicaState:
             "averaged", or "of rows" where each is a sum over rows times the rows.
         round: There, what tells a push of the others of its round, with `rows_of_all` and `total_of_all`; or None.
         in_loss_object: True inside a `keras.losses.Loss`, whose result is weighted after it returns.
+        has_whole_batch: True while the replica computes on the global batch, so that collectives are the identity.
+        has_gathered: True once the step has called `tfdist_ext.batch.gather`.
+        calls_collectives: Under parameter servers, True once the step has called a collective.
     """
 
     strategy: Any
@@ -87,9 +93,7 @@ class ReplicaState:
     in_compiled_loss: bool = False
     logged_rows: tf.Tensor | None = None
     verdict: Any = None
-    trial: Any = None
     num_applications: int = 0
-    num_scalars: int = 0
     stream_index: tf.Tensor | None = None
     used_stream_index: bool = False
     pulled: Any = None
@@ -101,11 +105,24 @@ class ReplicaState:
     ways: dict[int, str] = dataclasses.field(default_factory=dict)
     round: Any = None
     in_loss_object: bool = False
+    has_whole_batch: bool = False
+    has_gathered: bool = False
+    calls_collectives: bool = False
 
     @property
-    def others(self):
-        """What knows the other parts of the batch in place of collectives, or None."""
-        return self.round if self.trial is None else self.trial
+    def has_other_parts(self) -> bool:
+        """True where other replicas, or other pushes of a round, compute parts of the same batch."""
+        return self.round_size > 1 or (self.num_replicas > 1 and self.share is not None)
+
+    @property
+    def is_declared(self) -> bool:
+        """True where the user declared the reduction of the step."""
+        return self.verdict is not None and self.verdict.declared is not None
+
+    @property
+    def is_declared_sum(self) -> bool:
+        """True where the user declared the losses to be sums, so that gradients are never weighted."""
+        return self.verdict is not None and self.verdict.declared is Kind.SUM
 
     @property
     def num_believed(self) -> int:
@@ -181,7 +198,7 @@ def is_weighted(replica: ReplicaState, gradient) -> bool:
     A step may scale one of its losses and not the other, and apply the gradients of one loss with two optimizers.
     """
     if not replica.weights:
-        return False
+        return replica.is_declared_sum
     tensor = gradient.values if isinstance(gradient, tf.IndexedSlices) else gradient
     if not tf.is_symbolic_tensor(tensor):
         return True
@@ -254,8 +271,8 @@ def weight_of_denominator(denominator):
     replica = distributed_replica()
     if replica is None:
         return None
-    if replica.others is not None:
-        total = replica.others.total_of_all(denominator)
+    if replica.round is not None:
+        total = replica.round.total_of_all(denominator)
     else:
         total = tf.distribute.get_replica_context().all_reduce(
             tf.distribute.ReduceOp.SUM, replica.mask(tf.stop_gradient(denominator))

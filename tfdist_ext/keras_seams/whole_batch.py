@@ -8,66 +8,13 @@ gradient flow through its own rows, so that the sum of the gradients is that of 
 from __future__ import annotations
 
 import dataclasses
-import weakref
-from typing import Any
 
 import keras
-import numpy as np
 import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import replica_collectives, replica_state
-from tfdist_ext.keras_seams.batch_functions import Kind, classify
-
-_kinds: weakref.WeakKeyDictionary[Any, dict] = weakref.WeakKeyDictionary()
-
-
-def kind_of_loss(loss, y_true, y_pred, sample_weight=None) -> Kind:
-    """Returns how a Keras loss depends on the rows of its batch, found out at its first use with such shapes.
-
-    Args:
-        loss: `keras.losses.Loss`.
-        y_true: Targets, tensors in any structure.
-        y_pred: Predictions.
-        sample_weight: Weights, or None.
-    """
-    calls_itself = type(loss).__call__ is not keras.losses.Loss.__call__
-    weighted = sample_weight is not None or any(
-        compat.keras_mask(leaf) is not None for leaf in keras.tree.flatten(y_pred)
-    )
-    structures = [y_true, y_pred, *([sample_weight] if calls_itself and sample_weight is not None else [])]
-    function = loss if calls_itself else loss.call
-    kind = _kind_of(loss, function, structures)
-    if weighted and not calls_itself and kind in (Kind.MEAN, Kind.SUM):
-        # Weights of rows meet a number that has lost them.
-        return Kind.NEITHER
-    return kind
-
-
-def kind_of_function(owner, function, y_true, y_pred) -> Kind:
-    """Like `kind_of_loss`, for a function of targets and predictions that belongs to `owner`."""
-    return _kind_of(owner, function, [y_true, y_pred])
-
-
-def _kind_of(owner, function, structures) -> Kind:
-    flat = keras.tree.flatten(structures)
-    if not all(isinstance(leaf, (tf.Tensor, tf.Variable, np.ndarray)) and len(leaf.shape) for leaf in flat):
-        return Kind.ROWS  # Ragged and sparse rows, and numbers, cannot be tried.
-    key = tuple((tuple(leaf.shape[1:]), keras.backend.standardize_dtype(leaf.dtype)) for leaf in flat)
-    known = _kinds.setdefault(owner, {})
-    if key not in known:
-
-        def on_arrays(*arrays):
-            tensors = keras.tree.pack_sequence_as(structures, [tf.constant(array) for array in arrays])
-            return keras.ops.convert_to_numpy(function(*tensors))
-
-        def tried():
-            with tf.device("CPU:0"), keras.StatelessScope():  # What the function assigns is dropped.
-                return classify(on_arrays, [((None, *shape), dtype) for shape, dtype in key])
-
-        known[key] = replica_state.outside_of_everything(tried)
-    return known[key]
 
 
 def on_all_rows(replica, name: str, function, structures):
@@ -84,7 +31,7 @@ def on_all_rows(replica, name: str, function, structures):
     """
     logging.log_first_n(
         logging.INFO,
-        "`%s` is no mean and no sum over rows: every replica gathers the whole batch for it.",
+        "`%s` does not decompose over examples, so every replica gathers its arguments.",
         1,
         name,
     )
@@ -96,7 +43,7 @@ def on_all_rows(replica, name: str, function, structures):
     for leaf, mask in zip(whole, masks, strict=True):
         if mask is not None:
             compat.set_keras_mask(leaf, next(gathered_masks))
-    outer = dataclasses.replace(replica, is_whole=True, has_rows=None, reductions=[])
+    outer = dataclasses.replace(replica, is_whole=True, has_whole_batch=True, has_rows=None, reductions=[])
     with replica_state.entered(outer):
         return function(*keras.tree.pack_sequence_as(structures, whole))
 
@@ -123,7 +70,8 @@ def loss_on_all_rows(replica, name: str, function, structures):
             f"`{name}` returns a value for each row that depends on other rows, and is not reduced. Give it "
             '`reduction="sum"` or `"sum_over_batch_size"`.'
         )
-    return _undoing_weights(replica, value)
+    # In a custom loop the losses of the replicas are summed.
+    return value if replica.weighs_total else replica_state.times(value, replica.share)
 
 
 def _gathered(replica, tensors) -> list:
@@ -137,10 +85,7 @@ def _gathered(replica, tensors) -> list:
         packed = tf.concat(
             [tf.reshape(flat[i], [rows, w]) for i, w in zip(indices, widths, strict=True)], axis=1
         )
-        if replica.others is not None:
-            everything = replica.others.rows_of_all(packed)
-        else:
-            everything = replica_collectives.gather_constant_rows(replica, packed)
+        everything = replica_collectives.gather_constant_rows(replica, packed)
         parts = tf.split(everything, widths, axis=1, num=len(indices))
         for index, part in zip(indices, parts, strict=True):
             shape = tf.concat([tf.shape(part)[:1], tf.shape(flat[index])[1:]], axis=0)
@@ -149,24 +94,16 @@ def _gathered(replica, tensors) -> list:
     return [tf.cast(r, t.dtype) for r, t in zip(results, tensors, strict=True)]
 
 
-def _with_own_rows(replica, whole, own):
+def _with_own_rows(replica: replica_state.ReplicaState, whole: tf.Tensor, own: tf.Tensor) -> tf.Tensor:
+    """Returns the gathered rows with a gradient through this replica's.
+
+    The loss is later weighted by the replica's share. That is right for variables inside the loss, which get the whole
+    gradient on every replica, and is undone here for the replica's own rows.
+    """
     if not own.dtype.is_floating:
         return whole
-    if replica.trial is not None and replica.trial.others is None:
-        return own
-    start = tf.reduce_sum(replica.rows[: replica.index])
-    return tf.concat([whole[:start], own[: replica.num_rows], whole[start + replica.num_rows :]], axis=0)
-
-
-def _undoing_weights(replica, value):
-    """Returns `value` with a gradient that stays whole, though the replica's gradients are weighted by its share."""
-    share = tf.cast(replica.share, value.dtype)
-
-    @tf.custom_gradient
-    def shown(total):
-        if replica.weighs_total:
-            return tf.identity(total), lambda upstream: tf.math.divide_no_nan(upstream, share)
-        # In a custom loop the losses of the replicas are summed, and gradients are left alone.
-        return total * share, tf.identity
-
-    return shown(value)
+    share = tf.cast(replica.share, own.dtype)
+    unweighted = tf.custom_gradient(lambda x: (tf.identity(x), lambda dx: tf.math.divide_no_nan(dx, share)))
+    own = unweighted(replica_collectives.own_rows(replica, own))
+    start = tf.cumsum(replica.rows, exclusive=True)[replica.index]
+    return tf.concat([whole[:start], own, whole[start + tf.shape(own, start.dtype)[0] :]], axis=0)

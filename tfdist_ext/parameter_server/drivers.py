@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 
+from tfdist_ext.keras_seams import analyzed_steps
 from tfdist_ext.parameter_server.engine.driver import Driver
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.whole_step import WholeStepProgram
-from tfdist_ext.step_trials import row_mixing, trial
 from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, ResumableLedger, Synchronous
 
 
@@ -54,18 +54,27 @@ def use_driver(strategy, driver: Driver) -> None:
 def train_program(model, strategy, spec) -> TrainProgram:
     """Returns what computes pushes of a model's `train_step`, for batches of some type."""
     options = {**training_options(strategy), "merges": may_merge(strategy)}
-    is_users_own = trial.is_users_own(model, "train_step")
-    if options["merges"] and is_users_own or options["round_size"] > 1 and (
-        is_users_own or row_mixing.mixes_rows(strategy, model, spec, training=True)
-    ):  # fmt: skip
-        options["verdict"] = trial.verdict_of(
-            strategy, model, model.train_step, spec, tells=not options["merges"]
+    if options["merges"]:
+        options["verdict"] = analyzed_steps.verdict_of(
+            strategy, model, "train_step", spec, gradients_only=True
         )
+    elif options["round_size"] > 1 and strategy.update_policy.max_staleness:
+        options["verdict"] = analyzed_steps.verdict_without_exchange(strategy, model, spec)
+    elif options["round_size"] > 1:
+        options["verdict"] = analyzed_steps.verdict_of(strategy, model, "train_step", spec)
     variables = [*model.variables, *model.metrics_variables]
 
     def program(whole=()):
         return TrainProgram(
-            strategy, model.train_step, spec, variables, model.metrics, trains=True, whole=whole, **options
+            strategy,
+            model.train_step,
+            spec,
+            variables,
+            model.metrics,
+            trains=True,
+            whole=whole,
+            model=model,
+            **options,
         )
 
     first = program()

@@ -32,7 +32,6 @@ from tfdist_ext.parameter_server.step_functions import (
     TestFunction,
     TrainFunction,
 )
-from tfdist_ext.step_trials import without_chance
 from tfdist_ext.update_policies import BoundedStaleness, Synchronous
 
 
@@ -50,7 +49,6 @@ _mode = _Mode()
 def install() -> None:
     """Replaces the functions of Keras that must know of workers and parameter servers; once in a process."""
     patches.install()
-    without_chance.install()
     compat.let_keras_variables_be_sharded()
     compat.replace(compat.KerasEpochIterator, "_enumerate_iterator", enumerate_steps)
     compat.replace_property(compat.KerasEpochIterator, "num_batches", num_batches)

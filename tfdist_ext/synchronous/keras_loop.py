@@ -17,7 +17,6 @@ from tfdist_ext import compat, events
 from tfdist_ext.cluster import environment
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
 from tfdist_ext.keras_seams import batching, building, loops, patches, row_states
-from tfdist_ext.step_trials import without_chance
 from tfdist_ext.synchronous import agreement, process_groups, saving
 from tfdist_ext.synchronous.consistency import checks
 from tfdist_ext.synchronous.metric_variable import MetricVariable
@@ -34,7 +33,6 @@ _LONG_EPOCH = 1.5
 def install() -> None:
     """Replaces the functions of Keras that must know of replicas; once in a process."""
     patches.install()
-    without_chance.install()
     compat.keep_losses_of_replicas_apart()
     for name in ("on_train_begin", "on_test_begin", "on_predict_begin"):
         compat.replace(keras.callbacks.CallbackList, name, _synchronizing)

@@ -8,7 +8,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tests.conformance.matrix import models
+from tests.conformance.matrix import analyzed, models
 from tests.single_host import oracle
 from tests.single_host import programs_of_a_kind as custom
 
@@ -67,7 +67,7 @@ class Case:
         tolerance: Largest allowed absolute difference.
         ci: Layouts that run in the `ci` tier.
         full: Additional layouts for the `full` tier.
-        differs: Layouts with a difference that docs/limitations.md lists. The test fails once they are equal.
+        serial: Layouts in which one replica computes the whole batch. All others must be data-parallel.
     """
 
     model: Callable
@@ -79,7 +79,7 @@ class Case:
     tolerance: float = oracle.TOLERANCE
     ci: tuple[str, ...] = ()
     full: tuple[str, ...] = ()
-    differs: tuple[str, ...] = ()
+    serial: tuple[str, ...] = ()
 
 
 def variants(label, build, table, ci=None, **arguments):
@@ -243,13 +243,12 @@ CUSTOM_STEPS = {
         {"one loss for both": (WORKERS,), "the first": (MIRRORED,)},
         train=fit,
     ),
-    # Each parameter-server worker is a single replica, so a collective covers its own batch, not the round.
     **variants(
         "collective",
         custom.with_collective,
         {name: loss for name, loss in custom.COLLECTIVES.items() if name != "all_gather of both sides"},
         {"all_gather of negatives": ("workers 2x2",), "all_reduce of a sum": (MIRRORED,)},
-        differs=(ROUNDS,),
+        serial=(ROUNDS,),
         train=fit,
     ),
     "collective with static shapes": Case(
@@ -259,13 +258,62 @@ CUSTOM_STEPS = {
         ),
         train=fit,
         full=("mirrored 3",),
-        differs=(ROUNDS,),
+        serial=(ROUNDS,),
     ),
     "mean over gathered examples": Case(
         partial(custom.with_collective, custom.COLLECTIVES["all_gather of both sides"]), train=fit
     ),
     "summed in-batch negatives": Case(
         partial(models.built, models.SummedRetrieval, loss=None), train=fit, ci=(ROUNDS,)
+    ),
+}
+
+DIVIDING = (MIRRORED, WORKERS, ROUNDS)
+ANALYZED_STEPS = {
+    "gathered compute_loss": Case(analyzed.towers, full=("mirrored 3", "workers 2x2")),
+    **variants(
+        "analyzed",
+        analyzed.step,
+        analyzed.PARALLEL_LOSSES,
+        {"per token": (WORKERS, ROUNDS), "gather": (MIRRORED,), "masked mean": (MIRRORED,)},
+        train=fit,
+    ),
+    **variants(
+        "analyzed",
+        analyzed.step,
+        analyzed.SEVERAL_EXCHANGES,
+        {"all_gather with offsets": ("mirrored 3",), "centered outputs": (MIRRORED, ROUNDS)},
+        train=fit,
+        serial=(ROUNDS,),
+    ),
+    **variants(
+        "analyzed", analyzed.step, analyzed.SERIAL_LOSSES, {"Python": (WORKERS,)}, train=fit, serial=DIVIDING
+    ),
+    **variants("declared", analyzed.declared, analyzed.DECLARED, {"sum": (MIRRORED,)}, train=fit),
+    **variants(
+        "analyzed",
+        lambda update: analyzed.step(update=update),
+        analyzed.UPDATES,
+        {"sharpness-aware": (MIRRORED,), "trainable averaged copy": (MIRRORED,), "unseeded noise": DIVIDING},
+        train=fit,
+    ),
+    "analyzed: perplexity": Case(
+        partial(analyzed.step, update=analyzed.perplexity), train=fit, serial=(ROUNDS,)
+    ),
+    "analyzed: assigns variable.value": Case(
+        partial(analyzed.step, update=analyzed.assigns_value),
+        train=fit,
+        serial=(MIRRORED, WORKERS),
+        ci=(ROUNDS,),
+    ),
+    "analyzed: variable in a compiled loss": Case(analyzed.variable_in_compiled_loss),
+    "analyzed: wide outputs": Case(analyzed.wide_outputs),
+    "analyzed: growing vocabulary": Case(
+        analyzed.growing_vocabulary, analyzed.new_ids, serial=DIVIDING, ci=(WORKERS,)
+    ),
+    "analyzed: bags": Case(partial(analyzed.bags, False), analyzed.bags_data, oracle.batched),
+    "analyzed: mixed bags": Case(
+        partial(analyzed.bags, True), analyzed.bags_data, oracle.batched, serial=DIVIDING
     ),
 }
 
@@ -285,7 +333,7 @@ LAYERS = {
         tolerance=500 * oracle.TOLERANCE,
         ci=("workers 2x2",),
         full=("mirrored 3", "workers 3"),
-        differs=(ROUNDS,),
+        serial=(ROUNDS,),
     ),
     **variants(
         "running maximum from",
@@ -337,6 +385,7 @@ GROUPS = {
     "reductions": REDUCTIONS,
     "batch-wide losses": BATCH_WIDE_LOSSES,
     "custom steps": CUSTOM_STEPS,
+    "analyzed steps": ANALYZED_STEPS,
     "layers": LAYERS,
     "input and loops": INPUT_AND_LOOPS,
 }

@@ -9,6 +9,7 @@ import numpy as np
 from tests.conformance import places
 from tests.conformance.matrix.cases import BATCH_SIZE, CASES
 from tests.one_device import in_written_order
+from tfdist_ext import events
 
 LAYOUTS = {
     **places.PLACES,
@@ -25,7 +26,12 @@ def run_case(name, layout):
     strategy = place.make()
     with place.scope(strategy):
         model = case.reference() if strategy is None and case.reference else case.model()
-    with in_written_order() if strategy is None else contextlib.nullcontext():
+    planned = []
+    with contextlib.ExitStack() as stack:
+        if strategy is None:
+            stack.enter_context(in_written_order())
+        listener = events.subscribe(lambda name, fields: name == "step_planned" and planned.append(fields))
+        stack.callback(events.unsubscribe, listener)
         history, evaluation = case.train(model, case, BATCH_SIZE // place.batches_a_step)
     optimizers = [
         value for _, value in sorted(vars(model).items()) if isinstance(value, keras.optimizers.Optimizer)
@@ -34,6 +40,7 @@ def run_case(name, layout):
     optimizers = [optimizer for optimizer in optimizers if optimizer.iterations.numpy()]
     assert optimizers
     return {
+        "serial": [fields["reason"] for fields in planned if not fields["data_parallel"]],
         "weights": [np.asarray(weight) for weight in model.get_weights()],
         "optimizer": [np.asarray(v.numpy()) for optimizer in optimizers for v in optimizer.variables],
         "history": {key: np.asarray(values) for key, values in history.items()},

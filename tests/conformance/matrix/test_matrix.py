@@ -15,7 +15,6 @@ from tests.single_host import oracle
 from tfdist_ext.testing import WorkerPool
 
 KINDS = ("mirrored 2", "workers", "rounds", "one at a time")
-KNOWN_DIFFERENCE = pytest.mark.xfail(reason="see docs/limitations.md", raises=AssertionError, strict=True)
 
 
 def cells():
@@ -23,9 +22,6 @@ def cells():
         covered = set()
         for name, case in cases.items():
             for layout in dict.fromkeys([*KINDS, *case.ci, *case.full]):
-                if layout in case.differs:
-                    yield pytest.param(name, layout, marks=[pytest.mark.full, KNOWN_DIFFERENCE])
-                    continue
                 if layout in KINDS and layout not in covered:
                     tier = pytest.mark.quick
                 else:
@@ -62,3 +58,4 @@ def test_equals_one_device(run, name, layout):
     results = run(name, layout)
     assert_identical(results)
     oracle.assert_same_run(results[0], expected, CASES[name].tolerance)
+    assert bool(results[0]["serial"]) == (layout in CASES[name].serial), results[0]["serial"]

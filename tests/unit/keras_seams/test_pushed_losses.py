@@ -5,9 +5,8 @@ import types
 import pytest
 import tensorflow as tf
 
-from tfdist_ext.keras_seams.batch_functions import Kind
 from tfdist_ext.keras_seams.pushed_losses import way_to_merge
-from tfdist_ext.step_trials.verdict import Verdict
+from tfdist_ext.step_analysis.verdict import Adjustment, Kind, Verdict
 
 MEAN, SUM = ("mean", None), ("sum", None)
 OWN = ("own", 3.0)  # Divided by a mask or by weights.
@@ -28,11 +27,16 @@ OWN = ("own", 3.0)  # Divided by a mask or by weights.
         ([("whole", "own loss")], False, None, None),
         ([], False, Verdict(applications=[Kind.SUM]), "sum"),
         ([], False, Verdict(applications=[Kind.MEAN, Kind.SUM]), None),
-        ([], False, Verdict(applications=[Kind.NEITHER]), None),
-        ([MEAN], False, Verdict(applications=[Kind.MEAN], added=[Kind.SUM]), None),
-        # A step that could not be tried: what Keras reduces is known, and its sums look like means in a trial.
+        ([], False, Verdict(coupling="in-batch negatives"), None),
+        (
+            [MEAN],
+            False,
+            Verdict(applications=[Kind.MEAN], adjustments={"sum": Adjustment(1, 0, False)}),
+            None,
+        ),
+        ([OWN], False, Verdict(has_custom_terms=True), None),
         ([MEAN], False, Verdict(), "mean"),
-        ([SUM], False, Verdict(), None),
+        ([SUM], False, Verdict(is_custom_step=True), None),
     ],
 )
 def test_gradients_add_up_are_averaged_or_neither(reductions, adds, verdict, expected):

@@ -16,6 +16,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
+from tfdist_ext.keras_seams import analyzed_steps
 from tfdist_ext.parameter_server.engine.ordered_reader import OrderedReader
 from tfdist_ext.parameter_server.keras_loop import build
 from tfdist_ext.parameter_server.lbfgs.line_search import Trial
@@ -26,7 +27,6 @@ from tfdist_ext.parameter_server.program.logs import LogReading
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import shards_of
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
-from tfdist_ext.step_trials import trial
 
 
 class _Noting(keras.optimizers.SGD):
@@ -98,8 +98,7 @@ class WholeGradient:
 
     def _traced_program(self) -> TrainProgram:
         model, spec = self._model, self._data.element_spec
-        own = trial.is_users_own(model, "train_step")
-        verdict = trial.verdict_of(self._strategy, model, self._step, spec, tells=False) if own else None
+        verdict = analyzed_steps.verdict_without_exchange(self._strategy, model, spec, self._step)
         program = TrainProgram(
             self._strategy, self._step, spec, [*model.variables, *model.metrics_variables], model.metrics,
             trains=True, sends_at_once=True, merges=True, verdict=verdict,

@@ -12,6 +12,7 @@ from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.keras_seams.recorder import at_path
 from tfdist_ext.parameter_server.program.layout import FIRST_PS, DenseParts, PushLayout, ReceivedPush
 from tfdist_ext.parameter_server.program.pulled import owner_of_rows, shards_of
+from tfdist_ext.step_analysis.verdict import Kind
 
 
 def sum_gradients(pushes: Sequence[ReceivedPush], shares, application: int, index: int) -> list:
@@ -77,7 +78,10 @@ def new_values(layout: PushLayout, pushes: Sequence[ReceivedPush], shares, of_lo
                 value = current + _of_rows(pushes, index, of_losses)
             elif way == "add" and is_fresh:
                 value = tf.add_n([received.new_value(index) for received in pushes])
-            elif way == "sum" or variable.aggregation == "sum" or id(variable) in layout.counted:
+            elif way == "sum" or (
+                way not in ("same", "mean")
+                and (variable.aggregation == "sum" or id(variable) in layout.counted)
+            ):
                 value = current
                 for received in pushes:
                     value = value + received.change(index)
@@ -127,7 +131,12 @@ def resolve_logs(layout: PushLayout, pushes: Sequence[ReceivedPush], shares, upd
         if what == "constant":
             return rest[0]
         if what == "value":
-            return _log_of_pushes([received.log(rest[0]) for received in pushes], shares)
+            values, kind = [received.log(rest[0]) for received in pushes], layout.log_kinds.get(rest[0])
+            if kind is Kind.SUM:
+                return tf.add_n(values)
+            if kind is Kind.MEAN and not values[0].dtype.is_floating:
+                return values[0]
+            return _log_of_pushes(values, shares if kind is None else shares_of(pushes))
         metric, path = rest
         if id(metric) not in results:
             results[id(metric)] = metric.result()

@@ -14,7 +14,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import pushed_losses, replica_state
+from tfdist_ext.keras_seams import analyzed_steps, gathered_calls, pushed_losses, replica_state
 from tfdist_ext.keras_seams.recorder import watching_results
 from tfdist_ext.parameter_server.program import round_exchange
 from tfdist_ext.parameter_server.program.layout import PushLayout
@@ -23,6 +23,8 @@ from tfdist_ext.parameter_server.program.lost_gradients import check_none_lost
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import Pulled, PulledScope, PullPlan
 from tfdist_ext.parameter_server.program.recorder import StepRecorder
+from tfdist_ext.step_analysis import call_sites
+from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.update_policies import BoundedStaleness
 
 
@@ -96,6 +98,7 @@ class WorkerComputation:
         verdict: `verdict.Verdict` on a step of the user's own whose batches make a round or are merged, or None.
         argument_specs: Specs of what `step` takes besides the batch.
         whole: Large variables of which workers keep copies too, where they cache: those that the step reads as a whole.
+        model: The model whose `train_step` this is, or None.
 
     Attributes:
         traced: `Traced`, once compute is.
@@ -104,16 +107,16 @@ class WorkerComputation:
 
     def __init__(
         self, strategy, step, batch_spec, variables, metrics=(), *, trains, sends_at_once=False, caches=False,
-        compensation=None, round_size=1, merges=False, verdict=None, argument_specs=(), whole=(),
+        compensation=None, round_size=1, merges=False, verdict=None, argument_specs=(), whole=(), model=None,
     ):  # fmt: skip
         self._strategy, self._step, self._metrics = strategy, step, list(metrics)
         self._spec = batch_spec
-        self._trains = trains
+        self._trains, self._model = trains, model
         self.sends_at_once, self._caches = sends_at_once, caches
         self._compensation = compensation
         self._round_size, self._merges = round_size, merges
         # Where pushes are merged it says what their losses are, and nothing else.
-        self._verdict: Any = None if merges else verdict
+        self._verdict = Verdict() if merges or verdict is None else verdict
         self._merged_verdict: Any = verdict if merges else None
         self.traced: Any = None
         self.halves: Any = None
@@ -171,6 +174,18 @@ class WorkerComputation:
         return self._from_batch
 
     def _traced(self, compute, spec):
+        try:
+            function = self._traced_as_planned(compute, spec)
+        except (call_sites.TraceMismatch, replica_state.NeedsWholeBatch) as signal:
+            is_mismatch = isinstance(signal, call_sites.TraceMismatch)
+            reason = analyzed_steps.MISMATCH if is_mismatch else analyzed_steps.SEVERAL_EXCHANGES
+            self._verdict = self._verdict.on_whole_batch(reason, is_inconclusive=is_mismatch)
+            function = self._traced_as_planned(compute, spec)
+        if self._model is not None:
+            analyzed_steps.report(self._model, "train_step", self._verdict, self._round_size)
+        return function
+
+    def _traced_as_planned(self, compute: Any, spec: Any) -> Any:
         others = self._cached_specs, self._stream_index_spec, self._argument_specs
         found, concrete = _trace(
             compute,
@@ -181,7 +196,7 @@ class WorkerComputation:
             self.traced = dataclasses.replace(found, function=concrete, applications=[]).after(self.traced)
             return concrete
         self.sends_at_once = True
-        is_whole = round_exchange.needs_whole_batch(self._verdict)
+        is_whole = self._verdict.needs_whole_batch
         first = round_exchange.show_batch if is_whole else self._show
         second, self.halves = _trace(
             self._compute_whole if is_whole else self._compute_again,
@@ -226,7 +241,7 @@ class WorkerComputation:
         is_stale = self._strategy.update_policy.max_staleness > 0
         needs_others = round_exchange.what_needs_others(run.replica, self._verdict, is_stale)
         share = 1 / self._round_size if pushed_losses.are_all_sums(run.replica) else None
-        if share is None and self._verdict is not None and self._verdict.is_all_sums:
+        if share is None and self._verdict.is_all_sums:
             share = 1.0
         return self._packed(
             run, fixed_share=share, needs_others=needs_others, other_metrics=run.replica.other_metrics
@@ -243,7 +258,8 @@ class WorkerComputation:
         return self._packed(self._run(data, cached, stream_index, arguments, told), fixed_share=1.0)
 
     def _compute_whole(self, data, cached, stream_index, arguments, shown, place):
-        whole = round_exchange.with_leaves(data, shown[1:])
+        num_batches = self._round_size if self._verdict.needs_static_shapes else None
+        whole = round_exchange.with_leaves(data, shown[1:], num_batches)
         return self._packed(self._run(whole, cached, stream_index, arguments, is_whole_round=True))
 
     def _run(self, data, cached, stream_index, arguments, told=None, is_whole_round: bool = False) -> _Run:
@@ -254,7 +270,7 @@ class WorkerComputation:
         pulled = Pulled(self.plan, buckets, tf.compat.v1.get_default_graph())
         recorder = StepRecorder(self._trains and _is_sequential(self._strategy.update_policy))
         replica = replica_state.ReplicaState(
-            None,
+            self._strategy,
             0,
             1,
             recorder=recorder,
@@ -266,12 +282,14 @@ class WorkerComputation:
         rows = batches.num_rows([leaf for leaf in keras.tree.flatten(data) if not batches.is_optional(leaf)])
         replica.verdict = self._verdict
         if told is not None:
-            told.place(replica, rows)
+            told.place(replica, rows, data)
         scope = PulledScope(pulled, recorder.check_access)
         with (
             watching_results(self._metrics),
             replica_state.entered(replica),
             scope,
+            gathered_calls.intercepting(self._model, self._verdict),
+            call_sites.following(self._verdict),
             compat.tracing_inner_functions_anew(),
         ):
             logs = self._step_on(data, arguments)
@@ -285,13 +303,14 @@ class WorkerComputation:
                 "The training step applies no gradients: steps are counted, and nothing is trained."
             )
         weight = pushed_losses.weight_of_push(run.replica, run.rows)
-        ways = {} if self._verdict is None else dict(self._verdict.updates)
+        ways = dict(self._verdict.updates)
         ways.update(run.replica.ways)
         by_rows = pushed_losses.has_own_weight(run.replica) and "of rows" in ways.values()
         rows = tf.cast(run.rows, tf.float64) if by_rows else None
         layout = PushLayout(
             recorder, run.scope, pulled, run.logs, weight, self._strategy.transfer_dtype, ways, rows
         )
+        layout.note_kinds_of_logs(self._verdict)
         outputs = layout.pack(run.rows)
         times = run.times.as_shape(pulled.arrivals, outputs)
         if self.sends_at_once:

@@ -16,6 +16,7 @@ from tfdist_ext.keras_seams import reach
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.parameter_server.program.pulled import Pulled, is_sharded, owner_of_rows, shards_of
 from tfdist_ext.parameter_server.variables import device_of_task
+from tfdist_ext.step_analysis.verdict import Kind, Verdict
 
 FIRST_PS = device_of_task(0)
 
@@ -81,6 +82,7 @@ class PushLayout:
         self.ways: dict[int, str] = ways or {}
         self.updates = [self._add_update(v, scope, pulled) for v in scope.assigned.values()]
         self.logs = self._plan_logs(recorder, logs)
+        self.log_kinds: dict[int, Kind | None] = {}
         self.weight_position = self._add(weight, FIRST_PS)
         self.rows_position = self.weight_position if rows is None else self._add(rows, FIRST_PS)
         specs = [tf.TensorSpec(tensor.shape, tensor.dtype) for tensor in self.tensors]
@@ -90,6 +92,11 @@ class PushLayout:
         self._row_group = next(
             i for i, g in enumerate(self.packing.groups) if g.joined and g.device == FIRST_PS
         )
+
+    def note_kinds_of_logs(self, verdict: Verdict) -> None:
+        """Records how the logged tensors of a round combine, by their position in the push."""
+        positions = [leaf.entry[1] for leaf in tf.nest.flatten(self.logs) if leaf.entry[0] == "value"]
+        self.log_kinds = {position: verdict.kind_of_log(index) for index, position in enumerate(positions)}
 
     @property
     def num_bytes(self) -> int:

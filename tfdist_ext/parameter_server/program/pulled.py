@@ -16,9 +16,10 @@ import tensorflow as tf
 from tfdist_ext import compat, graph_times
 from tfdist_ext.parameter_server.program.logs import IS_TIMED
 from tfdist_ext.parameter_server.program.packing import Packing
-from tfdist_ext.parameter_server.program.undivided import CannotDivideInnerGraph
+from tfdist_ext.parameter_server.program.undivided import CannotDivide, CannotDivideInnerGraph
 
 _ROWS_ABOVE_BYTES = 256 << 10
+_IN_PLACE_METHODS = [name for name in dir(tf.Variable) if name.startswith("scatter_")]
 
 
 def shards_of(variable) -> list:
@@ -260,4 +261,23 @@ class PulledScope(keras.StatelessScope):
         """See `keras.StatelessScope`."""
         self._check_access(variable, assigns=False)
         value = super().get_current_value(variable)
-        return self._pulled.watched_value(variable) if value is None else value
+        value = self._pulled.watched_value(variable) if value is None else value
+        # `variable.value` is a `tf.Variable` on one device.
+        value.assign, value.assign_add, value.assign_sub = (
+            variable.assign,
+            variable.assign_add,
+            variable.assign_sub,
+        )
+        for name in _IN_PLACE_METHODS:
+            setattr(value, name, _refuse_in_place)
+        return value
+
+    def initial_value(self, variable: keras.Variable) -> tf.Tensor:
+        """Returns the value of a variable before the step."""
+        return self._pulled.value(variable)
+
+
+def _refuse_in_place(*args: object, **kwargs: object) -> None:
+    raise CannotDivide(
+        "The step scatters into `variable.value`. Use `variable.assign`, so that workers can compute it."
+    )

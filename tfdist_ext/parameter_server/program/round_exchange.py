@@ -10,13 +10,14 @@ themselves are shown, and the worker of the first push computes the whole.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import keras
 import tensorflow as tf
 
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import pushed_losses
-from tfdist_ext.keras_seams.batch_functions import Kind
+from tfdist_ext.keras_seams import pushed_losses, reach
+from tfdist_ext.keras_seams.replica_state import NeedsWholeBatch
 from tfdist_ext.parameter_server.program.logs import TimedCompute
 from tfdist_ext.parameter_server.variables import device_of_task
 
@@ -32,20 +33,41 @@ class Showing:
 
     def __init__(self):
         self.shown: list[tf.Tensor] = []
+        self._graph = tf.compat.v1.get_default_graph()
+        self._exchanged: set[str] = set()
 
-    def place(self, replica, rows) -> None:
+    def place(self, replica, rows, data) -> None:
         """Makes a replica state that of the only push of a step of several."""
-        _place(replica, self, tf.reshape(tf.cast(rows, tf.int64), [1]), tf.zeros([], tf.int64))
+        # Not folded into a constant, so that what depends on the local batch size shows in the graph.
+        rows = tf.identity(tf.reshape(tf.cast(rows, tf.int64), [1]))
+        _place(replica, self, rows, tf.zeros([], tf.int64))
+        self._share, self._weights = replica.share, replica.weights
+        leaves = tf.nest.flatten([rows, data], expand_composites=True)
+        self._local = {tensor.op.name for tensor in leaves if tensor is not None}
 
     def rows_of_all(self, packed: tf.Tensor) -> tf.Tensor:
         """Returns this push's own rows, and shows them."""
+        unknown = {*self._exchanged, self._share.op.name}
+        if packed.graph is not self._graph or any(op.name in unknown for op in reach.sources(packed)):
+            raise NeedsWholeBatch
         self.shown.append(tf.stop_gradient(packed))
-        return packed
+        result = tf.compat.v1.placeholder_with_default(packed, [None, *packed.shape[1:]])
+        self.note_shared(result)
+        return result
 
     def total_of_all(self, number: tf.Tensor) -> tf.Tensor:
         """Returns this push's own number, and shows it."""
-        self.shown.append(tf.reshape(tf.stop_gradient(number), [1]))
-        return number
+        return self.rows_of_all(tf.reshape(number, [1]))[0]
+
+    def note_shared(self, result: tf.Tensor) -> None:
+        """Records a result of the exchange."""
+        self._exchanged.add(result.op.name)
+
+    def check_is_shared(self, gradient: tf.Tensor) -> None:
+        """Raises `NeedsWholeBatch` unless a gradient is the same for all pushes, apart from their weights."""
+        stops = {*self._exchanged, *(weight.op.name for weight in self._weights)}
+        if any(op.name in self._local for op in reach.sources(gradient, stops)):
+            raise NeedsWholeBatch
 
 
 class Shown:
@@ -61,7 +83,7 @@ class Shown:
         self._rest = iter(tensors)
         self._rows, self._place_in_round = rows, place
 
-    def place(self, replica, rows) -> None:
+    def place(self, replica, rows, data) -> None:
         """Makes a replica state that of this push."""
         _place(replica, self, self._rows, self._place_in_round)
 
@@ -72,6 +94,12 @@ class Shown:
     def total_of_all(self, number: tf.Tensor) -> tf.Tensor:
         """Returns the sum of the numbers of all pushes."""
         return tf.reduce_sum(next(self._rest))
+
+    def note_shared(self, result: tf.Tensor) -> None:
+        """Does nothing: the first half has checked the exchange."""
+
+    def check_is_shared(self, gradient: tf.Tensor) -> None:
+        """Does nothing: the first half has checked the exchange."""
 
 
 def _place(replica, told, rows: tf.Tensor, place: tf.Tensor) -> None:
@@ -87,56 +115,64 @@ def what_needs_others(replica, verdict, is_stale: bool) -> str | None:
 
     Args:
         replica: ReplicaState in which the step was traced.
-        verdict: `verdict.Verdict` on a step of the user's own, or None.
+        verdict: `verdict.Verdict` on the step.
         is_stale: Whether pushes of a round may be of different versions: what a model adds is then counted roughly.
     """
     names = pushed_losses.that_need_other_pushes(replica)
     if names is not None:
         return f"The losses {names} are"
-    if verdict is None:
-        adds = not is_stale and pushed_losses.added_needs_other_pushes(replica)
-        return "The losses, with what the model adds to them, are" if adds else None
-    kinds = set(verdict.applications)
-    # What a step of the user's own shows of a sum that Keras computed is one number of several that are means.
-    logs_sum = pushed_losses.are_all_sums(replica) and bool(replica.num_scalars or verdict.logs)
-    mixed = Kind.NEITHER in kinds or len(kinds) > 1 or logs_sum or Kind.SUM in verdict.added
-    return "The losses of the `train_step` are" if mixed else None
+    is_mixed = pushed_losses.mixes_reductions(replica, verdict)
+    if verdict.needs_others or (is_mixed and (pushed_losses.are_all_sums(replica) or not is_stale)):
+        return "The losses of the `train_step` are"
+    if not is_stale and (replica.calls_collectives or pushed_losses.added_needs_other_pushes(replica)):
+        return "The losses, with what the model adds to them, are"
+    return None
 
 
-def needs_whole_batch(verdict) -> bool:
-    """Returns True where no parts of a step of the user's own add up."""
-    return verdict is not None and Kind.NEITHER in verdict.applications
-
-
-def dense_leaves(data) -> list[tf.Tensor]:
-    """Returns the tensors of a batch whose rows can be shown.
-
-    Raises:
-        NotImplementedError: Some of them are ragged or sparse.
-    """
-    leaves = [leaf for leaf in keras.tree.flatten(data) if not isinstance(leaf, tf.experimental.Optional)]
-    if not all(isinstance(leaf, tf.Tensor) for leaf in leaves):
-        raise NotImplementedError(
-            "A loss of the `train_step` is no mean and no sum over the rows of a batch, so that one worker computes "
-            "the batches of a step of `Synchronous` together, and ragged or sparse ones cannot be put together. Use "
-            "a policy that applies one batch at a time, as `BoundedStaleness`."
-        )
-    return leaves
+def _parts_of(leaf: tf.Tensor) -> list[tf.Tensor]:
+    """Returns tensors that can be concatenated with those of other batches; `with_leaves` reverses it."""
+    if isinstance(leaf, tf.RaggedTensor):
+        return [leaf.flat_values, *leaf.nested_row_lengths()]
+    if isinstance(leaf, tf.SparseTensor):
+        ordered = tf.sparse.reorder(leaf)
+        rows = ordered.indices[:, 0]
+        lengths = tf.math.unsorted_segment_sum(tf.ones_like(rows), rows, leaf.dense_shape[0])
+        return [ordered.values, lengths, ordered.indices[:, 1:], leaf.dense_shape[None, 1:]]
+    return [leaf]
 
 
 def show_batch(data, cached, stream_index, arguments) -> tuple:
     """The first half of a push that shows its batch, and nothing computed."""
     times = TimedCompute()
-    leaves = dense_leaves(times.begin_on(data))
-    return times.as_shape([], leaves), batches.num_rows(leaves), leaves
+    leaves = [leaf for leaf in keras.tree.flatten(times.begin_on(data)) if not batches.is_optional(leaf)]
+    parts = [part for leaf in leaves for part in _parts_of(leaf)]
+    return times.as_shape([], parts), batches.num_rows(leaves), parts
 
 
-def with_leaves(data, leaves):
-    """Returns a batch with other tensors in the places of those that `dense_leaves` gives."""
-    rest = iter(leaves)
-    return keras.tree.map_structure(
-        lambda leaf: leaf if isinstance(leaf, tf.experimental.Optional) else next(rest), data
-    )
+def with_leaves(data: Any, parts: Sequence[tf.Tensor], num_batches: int | None) -> Any:
+    """Returns the batch that `show_batch` showed; `num_batches` restores its static size."""
+    rest = iter(parts)
+
+    def joined(leaf: Any) -> Any:
+        if batches.is_optional(leaf):
+            return leaf
+        values = next(rest)
+        if isinstance(leaf, tf.RaggedTensor):
+            return tf.RaggedTensor.from_nested_row_lengths(
+                values, [next(rest) for _ in range(leaf.ragged_rank)]
+            )
+        if isinstance(leaf, tf.SparseTensor):
+            lengths, columns, shapes = next(rest), next(rest), next(rest)
+            size = tf.size(lengths, tf.int64)
+            indices = tf.concat([tf.repeat(tf.range(size), lengths)[:, None], columns], axis=1)
+            whole = tf.SparseTensor(indices, values, tf.concat([[size], tf.reduce_max(shapes, 0)], axis=0))
+            whole.set_shape([None, *leaf.shape[1:]])
+            return whole
+        return tf.ensure_shape(
+            values, [num_batches and leaf.shape[0] and num_batches * leaf.shape[0], *leaf.shape[1:]]
+        )
+
+    return keras.tree.map_structure(joined, data)
 
 
 class Halves:

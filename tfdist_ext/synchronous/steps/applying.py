@@ -8,7 +8,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import replica_collectives, replica_state
+from tfdist_ext.keras_seams import recorder, replica_collectives, replica_state
 from tfdist_ext.keras_seams.missing_gradients import warn_once
 from tfdist_ext.keras_seams.optimizers import apply, build_if_needed, loss_scale_of
 
@@ -27,6 +27,7 @@ def apply_in_place(replica, optimizer, gradients, variables, method: str = "appl
         RuntimeError: Called inside `tf.cond` or a nested `tf.function` while several local replicas are traced.
     """
     variables = list(compat.variables_of(optimizer) if variables is None else variables)
+    recorder.check_not_assigned(variables)
     pairs = [(g, v) for g, v in zip(gradients, variables, strict=True) if g is not None]
     if not pairs:
         raise ValueError("No gradients provided for any variable.")

@@ -7,7 +7,7 @@ all of them:
     metric total (SUM)              the change of the variable
     other float variable            rows * new value, in float64 (equal values stay what they are)
     integer or bool variable        the new value of the first replica with rows, 0 elsewhere
-    variable of a user's own code   as the trial of the step found: see `step_trial`
+    variable of a user's own code   as the analysis of the step found
     log that is a metric's result   not sent: drawn again from the summed variables
     other log, a float              share * value
     other log, an integer           the sum where it is computed from the batch (a count), else as a variable
@@ -21,8 +21,8 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import reach
-from tfdist_ext.keras_seams.batch_functions import Kind
 from tfdist_ext.keras_seams.recorder import at_path
+from tfdist_ext.step_analysis.verdict import Kind
 
 
 @dataclasses.dataclass
@@ -63,7 +63,7 @@ def kind_of_update(variable, tensor, verdict=None) -> str:
     if way in ("sum", "add"):
         return way
     if way in ("mean", "same"):
-        return "mean" if tensor.dtype.is_floating else "first"
+        return "mean" if way == "mean" else "first"
     if variable.aggregation == "sum":
         return "sum"
     if (

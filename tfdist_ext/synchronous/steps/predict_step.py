@@ -6,9 +6,9 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import building, replica_state
+from tfdist_ext.keras_seams import analyzed_steps, building, replica_state
 from tfdist_ext.keras_seams.recorder import Recorder, RecordingScope
-from tfdist_ext.step_trials import row_mixing
+from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.synchronous.steps import contribution, step_batches
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
 
@@ -24,6 +24,8 @@ class PredictStep(DistributedStep):
 
     def __init__(self, model):
         self.model = model
+        self._verdict = Verdict()
+        self._verdicts: dict[str, Verdict] = {}
 
     def __call__(self, data):
         """Predicts on one replica alone."""
@@ -42,8 +44,17 @@ class PredictStep(DistributedStep):
         data, rows, may_be_empty = step_batches.as_replica_batches(strategy, data)
         specs = tf.nest.map_structure(step_batches.spec_of_rows, data)
         building.build_layers(self.model, strategy, specs)
-        if row_mixing.mixes_rows(strategy, self.model, specs, training=False):
-            data, rows, may_be_empty = step_batches.all_on_the_first(strategy, data, rows)
+        if repr(specs) not in self._verdicts:
+            verdict = self._verdicts[repr(specs)] = analyzed_steps.verdict_of(
+                strategy, self.model, "predict_step", specs
+            )
+            analyzed_steps.report(self.model, "predict_step", verdict, strategy.num_replicas_in_sync)
+        self._verdict = self._verdicts[repr(specs)]
+        if self._verdict.needs_whole_batch:
+            data, rows = step_batches.all_on_the_first(
+                strategy, data, rows, self._verdict.needs_static_shapes
+            )
+            may_be_empty = True
         structures: dict = {}
         plans: dict = {}
         per_replica = extended.call_for_each_replica(
@@ -62,6 +73,8 @@ class PredictStep(DistributedStep):
         local = compat.local_replica(tf.distribute.get_replica_context())
         replica = strategy.state_of_this_replica(rows)
         is_first = step_batches.is_first_with_rows(rows, replica.index)
+        verdict = replica.verdict = self._verdict
+        replica.is_whole = replica.has_whole_batch = verdict.needs_whole_batch
         specs: list = []
 
         def run(batch):
@@ -85,8 +98,13 @@ class PredictStep(DistributedStep):
         if not may_be_empty:
             replica.has_rows = None
             return step_batches.listed(run(data))
-        if tf.executing_eagerly():
-            tensors = run(step_batches.rows_or_zeros(replica.has_rows, data))
+        always_runs = tf.executing_eagerly() or verdict.writes_variables
+        if verdict.writes_tables:
+            always_runs = step_batches.updates_tables(local, always_runs)
+        if always_runs:
+            tensors = run(
+                data if verdict.needs_whole_batch else step_batches.rows_or_zeros(replica.has_rows, data)
+            )
             count = rows[replica.index]
             return [tensor[:count] for tensor in tensors[: len(specs)]] + tensors[len(specs) :]
         has_rows, replica.has_rows = replica.has_rows, None

@@ -15,9 +15,10 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.data.replicas import replica_values
-from tfdist_ext.keras_seams import optimizers, random_ops, replica_state
+from tfdist_ext.keras_seams import analyzed_steps, gathered_calls, optimizers, random_ops, replica_state
 from tfdist_ext.keras_seams.recorder import NeedsInPlace, Recorder, RecordingScope, watching_results
-from tfdist_ext.step_trials import row_mixing, trial, verdict
+from tfdist_ext.step_analysis import call_sites
+from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.synchronous.steps import contribution, step_batches, step_clock
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
 
@@ -43,7 +44,8 @@ class _Step(DistributedStep):
         self._masked = False
         self._in_place = False
         self._reported = False
-        self._verdict: Any = None
+        self._verdict = Verdict()
+        self._verdicts: dict[str, Verdict] = {}
 
     def __call__(self, data):
         return self.python_step(data)
@@ -77,11 +79,7 @@ class _Step(DistributedStep):
             marks.end(step_batches.known_rows(data))
             return logs
         data, rows, may_be_empty = step_batches.as_replica_batches(strategy, data)
-        if self._verdict is None:
-            self._verdict = self._tried(strategy, data)
-        if self._verdict.needs_whole_batch:
-            data, rows, may_be_empty = step_batches.all_on_the_first(strategy, data, rows)
-        per_replica, plan = self._compute(strategy, data, rows, may_be_empty)
+        data, rows, (per_replica, plan) = self._plan_and_compute(strategy, data, rows, may_be_empty)
         marks.after(per_replica)
         self._report_uncovered_randomness()
         loss_scale = functools.partial(optimizers.loss_scale_of, self._optimizer)
@@ -107,15 +105,34 @@ class _Step(DistributedStep):
         with replica_state.entered(strategy.state_of_this_replica(None)):
             return self.python_step(data)
 
-    def _tried(self, strategy, data):
+    def _plan_and_compute(
+        self, strategy: tf.distribute.Strategy, data: Any, rows: tf.Tensor, may_be_empty: bool
+    ) -> tuple[Any, tf.Tensor, tuple[list[Any], contribution.Plan]]:
         specs = tf.nest.map_structure(step_batches.spec_of_rows, data)
-        trains = self._method == "train_step"
-        if not (
-            trial.is_users_own(self.model, self._method)
-            or row_mixing.mixes_rows(strategy, self.model, specs, trains)
-        ):
-            return verdict.Verdict()
-        return trial.verdict_of(strategy, self.model, self.python_step, specs)
+
+        def follow(verdict: Verdict) -> Verdict:
+            analyzed_steps.report(self.model, self._method, verdict, strategy.num_replicas_in_sync)
+            self._in_place |= verdict.applies_in_place
+            self._masked |= self._in_place or verdict.communicates or verdict.writes_variables
+            self._verdicts[repr(specs)] = verdict
+            return verdict
+
+        known = self._verdicts.get(repr(specs))
+        self._verdict = known or follow(analyzed_steps.verdict_of(strategy, self.model, self._method, specs))
+        if not self._verdict.needs_whole_batch:
+            try:
+                return data, rows, self._compute(strategy, data, rows, may_be_empty)
+            except call_sites.TraceMismatch:
+                if self._in_place:  # The abandoned trace has already applied gradients.
+                    raise NotImplementedError(
+                        f"`{self._method}` of model `{self.model.name}` cannot be distributed, because "
+                        f'{analyzed_steps.MISMATCH}. Decorate it with `@tfdist_ext.batch.reduction("global")`.'
+                    ) from None
+                self._verdict = follow(
+                    self._verdict.on_whole_batch(analyzed_steps.MISMATCH, is_inconclusive=True)
+                )
+        data, rows = step_batches.all_on_the_first(strategy, data, rows, self._verdict.needs_static_shapes)
+        return data, rows, self._compute(strategy, data, rows, may_be_empty=True)
 
     # --- compute ------------------------------------------------------------------------------------------------
     def _compute(self, strategy, data, rows, may_be_empty):
@@ -139,7 +156,7 @@ class _Step(DistributedStep):
         plans: dict = {}
         metrics = self.model.metrics
         digest = replica_values.digest_of(data)
-        with watching_results(metrics):
+        with watching_results(metrics), gathered_calls.intercepting(self.model, self._verdict):
             per_replica = strategy.extended.call_for_each_replica(
                 lambda batch: self._compute_on_replica(strategy, batch, rows, digest, may_be_empty, plans),
                 args=(data,),
@@ -163,10 +180,11 @@ class _Step(DistributedStep):
         def run(batch, guarded):
             replica.guarded = guarded
             replica.recorder, replica.weights = Recorder(self._optimizer, self._in_place), []
-            replica.verdict, replica.num_applications, replica.num_scalars = self._verdict, 0, 0
+            replica.verdict, replica.num_applications = self._verdict, 0
+            replica.is_whole = replica.has_whole_batch = self._verdict.needs_whole_batch
             replica.added = []
             scope = RecordingScope(replica.recorder, self._deferred_variables())
-            with replica_state.entered(replica), scope:
+            with replica_state.entered(replica), scope, call_sites.following(self._verdict):
                 logs = self.python_step(batch)
             generators = random_ops.generators_of(self.model)
             tensors, plans[local] = contribution.pack(
@@ -176,8 +194,15 @@ class _Step(DistributedStep):
 
         if not may_be_empty:
             return step_batches.listed(run(data, guarded=False))
-        if self._masked or tf.executing_eagerly():
-            batch = step_batches.rows_or_zeros(replica.has_rows, data)
+        always_runs = self._masked or tf.executing_eagerly()
+        if self._verdict.writes_tables:
+            always_runs = step_batches.updates_tables(local, always_runs)
+        if always_runs:
+            batch = (
+                data
+                if self._verdict.needs_whole_batch
+                else step_batches.rows_or_zeros(replica.has_rows, data)
+            )
             return step_batches.listed(_mask_sparse(replica, run(batch, guarded=False)))
         has_rows, replica.has_rows = replica.has_rows, None
         try:

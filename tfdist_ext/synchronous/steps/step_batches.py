@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import keras
 import tensorflow as tf
 
@@ -48,28 +50,51 @@ def spec_of_rows(value):
     return batches.with_unknown_rows(spec)
 
 
-def all_on_the_first(strategy, data, rows):
-    """Gives the whole batch to the first replica, and none of it to the others."""
+def all_on_the_first(
+    strategy: tf.distribute.Strategy, data: Any, rows: tf.Tensor, needs_static_shapes: bool
+) -> tuple[Any, tf.Tensor]:
+    """Gives every replica the global batch, and returns it with row counts under which only the first contributes."""
     extended = strategy.extended
+    before = tf.cumsum(rows, exclusive=True)
     total = tf.reduce_sum(rows)
-    replica_ids = strategy.num_replicas_in_sync
-    rows = tf.concat([tf.reshape(total, [1]), tf.zeros([replica_ids - 1], rows.dtype)], axis=0)
+    rows = total * tf.one_hot(0, strategy.num_replicas_in_sync, dtype=rows.dtype)
 
-    def regroup(value):
+    def gather_sparse(parts: list[tf.SparseTensor]) -> tf.SparseTensor:
+        first_axis = tf.one_hot(0, parts[0].shape.rank, dtype=tf.int64)
+        shifted = [
+            p.indices + first_axis * before[i] for p, i in zip(parts, extended.local_replica_ids, strict=True)
+        ]
+        indices, values, shapes = extended.gather_replicas(
+            [shifted, [part.values for part in parts], [part.dense_shape[None] for part in parts]]
+        )
+        whole = tf.SparseTensor(indices, values, tf.maximum(tf.reduce_max(shapes, 0), first_axis * total))
+        whole.set_shape([None, *parts[0].shape[1:]])
+        return whole
+
+    def regroup(value: Any) -> Any:
         if value is None:
             return None
         parts = list(value.values) if isinstance(value, compat.DistributedValues) else [value]
-        if not all(isinstance(part, tf.Tensor) for part in parts):
-            raise NotImplementedError(
-                "A step whose loss is no mean and no sum over rows needs the whole batch on one replica, and a part of "
-                f"this batch is a {type(parts[0]).__name__}. Give the loss to `compile`, or use dense inputs."
-            )
-        whole = extended.gather_replicas([parts])[0]
-        whole = tf.ensure_shape(whole, [None, *parts[0].shape[1:]])
-        own = [whole if replica_id == 0 else whole[:0] for replica_id in extended.local_replica_ids]
-        return replica_values.PerReplicaBatch(own, rows)
+        is_sparse = isinstance(parts[0], tf.SparseTensor)
+        whole = gather_sparse(parts) if is_sparse else extended.gather_replicas([parts])[0]
+        if isinstance(whole, tf.Tensor):
+            sizes = [part.shape[0] for part in parts]
+            is_static = needs_static_shapes and None not in sizes and not tf.executing_eagerly()
+            size = sum(sizes) * extended.num_workers if is_static else None
+            whole = tf.ensure_shape(whole, [size, *parts[0].shape[1:]])
+        return replica_values.PerReplicaBatch([whole] * len(parts), rows, replica_values.digest_of(data))
 
-    return tf.nest.map_structure(regroup, data), rows, True
+    return tf.nest.map_structure(regroup, data), rows
+
+
+def updates_tables(local_replica: int, cannot_skip: bool) -> bool:
+    """Returns whether a replica runs a step that writes to lookup tables, which the replicas of a worker share."""
+    if local_replica and cannot_skip:
+        raise NotImplementedError(
+            "The step writes to a lookup table, which the devices of a worker share, and all of them must run it "
+            "(`run_eagerly=True`, or several applications of gradients). Use one device per worker."
+        )
+    return not local_replica
 
 
 def _as_tensor(leaf):

@@ -1,0 +1,187 @@
+"""Custom steps: the fallback to one replica, declarations, `tfdist_ext.batch`, and unseeded random numbers."""
+
+import itertools
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+from tests.conformance.matrix import analyzed
+from tests.single_host import oracle
+from tests.single_host import programs_of_a_kind as custom
+from tests.single_host.test_kinds_of_programs import assert_equal_to_one_device, regression
+from tfdist_ext import batch
+from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
+from tfdist_ext.step_analysis import planning
+
+pytestmark = pytest.mark.usefixtures("float64")
+
+
+def warnings(caplog):
+    return [message for message in caplog.messages if "not data-parallel" in message]
+
+
+def full_batches():
+    return tf.data.Dataset.from_tensor_slices(oracle.regression_data(10)).batch(5, drop_remainder=True)
+
+
+def test_an_inconclusive_step_warns_once_with_the_line_the_cost_and_the_fix(caplog):
+    assert_equal_to_one_device(lambda: analyzed.step(analyzed.SERIAL_LOSSES["Python"]), regression())
+    (warning,) = warnings(caplog)
+    assert "analyzed.py:" in warning and "2 times" in warning and "batch.per_example" in warning
+
+
+def test_a_step_declared_global_does_not_warn(caplog):
+    assert_equal_to_one_device(
+        lambda: analyzed.declared(("global", analyzed.SERIAL_LOSSES["Python"])), regression()
+    )
+    assert not warnings(caplog)
+
+
+def test_known_and_declared_code_is_not_analyzed(monkeypatch):
+    analyzed_functions = []
+    monkeypatch.setattr(planning, "analyze", analyzed_functions.append)
+    with oracle.mirrored(2).scope():
+        models = custom.compiled("mse", metrics=["mae"]), analyzed.declared(analyzed.DECLARED["mean"])
+    for model in models:
+        model.fit(regression(), verbose=0)
+    assert not analyzed_functions
+
+
+def test_the_analysis_executes_nothing():
+    seen = []
+
+    def loss(model, x, y):
+        tf.numpy_function(lambda rows: seen.append(len(rows)), [x], [])
+        return tf.reduce_mean(
+            analyzed.errors(model, x + 1e-3 * tf.random.normal(tf.shape(x), dtype=x.dtype), y)
+        )
+
+    with oracle.mirrored(2).scope():
+        model = analyzed.step(loss)
+    model.fit(full_batches(), verbose=0)
+    assert sorted(seen) == [2, 2, 3, 3]
+
+
+@pytest.mark.parametrize(
+    ("loss", "is_parallel"),
+    [
+        (lambda m, x, y: tf.reduce_sum(analyzed.errors(m, x, y)) / x.shape[0], True),
+        (lambda m, x, y: tf.reduce_mean(analyzed.errors(m, x, y) * np.eye(x.shape[0])), False),
+        (lambda m, x, y: tf.reduce_mean(analyzed.errors(m, x + np.ones((5, 3)), y)), False),
+    ],
+)
+def test_steps_that_use_the_static_batch_size(loss, is_parallel, caplog):
+    assert_equal_to_one_device(lambda: analyzed.step(loss), full_batches())
+    assert len(warnings(caplog)) == (not is_parallel)
+
+
+def test_a_step_that_changes_between_traces_runs_on_one_replica(caplog):
+    def make():
+        calls = itertools.count(1)
+
+        def loss(model, x, y):
+            return tf.sqrt([tf.reduce_mean(analyzed.errors(model, x, y)) for _ in range(next(calls))][-1])
+
+        return analyzed.step(loss)
+
+    assert_equal_to_one_device(make, regression())
+    assert "different calls" in warnings(caplog)[0]
+
+
+def test_an_adjusted_step_runs_eagerly(caplog):
+    loss = analyzed.PARALLEL_LOSSES["per token"]
+    assert_equal_to_one_device(lambda: custom.by_hand(loss, run_eagerly=True), regression())
+    assert not warnings(caplog)
+
+
+class Unbuilt(keras.Model):
+    """Has no `call`, and layers that only its step builds."""
+
+    def __init__(self):
+        super().__init__()
+        self.dense = keras.layers.Dense(1)
+
+    def train_step(self, data):
+        x, y = data
+        with tf.GradientTape() as tape:
+            loss = analyzed.PARALLEL_LOSSES["per token"](self.dense, x, y)
+        self.optimizer.apply(tape.gradient(loss, self.trainable_variables), self.trainable_variables)
+        return {"loss": loss}
+
+    def test_step(self, data):
+        return {"output": tf.reduce_mean(self.dense(data[0]))}
+
+
+class Decorated(Unbuilt):
+    @tf.function
+    def train_step(self, data):
+        x, y = data
+        if self.optimizer.iterations > 2:
+            y = 2 * y
+        return super().train_step((x, y))
+
+
+@pytest.mark.parametrize("kind", [Unbuilt, Decorated])
+def test_a_step_builds_its_layers(kind, caplog):
+    def make():
+        model = kind()
+        model.compile("adam")
+        return model
+
+    assert_equal_to_one_device(make, regression())
+    assert not warnings(caplog)
+
+
+def test_batch_operations_in_a_custom_loop():
+    strategy, x = oracle.mirrored(3), np.array([[1.0, 2.0], [3.0, 5.0]])
+
+    def step(rows):
+        with tf.GradientTape() as tape:
+            tape.watch(rows)
+            loss = tf.reduce_prod(batch.gather(rows)) / 3
+        return (
+            batch.global_sum(rows, axis=0),
+            batch.global_mean(rows),
+            batch.gather(tape.gradient(loss, rows)),
+        )
+
+    (rows,) = strategy.experimental_distribute_dataset(oracle.batched(x, 2))
+    for total, mean, gradient in strategy.experimental_local_results(
+        strategy.run(tf.function(step), (rows,))
+    ):
+        assert total.numpy().tolist() == [4, 7] and mean == 2.75
+        np.testing.assert_allclose(gradient, 30 / x)
+
+
+def test_invalid_arguments():
+    with pytest.raises(ValueError, match="must include the batch axis"):
+        batch.global_sum(np.ones((2, 2)), axis=1)
+    with pytest.raises(ValueError, match="received a scalar"):
+        batch.gather(1.0)
+    with pytest.raises(ValueError, match="received 'average'"):
+        batch.reduction("average")
+    with oracle.mirrored(2).scope():
+        model = batch.reduction("sum")(keras.Sequential([keras.layers.Dense(1, kernel_regularizer="l2")]))
+        model.compile("sgd", "mse")
+    with pytest.raises(ValueError, match="counted once per replica"):
+        model.fit(regression(), verbose=0)
+
+
+def test_unseeded_noise_resumes_exactly(tmp_path):
+    def loss(model, x, y):
+        return tf.reduce_mean(analyzed.errors(model, x + keras.random.normal(tf.shape(x)), y))
+
+    def train(folder, epochs):
+        keras.backend.clear_session()
+        keras.utils.set_random_seed(1)
+        with oracle.mirrored(2).scope():
+            model = analyzed.step(loss)
+        state = TrainingState(model, regression())
+        with TrainingCheckpointManager(state, tmp_path / folder, save=EverySteps(2)) as checkpoints:
+            model.fit(state.dataset, epochs=epochs, verbose=0, callbacks=[checkpoints.keras_callback()])
+        return model.get_weights(), keras.random.normal(()).numpy()
+
+    train("resumed", 1)
+    np.testing.assert_equal(train("resumed", 2), train("whole", 2))

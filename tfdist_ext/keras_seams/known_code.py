@@ -1,0 +1,87 @@
+"""Recognizes code that needs no analysis: Keras' own, and steps with a declared reduction."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+
+import keras
+
+from tfdist_ext import compat
+
+DECLARATION = "_tfdist_ext_reduction"
+_BATCH_WIDE_FUNCTIONS = ("dice", "tversky", "circle")
+
+
+def is_known(function: object) -> bool:
+    """Returns whether a function, method or object is defined by Keras or by this package."""
+    module = getattr(function, "__module__", None) or ""
+    return module.split(".")[0] in ("keras", "tfdist_ext")
+
+
+def is_per_example(layer: keras.Layer, rank: int | None = None) -> bool:
+    """Returns whether a layer and its sublayers are Keras' own, configured to keep examples apart.
+
+    `BatchNormalization` counts as such, because per-replica statistics are its documented behavior.
+
+    Args:
+        layer: A layer or a model.
+        rank: The rank of its input, if known.
+    """
+    return all(_is_per_example(part, rank) for part in compat.layers_of(layer))
+
+
+def _is_per_example(layer: keras.Layer, rank: int | None) -> bool:
+    settings = vars(layer)
+    functions = [
+        settings.get(name) for name in ("activation", "recurrent_activation", "activity_regularizer")
+    ]
+    axes = [axis for axis in keras.tree.flatten(settings.get("axis")) if isinstance(axis, int)]
+    return (
+        is_known(layer.call)
+        and not isinstance(layer, (keras.layers.Lambda, keras.layers.TFSMLayer))
+        and all(is_known(function) for function in functions if callable(function))
+        and all(isinstance(operation, keras.Layer) for operation in getattr(layer, "operations", ()))
+        and not any(axis == 0 or -axis == rank for axis in axes)
+    )
+
+
+def is_per_example_function(function: Callable[..., object], rank: int) -> bool:
+    """Returns whether a loss or metric function is one of Keras' that return a value for each example."""
+    if not isinstance(function, functools.partial) or not is_known(function.func):
+        return False
+    name = getattr(function.func, "__name__", None)
+    axes = keras.tree.flatten(function.keywords.get("axis", -1))
+    # Keras wraps user-defined functions in lambdas of its own.
+    return name not in (None, "<lambda>", *_BATCH_WIDE_FUNCTIONS) and all(
+        axis and axis % rank for axis in axes
+    )
+
+
+def metrics_of(model: keras.Model) -> list[keras.Metric]:
+    """Returns a model's metrics, including those inside the container that `compile` creates."""
+    metrics = [part for metric in model.metrics for part in (metric, *getattr(metric, "metrics", ()))]
+    return list({id(metric): metric for metric in metrics}.values())
+
+
+def is_custom_step(model: keras.Model, method: str) -> bool:
+    """Returns whether a step, or the loss that it computes, is user-defined."""
+    return not is_known(getattr(model, method)) or (
+        method != "predict_step" and not is_known(model.compute_loss)
+    )
+
+
+def needs_analysis(model: keras.Model, method: str) -> bool:
+    """Returns whether a step runs user-defined code other than compiled loss and metric functions."""
+    if is_custom_step(model, method) or not is_per_example(model):
+        return True
+    updates = [model.compute_metrics, *(metric.update_state for metric in metrics_of(model))]
+    return method != "predict_step" and not all(map(is_known, updates))
+
+
+def declared_reduction(model: keras.Model, method: str) -> str | None:
+    """Returns what `tfdist_ext.batch.reduction` declared for a step."""
+    step = getattr(model, method)
+    uses_compute_loss = is_known(step) and method != "predict_step"
+    owners = (step, model.compute_loss if uses_compute_loss else None, model)
+    return next(filter(None, (getattr(owner, DECLARATION, None) for owner in owners)), None)

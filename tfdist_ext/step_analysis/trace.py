@@ -1,0 +1,219 @@
+"""A trace of user code that is never executed, annotated with what is known about its calls."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import dataclasses
+import functools
+import threading
+from collections.abc import Hashable, Iterator, Sequence
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.step_analysis import call_sites, values
+from tfdist_ext.step_analysis.index_rules import ELEMENTS
+from tfdist_ext.step_analysis.interpreter import Annotation, Interpreter
+from tfdist_ext.step_analysis.values import Layout, Positions, Rows, RowSplits, Shared, Sizes, Unknown, Value
+from tfdist_ext.step_analysis.verdict import Adjustment, Verdict
+
+
+class _Active(threading.local):
+    trace: Trace | None = None
+
+
+_active = _Active()
+
+
+def current() -> Trace | None:
+    """Returns the trace that this thread is recording for analysis."""
+    return _active.trace
+
+
+@dataclasses.dataclass
+class Region:
+    """A method call whose arguments can be gathered.
+
+    Attributes:
+        site: The call.
+        operations: The operations that it created.
+    """
+
+    site: Hashable
+    operations: set[tf.Operation]
+
+
+def tensors_in(structure: object) -> list[tf.Tensor]:
+    """Returns the dense, ragged and sparse tensors of a structure."""
+    kinds = (tf.Tensor, tf.RaggedTensor, tf.SparseTensor)
+    return [leaf for leaf in keras.tree.flatten(structure) if isinstance(leaf, kinds)]
+
+
+def with_masks(structure: object) -> list[tf.Tensor]:
+    """Returns the tensors of a structure and their Keras masks."""
+    tensors = tensors_in(structure)
+    return tensors + tensors_in([compat.keras_mask(tensor) for tensor in tensors])
+
+
+def _components(tensor: tf.Tensor, layout: Layout) -> list[tuple[tf.Tensor, Value]]:
+    """Returns the dense components of a batch with their values."""
+    if isinstance(tensor, tf.RaggedTensor):
+        inner = [(splits, RowSplits("inner")) for splits in tensor.nested_row_splits[1:]]
+        return [(tensor.flat_values, ELEMENTS), (tensor.row_splits, RowSplits()), *inner]
+    if isinstance(tensor, tf.SparseTensor):
+        shape = Sizes((values.length_of(layout), *(Shared(factor=size) for size in tensor.shape[1:])))
+        indices = Positions(ELEMENTS, layout, is_coordinates=True)
+        return [(tensor.values, ELEMENTS), (tensor.indices, indices), (tensor.dense_shape, shape)]
+    return [(tensor, Rows(0, layout))]
+
+
+class Trace:
+    """A graph under analysis.
+
+    Annotations are recorded once, and evaluated in each pass over the graph under the adjustments chosen so far.
+
+    Args:
+        batch_size: The static batch size to trace with, or None.
+
+    Attributes:
+        regions: Calls whose arguments can be gathered, inner ones first.
+        collectives: Names of the cross-replica operations that the code calls itself.
+        chosen: The degree of each adjusted call, and whether it is global.
+        degrees: The degree of each adjustable call in the current pass.
+        verdict: The findings of the current pass.
+    """
+
+    def __init__(self, batch_size: int | None = None):
+        self.batch_size = batch_size
+        self.graph = compat.FuncGraph("analysis")
+        self.regions: list[Region] = []
+        self.collectives: set[str] = set()
+        self.chosen: dict[Hashable, tuple[int, bool]] = {}
+        self.degrees: dict[Hashable, int] = {}
+        self.verdict = Verdict()
+        self._annotations: dict[int, list[Annotation]] = collections.defaultdict(list)
+        self._annotated: list[tf.Tensor] = []  # Keeps the ids unique.
+        self.interpreter = Interpreter(self._annotations)
+
+    @contextlib.contextmanager
+    def recording(self) -> Iterator[None]:
+        """Records the operations and calls of this thread."""
+        with self.graph.as_default(), call_sites.following(None) as self.sites:
+            _active.trace = self
+            try:
+                with compat.tracing_inner_functions_anew(), tf.summary.record_if(False):
+                    yield
+            finally:
+                _active.trace = None
+
+    def interpret(self, gathered: Sequence[Region]) -> None:
+        """Runs one pass over the graph."""
+        self.verdict = Verdict(gathered={region.site: [] for region in gathered}, is_analyzed=True)
+        self.verdict.gathers_explicitly = "all_gather" in self.collectives
+        self.degrees = {}
+        self.interpreter = Interpreter(self._annotations, self.verdict.gathers_explicitly)
+        self.interpreter.run(self.graph)
+
+    @property
+    def communicates(self) -> bool:
+        """Whether replicas exchange values during the step."""
+        return bool(self.collectives or self.verdict.gathered or any(g for _, g in self.chosen.values()))
+
+    def value(self, tensor: object) -> Value:
+        """Returns the value of a tensor in the current pass; a ragged or sparse batch counts as `Rows`."""
+        if isinstance(tensor, tf.IndexedSlices):
+            return self.value(tensor.values)
+        if not isinstance(tensor, (tf.RaggedTensor, tf.SparseTensor)):
+            return self.interpreter.value(tensor)
+        parts, expected = zip(*_components(tensor, Layout()), strict=True)
+        found = tuple(map(self.value, parts))
+        constants = Rows(0, dataclasses.replace(ELEMENTS.layout, is_exchangeable=True))
+        if found[0] in (ELEMENTS, constants) and found[1] == expected[1]:
+            return Rows()
+        if all(map(values.is_constant, found)):
+            return Shared()
+        return values.merged_unknown(found) or Unknown(parts[0].op, is_opaque=True)
+
+    def annotate(self, tensor: tf.Tensor, annotation: Annotation) -> tf.Tensor:
+        """Overrides the value of a tensor, and returns the tensor."""
+        self._annotations[id(tensor)].append(annotation)
+        self._annotated.append(tensor)
+        return tensor
+
+    def define(self, tensor: tf.Tensor, value: Value) -> tf.Tensor:
+        """Gives a tensor a fixed value, and returns the tensor."""
+        return self.annotate(tensor, lambda _: value)
+
+    def stand_in(self, tensor: tf.Tensor, annotation: Annotation) -> tf.Tensor:
+        """Returns a copy of a tensor whose value is `annotation` of the original's value."""
+        tensor = tf.convert_to_tensor(tensor)
+        return self.annotate(tf.raw_ops.Snapshot(input=tensor), lambda _: annotation(self.value(tensor)))
+
+    def batch(self, spec: tf.TypeSpec | None) -> tf.Tensor | None:
+        """Returns a placeholder for one component of a replica's batch."""
+        if spec is None or isinstance(spec, tf.OptionalSpec):
+            return None
+        if spec.shape.rank == 0:
+            return tf.compat.v1.placeholder(spec.dtype, [])
+        if isinstance(spec, tf.TensorSpec):
+            shape = tf.TensorShape([self.batch_size]).concatenate(spec.shape[1:])
+            tensor = tf.compat.v1.placeholder(spec.dtype, shape)
+        else:
+            tensor = tf.nest.map_structure(
+                lambda part: tf.compat.v1.placeholder(part.dtype, part.shape), spec, expand_composites=True
+            )
+        for part, value in _components(tensor, Layout()):
+            self.define(part, value)
+        return tensor
+
+    def adjustable(self, site: Hashable, degree: int) -> Value:
+        """Returns the result of a call that computes a mean or a sum, after the adjustment chosen for it."""
+        target, is_global = self.chosen.get(site, (degree, False))
+        self.degrees[site] = target
+        if is_global or target != degree:
+            self.verdict.adjustments[site] = Adjustment(degree, target, is_global)
+        return Shared(target) if is_global else values.total(target, site)
+
+    def requiring_global(self, site: Hashable, cause: object) -> Value:
+        """Returns the result of a call that is only meaningful when it is reduced across replicas."""
+        value = self.adjustable(site, 0)
+        return value if isinstance(value, Shared) else values.unresolved(cause, [value])
+
+    def layout_of(self, tensors: Sequence[tf.Tensor]) -> Layout | None:
+        """Returns the layout of arguments that are batches or constants which broadcast with them, else None."""
+        layouts = []
+        rank = max((tensor.shape.rank or 0 for tensor in tensors), default=0)
+        for tensor in tensors:
+            value = self.value(tensor)
+            if isinstance(value, Rows) and value.axis == value.degree == 0:
+                layouts.append(value.layout)
+            elif not values.is_constant(value) or (tensor.shape.rank == rank > 0 and tensor.shape[0] != 1):
+                return None
+        try:
+            return functools.reduce(Layout.aligned_with, layouts) if layouts else None
+        except values.Coupled:
+            return None
+
+    def trust(self, inputs: object, outputs: object, is_declared: bool = False) -> None:
+        """Records that a call processes each example independently, for where the rules cannot show that."""
+        arguments = tensors_in(inputs)
+        passed = {id(part) for tensor in arguments for part, _ in _components(tensor, Layout())}
+
+        def trusted(tensor: tf.Tensor, index: int, derived: Value) -> Value:
+            if not isinstance(derived, Unknown) and isinstance(tensor, tf.Tensor):
+                return derived
+            varying = [t for t in arguments if not (is_declared and values.is_constant(self.value(t)))]
+            layout = self.layout_of(varying)
+            if layout is None:
+                return values.merged_unknown(map(self.value, arguments)) or derived
+            return _components(tensor, layout)[index][1]
+
+        for tensor in tensors_in(outputs):
+            rank = tensor.shape.rank
+            length = tensor.shape[0] if rank else None
+            if rank != 0 and (length is None or (self.batch_size and length % self.batch_size == 0)):
+                for index, (part, _) in enumerate(_components(tensor, Layout())):
+                    if id(part) not in passed:
+                        self.annotate(part, functools.partial(trusted, tensor, index))
