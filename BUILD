@@ -63,12 +63,19 @@ py_library(
 )
 
 py_library(
+    name = "step_analysis",
+    srcs = glob(["tfdist_ext/step_analysis/**/*.py"]),
+    deps = [":compat"],
+)
+
+py_library(
     name = "keras_seams",
     srcs = glob(["tfdist_ext/keras_seams/**/*.py"]),
     deps = [
         ":base",
         ":compat",
         ":data",
+        ":step_analysis",
     ],
 )
 
@@ -102,9 +109,13 @@ py_library(
 )
 
 py_library(
-    name = "step_analysis",
-    srcs = glob(["tfdist_ext/step_analysis/**/*.py"]),
-    deps = [":compat"],
+    name = "batch",
+    srcs = glob(["tfdist_ext/batch/**/*.py"]),
+    deps = [
+        ":compat",
+        ":keras_seams",
+        ":step_analysis",
+    ],
 )
 
 py_library(
@@ -196,6 +207,7 @@ py_library(
     data = ["tfdist_ext/py.typed"],
     deps = [
         ":base",
+        ":batch",
         ":checkpoint",
         ":cluster",
         ":collectives",

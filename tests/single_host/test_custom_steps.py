@@ -1,5 +1,6 @@
 """Custom steps: the fallback to one replica, declarations, `tfdist_ext.batch`, and unseeded random numbers."""
 
+import contextlib
 import itertools
 
 import keras
@@ -140,7 +141,7 @@ def test_batch_operations_in_a_custom_loop():
     def step(rows):
         with tf.GradientTape() as tape:
             tape.watch(rows)
-            loss = tf.reduce_prod(batch.gather(rows)) / 3
+            loss = tf.reduce_prod(batch.gather(rows)) * (tf.shape(rows)[0] / 2)
         return (
             batch.global_sum(rows, axis=0),
             batch.global_mean(rows),
@@ -179,7 +180,8 @@ def test_unseeded_noise_resumes_exactly(tmp_path):
         with oracle.mirrored(2).scope():
             model = analyzed.step(loss)
         state = TrainingState(model, regression())
-        with TrainingCheckpointManager(state, tmp_path / folder, save=EverySteps(2)) as checkpoints:
+        checkpoints = TrainingCheckpointManager(state, tmp_path / folder, save=EverySteps(2))
+        with contextlib.closing(checkpoints):
             model.fit(state.dataset, epochs=epochs, verbose=0, callbacks=[checkpoints.keras_callback()])
         return model.get_weights(), keras.random.normal(()).numpy()
 

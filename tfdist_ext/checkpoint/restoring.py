@@ -17,6 +17,7 @@ from absl import logging
 
 from tfdist_ext import errors, events
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
+from tfdist_ext.checkpoint.state import random_streams
 from tfdist_ext.checkpoint.state.skipped_parts import UNBUILT_METRICS, skipped_parts
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.stores.opening import AnyDirectory
@@ -233,8 +234,9 @@ class Restoring:
         own = index if index < workers else 0
         text = pathlib.Path(record.path, python_file(own)).read_bytes()
         python = decode_python(text)
-        variables = state.variables()
         prefix = os.path.join(record.path, SHARED)
+        random_streams.create_generators(object_graph.children_at(snapshot.saved_graph(prefix), "random"))
+        variables = state.variables()
 
         skipped, notes = skipped_parts(state, prefix)
         notes += snapshot.restore(

@@ -91,6 +91,20 @@ def verdict_without_exchange(
     return verdict
 
 
+def build_by_tracing(strategy: tf.distribute.Strategy, model: keras.Model, specs: Any) -> None:
+    """Builds the layers that only a custom `train_step` calls, as the first step does on one device."""
+
+    def trace() -> None:
+        try:
+            _Recording(Trace(), strategy, model, gradients_only=True).run(model.train_step, specs)
+        except Exception as error:  # The step raises it again when it runs.
+            logging.debug("Cannot build model `%s` from its `train_step`: %s", model.name, error)
+        with strategy.scope(), keras.StatelessScope():
+            pass  # Keras initializes deferred variables when such a scope ends.
+
+    replica_state.outside_of_everything(trace)
+
+
 def report(model: keras.Model, method: str, verdict: Verdict, num_replicas: int) -> None:
     """Records how a step runs, and warns if it is not data-parallel."""
     events.emit(
@@ -200,7 +214,7 @@ class _Recording(ResultNotes):
             stack.enter_context(replica_state.entered(replica))
             statistics = self._intercept(stack)
             with scope:
-                outputs = step(keras.tree.map_structure(trace.batch, specs))
+                outputs = compat.inlined(step)(keras.tree.map_structure(trace.batch, specs))
             leaves = [leaf for leaf in tf.nest.flatten(outputs) if tf.is_tensor(leaf)]
             self._outputs = [leaf for leaf in leaves if id(leaf) not in self.results]
             self._updates = {

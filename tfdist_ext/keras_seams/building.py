@@ -12,7 +12,7 @@ from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import batching, replica_state
+from tfdist_ext.keras_seams import analyzed_steps, batching, known_code, replica_state
 
 
 def build(model, strategy, specs) -> None:
@@ -26,6 +26,18 @@ def build(model, strategy, specs) -> None:
     Raises:
         Exception: What Keras says of a model that cannot be built.
     """
+    is_untrained = model.optimizer is not None and not model.optimizer.built
+    has_unbuilt_layers = not all(layer.built for layer in compat.layers_of(model, include_self=False))
+    if is_untrained and has_unbuilt_layers and not known_code.is_known(model.train_step):
+        # Layers that `call` reaches are built first, as usual; the optimizer must wait for the others.
+        with strategy.scope(), compat.replaced(model, optimizer=None):
+            try:
+                compat.build_symbolically(model, keras.tree.map_structure(batching.symbolic_rows, specs))
+            except Exception as error:
+                if isinstance(error.__context__, errors.TfdistError):
+                    raise error.__context__ from None
+        if not _parts_are_built(model):
+            analyzed_steps.build_by_tracing(strategy, model, keras.tree.map_structure(_spec, specs))
     with strategy.scope():
         try:
             compat.build_symbolically(model, keras.tree.map_structure(batching.symbolic_rows, specs))

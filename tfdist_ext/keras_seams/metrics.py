@@ -10,7 +10,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import batch_functions, pushed_losses, replica_state, whole_batch
+from tfdist_ext.keras_seams import batch_functions, loops, pushed_losses, replica_state, whole_batch
 from tfdist_ext.keras_seams.replica_state import ReplicaState
 from tfdist_ext.step_analysis import annotate, call_sites
 from tfdist_ext.step_analysis import trace as trace_lib
@@ -118,7 +118,8 @@ def update_sum(original: _Update, metric: keras.Metric, values: Any, sample_weig
         if replica is None or len(values.shape):
             return original(metric, values, sample_weight)
         if replica_state.distributed_replica() is None or not replica.weighs_total:
-            _note_number_of_a_push(replica, site, sample_weight, metric)
+            if loops.innermost() is not None:  # In a custom loop, every call adds its own scalar.
+                _note_number_of_a_push(replica, site, sample_weight, metric)
         elif not _is_sum(replica, site):
             values = replica_state.times(
                 _as_mean(replica, site, tf.cast(values, metric.dtype)), replica.share

@@ -109,7 +109,7 @@ def _all_gather(original):
 def _merge_call(original):
     def merge_call(self, merge_fn, args=(), kwargs=None):
         replica = replica_state.current_replica()
-        if not _ours.depth and _in_step(replica) and replica.pulled is None:
+        if not _ours.depth and replica is not None and _in_step(replica) and replica.pulled is None:
             raise NotImplementedError(
                 "`merge_call` was called in the step of a Keras model. What it computes has no gradient there, and "
                 "replicas without rows would take part. Use `all_reduce` or `all_gather` of the replica context."

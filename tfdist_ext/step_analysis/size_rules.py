@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import operator
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from tfdist_ext.step_analysis import values
 from tfdist_ext.step_analysis.node import Node, Rules, nonlinear
@@ -19,7 +19,7 @@ _COMPARISONS = {
     "Greater": operator.gt,
     "GreaterEqual": operator.ge,
 }
-_ARITHMETIC = {
+_ARITHMETIC: dict[str, Callable[[int, int], int | None]] = {
     "AddV2": operator.add,
     "Sub": operator.sub,
     "Mul": operator.mul,

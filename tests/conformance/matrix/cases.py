@@ -303,7 +303,7 @@ ANALYZED_STEPS = {
     "analyzed: assigns variable.value": Case(
         partial(analyzed.step, update=analyzed.assigns_value),
         train=fit,
-        serial=(MIRRORED, WORKERS),
+        serial=DIVIDING,
         ci=(ROUNDS,),
     ),
     "analyzed: variable in a compiled loss": Case(analyzed.variable_in_compiled_loss),

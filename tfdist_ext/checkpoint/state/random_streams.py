@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 import weakref
+from collections.abc import Container
 from typing import Any
 
 import numpy as np
@@ -65,6 +66,12 @@ def generators() -> dict[str, Any]:
         "keras_global_seed_generator": getattr(compat.keras_global_seed_generator(), "state", None),
     }
     return {name: generator for name, generator in found.items() if generator is not None}
+
+
+def create_generators(names: Container[str]) -> None:
+    """Creates Keras' global generator if a checkpoint has it; a resumed program may not have used it yet."""
+    if "keras_global_seed_generator" in names:
+        compat.KerasSeedModule.global_seed_generator()
 
 
 def stateful_operations(function) -> list[str]:

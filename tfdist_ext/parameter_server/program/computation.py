@@ -328,7 +328,9 @@ class WorkerComputation:
         return [times, *(t.count for t in counted), *outputs, *kept], traced
 
     def _step_on(self, data, arguments):
-        return self._step(keras.tree.map_structure(batches.none_for_optional, data), *arguments)
+        return compat.inlined(self._step)(
+            keras.tree.map_structure(batches.none_for_optional, data), *arguments
+        )
 
     @property
     def layout(self) -> PushLayout:

@@ -33,7 +33,7 @@ class PredictStep(DistributedStep):
 
     def python_step(self, data):
         """The model's own `predict_step`."""
-        return self.model.predict_step(data)
+        return compat.inlined(self.model.predict_step)(data)
 
     def run_distributed(self, strategy, args):
         """Returns the outputs of the global batch, on every worker."""

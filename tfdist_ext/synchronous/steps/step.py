@@ -261,7 +261,7 @@ class TrainStep(_Step):
 
     def python_step(self, data):
         """The model's own `train_step`."""
-        return self.model.train_step(data)
+        return compat.inlined(self.model.train_step)(data)
 
     @property
     def _optimizer(self):
@@ -277,7 +277,7 @@ class TestStep(_Step):
 
     def python_step(self, data):
         """The model's own `test_step`."""
-        return self.model.test_step(data)
+        return compat.inlined(self.model.test_step)(data)
 
 
 def _mask_sparse(replica, tensors):

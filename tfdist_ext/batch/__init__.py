@@ -113,7 +113,7 @@ def gather(tensors: Any) -> Any:
     Runs on: every replica, outside of `tf.cond` and `tf.while_loop`.
 
     In a Keras step, compute the loss on the result exactly as on one device. In a custom loop the replicas' gradients
-    are summed, so divide a loss that you reduce yourself by `strategy.num_replicas_in_sync`.
+    are summed, so multiply it by `local_batch_size / global_batch_size`, unless it is a Keras loss that averages.
 
     Args:
         tensors: A dense tensor `[local_batch_size, ...]`, or a nested structure of them.
