@@ -123,7 +123,7 @@ def fit_with_difference(kind):
         vocabulary = [2, 1] if differs("vocabulary") else [1, 2]
         lookup = keras.layers.IntegerLookup(vocabulary=vocabulary, name="ids")
         hidden = normalization(inputs) + keras.ops.cast(lookup(keras.ops.cast(inputs, "int64")), "float32")
-        hidden = keras.ops.reshape(hidden, (-1, 1))
+        hidden = keras.ops.reshape(hidden * (1.0 + differs("constant")), (-1, 1))
         scale = Scale(1.0 + differs("custom layer"))
         scale.table = tf.lookup.experimental.MutableHashTable(tf.int64, tf.int64, 0)
         scale.buckets = keras.layers.Discretization(num_bins=2, name="buckets")
@@ -131,7 +131,7 @@ def fit_with_difference(kind):
         dense = keras.layers.Dense(
             1, name="head", kernel_regularizer=keras.regularizers.L2(differs("penalty"))
         )
-        model = keras.Model(inputs, dense(scale(hidden * (1.0 + differs("constant")))))
+        model = keras.Model(inputs, dense(scale(hidden)))
         rate = keras.optimizers.schedules.CosineDecay(0.1, 10 + rank) if kind == "schedule" else 0.1
         optimizer = keras.optimizers.SGD(rate, momentum=0.9 if differs("momentum") else 0.5, name="SGD")
         model.compile(optimizer, keras.losses.Huber(1.0 + differs("loss")))

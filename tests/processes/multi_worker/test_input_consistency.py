@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.processes.multi_worker.agreement import facts_of, linear_model, make_strategy
+from tests.processes.multi_worker.agreement import facts_of, linear_model, make_strategy, train
+from tests.single_host import oracle
 from tests.single_host.test_input import fit_endless_py_dataset
 from tfdist_ext import errors
 
@@ -110,3 +111,23 @@ def fit_py_dataset():
 
 def test_a_threaded_py_dataset_is_not_read_between_epochs(worker_pool):
     assert worker_pool.run(fit_py_dataset) == [([0.5, 2.5, 4.5], 6)] * 2
+
+
+def fit_on_two_batch_sizes(distributed):
+    def make():
+        context, queries = keras.Input((3,)), keras.Input((3,))
+        outputs = keras.layers.Dense(1, dtype="float64")(queries - keras.ops.mean(context, axis=0))
+        model = keras.Model((context, queries), outputs)
+        model.compile("sgd", "mse", metrics=["mae"])
+        return model
+
+    examples = Dataset.from_tensor_slices(np.random.default_rng(0).normal(size=(12, 3)))
+    data = Dataset.zip(examples.batch(3), examples.batch(5))
+    return train(distributed, make, data.map(lambda context, queries: ((context, queries), queries[:, :1])))
+
+
+@pytest.mark.full
+def test_a_compiled_loss_on_batches_of_two_sizes_equals_one_device(worker_pool):
+    (expected,) = worker_pool.run(fit_on_two_batch_sizes, num_workers=1, distributed=False)
+    for actual in worker_pool.run(fit_on_two_batch_sizes, distributed=True):
+        oracle.assert_same_run(actual, expected)
