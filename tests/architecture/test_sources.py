@@ -74,7 +74,8 @@ def foreign_private_attributes(tree):
 # package have is in `contracts.py`, and asked for by its class.
 OF_OTHERS = frozenset(
     """
-    __array__ __file__ __get__ __module__ __name__ __set__ __version__ _embeddings _iterations _value cluster_spec config device
+    __array__ __file__ __get__ __module__ __name__ __set__ __version__ _embeddings _iterations _value
+    cluster_spec config device
     distribute_strategy dtype environment experimental_replication_mode get_concrete_function graph inputs iterations
     message metrics momentum name numpy operations optimizer overwrite_with_gradient path pos ps1 python_function
     quantization_mode rpc_layer rule sched_getaffinity shape state state_dict stateful stop_training
