@@ -103,6 +103,9 @@ class Scale(keras.Layer):
         self.multiplier, self.rank, self.log_dir = factor, rank, log_dir
         self.num_calls, self.last_input = 0, None
 
+    def compute_output_shape(self, input_shape):
+        return input_shape[0], 1
+
     def call(self, inputs):
         self.num_calls += 1
         self.last_input = inputs
@@ -123,7 +126,7 @@ def fit_with_difference(kind):
         vocabulary = [2, 1] if differs("vocabulary") else [1, 2]
         lookup = keras.layers.IntegerLookup(vocabulary=vocabulary, name="ids")
         hidden = normalization(inputs) + keras.ops.cast(lookup(keras.ops.cast(inputs, "int64")), "float32")
-        hidden = keras.ops.reshape(hidden * (1.0 + differs("constant")), (-1, 1))
+        hidden = hidden * (1.0 + differs("constant"))
         scale = Scale(1.0 + differs("custom layer"))
         scale.table = tf.lookup.experimental.MutableHashTable(tf.int64, tf.int64, 0)
         scale.buckets = keras.layers.Discretization(num_bins=2, name="buckets")
