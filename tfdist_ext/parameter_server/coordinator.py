@@ -13,11 +13,13 @@ from typing import Any
 import tensorflow as tf
 from absl import logging
 
+from tfdist_ext import compat
 from tfdist_ext.contracts import position_of
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 from tfdist_ext.parameter_server.drivers import new_driver, training_options, use_driver
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
+from tfdist_ext.parameter_server.program.undivided import why_whole
 from tfdist_ext.parameter_server.scheduled_call import ScheduledCall
 
 _MANY_TRACES = 5
@@ -257,10 +259,7 @@ class ClusterCoordinator:
     def _start(self, fn, call: ScheduledCall) -> None:
         program = self._programs.get(call.key)
         if program is None:
-            program = self._programs[call.key] = TrainProgram.of_function(
-                self.strategy, call.step(_NextOnly), call.iterator.data.element_spec,
-                argument_specs=call.input_specs, **training_options(self.strategy),
-            )  # fmt: skip
+            program = self._programs[call.key] = self._program_for(call)
             self._say_traces(fn)
         if fn not in self._drivers:
             self._drivers[fn] = new_driver(self.strategy, program, 0)
@@ -269,6 +268,32 @@ class ClusterCoordinator:
         use_driver(self.strategy, self._driver)
         self._running = call
         self._driver.begin(call.iterator.data, 0)
+
+    def _program_for(self, call: ScheduledCall) -> TrainProgram:
+        step = call.step(_NextOnly)
+
+        def traced(function: Callable[..., Any]) -> TrainProgram:
+            spec, options = call.iterator.data.element_spec, training_options(self.strategy)
+            return TrainProgram.of_function(
+                self.strategy, function, spec, argument_specs=call.input_specs, **options
+            )
+
+        def direct_step(*args: Any) -> Any:
+            with compat.replaced(self.strategy.extended, bypasses_policy=True):
+                return step(*args)
+
+        try:
+            return traced(step)
+        except Exception as error:
+            if (reason := why_whole(error)) is None:
+                raise
+        program = traced(direct_step)
+        logging.warning(
+            "`strategy.run` updates variables directly in this step, so the update policy does not apply and results "
+            "are those of asynchronous training. %s",
+            reason,
+        )
+        return program
 
     def _say_traces(self, fn) -> None:
         number = sum(key[0] is fn for key in self._programs)

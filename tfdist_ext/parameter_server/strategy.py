@@ -80,8 +80,11 @@ class ParameterServerExtended(compat.ParameterServerExtended):
         """Number of workers of the cluster."""
         return self._num_workers
 
+    # True while a scheduled step is traced whose updates cannot be deferred.
+    bypasses_policy = False
+
     def _call_for_each_replica(self, fn, args, kwargs):
-        if replica_state.current_replica() is None:
+        if replica_state.current_replica() is None or self.bypasses_policy:
             return super()._call_for_each_replica(fn, args, kwargs)
         # TensorFlow would call `fn` on a new thread, where its gradients bypass the update policy.
         with tf.distribute.ReplicaContext(self._container_strategy(), replica_id_in_sync_group=0):
