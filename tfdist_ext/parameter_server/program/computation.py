@@ -214,15 +214,14 @@ class WorkerComputation:
             return needs or bool(found.other_metrics)
         if needs:
             raise NotImplementedError(
-                f"{found.needs_others} no mean and no sum over the rows of a batch (or a mixture of them), so that "
-                "each push of a step of `Synchronous` depends on the rows of the others. That needs pushes of the "
-                "present version: use `max_staleness=0`, or a policy that applies one batch at a time, as "
-                "`BoundedStaleness`."
+                f"{found.needs_others} not decomposable over examples, so the pushes of a `Synchronous` round depend "
+                "on each other and must use the same variables. Set `max_staleness=0`, or use a policy that applies "
+                "one batch at a time, such as `BoundedStaleness`."
             )
         if found.other_metrics:
             logging.warning(
-                "The metrics %s are no mean and no sum over the rows of a batch: with `max_staleness` the mean over "
-                "the batches of a step is shown.",
+                "The metrics %s do not decompose over examples. With `max_staleness > 0` their mean over the batches "
+                "of a round is logged. Training is not affected.",
                 found.other_metrics,
             )
         return False
