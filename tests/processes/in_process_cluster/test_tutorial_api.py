@@ -68,6 +68,32 @@ def connect(cluster):
     return tfdist_ext.ParameterServerStrategy(resolver, update_policy=tfdist_ext.Synchronous())
 
 
+def apply_twice(cluster):
+    strategy = connect(cluster)
+    with strategy.scope():
+        weight, optimizer, count = keras.Variable(8.0), keras.optimizers.SGD(0.5), keras.metrics.Sum()
+        optimizer.build([weight])
+
+    def halve_twice():
+        for _ in range(2):
+            optimizer.apply([1.0 * weight], [weight])
+
+    def step(batches):
+        strategy.run(halve_twice)
+        count.update_state(tf.size(next(batches)))
+
+    coordinator = tfdist_ext.ClusterCoordinator(strategy)
+    batches = iter(coordinator.create_per_worker_dataset(tf.data.Dataset.from_tensors([1.0, 1.0]).repeat()))
+    coordinator.schedule(step, args=(batches,))
+    coordinator.join()
+    return float(weight.numpy()), int(optimizer.iterations.numpy()), float(count.result())
+
+
+def test_a_step_that_cannot_follow_the_policy_updates_directly(chief):
+    weight, iterations, count = chief(apply_twice)
+    assert weight <= 2.0 and (iterations, count) == (4, 4.0)
+
+
 def mean_worker_index(cluster):
     def indices():
         return tf.data.Dataset.from_tensors(

@@ -13,6 +13,8 @@ from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
 LOOK_AROUND_SECONDS = 0.5
 _SAY_WAITING_AFTER_SECONDS = 5.0
 _SAY_AGAIN_SECONDS = 30.0
+# A healthy first step can take this long, because workers optimize its graph.
+_SLOW_STEP_SECONDS = 60.0
 
 
 class Waiting:
@@ -42,7 +44,8 @@ class Waiting:
             WorkersLostError: It has lasted too long.
         """
         now = time.monotonic()
-        if now > self._says:
+        is_suspicious = self._threads.missing() or now - self._started > _SLOW_STEP_SECONDS
+        if now > self._says and is_suspicious:
             self._says = now + _SAY_AGAIN_SECONDS
             logging.warning("%s for %.0f s. %s", self._what, now - self._started, self._sentence())
         if now - self._started < self._patience_seconds:
@@ -53,8 +56,8 @@ class Waiting:
             silent.step = step
             raise silent
         raise errors.WorkersLostError(
-            f"{self._what} for {now - self._started:.0f} s. {self._sentence()} Start the missing workers again, or see "
-            "why those that are there do not finish what they compute.",
+            f"{self._what} for {now - self._started:.0f} s. {self._sentence()} Restart the missing workers, or check "
+            "the logs of the running ones.",
             tasks=self._threads.missing(),
             step=step,
         )

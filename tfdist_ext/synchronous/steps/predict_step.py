@@ -105,7 +105,7 @@ class PredictStep(DistributedStep):
             tensors = run(
                 data if verdict.needs_whole_batch else step_batches.rows_or_zeros(replica.has_rows, data)
             )
-            count = rows[replica.index]
+            count = tf.where(replica.has_rows, tf.int32.max, 0)
             return [tensor[:count] for tensor in tensors[: len(specs)]] + tensors[len(specs) :]
         has_rows, replica.has_rows = replica.has_rows, None
 
