@@ -1,6 +1,5 @@
 """Custom steps: the fallback to one replica, declarations, `tfdist_ext.batch`, and unseeded random numbers."""
 
-import contextlib
 import itertools
 
 import keras
@@ -181,8 +180,7 @@ def test_unseeded_noise_resumes_exactly(tmp_path):
             model = analyzed.step(loss)
         state = TrainingState(model, regression())
         checkpoints = TrainingCheckpointManager(state, tmp_path / folder, save=EverySteps(2))
-        with contextlib.closing(checkpoints):
-            model.fit(state.dataset, epochs=epochs, verbose=0, callbacks=[checkpoints.keras_callback()])
+        model.fit(state.dataset, epochs=epochs, verbose=0, callbacks=[checkpoints.keras_callback()])
         return model.get_weights(), keras.random.normal(()).numpy()
 
     train("resumed", 1)

@@ -52,7 +52,10 @@ def update_mean_of_function(
         kind, verdict = batch_functions.classify(metric, function, [y_true, y_pred])
         if trace_lib.current():
             with annotating_update(metric, site, arguments, kind), compat.replaced(replica, is_whole=True):
-                return original(metric, *arguments)
+                try:
+                    return original(metric, *arguments)
+                except ValueError:  # Keras weights a scalar only if the batch size is statically 1.
+                    return keras.metrics.Mean.update_state(metric, function(y_true, y_pred))
         if replica.share is None:
             if kind is Kind.NEITHER:
                 replica.other_metrics.append(metric.name)

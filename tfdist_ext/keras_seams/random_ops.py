@@ -35,7 +35,7 @@ def report_stateful(graph, model_name: str) -> list[str]:
     names = compat.stateful_random_operations(graph)
     if names:
         logging.warning(
-            "Model `%s` uses stateful `tf.random` operations (%s), so results are not reproducible after a resume or "
+            "Model `%s` uses stateful tf.random operations (%s), so results are not reproducible after a resume or "
             "with another number of workers. Use `keras.random` with a `keras.random.SeedGenerator`.",
             model_name,
             ", ".join(names[:5]),

@@ -112,8 +112,11 @@ class _Step(DistributedStep):
 
         def follow(verdict: Verdict) -> Verdict:
             analyzed_steps.report(self.model, self._method, verdict, strategy.num_replicas_in_sync)
-            self._in_place |= verdict.applies_in_place
-            self._masked |= self._in_place or verdict.communicates or verdict.writes_variables
+            if verdict.applies_in_place and not self._in_place:
+                self._apply_in_place(
+                    "it uses updated variables, or an optimizer that is not the compiled optimizer, or one twice"
+                )
+            self._masked |= verdict.communicates or verdict.writes_variables
             self._verdicts[repr(specs)] = verdict
             return verdict
 
@@ -144,13 +147,11 @@ class _Step(DistributedStep):
             except MetricsWereMade:
                 continue
             except NeedsInPlace as reason:
-                self._masked = self._in_place = True
-                logging.info(
-                    "`%s` of model `%s` is applied in place because %s. Results are the same; nothing overlaps.",
-                    "train_step",
-                    self.model.name,
-                    reason,
-                )
+                self._apply_in_place(str(reason))
+
+    def _apply_in_place(self, reason: str) -> None:
+        self._masked = self._in_place = True
+        logging.info("Gradients of model `%s` are applied in place because %s.", self.model.name, reason)
 
     def _compute_once(self, strategy, data, rows, may_be_empty):
         plans: dict = {}
