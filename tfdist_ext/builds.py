@@ -10,8 +10,8 @@ import importlib.metadata
 import importlib.util
 
 MISSING = (
-    "TensorFlow is not installed. Install the build for this machine: `pip install 'tfdist_ext[cpu]'`, "
-    "`'tfdist_ext[cuda]'` or `'tfdist_ext[tpu]'`."
+    "TensorFlow is not installed. Install the build for this machine from your checkout: `pip install "
+    "'/path/to/tfdist_ext[cpu]'`, or use the extra `cuda` or `tpu`."
 )
 
 

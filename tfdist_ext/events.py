@@ -71,4 +71,4 @@ def emit(name: str, /, **fields: Any) -> None:
             # Imported here: the stream itself costs nothing while nobody fails.
             from absl import logging
 
-            logging.exception("A listener of the event %r failed; training goes on.", name)
+            logging.exception("A listener of the event %r failed; training continues.", name)

@@ -2,7 +2,7 @@
 
 # Place or None for both, a part of the test's name, a part of its error, the reason.
 KNOWN = (
-    (None, "::", "was made outside the scope", "It makes its model before the scope is entered: refused by name."),
+    (None, "::", "was created outside the scope", "It makes its model before the scope is entered: refused by name."),
     (None, "CircleTest", "pop from empty list", "It clears Keras' session, and with it TensorFlow's scopes."),
     (
         "mirrored",

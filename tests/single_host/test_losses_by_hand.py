@@ -164,7 +164,7 @@ def test_metrics_of_masked_and_weighted_rows_that_depend_on_others(metric, batch
 def test_a_number_for_a_batch_of_weighted_rows_is_refused_as_by_keras():
     with pytest.raises(ValueError):  # Shapes that do not fit.
         logs_of_masked_rows(None, root_of_mean, 4, weighted=True)
-    with pytest.raises(tf.errors.InvalidArgumentError, match="Return a value for each row"):
+    with pytest.raises(tf.errors.InvalidArgumentError, match="Return a value per example"):
         logs_of_masked_rows(oracle.mirrored(2), root_of_mean, 4, weighted=True)
 
 
@@ -202,7 +202,7 @@ def test_a_layer_that_assigns_what_is_trained_is_refused():
 
 def test_a_model_of_another_scope_is_refused_with_the_fix():
     model = compiled("mse")
-    with oracle.mirrored(2).scope(), pytest.raises(ValueError, match="made outside the scope"):
+    with oracle.mirrored(2).scope(), pytest.raises(ValueError, match="created outside the scope"):
         model.fit(oracle.batched(oracle.regression_data(rows=8), 4), verbose=0)
 
 

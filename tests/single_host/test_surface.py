@@ -247,14 +247,16 @@ def test_h24_scopes_of_others_are_named():
     unscoped = keras.Sequential([keras.Input((3,)), layers.Dense(1)])
     with (
         strategy.scope(),
-        pytest.raises(ValueError, match="made outside the scope of the `MirroredStrategy`"),
+        pytest.raises(ValueError, match="created outside the scope of the `MirroredStrategy`"),
     ):
         unscoped.compile("sgd", "mse")
     with other.scope():
         metric = keras.metrics.MeanAbsoluteError()
     with strategy.scope():
         late = keras.Sequential([keras.Input((3,)), layers.Dense(1)])
-        with pytest.raises(ValueError, match="metric `mean_absolute_error` was made in the scope of another"):
+        with pytest.raises(
+            ValueError, match="metric `mean_absolute_error` was created in the scope of another"
+        ):
             late.compile("sgd", "mse", metrics=[metric])
 
 

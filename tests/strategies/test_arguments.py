@@ -32,10 +32,10 @@ def test_a_policy_that_cannot_work_is_refused_by_the_constructor(policy, message
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({}, "`fetch_every_steps=1` it keeps none"),
+        ({}, "`fetch_every_steps=1` disables that cache"),
         (
             {"fetch_every_steps": 2, "update_policy": tfdist_ext.BoundedStaleness(4, late="merge")},
-            "their mean would be too short",
+            "consecutive pushes would shrink the update",
         ),
         (
             {"fetch_every_steps": 2, "transfer_dtype": "bfloat16"},
@@ -43,11 +43,11 @@ def test_a_policy_that_cannot_work_is_refused_by_the_constructor(policy, message
         ),
         (
             {"fetch_every_steps": 2, "warm_start_steps": -1},
-            "`warm_start_steps` must be a number of steps from 0",
+            "`warm_start_steps` must be a number of steps of at least 0",
         ),
         (
             {"update_policy": tfdist_ext.Synchronous(), "warm_start_steps": 5},
-            "under Synchronous there are none",
+            "does not apply to Synchronous",
         ),
     ],
 )

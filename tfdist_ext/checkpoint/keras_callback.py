@@ -99,7 +99,8 @@ class CheckpointCallback(keras.callbacks.Callback):
         if fit < python["fit"] or python["stopped"]:
             if python["stopped"] and fit == python["fit"] and (reason := weights_not_finite(self.model)):
                 logging.warning(
-                    "The run that saved step %d was stopped, and %s: that is no result. Remove %s to go on before it.",
+                    "The run that saved step %d was stopped, and %s: the restored model is unusable. Remove %s to "
+                    "resume from an earlier checkpoint.",
                     python["step"],
                     reason,
                     restored.path,
@@ -183,7 +184,8 @@ class CheckpointCallback(keras.callbacks.Callback):
         if missing and not self._has_warned:
             self._has_warned = True
             logging.warning(
-                "`BestN` ranks by %s, which this epoch did not log: it is not among the best. Logged are %s.",
+                "`BestN` ranks by %s, which this epoch did not log: this checkpoint cannot be kept as one of the "
+                "best. Use one of the logged metrics: %s.",
                 " and ".join(missing),
                 ", ".join(logs) or "no metrics",
             )
@@ -205,14 +207,14 @@ def _applied(model) -> int | None:
 def _require_same_model(state, model) -> None:
     if state.model is not model:
         raise ValueError(
-            "The callback's TrainingState is of another model than the one that `fit` trains. Make it with "
-            "`TrainingState(model=model, dataset=...)`."
+            "The callback's TrainingState belongs to a different model than the one that `fit` trains. Create it "
+            "with `TrainingState(model=model, dataset=...)`."
         )
 
 
 def _require_dataset(state) -> None:
     if state.position is None:
         raise ValueError(
-            "`fit` cannot go on within an epoch without knowing what it read. Give the dataset to TrainingState and "
+            "`fit` cannot resume within an epoch without the input position. Pass the dataset to TrainingState and "
             "`state.dataset` to `fit`."
         )

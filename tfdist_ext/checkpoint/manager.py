@@ -293,7 +293,7 @@ class TrainingCheckpointManager:
         return self._stop is not None and (self._stop.received or elsewhere)
 
     def _save_and_exit(self, metrics) -> None:
-        logging.warning("Saving step %d and ending: SIGTERM.", self.state.step)
+        logging.warning("Received SIGTERM: saving step %d and exiting.", self.state.step)
         if self._stop is not None:
             self._stop.stop_listening()
         self._save(metrics, waits=True)

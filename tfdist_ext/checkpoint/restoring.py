@@ -174,14 +174,15 @@ class Restoring:
     def _nothing_left(self, step: int | None) -> str | None:
         if step is not None and not self._problems:
             steps = [record.step for record in self._directory.records()]
-            return f"There is no checkpoint of step {step} in {self._directory.path}; there are those of {steps}."
+            return (
+                f"There is no checkpoint of step {step} in {self._directory.path}; available steps: {steps}."
+            )
         if not self._problems:
             return None
         return (
             f"None of the checkpoints in {self._directory.path} is intact:\n  "
             + "\n  ".join(self._problems)
-            + "\n"
-            "Name another directory, or move this one away to train from the beginning."
+            + "\nChoose another directory, or move this one away to train from the beginning."
         )
 
     def _pass_over(self, record: CheckpointRecord, problem: str) -> None:
@@ -190,7 +191,7 @@ class Restoring:
             self._has_vanished = True  # Training goes on elsewhere, and there is a newer one.
             return
         self._problems.append(f"{path}: {problem}")
-        logging.warning("Checkpoint %s is passed over: %s", path, problem)
+        logging.warning("Skipping unusable checkpoint %s: %s", path, problem)
         events.emit("checkpoint_passed_over", path=path, reason=problem, problem=problem)
 
     def _local_record(self, proposal, record: CheckpointRecord | None) -> CheckpointRecord:

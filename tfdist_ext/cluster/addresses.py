@@ -16,9 +16,10 @@ from absl import logging
 from tfdist_ext.errors import ClusterSpecError
 
 SERVERS_LISTEN_EVERYWHERE = (
-    "TensorFlow's servers, which carry parameter-server training, listen on every interface of the machine whatever "
-    "address is given, without authentication or encryption: whoever reaches a port can run code there. Close the "
-    "ports to other machines (a firewall, or a container that publishes none), or run on a trusted network only."
+    "TensorFlow's servers, which carry parameter-server training, listen on every interface of the machine "
+    "whatever address is given, without authentication or encryption: anyone who can reach a port can run code "
+    "there. Close the ports to other machines (a firewall, or a container that publishes none), or run on a "
+    "trusted network only."
 )
 _SCHEME = re.compile(r"^([A-Za-z][A-Za-z0-9+.-]*)://(.*)$")
 _HOST = re.compile(r"^[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9_])?\.?$")
@@ -41,7 +42,7 @@ def split_address(address: str) -> tuple[str, int]:
         ('::1', 2222)
     """
     if not isinstance(address, str):
-        raise ClusterSpecError(f"An address must be a text such as '127.0.0.1:2222'; received {address!r}.")
+        raise ClusterSpecError(f"An address must be a string such as '127.0.0.1:2222'; received {address!r}.")
     _refuse_decoration(address)
     host, colon, port = address.rpartition(":")
     if not colon or address.endswith("]"):
@@ -113,12 +114,12 @@ def words_if_elsewhere(address: str) -> str:
     try:
         found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
     except OSError as error:
-        return f" This task itself is said to be at {host}, which cannot be looked up here ({error})."
+        return f" This task is configured with the host {host}, which cannot be resolved here ({error})."
     for family, kind, protocol, _, place in found:
         with socket.socket(family, kind, protocol) as attempt, contextlib.suppress(OSError):
             attempt.bind(place)
             return ""
-    return f" This task itself is said to be at {host}, which is no address of this machine."
+    return f" This task is configured with the host {host}, which is not an address of this machine."
 
 
 def _refuse_decoration(address: str) -> None:
@@ -142,7 +143,7 @@ def _checked_host(host: str, address: str) -> str:
             ipaddress.IPv6Address(host[1:-1].split("%")[0])
         except ValueError:
             raise ClusterSpecError(
-                f"Address {address!r} has brackets, but {host[1:-1]!r} is no IPv6 address."
+                f"Address {address!r} has brackets, but {host[1:-1]!r} is not a valid IPv6 address."
             ) from None
         return host[1:-1]
     if ":" in host:
@@ -152,7 +153,7 @@ def _checked_host(host: str, address: str) -> str:
     if not host:
         raise ClusterSpecError(f"Address {address!r} has no host. Write for instance '127.0.0.1{address}'.")
     if not _HOST.match(host):
-        raise ClusterSpecError(f"Address {address!r} has the host {host!r}, which is no host name.")
+        raise ClusterSpecError(f"Address {address!r} has the host {host!r}, which is not a valid host name.")
     return host
 
 

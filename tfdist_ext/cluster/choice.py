@@ -94,7 +94,9 @@ def _on_this_host(surroundings: Surroundings, cluster: ClusterSpecification | No
     alone = "TF_CONFIG is unset"
     if cluster is not None:
         evaluates = cluster.task.type == "evaluator"
-        alone = "an evaluator trains with nobody" if evaluates else "TF_CONFIG names one task only"
+        alone = (
+            "an evaluator does not take part in training" if evaluates else "TF_CONFIG names one task only"
+        )
     number = surroundings.num_gpus or surroundings.num_cpus
     if number > 1:
         seen = "this process sees them" if surroundings.num_gpus else "the program made them"

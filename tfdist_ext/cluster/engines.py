@@ -49,11 +49,11 @@ def _running(environ: Mapping[str, str] | None) -> Iterator[str]:
 
 def _kubernetes(environ: Mapping[str, str] | None) -> Engine:
     if environment_lib.tf_config(environ):
-        return Engine("Kubernetes", "This is a pod of Kubernetes, and TF_CONFIG says which task it is.")
+        return Engine("Kubernetes", "Running in a Kubernetes pod; TF_CONFIG identifies the task.")
     return Engine(
         "Kubernetes",
-        "This is a pod of Kubernetes that knows of no others: TF_CONFIG is not set. `tfdist-ext manifest kubernetes` "
-        "prints a job whose pods have it.",
+        "Running in a Kubernetes pod without a cluster: TF_CONFIG is not set. `tfdist-ext manifest kubernetes` "
+        "generates a job that sets it.",
     )
 
 
@@ -81,11 +81,11 @@ def _is_step(environ: Mapping[str, str] | None) -> bool:
 
 def _ray(environ: Mapping[str, str] | None) -> Engine:
     if environment_lib.tf_config(environ):
-        return Engine("Ray", "This is a process of Ray, and TF_CONFIG says which task it is.")
+        return Engine("Ray", "Running in a Ray process; TF_CONFIG identifies the task.")
     return Engine(
         "Ray",
-        "This is a process of Ray that knows of no others: TF_CONFIG is not set. `tfdist_ext.launch.ray.run` starts "
-        "tasks that have it.",
+        "Running in a Ray process without a cluster: TF_CONFIG is not set. `tfdist_ext.launch.ray.run` sets it for "
+        "each task.",
     )
 
 

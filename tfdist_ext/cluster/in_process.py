@@ -148,4 +148,4 @@ def _start(shape: _Shape) -> _Running:
 def _check_at_least(least: int, **arguments: int) -> None:
     for name, value in arguments.items():
         if not isinstance(value, int) or isinstance(value, bool) or value < least:
-            raise ValueError(f"Argument `{name}` must be a number from {least}; received {value!r}.")
+            raise ValueError(f"Argument `{name}` must be an integer of at least {least}; received {value!r}.")

@@ -28,14 +28,14 @@ _STRUCTURAL = frozenset(["protocol_version", "world_size"])
 
 _FIXES = {
     "protocol_version": "Install the same version of tfdist_ext on every machine.",
-    "world_size": "Give every task the same `cluster` in TF_CONFIG, and start them all again.",
-    "rank": "Give every task an index of its own in TF_CONFIG.",
-    "task": "Give every task an index of its own in TF_CONFIG.",
+    "world_size": "Give every task the same `cluster` in TF_CONFIG, and restart all tasks.",
+    "rank": "Give every task a unique index in TF_CONFIG.",
+    "task": "Give every task a unique index in TF_CONFIG.",
     "tfdist_ext_version": "Install the same version of tfdist_ext on every machine.",
     "tensorflow_version": "Install the same version of TensorFlow on every machine.",
     "keras_version": "Install the same version of Keras on every machine.",
     "python_version": "Use the same minor version of Python on every machine.",
-    "main_script_sha256": "Copy the same training script to every machine, and start all tasks again.",
+    "main_script_sha256": "Copy the same training script to every machine, and restart all tasks.",
     "seed": "Call `keras.utils.set_random_seed` with the same number in every task.",
     "keras_floatx": "Call `keras.config.set_floatx` with the same value in every task.",
     "keras_backend": "Set KERAS_BACKEND to the same value in every task.",

@@ -84,7 +84,7 @@ class ReadinessProbe:
         nobody = ", ".join(self.names())
         return StartupTimeoutError(
             f"After {self.waited_seconds(now):.1f} s nothing listens at the address of {nobody}. Start "
-            f"{'it' if len(self.missing) == 1 else 'them'}, see whether it failed at its start, or correct the "
+            f"{'it' if len(self.missing) == 1 else 'them'}, check for a failure at startup, or correct the "
             "addresses in TF_CONFIG.",
             missing=self.names(),
             waited_seconds=self.waited_seconds(now),
@@ -134,8 +134,8 @@ class Listening(enum.Enum):
     """What a connection to an address comes to."""
 
     ACCEPTED = "something listens there"
-    REFUSED = "the machine is there, and nothing listens"
-    SILENT = "no answer: the machine or the way to it is down"
+    REFUSED = "the host is reachable, but nothing listens on the port"
+    SILENT = "no answer: the host or the network is down"
 
 
 def how_it_listens(address: str, timeout_seconds: float = _PROBE_SECONDS) -> Listening:

@@ -106,7 +106,7 @@ def _from_tf_resolver(resolver: Any, may_coordinate: bool = False) -> ClusterSpe
     if not callable(getattr(resolver, "cluster_spec", None)):
         raise TypeError(
             "Argument `cluster_resolver` must be a tf.distribute.cluster_resolver.ClusterResolver or a "
-            f"tfdist_ext.cluster.ClusterSpecification; received {resolver!r}. For a TF_CONFIG text, use "
+            f"tfdist_ext.cluster.ClusterSpecification; received {resolver!r}. For a TF_CONFIG string, use "
             "tfdist_ext.cluster.from_tf_config."
         )
     from tfdist_ext import compat
@@ -117,8 +117,8 @@ def _from_tf_resolver(resolver: Any, may_coordinate: bool = False) -> ClusterSpe
         jobs = resolver.cluster_spec().as_dict()
     except (ArithmeticError, LookupError, OSError, RuntimeError, TypeError, ValueError) as error:
         raise ClusterSpecError(
-            f"The {type(resolver).__name__} cannot say which tasks there are: {type(error).__name__}: {error}. Check "
-            "the environment that it reads, or set TF_CONFIG in its place."
+            f"The {type(resolver).__name__} failed to list the cluster's tasks: {type(error).__name__}: {error}. "
+            "Check the environment that it reads, or set TF_CONFIG instead."
         ) from None
     config: dict[str, Any] = {
         "cluster": jobs,

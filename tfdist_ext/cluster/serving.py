@@ -145,19 +145,20 @@ class ChiefWatch:
         if self._notice is not None:
             return None if alive and now < self._linger_until else self._ending_after(self._notice)
         if self._is_asked_to_stop and not alive:
-            return Ending(ServingExit.STOPPED, f"SIGTERM, and {self._chief} is not there")
+            return Ending(ServingExit.STOPPED, f"SIGTERM, and {self._chief} is unreachable")
         if self._last_seen is None:
             return self._ending_of_nobody(now - self._started)
         gone = now - self._last_seen
         if gone < (self._silence_timeout_seconds if is_silent else self._chief_timeout_seconds):
             return None
         why = (
-            "its machine, or the way to it, does not answer (startup_timeout_seconds)"
+            "its host is unreachable (startup_timeout_seconds)"
             if is_silent
             else "it was killed, or this task cannot reach it any more"
         )
         return Ending(
-            ServingExit.CHIEF_LOST, f"{self._chief} has been gone for {gone:.0f} s and said no notice: {why}"
+            ServingExit.CHIEF_LOST,
+            f"{self._chief} has been gone for {gone:.0f} s without a shutdown notice: {why}",
         )
 
     def words(self, now: float) -> str | None:
@@ -186,7 +187,7 @@ class ChiefWatch:
             return None
         return Ending(
             ServingExit.CHIEF_NEVER_CAME,
-            f"{self._chief} did not come within {waited:.0f} s; start it, or correct its address in TF_CONFIG",
+            f"{self._chief} did not connect within {waited:.0f} s; start it, or correct its address in TF_CONFIG",
         )
 
 
@@ -308,7 +309,9 @@ def _start_once(specification: ClusterSpecification, control: Control) -> None:
     task = specification.task
     with _lock:
         if _serves is not None:
-            raise RuntimeError(f"This process serves already, as {_serves}; a process serves once.")
+            raise RuntimeError(
+                f"This process is already serving as {_serves}; a process can serve only once."
+            )
         _check_free(task, specification.address_of(task))
         # Before the server listens: who finds it can already call.
         compat.register_python_function(TOKEN, control)

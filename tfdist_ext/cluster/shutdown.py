@@ -141,7 +141,9 @@ class ShutdownTeller:
                 del untold[task]
         if untold:
             names = ", ".join(map(str, untold))
-            to_standard_error(f"no notice reached {names}; what still runs there ends by itself")
+            to_standard_error(
+                f"no notice reached {names}; tasks that are still running will exit on their own"
+            )
 
     def _serve(self) -> None:
         while True:

@@ -137,7 +137,9 @@ def _port_of_job(environ: Mapping[str, str] | None) -> int:
 def _specification(jobs: Mapping[str, int], addresses: list[str], rank: int) -> ClusterSpecification:
     unknown = [name for name in jobs if name not in JOBS]
     if unknown:
-        raise ClusterSpecError(f"Job `{unknown[0]}` is none of {', '.join(JOBS)}: correct argument `jobs`.")
+        raise ClusterSpecError(
+            f"Job `{unknown[0]}` is not one of {', '.join(JOBS)}: correct argument `jobs`."
+        )
     if sum(jobs.values()) != len(addresses) or min(jobs.values(), default=0) < 1:
         raise ClusterSpecError(
             f"Argument `jobs` has {sum(jobs.values())} tasks ({dict(jobs)}), and Slurm has started {len(addresses)}. "
@@ -176,8 +178,8 @@ def _distribution(environ: Mapping[str, str] | None) -> str:
     )
     if named not in ("block", "cyclic"):
         raise ClusterSpecError(
-            f"SLURM_DISTRIBUTION is `{named}`, so that nobody here knows which host has which task. Start srun with "
-            "--distribution=block or cyclic, or set TF_CONFIG."
+            f"SLURM_DISTRIBUTION is `{named}`, which is unsupported: tasks cannot be mapped to hosts. Start srun "
+            "with --distribution=block or cyclic, or set TF_CONFIG."
         )
     return named
 
@@ -185,16 +187,14 @@ def _distribution(environ: Mapping[str, str] | None) -> str:
 def _read(environ: Mapping[str, str] | None, name: str) -> str:
     text = (environment_lib.variable(name, environ) or "").strip()
     if not text:
-        raise ClusterSpecError(
-            f"{name} is not set: start the tasks with srun, or set TF_CONFIG in its place."
-        )
+        raise ClusterSpecError(f"{name} is not set: start the tasks with srun, or set TF_CONFIG instead.")
     return text
 
 
 def _number(environ: Mapping[str, str] | None, name: str) -> int:
     text = _read(environ, name)
     if not re.fullmatch(r"\d{1,9}", text, re.ASCII):
-        raise ClusterSpecError(f"{name} is {text[:80]!r}, and should be a number from 0.")
+        raise ClusterSpecError(f"{name} is {text[:80]!r}, and should be a non-negative integer.")
     return int(text)
 
 

@@ -36,7 +36,7 @@ class Task:
             )
         if not isinstance(self.index, int) or isinstance(self.index, bool) or self.index < 0:
             raise ClusterSpecError(
-                f"Argument `index` of a task must be a number from 0; received {self.index!r}."
+                f"Argument `index` of a task must be a non-negative integer; received {self.index!r}."
             )
 
     def __str__(self) -> str:
@@ -223,12 +223,11 @@ def _faults_of_addresses(members: Sequence[tuple[Task, str]]) -> Iterator[str]:
         try:
             place = addresses_lib.same_place(address)
         except ClusterSpecError as error:
-            yield f"Wrong address of {task}: {error}"
+            yield f"Invalid address for {task}: {error}"
             continue
         if place in places:
             yield (
-                f"Tasks {places[place]} and {task} have the same address {address!r}. Give each task a "
-                "port of its own."
+                f"Tasks {places[place]} and {task} have the same address {address!r}. Give each task a unique port."
             )
         places[place] = task
 

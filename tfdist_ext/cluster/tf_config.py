@@ -145,7 +145,7 @@ def _decode(text: str) -> Any:
     except ValueError as error:
         position = getattr(error, "pos", 0)
         around = text[max(0, position - 20) : position + 20]
-        hint = " JSON wants double quotes, not single ones." if "'" in text else ""
+        hint = " JSON requires double quotes, not single ones." if "'" in text else ""
         raise ClusterSpecError(
             f"TF_CONFIG is not JSON: {error}; there it reads {around!r}.{hint} An example: {EXAMPLE}"
         ) from None
@@ -211,7 +211,7 @@ def _suggest_job(name: str) -> str | None:
 def _read_addresses(job: str, entries: Any, fault: Fault) -> dict[int, str]:
     if isinstance(entries, str):
         fault(
-            f"The job {job!r} must be a list of addresses; received one text. Write [{json.dumps(entries)}]."
+            f"The job {job!r} must be a list of addresses; received a string. Write [{json.dumps(entries)}]."
         )
         return {0: entries}
     if isinstance(entries, Mapping):
@@ -226,7 +226,7 @@ def _read_addresses(job: str, entries: Any, fault: Fault) -> dict[int, str]:
     for number, (index, address) in enumerate(pairs):
         if not isinstance(address, str):
             fault(
-                f"The address of {job}:{index} must be a text such as 'host:2222'; received {_kind(address)}."
+                f"The address of {job}:{index} must be a string such as 'host:2222'; received {_kind(address)}."
             )
             pairs[number] = (index, _UNREADABLE)
     readable = {index: address for index, address in pairs if index is not None}
@@ -268,7 +268,7 @@ def _read_index(index: Any, what: str, fault: Fault) -> int | None:
     if isinstance(index, str) and index.strip().isascii() and index.strip().isdigit():
         return int(index)
     if not isinstance(index, int) or isinstance(index, bool) or index < 0:
-        fault(f"TF_CONFIG gives {index!r} as {what}; it must be a number from 0.")
+        fault(f"TF_CONFIG gives {index!r} as {what}; it must be a non-negative integer.")
         return None
     return index
 
@@ -276,7 +276,7 @@ def _read_index(index: Any, what: str, fault: Fault) -> int | None:
 def _read_text(decoded: Mapping[str, Any], key: str, fault: Fault) -> str:
     value = decoded.get(key) or ""
     if not isinstance(value, str):
-        fault(f'The "{key}" of TF_CONFIG must be a text; received {_kind(value)}.')
+        fault(f'The "{key}" of TF_CONFIG must be a string; received {_kind(value)}.')
         return ""
     return value
 
@@ -301,4 +301,7 @@ def _close(word: str, words: list[str]) -> str | None:
 
 @functools.cache
 def _notice_master() -> None:
-    logging.warning("TF_CONFIG calls the chief `master`, its name in TensorFlow 1. It is read as `chief`.")
+    logging.warning(
+        "TF_CONFIG calls the chief `master`, its name in TensorFlow 1. It is read as `chief`. Training is not "
+        "affected; rename the job to remove this warning."
+    )

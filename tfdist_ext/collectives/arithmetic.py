@@ -33,7 +33,7 @@ def check_reduction(dtype: np.dtype, reduction: str) -> None:
         raise ValueError(f"Argument `reduction` must be one of {REDUCTIONS}; received {reduction!r}.")
     if reduction == "mean" and dtype in _INTEGERS:
         raise ValueError(
-            "The mean of integers is no integer. Reduce with 'sum', or convert to a float dtype."
+            "The mean of integers is unsupported. Reduce with 'sum', or convert to a float dtype."
         )
 
 

@@ -88,10 +88,10 @@ def _all(owner, names: str, takes: str, because: str) -> tuple[Patch, ...]:
 
 _ADJUSTED = "A result that a custom step uses nonlinearly is reduced across replicas."
 _TRUSTED = "The analysis of a custom step learns that the call treats examples independently."
-_SHARDED = "A variable may lie in shards on several parameter servers."
-_LOSS = "Replicas have unequal rows, and a loss that is no mean is not divided by their number."
-_METRIC = "A metric that is fed one number a batch is fed one for all replicas together."
-_CALLBACKS = "A checkpoint is saved when all callbacks have had their turn, and restored before any."
+_SHARDED = "A variable can be sharded across parameter servers."
+_LOSS = "Replicas have unequal batch sizes, and summed losses must not be divided by the replica count."
+_METRIC = "A metric that takes one value per batch receives one value for the global batch."
+_CALLBACKS = "Checkpoints are saved after all other callbacks and restored before them."
 _STAGED = "Several workers may save to one path."
 _PLACED = "The devices of operations are chosen while a function is traced."
 
@@ -103,20 +103,20 @@ TABLE: tuple[Patch, ...] = (
     ),
     Patch(
         TensorFlowTrainer, "_maybe_symbolic_build", "self, iterator, data_batch",
-        "Variables are made before the first step, on the strategy's devices, and no batch is lost for it.",
+        "Variables are created on the strategy's devices before the first step, without consuming a batch.",
     ),
     Patch(
         TensorFlowTrainer, "fit", "self, x, ..., validation_data, ..., class_weight, ...",
-        "Model, scope and data must belong together, and failures keep their type.",
+        "Model, scope and dataset must use the same strategy, and errors keep their type.",
     ),
     *_all(
         TensorFlowTrainer, "evaluate predict train_on_batch test_on_batch predict_on_batch", "self, x, ...",
         "Likewise.",
     ),
-    Patch(TensorFlowTrainer, "compile", "self, ...", "What a strategy cannot run is refused here."),
+    Patch(TensorFlowTrainer, "compile", "self, ...", "Unsupported configurations raise an error here."),
     Patch(
         keras_trainer.TFEpochIterator, "_enumerate_iterator", "self",
-        "An epoch ends when all workers have read their input and nothing of it is left to apply.",
+        "An epoch ends when all workers have read their input and all updates are applied.",
     ),
     Patch(
         keras_trainer.TFEpochIterator, "num_batches", NO_FUNCTION,
@@ -124,11 +124,11 @@ TABLE: tuple[Patch, ...] = (
     ),
     *_all(
         keras_trainer.TFEpochIterator, "__init__ __iter__ _get_iterator", "self, ...",
-        "A checkpoint knows which batches were read, and goes on there.",
+        "Checkpoints record the input position and resume from it.",
     ),
     Patch(
         keras.callbacks.CallbackList, "on_train_batch_end", "self, batch, logs",
-        "Logs that nobody reads are not fetched. " + _CALLBACKS,
+        "Logs are fetched only when they are read. " + _CALLBACKS,
     ),
     *_all(keras.callbacks.CallbackList, "on_train_begin on_train_end", "self, logs", _CALLBACKS),
     Patch(keras.callbacks.CallbackList, "on_epoch_end", "self, epoch, logs", _CALLBACKS),
@@ -159,7 +159,7 @@ TABLE: tuple[Patch, ...] = (
     Patch(ArrayDataAdapter, "get_tf_dataset", "self", "All workers read arrays in the same order."),
     Patch(
         interleave_op._ParallelInterleaveDataset, "__init__", "self, ..., deterministic, ...",
-        "It forgets whether it keeps the order of its rows.",
+        "The dataset does not record whether its order is deterministic.",
     ),
     # --- Losses, metrics and random numbers ---
     *_all(
@@ -172,35 +172,35 @@ TABLE: tuple[Patch, ...] = (
     Patch(tf.nn, "scale_regularization_loss", "regularization_loss", _LOSS),
     Patch(
         keras.Layer, "_loss_ids", NO_FUNCTION,
-        "Replicas are traced by threads that take turns, and each has its own losses.",
+        "Replicas are traced in separate threads, and each has its own losses.",
     ),
     Patch(keras.metrics.MeanMetricWrapper, "update_state", "self, y_true, y_pred, sample_weight", _METRIC),
     *_all(keras.metrics.Mean, "update_state", "self, values, sample_weight", _METRIC),
     *_all(keras.metrics.Sum, "update_state", "self, values, sample_weight", _METRIC),
     Patch(
         keras.metrics.Metric, "add_variable", "self, ...",
-        "What a step makes on its way is made once, outside of it.",
+        "State that a step creates lazily is created once, outside the step.",
     ),
     Patch(
         keras.random.SeedGenerator, "next", "self, ordered",
-        "Each replica draws other numbers, the same whatever process it is in.",
+        "Each replica has its own random stream, independent of the process it runs in.",
     ),
     *_all(
         tf.distribute.ReplicaContext, "all_reduce", "self, reduce_op, value, options",
-        "Replicas have unequal rows, or none.",
+        "Replicas can have unequal or empty batches.",
     ),
     *_all(tf.distribute.ReplicaContext, "all_gather", "self, value, axis, options", "Likewise."),
     *_all(tf.distribute.ReplicaContext, "merge_call", "self, merge_fn, args, kwargs", "Likewise."),
     # --- Optimizers ---
     *_all(
         BaseOptimizer, "apply", "self, grads, trainable_variables",
-        "Gradients are summed over replicas, or sent to parameter servers, and applied once. So in all subclasses.",
+        "Gradients are summed over replicas, or sent to parameter servers, and applied once, in subclasses too.",
     ),
     Patch(BaseOptimizer, "scale_loss", "self, loss", _LOSS),
     Patch(keras.optimizers.LossScaleOptimizer, "scale_loss", "self, loss", _LOSS),
     Patch(
         BaseOptimizer, "__init_subclass__", NO_FUNCTION,
-        "Optimizers of a user's own are replaced when their class is made.",
+        "Custom optimizers are patched when their class is defined.",
     ),
     # --- Variables in shards, tables by rows ---
     Patch(keras.Variable, "handle", NO_FUNCTION, _SHARDED),
@@ -212,7 +212,7 @@ TABLE: tuple[Patch, ...] = (
         KerasTensorFlowOptimizer, "_overwrite_model_variables_with_average_value", "self, trainable_variables",
         _SHARDED,
     ),
-    Patch(keras.layers.Embedding, "call", "self, inputs", "Only the touched rows of a large table travel."),
+    Patch(keras.layers.Embedding, "call", "self, inputs", "Only the accessed rows of a large table are transferred."),
     # --- Analysis of custom steps ---
     *_all(gen_math_ops, "_sum mean _max _min", "input, axis, keep_dims, name", _ADJUSTED),
     Patch(tf.GradientTape, "gradient", "self, target, sources, output_gradients, unconnected_gradients", _ADJUSTED),
@@ -226,23 +226,23 @@ TABLE: tuple[Patch, ...] = (
     # --- Tasks of a cluster ---
     Patch(
         eager_context.Context, "add_c_function", "self, c_func",
-        "Tasks are sent functions while other threads run: a stopped task must not stop them.",
+        "Sending a function to an unresponsive task must not block other threads.",
     ),
     Patch(eager_context.Context, "remove_function", "self, name", "Likewise."),
     Patch(constant_op, "convert_to_eager_tensor", "value, ctx, dtype", "Likewise, for constants."),
     Patch(
         framework_function._DefinedFunctionDeleter, "__del__", "self",
-        "Two models may share a function, which tasks would forget with the first.",
+        "A function that two models share must stay registered when one of them is deleted.",
     ),
     # --- Functions that run on several tasks ---
     Patch(
         auto_control_deps.AutomaticControlDependencies, "mark_as_return", "self, tensor",
-        "What parameter servers compute waits for no messages that it has no use for.",
+        "Functions on parameter servers do not wait for messages that they do not use.",
     ),
     # --- Placement ---
     Patch(function_context, "make_function_context", "scope_type", _PLACED),
     Patch(ops.Graph, "_create_op_helper", "self, op, ...", _PLACED),
-    Patch(keras.layers.Layer, "__new__", "cls, ...", "The variables of layers made in a block are placed with it."),
+    Patch(keras.layers.Layer, "__new__", "cls, ...", "A placement scope also places the variables of its layers."),
 )  # fmt: skip
 _ENTRIES = {(id(patch.owner), patch.name): patch for patch in TABLE}
 

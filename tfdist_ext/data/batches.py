@@ -55,7 +55,10 @@ def common_num_rows(structure: Any, remedy: str) -> tf.Tensor:
     sizes = component_sizes(structure)
     check = tf.raw_ops.Assert(
         condition=tf.reduce_all(sizes == sizes[0]),
-        data=[f"A component of a batch has another number of rows than the first. {remedy} Sizes:", sizes],
+        data=[
+            f"A component of a batch has a different number of examples than the first. {remedy} Sizes:",
+            sizes,
+        ],
     )
     with tf.control_dependencies([check]):
         return tf.identity(sizes[0])

@@ -77,6 +77,6 @@ def cache_directory() -> pathlib.Path:
     # Anybody can make a folder, or a link, of this name in /tmp before us.
     if directory.is_symlink() or found.st_uid != os.getuid() or found.st_mode & 0o022:
         raise PermissionError(
-            f"{directory} is not a folder of this user's alone. Remove it, or pass `data_dir`."
+            f"{directory} is not a directory private to this user. Remove it, or pass `data_dir`."
         )
     return directory

@@ -71,17 +71,18 @@ def _not_agreed(unseeded: list[str], unordered: list[str], problem: str) -> str:
     """Says which step the workers cannot agree on, and why."""
     if unseeded:
         return (
-            f"`{unseeded[0].removeprefix('_')}` has no seed, so that each worker would read other rows, and it could "
-            f"not be given one ({problem}). Pass `seed=` to it, or call keras.utils.set_random_seed(...) first."
+            f"`{unseeded[0].removeprefix('_')}` has no seed, so workers would read different examples, and seeding "
+            f"it automatically failed ({problem}). Pass `seed=` to it, or call keras.utils.set_random_seed(...) "
+            "first."
         )
     if unordered:
         return (
-            f"`{unordered[0].removeprefix('_')}` may give its elements in any order, so that each worker would read "
-            f"other rows, and it could not be told to keep it ({problem}). Set deterministic=True."
+            f"`{unordered[0].removeprefix('_')}` may yield its elements in any order, so workers would read "
+            f"different examples, and making it deterministic failed ({problem}). Set deterministic=True."
         )
     return (
-        "`CacheDataset` keeps rows in a file, which workers of one host would write together, and it could not be "
-        f"given one for each ({problem}). Put the worker's index into its name, or cache in memory."
+        "`CacheDataset` uses a file that workers on one host would write concurrently, and assigning one file per "
+        f"worker failed ({problem}). Put the worker's index into the file name, or cache in memory."
     )
 
 
@@ -102,8 +103,8 @@ def _require_equal_variables(dataset, graph, extended) -> None:
     for (step, _), of_workers in zip(found, zip(*map(json.loads, answers), strict=False), strict=False):
         if len(set(of_workers)) > 1:
             raise ValueError(
-                f"{step} reads a variable that has another value on each worker, so that each would read other rows. "
-                "Give it the same one: a tf.random.Generator with tf.random.Generator.from_seed(...)."
+                f"{step} reads a variable whose value differs between workers, so they would read different "
+                "examples. Use the same value on every worker, for example with tf.random.Generator.from_seed(...)."
             )
 
 

@@ -38,12 +38,12 @@ def check_scope(model, doing: str) -> None:
         return
     if own is None:
         raise ValueError(
-            f"Model `{model.name}` was made outside the scope of {named(current)} in which you {doing} it, so it would "
-            "not be distributed. Build and compile it inside `with strategy.scope():`."
+            f"Model `{model.name}` was created outside the scope of {named(current)} in which you {doing} it, so "
+            "it would not be distributed. Build and compile it inside `with strategy.scope():`."
         )
     raise ValueError(
         f"Model `{model.name}` belongs to {named(own)}, and you {doing} it in the scope of {named(current)}. Use "
-        "the scope of its own strategy, or none: a model knows the strategy in whose scope it was made."
+        "the scope of its own strategy, or none: a model uses the strategy it was created under."
     )
 
 
@@ -56,16 +56,16 @@ def check_compiled(model) -> None:
     own = compat.strategy_of(model)
     if any(made_in is not own for made_in in compat.strategies_of_optimizer(model.optimizer)):
         raise ValueError(
-            f"The optimizer `{model.optimizer.name}` was made outside the scope of the model's strategy, so its "
-            "variables are not on the strategy's devices. Make it inside `with strategy.scope():`."
+            f"The optimizer `{model.optimizer.name}` was created outside the scope of the model's strategy, so its "
+            "variables are not on the strategy's devices. Create it inside `with strategy.scope():`."
         )
     for metric in keras.tree.flatten(compat.metrics_given(model)):
         if isinstance(metric, keras.metrics.Metric) and any(
             made_in not in (own, None) for made_in in compat.strategies_of_variables(metric.variables)
         ):
             raise ValueError(
-                f"The metric `{metric.name}` was made in the scope of another strategy than the model's, {named(own)}: "
-                "its variables are on other devices. Make it inside `with strategy.scope():`."
+                f"The metric `{metric.name}` was created in the scope of another strategy than the model's, "
+                f"{named(own)}: its variables are on other devices. Create it inside `with strategy.scope():`."
             )
 
 

@@ -94,8 +94,8 @@ def _weight_of_only_row(replica: ReplicaState, metric: keras.Metric, weight: tf.
     tf.debugging.assert_less_equal(
         tf.reduce_sum(replica.rows),
         tf.ones([], tf.int64),
-        f"The metric `{metric.name}` returns one number for a batch, whose rows have a mask or weights. Return a "
-        "value for each row, or compile it with `metrics=` and without a mask.",
+        f"The metric `{metric.name}` returns one number for a batch, but the examples have a mask or weights. "
+        "Return a value per example, or compile it with `metrics=` and without a mask.",
     )
     return tf.reduce_sum(weight)
 

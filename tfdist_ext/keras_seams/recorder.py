@@ -127,9 +127,9 @@ class RecordingScope(keras.StatelessScope):
                 raise NeedsInPlace(f"it assigns `{variable.path}` after applying gradients")
             if variable.trainable and not (verdict is not None and verdict.is_analyzed):
                 raise NotImplementedError(
-                    f"A layer assigns the trainable variable `{variable.path}` in its forward pass. The replicas of "
-                    "a distributed step cannot: only the optimizer changes what is trained. Keep the value that "
-                    "the layer computes in a variable with trainable=False."
+                    f"A layer assigns the trainable variable `{variable.path}` in its forward pass. This is "
+                    "unsupported in a distributed step, where only the optimizer can update trainable variables. "
+                    "Keep the value that the layer computes in a variable with trainable=False."
                 )
         self.assigned[id(variable)] = variable
         # What is read from a variable after an assignment has no gradient to what was assigned.

@@ -111,8 +111,9 @@ def _merge_call(original):
         replica = replica_state.current_replica()
         if not _ours.depth and replica is not None and _in_step(replica) and replica.pulled is None:
             raise NotImplementedError(
-                "`merge_call` was called in the step of a Keras model. What it computes has no gradient there, and "
-                "replicas without rows would take part. Use `all_reduce` or `all_gather` of the replica context."
+                "`merge_call` was called in the step of a Keras model. This is unsupported: its result has no "
+                "gradient, and replicas with empty batches would take part. Use `all_reduce` or `all_gather` of "
+                "the replica context."
             )
         return original(self, merge_fn, args, kwargs)
 

@@ -20,7 +20,7 @@ def check(model, strategy) -> None:
     for layer in compat.layers_of(model):
         if getattr(layer, "stateful", False) is True:
             raise NotImplementedError(
-                f"Layer `{layer.name}` is stateful: it keeps a state for each row of the batch, and the "
-                f"{strategy.num_replicas_in_sync} replicas have different rows. Use `stateful=False`, or pass "
+                f"Layer `{layer.name}` is stateful: it keeps a state for each example of the batch, and the "
+                f"{strategy.num_replicas_in_sync} replicas have different examples. Use `stateful=False`, or pass "
                 "the state as an input and an output of the model."
             )

@@ -67,7 +67,7 @@ def loss_on_all_rows(replica, name: str, function, structures):
     value = on_all_rows(replica, name, function, structures)
     if len(value.shape):
         raise NotImplementedError(
-            f"`{name}` returns a value for each row that depends on other rows, and is not reduced. Give it "
+            f"`{name}` returns a value per example that depends on other examples, and is not reduced. Give it "
             '`reduction="sum"` or `"sum_over_batch_size"`.'
         )
     # In a custom loop the losses of the replicas are summed.

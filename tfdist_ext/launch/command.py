@@ -21,11 +21,11 @@ _SUBCOMMANDS = (
     (
         "manifest",
         "tfdist_ext.launch.manifest",
-        "print what Kubernetes or Slurm needs to run a script on many hosts",
+        "generate a Kubernetes or Slurm job that runs a script on multiple hosts",
     ),
-    ("report", "tfdist_ext.launch.report", "say where the time of a run went, who was slow, what it cost"),
-    ("top", "tfdist_ext.launch.top", "watch a run: who does what, how fast, who is slow or lost"),
-    ("doctor", "tfdist_ext.launch.doctor", "explain TF_CONFIG: what this task is, what is wrong, the fix"),
+    ("report", "tfdist_ext.launch.report", "report a run's time breakdown, stragglers and cost"),
+    ("top", "tfdist_ext.launch.top", "monitor the throughput and status of a running job"),
+    ("doctor", "tfdist_ext.launch.doctor", "validate TF_CONFIG and suggest fixes"),
     ("inspect", "tfdist_ext.launch.inspect", "list the checkpoints in a directory; --verify reads them"),
 )
 

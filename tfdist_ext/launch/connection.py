@@ -17,7 +17,7 @@ TIMEOUT = "timeout"
 NAME_UNKNOWN = "name unknown"
 
 ADVICE = {
-    REFUSED: "the machine is there, but nothing listens on the port: start that task, or correct the port",
+    REFUSED: "the host is reachable, but nothing listens on the port: start that task, or correct the port",
     TIMEOUT: "a firewall, a wrong address, or a machine that is off",
     NAME_UNKNOWN: "the host name does not resolve here: correct it, or use the IP address",
 }

@@ -80,7 +80,7 @@ def main(argv: Sequence[str]) -> int:
 def _say_whether_ready(cluster: ClusterSpecification | None, timeout_seconds: float) -> int:
     """Says whether this task listens at its address, as others will expect; for a readiness probe."""
     if cluster is None or cluster.address is None:
-        return _tell(Diagnosis(("Nobody connects to this task.",)))
+        return _tell(Diagnosis(("This task accepts no connections.",)))
     _, port = split_address(cluster.address)
     (probe,) = probe_all([(cluster.task, f"127.0.0.1:{port}")], timeout_seconds=timeout_seconds)
     if probe.outcome != ANSWERS and not is_loopback(cluster.address):
@@ -118,19 +118,19 @@ def diagnose(cluster: ClusterSpecification | None, *, has_secret: bool) -> Diagn
         facts.append(f"Addresses reach beyond this machine, and {environment.CLUSTER_SECRET} is set.")
     elif cluster.world_size > 1:
         problems = (
-            f"The address {remote[0]} reaches beyond this machine, and {environment.CLUSTER_SECRET} is not "
-            "set. Set it to the same long random text in every task (for instance from `openssl rand -hex "
-            "32`), unless the script passes `cluster_secret`.",
+            f"The address {remote[0]} reaches beyond this machine, and {environment.CLUSTER_SECRET} is not set. "
+            "Set it to the same long random string in every task (for instance from `openssl rand -hex 32`), "
+            "unless the script passes `cluster_secret`.",
         )
     return Diagnosis(tuple(facts), problems)
 
 
 def _about_users(has_secret: bool) -> str:
     if has_secret:
-        return f"{environment.CLUSTER_SECRET} is set, so no other user of this one can."
+        return f"{environment.CLUSTER_SECRET} is set, so other local users cannot join either."
     return (
-        f"Other users of this one can, unless the tasks share a {environment.CLUSTER_SECRET}; `tfdist-ext run` draws "
-        "one for its tasks."
+        f"Other local users can join unless the tasks share a {environment.CLUSTER_SECRET}; `tfdist-ext run` "
+        "generates one for its tasks."
     )
 
 
@@ -143,8 +143,8 @@ def _problems_with_secret(secret: str | None) -> tuple[str, ...]:
     if secret is None or len(secret) >= environment.MIN_SECRET_LENGTH:
         return ()
     return (
-        f"{environment.CLUSTER_SECRET} has {len(secret)} characters, and who tries them all finds it: give at least "
-        f"{environment.MIN_SECRET_LENGTH}. `openssl rand -hex 32` makes one.",
+        f"{environment.CLUSTER_SECRET} has {len(secret)} characters, but must have at least "
+        f"{environment.MIN_SECRET_LENGTH}. Generate one with `openssl rand -hex 32`.",
     )
 
 
@@ -220,20 +220,24 @@ def _tell(diagnosis: Diagnosis) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tfdist-ext doctor",
-        description="Says what this task is, what is wrong with TF_CONFIG and how to mend it.",
-        epilog="The exit code is 0 only if all is well.",
+        description="Describes this task, validates TF_CONFIG and suggests fixes.",
+        epilog="The exit code is 0 only if all checks pass.",
         allow_abbrev=False,
     )
     add = parser.add_argument
-    add("--tf-config", metavar="JSON|FILE", help="TF_CONFIG as text or file (default: the environment's)")
-    add("--patches", action="store_true", help="list the functions of TensorFlow and Keras that are replaced")
+    add(
+        "--tf-config",
+        metavar="JSON|FILE",
+        help="TF_CONFIG as a JSON string or file (default: the environment variable)",
+    )
+    add("--patches", action="store_true", help="list the patched TensorFlow and Keras functions")
     add("--connect", action="store_true", help="try a TCP connection to every other task")
-    add("--ready", action="store_true", help="say only whether this task listens, as a readiness probe asks")
+    add("--ready", action="store_true", help="only check that this task is listening (for readiness probes)")
     add(
         "--timeout-seconds",
         type=float,
         default=3.0,
         metavar="S",
-        help="deadline of each connection (default 3)",
+        help="timeout for each connection (default 3)",
     )
     return parser

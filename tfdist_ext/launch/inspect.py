@@ -91,12 +91,12 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tfdist-ext inspect",
         description="Lists the checkpoints in a directory: step, epoch/batch, age, size, state and metrics.",
-        epilog="The exit code is 0 if all is well, 1 if something is not intact, 2 if there is nothing to look at.",
+        epilog="The exit code is 0 on success, 1 if a checkpoint is damaged, and 2 if none is found.",
         allow_abbrev=False,
     )
     add = parser.add_argument
-    add("directory", metavar="DIR", help="the directory that was given for checkpoints")
-    add("--step", type=int, metavar="N", help="tell all about the checkpoint of this step")
+    add("directory", metavar="DIR", help="checkpoint directory")
+    add("--step", type=int, metavar="N", help="show details of the checkpoint at this step")
     add("--verify", action="store_true", help="read every tensor and compare its checksum; starts TensorFlow")
     add("--json", action="store_true", help="print JSON")
     return parser

@@ -186,7 +186,8 @@ def _summary(found: Sequence[Inspected]) -> list[str]:
     lines = [f"{count} {newest}"]
     if any(one.state == "complete" for one in found):
         lines.append(
-            "complete: every file is there and has its size; `--verify` reads the tensors too and compares checksums."
+            "complete: every file exists and has the expected size; `--verify` reads the tensors too and compares "
+            "checksums."
         )
     return lines
 

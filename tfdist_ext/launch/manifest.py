@@ -13,7 +13,7 @@ from tfdist_ext.launch.plan import JobShape
 from tfdist_ext.launch.run import secret_of_job
 
 _EPILOG = """\
-It prints, and starts nothing. The script is the one that `tfdist-ext run` starts on this machine.
+Prints the manifest without submitting it. Use the same script as with `tfdist-ext run`.
 
   tfdist-ext manifest kubernetes --workers 4 --ps 2 --image registry/train -- python train.py | kubectl apply -f -
   tfdist-ext manifest slurm --workers 4 --gpus 1 -- python train.py > job.sh && sbatch job.sh
@@ -88,7 +88,7 @@ def _split(argv: list[str]) -> tuple[list[str], list[str]]:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tfdist-ext manifest",
-        description="Prints what a scheduler needs to run a command as every task of a cluster.",
+        description="Generates a scheduler manifest that runs a command as every task of a cluster.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -104,7 +104,7 @@ def _parser() -> argparse.ArgumentParser:
     of_kubernetes.add_argument(
         "--volume",
         metavar="CLAIM:/PATH",
-        help="claim for checkpoints, which all pods may write to, and where they see it",
+        help="shared writable volume claim for checkpoints, and its mount path",
     )
     of_slurm = engines.add_parser("slurm", help="a batch script for sbatch", allow_abbrev=False)
     for engine in (of_kubernetes, of_slurm):
@@ -118,7 +118,7 @@ def _add_shape(parser: argparse.ArgumentParser) -> None:
     add(
         "--chief",
         action="store_true",
-        help="add a chief, which trains; with ps there is one that leads anyway",
+        help="add a chief that also trains; jobs with ps always have a coordinating chief",
     )
     add("--ps", type=int, default=0, metavar="N", help="parameter server tasks (default 0)")
     add("--evaluator", action="store_true", help="add an evaluator, which runs alone outside the cluster")

@@ -39,7 +39,7 @@ class JobShape:
                 f"{self.num_ps}."
             )
         if self.num_workers + self.chief == 0:
-            raise ValueError("A job needs somebody who trains. Try at least one worker, or a chief.")
+            raise ValueError("A job needs at least one worker or a chief.")
 
     def tasks(self) -> list[Task]:
         """Lists the tasks in the order in which they are started.

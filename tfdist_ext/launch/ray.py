@@ -90,7 +90,8 @@ def run(
         code = supervisor.run()
         if code != 0:
             raise TaskFailedError(
-                f"The job failed with exit code {code}; what its tasks wrote is above, the first failure last.",
+                f"The job failed with exit code {code}; see the task output above, which ends with the first "
+                "failure.",
                 exit_code=code,
             )
         return places.result()
@@ -125,8 +126,8 @@ class _Places:
             ray.util.remove_placement_group(group)
             needs = {str(task): needs for task, needs in self._needs.items()}
             raise StartupTimeoutError(
-                f"Ray had no room for all tasks within {self._timeout_seconds:.0f} s. They need {needs}; free are "
-                f"{ray.available_resources()}. Ask for less (`resources`), or add nodes.",
+                f"Timed out after {self._timeout_seconds:.0f} s waiting for Ray to schedule all tasks. They need "
+                f"{needs}; available: {ray.available_resources()}. Reduce `resources`, or add nodes.",
                 missing=tuple(needs),
                 waited_seconds=self._timeout_seconds,
             ) from None

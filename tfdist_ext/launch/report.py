@@ -89,7 +89,7 @@ def _json(value: Any) -> str:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tfdist-ext report",
-        description="Says where the time of a run went, who was slow, and what it cost.",
+        description="Reports a run's time breakdown, stragglers and cost.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -99,8 +99,12 @@ def _parser() -> argparse.ArgumentParser:
     add(
         "--one-device",
         metavar="DIR",
-        help="folder of the same program's run on one device, to tell how it scales",
+        help="directory of a single-device run of the same program, as the scaling baseline",
     )
-    add("--prices", metavar="FILE", help='JSON of what an hour of a task costs: {"worker": 0.5, "ps": 0.2}')
-    add("--compare", nargs=2, metavar=("A", "B"), help="set two runs side by side instead")
+    add(
+        "--prices",
+        metavar="FILE",
+        help='JSON file with the hourly price per task: {"worker": 0.5, "ps": 0.2}',
+    )
+    add("--compare", nargs=2, metavar=("A", "B"), help="compare two runs")
     return parser

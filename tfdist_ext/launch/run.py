@@ -22,18 +22,18 @@ from tfdist_ext.launch.supervision.restarts import RestartRules
 from tfdist_ext.launch.supervision.supervisor import Supervisor
 
 _EPILOG = """\
-Every task runs the same command with a TF_CONFIG of its own. Lines of output get the task's name before them.
+Every task runs the same command with its own TF_CONFIG. Output lines are prefixed with the task name.
 When a task fails all others are stopped, the first failure is named last, and its exit code is the job's. A
 worker of a job with ps is restarted alone instead. Ctrl-C and SIGTERM are passed on to all tasks; a second
 one kills. Thread counts that you set yourself (TF_NUM_INTRAOP_THREADS and the like) stay, unless --threads is
-given. Tasks share a secret that is drawn for this job, so that no other user of this machine can join it, unless
-TFDIST_EXT_CLUSTER_SECRET is set; it does not reach what TensorFlow itself sends to and from ps.
+given. Tasks share a secret that is generated for this job, so that no other user of this machine can join it, unless
+TFDIST_EXT_CLUSTER_SECRET is set; the secret does not protect parameter server traffic.
 
-With --max-restarts R, a group that failed is started again as a whole, on new ports and at most R times in
-total, unless the exit code was 2, 126 or 127, or a signal came to the launcher. The script resumes from its own
-last checkpoint; TFDIST_RESTART_COUNT tells it how often the group was started before. The end names every
-failure, and the exit code is that of the last attempt. A task that gets a SIGTERM of its own and then ends with
-143 was preempted, which is a failure like any other.
+With --max-restarts R, a group that failed is restarted as a whole, on new ports and at most R times in
+total, unless the exit code was 2, 126 or 127, or the launcher received a signal. The script resumes from its own
+last checkpoint; TFDIST_RESTART_COUNT holds the number of restarts so far. The final summary lists every
+failure, and the exit code is that of the last attempt. A task that receives SIGTERM directly and exits with
+143 was preempted, which counts as a failure.
 
   tfdist-ext run --workers 2 -- python train.py --epochs 3
   tfdist-ext run --workers 2 --max-restarts 5 -- python train.py
@@ -78,7 +78,7 @@ def main(argv: Sequence[str]) -> int:
         log_dir, report_dir = _made(arguments.log_dir), _made(arguments.report)
         if report_dir is not None and files_of(report_dir):
             raise ValueError(
-                f"--report {report_dir} has the records of another run. Take a new folder, or delete it"
+                f"--report {report_dir} has the records of another run. Use a new directory, or delete it"
             )
     except (ValueError, OSError) as error:
         parser.error(str(error))
@@ -159,7 +159,7 @@ def _problem_with(command: list[str]) -> str | None:
     if shutil.which(command[0]) is not None:
         return None
     if command[0].endswith(".py"):
-        return f"{command[0]!r} is no program. Try: -- python {' '.join(command)}"
+        return f"{command[0]!r} is not executable. Try: -- python {' '.join(command)}"
     return f"the program {command[0]!r} was not found. Is it installed, and on the PATH?"
 
 
@@ -182,7 +182,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     add = parser.add_argument
     add("--workers", type=int, default=2, metavar="N", help="tasks of type worker (default 2)")
-    add("--chief", action="store_true", help="add a chief, which trains (or, with ps, leads)")
+    add("--chief", action="store_true", help="add a chief, which trains (or, with ps, coordinates)")
     add("--ps", type=int, default=0, metavar="N", help="parameter server tasks (default 0)")
     add("--evaluator", action="store_true", help="add an evaluator, which runs alone outside the cluster")
     add(
@@ -193,7 +193,7 @@ def _parser() -> argparse.ArgumentParser:
     add(
         "--report",
         metavar="DIR",
-        help="write down where the time goes, in DIR; its report.html is written at the end",
+        help="record timings in DIR and write DIR/report.html at the end",
     )
     add(
         "--worker-restarts",
@@ -214,9 +214,15 @@ def _parser() -> argparse.ArgumentParser:
         type=float,
         default=1.0,
         metavar="S",
-        help="wait before the first of them, doubled for each further one up to 60 (default 1)",
+        help="delay before the first restart, doubled for each further one up to 60 (default 1)",
     )
-    add("--grace-seconds", type=float, default=10.0, metavar="S", help="from asking to killing (default 10)")
+    add(
+        "--grace-seconds",
+        type=float,
+        default=10.0,
+        metavar="S",
+        help="seconds between SIGTERM and SIGKILL (default 10)",
+    )
     add(
         "--evaluator-timeout-seconds",
         type=float,
@@ -228,7 +234,7 @@ def _parser() -> argparse.ArgumentParser:
         "--threads",
         type=_positive,
         metavar="N",
-        help="CPU threads to divide among tasks (default: all there are)",
+        help="CPU threads to divide among tasks (default: all available)",
     )
     return parser
 

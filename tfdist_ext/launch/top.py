@@ -24,7 +24,9 @@ def main(argv: Sequence[str]) -> int:
     parser = _parser()
     arguments = parser.parse_args(list(argv))
     if importlib.util.find_spec("rich") is None:
-        sys.stderr.write("tfdist-ext top needs the package rich. Try: pip install 'tfdist_ext[report]'\n")
+        sys.stderr.write(
+            "tfdist-ext top needs the package rich. In the checkout, run: pip install '.[report]'\n"
+        )
         return 1
     # Imported here: whoever has no rich gets the sentence above.
     from rich.console import Console
@@ -60,12 +62,12 @@ def main(argv: Sequence[str]) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tfdist-ext top",
-        description="Shows the tasks of a run that is written down: rates, where the time goes, who is slow or lost.",
+        description="Shows the throughput, time breakdown and status of each task of a recorded run.",
         epilog="DIR is the folder of `tfdist-ext run --report DIR`, or of the callback RunRecorder. Ctrl-C ends it.",
         allow_abbrev=False,
     )
     add = parser.add_argument
     add("directory", metavar="DIR", help="folder of the run")
-    add("--once", action="store_true", help="show it once, and end")
-    add("--every-seconds", type=float, default=1.0, metavar="S", help="seconds between two looks (default 1)")
+    add("--once", action="store_true", help="print once and exit")
+    add("--every-seconds", type=float, default=1.0, metavar="S", help="seconds between refreshes (default 1)")
     return parser

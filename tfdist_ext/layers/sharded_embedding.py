@@ -56,7 +56,9 @@ class ShardedEmbedding(keras.layers.Embedding):
         else:
             super().build(input_shape)
             if self.lazy:
-                logging.info("`lazy` of layer `%s` counts under a ParameterServerStrategy only.", self.name)
+                logging.info(
+                    "`lazy` of layer `%s` has no effect without a ParameterServerStrategy.", self.name
+                )
         if self.lazy:
             mark_lazy(self._embeddings)
 

@@ -22,8 +22,8 @@ def check_policy(strategy) -> None:
         )
     if isinstance(strategy.update_policy, Synchronous) and strategy.warm_start_steps:
         raise ValueError(
-            "`warm_start_steps` spares the first updates old gradients, and under Synchronous there are none. Leave it "
-            "out."
+            "`warm_start_steps` avoids stale gradients in the first updates and does not apply to Synchronous. "
+            "Remove the argument."
         )
     if strategy.local_steps:
         _check_local_steps(strategy)
@@ -32,14 +32,14 @@ def check_policy(strategy) -> None:
 def _check_local_steps(strategy) -> None:
     if strategy.fetch_every_steps == 1:
         raise ValueError(
-            "`local_steps=True` trains the copy that a worker keeps, and with `fetch_every_steps=1` it keeps none. "
+            "`local_steps=True` trains a worker's cached variables, but `fetch_every_steps=1` disables that cache. "
             "Try `fetch_every_steps=5`."
         )
     if isinstance(strategy.update_policy, BoundedStaleness) and strategy.update_policy.merges:
         raise ValueError(
-            "`local_steps=True` needs pushes that are applied one after the other: those of a worker follow from "
-            "each other, and their mean would be too short. Try `Asynchronous()` or "
-            '`BoundedStaleness(s, late="wait")`.'
+            "`local_steps=True` needs pushes that are applied one after the other: averaging a worker's "
+            "consecutive pushes would shrink the update. Try `Asynchronous()` or `BoundedStaleness(s, "
+            'late="wait")`.'
         )
     if strategy.delay_compensation is not None or strategy.transfer_dtype is not None:
         raise ValueError(
@@ -65,7 +65,9 @@ def positive(name: str, value: float) -> float:
 def count(name: str, value: int, at_least: int = 1) -> int:
     """Returns an argument that is a number of steps."""
     if not isinstance(value, int) or value < at_least:
-        raise ValueError(f"Argument `{name}` must be a number of steps from {at_least}; received {value!r}.")
+        raise ValueError(
+            f"Argument `{name}` must be a number of steps of at least {at_least}; received {value!r}."
+        )
     return value
 
 

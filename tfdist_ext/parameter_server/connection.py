@@ -38,13 +38,13 @@ def require_one_cluster(specification: ClusterSpecification) -> None:
     """
     if _connection is not None and _connection.specification != specification:
         raise RuntimeError(
-            "This process is connected to another cluster already; connecting to a second one would make its variables "
-            "unusable. Use one cluster a process."
+            "This process is connected to another cluster already; connecting to a second one would make its "
+            "variables unusable. Use one cluster per process."
         )
     if _connection is None and compat.is_context_initialized():
         logging.warning(
-            "TensorFlow operations ran before the ParameterServerStrategy was made. Connecting to the cluster makes "
-            "tensors and variables from before unusable (not datasets); make the strategy first."
+            "TensorFlow operations ran before the ParameterServerStrategy was created. Connecting to the cluster "
+            "makes existing tensors and variables unusable (not datasets); create the strategy first."
         )
 
 

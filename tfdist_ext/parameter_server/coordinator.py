@@ -299,8 +299,8 @@ class ClusterCoordinator:
         number = sum(key[0] is fn for key in self._programs)
         if number == _MANY_TRACES:
             logging.warning(
-                "`%s` was traced %d times, for each other Python value among its arguments. Pass numbers that change "
-                "as tensors or NumPy arrays.",
+                "`%s` was traced %d times, once for each distinct Python argument value. Only speed is affected. "
+                "Pass numbers that change as tensors or NumPy arrays.",
                 getattr(fn, "__name__", fn),
                 number,
             )

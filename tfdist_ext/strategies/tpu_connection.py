@@ -79,9 +79,10 @@ def explain(name: str, failure: str, versions: dict[str, str | None]) -> str:
         )
     if "ConfigureDistributedTPU" in failure:
         return (
-            f"This build of TensorFlow ({own}) has no kernels for TPUs, so that the TPU {name!r} cannot be used. "
-            f"Put the TPU build in its place: `pip uninstall -y tensorflow`, then `pip install tensorflow-tpu=={own} "
-            f"--find-links {_BUILDS}`; where none is published for it, use a runtime with GPUs or CPUs."
+            f"This build of TensorFlow ({own}) has no kernels for TPUs, so the TPU {name!r} cannot be used. "
+            "Replace it with the TPU build: `pip uninstall -y tensorflow`, then `pip install "
+            f"tensorflow-tpu=={own} --find-links {_BUILDS}`; where none is published for it, use a runtime with "
+            "GPUs or CPUs."
         )
     if "TPUs not found in the cluster" in failure:
         return (
@@ -104,7 +105,7 @@ def explain(name: str, failure: str, versions: dict[str, str | None]) -> str:
             "pass `tpu=`, to 'grpc://host:port', or to 'local' on the machine that has the chips; unset TPU_NAME to "
             "train without a TPU."
         )
-    return f"The TPU {name!r} cannot be used ({_first_line(failure)}). Check that it is there and ready."
+    return f"The TPU {name!r} cannot be used ({_first_line(failure)}). Check that it exists and is ready."
 
 
 def _listens(address: str) -> bool:

@@ -162,8 +162,9 @@ class CompressedSums:
         whole = sum(ring_bytes(n, size, workers) for n, size in sizes)
         if compressed >= whole:
             logging.warning(
-                "Compression with fraction=%g does not pay with %d workers: a step receives %d bytes of compressed "
-                "gradients, and would receive %d without. It pays for fractions below 1/%d.",
+                "Compression with fraction=%g saves no bandwidth with %d workers: a step receives %d bytes of "
+"compressed gradients, and would receive %d without. It still changes the results. Disable it, or "
+"use a fraction below 1/%d.",
                 self._compression.fraction, workers, compressed, whole, workers,
             )  # fmt: skip
 

@@ -33,7 +33,7 @@ def let_memory_grow() -> int:
             growing += 1
         except (RuntimeError, ValueError) as error:
             # RuntimeError: devices are started. ValueError: the GPU is not among the visible ones.
-            logging.info("The memory of %s does not grow: %s", gpu.name, error)
+            logging.info("Could not enable memory growth for %s: %s", gpu.name, error)
     return growing
 
 

@@ -35,7 +35,8 @@ def checked(devices) -> list[str]:
         if device not in known:
             raise ValueError(
                 f"Argument `devices` names {name!r}, which this process does not have. It has "
-                f"{', '.join(sorted(known))}; `tf.config.set_logical_device_configuration` makes more of one CPU."
+                f"{', '.join(sorted(known))}; `tf.config.set_logical_device_configuration` splits a CPU into "
+                "logical devices."
             )
         if short.count(device) > 1:
             raise ValueError(f"Argument `devices` names {name!r} twice; each device holds one replica.")

@@ -188,7 +188,11 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         if self._compressed is not None:
             self._compressed.restore(values)
         elif values:
-            logging.warning("%d compression residuals are dropped: nothing is compressed.", len(values))
+            logging.warning(
+                "%d compression residuals are dropped because compression is off. Results may differ from the "
+                "saved run; use the same `compression` and workers to resume exactly.",
+                len(values),
+            )
 
     def gather_replicas(self, per_replica):
         """Concatenates outputs of all replicas in the order of the replicas, for each value."""

@@ -45,8 +45,8 @@ class GroupMembership:
                 continue
             shown = "is another" if name == "cluster_secret" else f"is {wanted!r}, and was {there!r}"
             raise ValueError(
-                f"Another strategy of this process has links to the same tasks, which both share: `{name}` {shown}. "
-                "Give all strategies of a process the same."
+                f"Another strategy of this process shares the connections to these tasks: `{name}` {shown}. Use "
+                "the same value for all strategies in a process."
             )
 
     def next_input_number(self) -> int:
@@ -133,7 +133,7 @@ def join(
             existing.check_settings(settings)
             return existing
         if existing is not None:
-            logging.info("Forming the group anew after: %s", existing.group.last_failure)
+            logging.info("Recreating the process group after: %s", existing.group.last_failure)
             existing.group.close()
             del _groups[key]
         group = ProcessGroup.connect(

@@ -93,8 +93,9 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
         if self._made_without_tf_config is None or environment.tf_config() is None:
             return
         logging.warning(
-            "TF_CONFIG is set now, at the first step at %s, but was unset when this %s was made at %s: it trains "
-            "alone, and every task would train a model of its own. Set TF_CONFIG before the strategy is made.",
+            "TF_CONFIG is set now, at the first step at %s, but was unset when this %s was created at %s: it "
+"trains alone, and every task would train a separate model. Set TF_CONFIG before the strategy is "
+"created.",
             f"{datetime.datetime.now():%H:%M:%S}", type(self).__name__, f"{self._made_without_tf_config:%H:%M:%S}",
         )  # fmt: skip
         self._made_without_tf_config = None

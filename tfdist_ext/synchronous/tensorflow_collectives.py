@@ -24,8 +24,9 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
             self._initialize_multi_worker(cluster_lib.as_tf_resolver(_training_part(cluster)))
         except RuntimeError as error:
             raise RuntimeError(
-                "TensorFlow's collectives must be set up before TensorFlow runs anything. Make the strategy first, "
-                'before any tensor, variable or dataset; or use `all_reduce="ring"`, which does not mind.'
+                "TensorFlow's collectives must be set up before TensorFlow runs anything. Create the strategy "
+                'first, before any tensor, variable or dataset; or use `all_reduce="ring"`, which has no such '
+                "restriction."
             ) from error
         self._tensorflow_ops = self._cross_device_ops
 
@@ -49,14 +50,14 @@ def check_open(cluster, secret, insecure: bool) -> None:
     ]
     if exposed and not insecure:
         raise errors.AuthenticationError(
-            f"TensorFlow's collectives, which sum gradients here, neither encrypt nor ask who {exposed[0]} is, and a "
-            "cluster secret does not reach them. Pass `insecure=True` on a network that you trust, or "
-            '`all_reduce="ring"`, whose links keep the secret.'
+            "TensorFlow's collectives, which sum gradients here, neither encrypt nor authenticate traffic with "
+            f"{exposed[0]}, and a cluster secret does not protect them. Pass `insecure=True` on a network that you "
+            'trust, or `all_reduce="ring"`, which uses the secret.'
         )
     if secret or cluster_lib.environment.cluster_secret():
         logging.warning(
-            "The cluster secret protects the links of this package, and not the gradients: TensorFlow's collectives "
-            'send them in clear. `all_reduce="ring"` keeps the secret.'
+            "The cluster secret does not protect gradients: TensorFlow's collectives send them unencrypted. "
+            'Results are not affected. Use `all_reduce="ring"` to encrypt them.'
         )
 
 

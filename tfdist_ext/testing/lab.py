@@ -33,9 +33,7 @@ def why_not() -> str | None:
     share are nothing that a test command may take by itself.
     """
     if environment.variable("TFDIST_EXT_LAB") != "1":
-        return (
-            "Hosts made of network namespaces are asked for with TFDIST_EXT_LAB=1, on a machine of your own."
-        )
+        return "Set TFDIST_EXT_LAB=1 to enable network namespace hosts, and only on a machine of your own."
     if sys.platform != "linux":
         return "Hosts are network namespaces, which only Linux has."
     missing = [command for command in _COMMANDS if shutil.which(command) is None]

@@ -108,14 +108,14 @@ def _encode(value: Any, buffers: list[bytes], place: str) -> Any:
     if callable(getattr(value, "numpy", None)):
         return _encode(value.numpy(), buffers, place)
     raise TypeError(
-        f"{place} is a {type(value).__name__}, which does not cross to another process. Try numbers, text, "
-        "arrays, lists, tuples or dictionaries."
+        f"{place} is a {type(value).__name__}, which cannot be sent to another process. Try numbers, text, arrays, "
+        "lists, tuples or dictionaries."
     )
 
 
 def _encode_array(array: np.ndarray | np.generic, buffers: list[bytes], place: str) -> dict[str, Any]:
     if array.dtype.hasobject:
-        raise TypeError(f"{place} is an array of Python objects, which does not cross to another process.")
+        raise TypeError(f"{place} is an array of Python objects, which cannot be sent to another process.")
     buffers.append(array.tobytes())
     # An extension type such as bfloat16 has only its name; dtype.str would call it plain bytes.
     dtype = array.dtype.name if array.dtype.kind == "V" else array.dtype.str

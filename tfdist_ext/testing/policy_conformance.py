@@ -53,7 +53,7 @@ def check_update_policy(
             again = _run(policy, number, min_workers, max_workers)
             require(
                 first.applies == again.applies,
-                "The same events led to other decisions: the rule draws at random, or keeps something outside itself.",
+                "The same events led to different decisions: the rule is random or depends on external state.",
             )
         except AssertionError as error:
             raise PolicyConformanceError(f"{policy!r} with seed={number}, num_runs=1: {error}") from error

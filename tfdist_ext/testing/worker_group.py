@@ -254,7 +254,7 @@ def _import_path(function: str | Callable[..., Any]) -> str:
     module, _, name = path.partition(":")
     if not module or not name or "<" in name:
         raise ValueError(
-            "Argument `function` must be a text such as 'tests.programs:train', or a function at the top of "
-            f"a module; received {path!r}."
+            "Argument `function` must be a string such as 'tests.programs:train', or a function at the top of a "
+            f"module; received {path!r}."
         )
     return path

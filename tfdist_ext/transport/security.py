@@ -32,17 +32,17 @@ def require_secret_beyond_loopback(addresses: Sequence[Address], secret: str | N
         raise ValueError("Argument `secret` must not be empty. Pass None to use no secret.")
     if secret is not None and len(secret) < MIN_SECRET_LENGTH:
         raise ValueError(
-            f"The cluster secret has {len(secret)} characters, and who tries them all would find it: give at least "
-            f"{MIN_SECRET_LENGTH}. `openssl rand -hex 32` makes one."
+            f"The cluster secret has {len(secret)} characters, but must have at least {MIN_SECRET_LENGTH}. "
+            "Generate one with `openssl rand -hex 32`."
         )
     if secret and insecure:
         raise ValueError("Arguments `secret` and `insecure=True` contradict each other; pass one of them.")
     exposed = [str(address) for address in addresses if not address.is_loopback]
     if exposed and not secret and not insecure:
         raise errors.AuthenticationError(
-            f"The links to {exposed[0]} leave this machine, so anybody on the network could join or read the job. "
-            "Give every task the same long random text as TFDIST_EXT_CLUSTER_SECRET (`openssl rand -hex 32` makes "
-            "one) or argument `cluster_secret`; or, on a network that you trust, pass `insecure=True`."
+            f"Connections to {exposed[0]} leave this machine, so anybody on the network could join or read the "
+            "job. Give every task the same long random string as TFDIST_EXT_CLUSTER_SECRET (`openssl rand -hex 32` "
+            "generates one) or argument `cluster_secret`; or, on a network that you trust, pass `insecure=True`."
         )
 
 
@@ -120,7 +120,8 @@ class Gatekeeper:
             return
         self._warned_at = self._now()
         logging.warning(
-            "Refused a link from %s: it does not hold the cluster secret. %d refused so far.",
+            "Rejected a connection from %s: wrong cluster secret (%d rejected so far). If it is a task of this "
+            "job, give it the same secret.",
             address,
             self._num_refused,
         )

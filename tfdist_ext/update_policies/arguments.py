@@ -18,7 +18,7 @@ def require_count(name: str, value: float, at_least: int = 0) -> None:
     """
     if isinstance(value, bool) or not isinstance(value, numbers.Integral) or value < at_least:
         raise ValueError(
-            f"Argument `{name}` must be a whole number of at least {at_least}; received {value!r}. Try "
+            f"Argument `{name}` must be an integer of at least {at_least}; received {value!r}. Try "
             f"`{name}={at_least}`."
         )
 

@@ -17,7 +17,7 @@ class TooFewWorkers(Exception):
         names = ", ".join(f"worker:{worker}" for worker in live) or "none"
         super().__init__(
             f"A step needs {num_needed} live workers, and {len(live)} are live ({names}). Try "
-            '`too_few_workers="wait"` or `"shrink"`, or start the missing workers again.'
+            '`too_few_workers="wait"` or `"shrink"`, or restart the missing workers.'
         )
 
 

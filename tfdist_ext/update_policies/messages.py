@@ -30,12 +30,12 @@ def step_applied_now(state: State) -> str:
 
 def nobody_there(state: State) -> str:
     """Says that no worker can be given work."""
-    return f"Step {state.version} waits for a worker: none of {state.num_workers} is there."
+    return f"Step {state.version} waits for a worker: none of {state.num_workers} is available."
 
 
 def nobody_computes(state: State) -> str:
     """Says why nothing is in flight though the epoch goes on."""
     late = [worker for worker in state.live() if state.workers[worker].computing is not None]
     if late:
-        return f"Step {state.version} waits for {name_workers(late)}, busy with pushes nobody waits for any more."
-    return f"Step {state.version} can go on."
+        return f"Step {state.version} waits for {name_workers(late)}, busy with abandoned pushes."
+    return f"Step {state.version} can proceed."

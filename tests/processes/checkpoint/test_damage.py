@@ -121,7 +121,9 @@ def test_c18_whatever_is_damaged_the_checkpoint_before_is_restored(name, path, t
         restored = job.checkpoints.restore_or_initialize()
         assert restored.step == 1 and job.is_at(1), (damage, where)
         assert [step for step, _ in passed_over] == ["0000000002"]
-        (notice,) = [record.getMessage() for record in caplog.records if "passed over" in record.getMessage()]
+        (notice,) = [
+            record.getMessage() for record in caplog.records if "Skipping unusable" in record.getMessage()
+        ]
         assert str(folder_of(copy, 2)) in notice
         # Training goes on and saves the step again; the next start finds that one.
         job.run(2)
@@ -140,7 +142,7 @@ def test_where_none_is_intact_there_is_one_error_that_names_all_and_no_variable_
     text = str(caught.value)
     assert text.startswith(f"None of the checkpoints in {path} is intact:")
     assert str(folder_of(path, 1)) in text and str(folder_of(path, 2)) in text
-    assert text.endswith("Name another directory, or move this one away to train from the beginning.")
+    assert text.endswith("Choose another directory, or move this one away to train from the beginning.")
     assert job.is_at(7)
 
 

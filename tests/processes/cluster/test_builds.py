@@ -51,4 +51,4 @@ def test_g13_without_tensorflow_the_first_use_is_one_sentence(name):
     assert done.stdout.startswith(f"`tfdist_ext.{name}`: TensorFlow is not installed. Install the build"), (
         done
     )
-    assert "pip install 'tfdist_ext[cpu]'" in done.stdout and done.stdout.count("\n") == 1
+    assert "pip install '/path/to/tfdist_ext[cpu]'" in done.stdout and done.stdout.count("\n") == 1

@@ -10,13 +10,13 @@ from tfdist_ext.cluster import in_process
 
 @pytest.mark.parametrize("name", ["num_workers", "num_ps"])
 def test_a_cluster_needs_workers_and_ps(name):
-    with pytest.raises(ValueError, match=f"`{name}` must be a number from 1; received 0"):
+    with pytest.raises(ValueError, match=f"`{name}` must be an integer of at least 1; received 0"):
         in_process(**{name: 0})
 
 
 @pytest.mark.parametrize("name", ["worker_threads", "ps_threads"])
 def test_there_is_a_thread_for_each_server(name):
-    with pytest.raises(ValueError, match=f"`{name}` must be a number from 3; received 2"):
+    with pytest.raises(ValueError, match=f"`{name}` must be an integer of at least 3; received 2"):
         in_process(2, 1, **{name: 2})
 
 

@@ -109,7 +109,7 @@ def test_h25_a_damaged_slurm_environment_is_one_sentence(slurm):
     slurm.setenv("SLURM_PROCID", "7")
     resolver = tf.distribute.cluster_resolver.SlurmClusterResolver(gpus_per_node=3)
     with pytest.raises(
-        ClusterSpecError, match="SlurmClusterResolver cannot say which tasks there are"
+        ClusterSpecError, match="SlurmClusterResolver failed to list the cluster's tasks"
     ) as caught:
         resolve(resolver)
     assert "\n" not in str(caught.value)

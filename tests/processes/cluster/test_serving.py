@@ -36,7 +36,7 @@ def test_a_chief_that_never_comes_is_named_and_given_up():
     assert waits.probed(False, 599.9) is None
     ending = waits.probed(False, 600.0)
     assert ending.code is ServingExit.CHIEF_NEVER_CAME
-    assert ending.message.startswith(f"{CHIEF} did not come within 600 s")
+    assert ending.message.startswith(f"{CHIEF} did not connect within 600 s")
 
 
 def test_a_chief_that_is_away_for_long_is_lost_and_one_that_comes_back_is_not():
@@ -50,7 +50,7 @@ def test_a_chief_that_is_away_for_long_is_lost_and_one_that_comes_back_is_not():
     assert lost.probed(False, 159.9) is None
     ending = lost.probed(False, 159.95)
     assert ending.code is ServingExit.CHIEF_LOST
-    assert ending.message.startswith(f"{CHIEF} has been gone for 20 s and said no notice")
+    assert ending.message.startswith(f"{CHIEF} has been gone for 20 s without a shutdown notice")
 
 
 def test_g12_a_chief_whose_machine_is_silent_is_waited_for_as_long_as_it_waits_for_a_ps():
@@ -120,7 +120,7 @@ def test_a_task_that_was_asked_to_stop_waits_for_the_chief_while_that_is_there()
     assert asked.probed(True, 30.0) is None
     # Nobody can save any more: 143 is 128 + SIGTERM.
     ending = asked.probed(False, 30.1)
-    assert (ending.code, ending.message) == (143, f"SIGTERM, and {CHIEF} is not there")
+    assert (ending.code, ending.message) == (143, f"SIGTERM, and {CHIEF} is unreachable")
 
 
 def test_a_task_says_whether_it_was_asked_to_stop():
@@ -240,7 +240,10 @@ def test_a_killed_chief_is_named_with_how_long_it_was_gone():
 def test_a_process_serves_once_and_gives_up_a_chief_that_never_comes():
     with Job(chief=1, worker=1) as job:
         worker = job.start("worker", twice=True)
-        assert worker.read("refused ") == "This process serves already, as worker:0; a process serves once."
+        assert (
+            worker.read("refused ")
+            == "This process is already serving as worker:0; a process can serve only once."
+        )
         worker.read(f"[tfdist-ext] waiting for chief:0 at {job.jobs['chief'][0]}")
         assert worker.wait() == ServingExit.CHIEF_NEVER_CAME
 

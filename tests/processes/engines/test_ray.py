@@ -107,7 +107,7 @@ def test_a_failure_is_an_error_and_the_task_says_why(ray, capfd):
 
 def test_no_room_is_an_error_that_says_what_is_needed(ray):
     with pytest.raises(
-        StartupTimeoutError, match=r"no room .*'worker:0': {'CPU': 3.*free are .*CPU"
+        StartupTimeoutError, match=r"waiting for Ray to schedule .*'worker:0': {'CPU': 3.*available: .*CPU"
     ) as raised:
         ray_launcher.run(fail, workers=2, resources={"CPU": 3}, start_timeout_seconds=2.0)
     assert raised.value.missing == ("worker:0", "worker:1")

@@ -74,7 +74,7 @@ def test_c15_workers_with_datasets_of_their_own_cannot_become_more(chief, chief_
     arguments = {"policy": "asynchronous", "directory": str(tmp_path), "kind": "function"}
     chief(checkpoint_programs.row_counts, cut=9, **arguments)
     result = chief_of_four(checkpoint_programs.row_counts, cut=0, lengths=(6, 6, 6, 6), **arguments)
-    assert "of 2 workers, each with a dataset of its own, and here are 4" in result["error"]
+    assert "with 2 per-worker datasets, but this run has 4 workers" in result["error"]
 
 
 def test_c15_a_custom_loop_of_scheduled_steps_goes_on_with_other_workers(chief, chief_of_four, tmp_path):

@@ -102,11 +102,11 @@ def test_what_it_is_not_for_is_refused_with_the_reason(chief):
         "mixture": "neither all means nor all sums",
         "constraint": "has a constraint",
         "rounded": "`transfer_dtype` rounds them",
-        "endless": "it repeats for ever",
+        "endless": "`dataset` must be finite",
         "arrays": "from_tensor_slices",
-        "empty": "has no batch",
+        "empty": "`dataset` is empty",
         "single rows": "is not batched",
-        "no number": "The loss is nan at the first weights",
+        "no number": "The loss is nan at the initial weights",
         "alone": "in the scope of a `ParameterServerStrategy`",
     }
     assert {name: words for name, words in expected.items() if words not in said[name]} == {}, said

@@ -122,6 +122,6 @@ def test_who_cannot_be_reached_is_named_with_the_address(start, places, words):
             assert 0 not in codes.values(), (make_wrong, codes)
             tasks[leader].wait_for(words.format(f"worker:1 at {address}"), 1.0)
             said = "\n".join(tasks["worker:1"].lines)
-            assert (f"{address.partition(':')[0]}, which is no address of this machine" in said) == (
+            assert (f"{address.partition(':')[0]}, which is not an address of this machine" in said) == (
                 make_wrong is wrong_address
             ), said

@@ -44,8 +44,8 @@ def test_what_this_task_is(visit):
     assert "It will listen at 127.0.0.1:2222" in text
     assert "talk to chief:0 at 127.0.0.1:2221, worker:1 at 127.0.0.1:2223." in text
     assert "loopback" in text and "All is well." in text
-    assert "Other users of this one can" in text
-    assert "no other user of this one can" in visit(config(LOCAL), secret="correct horse battery")[1]
+    assert "Other local users can join" in text
+    assert "other local users cannot join" in visit(config(LOCAL), secret="correct horse battery")[1]
 
 
 @pytest.mark.parametrize(
@@ -125,9 +125,9 @@ def test_h16_all_faults_are_named(visit):
     assert code == 1 and len(problems) == 5
     for part in (
         "unknown job 'servers'. Did you mean 'ps'?",
-        "Wrong address of worker:0",
+        "Invalid address for worker:0",
         "worker:1 and worker:2 have the same address",
-        "The address of worker:3 must be a text",
+        "The address of worker:3 must be a string",
         "This task is worker:9, but the cluster has worker (4 tasks: 0, 1, 2, 3)",
     ):
         assert sum(part in problem for problem in problems) == 1, part
@@ -196,7 +196,7 @@ def test_ready_is_who_listens_on_all_interfaces_behind_another_address(visit):
 
 @pytest.mark.parametrize("text", [None, config(LOCAL, "evaluator")])
 def test_ready_is_who_needs_not_listen(visit, text):
-    assert visit(text, "--ready") == (0, "Nobody connects to this task.\nAll is well.\n")
+    assert visit(text, "--ready") == (0, "This task accepts no connections.\nAll is well.\n")
 
 
 def test_the_engine_is_named_with_what_is_missing(visit, monkeypatch):

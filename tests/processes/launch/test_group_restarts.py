@@ -73,8 +73,8 @@ def test_the_group_starts_again_on_new_ports_and_finishes(script, tmp_path):
     # Attempts 0, 1 and 2, each with addresses of its own.
     assert [line.split()[1] for line in begun] == ["0", "1", "2"]
     assert len({line.partition("cluster")[2] for line in begun}) == 3
-    assert "starting all tasks again in 0.01 s (restart 1 of 4)" in done.stderr
-    assert "starting all tasks again in 0.02 s (restart 2 of 4)" in done.stderr
+    assert "restarting all tasks in 0.01 s (restart 1 of 4)" in done.stderr
+    assert "restarting all tasks in 0.02 s (restart 2 of 4)" in done.stderr
     heading, first, second = done.stderr.splitlines()[-3:]
     assert heading == "[tfdist-ext] finished after 2 restarts:"
     assert first.startswith("[tfdist-ext]   attempt 1 failed at ")
@@ -112,8 +112,8 @@ def test_the_budget_ends_with_the_history_and_the_last_failure(script):
 def test_a_wrong_command_line_is_not_started_again(script):
     done = run(script("sys.exit(2)"), "--workers", "1", "--max-restarts", "5")
     assert done.returncode == 2
-    assert "starting all tasks again" not in done.stderr
-    assert "exit code 2 says that the command itself is wrong" in done.stderr
+    assert "restarting all tasks" not in done.stderr
+    assert "exit code 2 indicates an invalid command" in done.stderr
 
 
 def test_a_preempted_task_saves_with_the_others_and_the_group_starts_again(script, tmp_path):
@@ -145,13 +145,13 @@ def test_a_job_that_is_stopped_while_it_trains_is_not_started_again(script, sign
     launcher.send_signal(signum)
     _, errors = launcher.communicate(timeout=DEADLINE_SECONDS)
     assert launcher.returncode == 128 + signum
-    assert "starting all tasks again" not in errors
+    assert "restarting all tasks" not in errors
 
 
 def test_a_job_that_is_stopped_between_two_attempts_ends_at_once(script):
     flags = ["--workers", "1", "--max-restarts", "5", "--restart-backoff-seconds", "600"]
     launcher = start(script("sys.exit(9)"), *flags)
-    read_until(launcher.stderr, "starting all tasks again in 600 s")
+    read_until(launcher.stderr, "restarting all tasks in 600 s")
     launcher.send_signal(signal.SIGTERM)
     _, errors = launcher.communicate(timeout=DEADLINE_SECONDS)
     assert launcher.returncode == 143
@@ -171,7 +171,7 @@ def test_a_worker_with_ps_is_restarted_alone_first_and_then_the_group(script):
     done = run(command, *flags, "--worker-restarts", "2", "--max-restarts", "1")
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("restarting it alone") == 2
-    assert done.stderr.count("starting all tasks again") == 1
+    assert done.stderr.count("restarting all tasks") == 1
     assert "finished after 1 restart:" in done.stderr
 
 

@@ -75,7 +75,8 @@ def test_the_list(path, capsys):
         "1500          3/0  2 h  12 kB  complete",
         "",
         "3 checkpoints, 12 kB. Step 1500 is the newest without a problem.",
-        "complete: every file is there and has its size; `--verify` reads the tensors too and compares checksums.",
+        "complete: every file exists and has the expected size; "
+        "`--verify` reads the tensors too and compares checksums.",
     ]
 
 

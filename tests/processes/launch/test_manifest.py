@@ -176,7 +176,7 @@ def test_each_job_has_a_secret_of_its_own(printed, monkeypatch):
     ("argv", "words"),
     [
         ([*KUBERNETES], "there is no command"),
-        ([*KUBERNETES, "--name", "My_run", *SCRIPT], "small letters, digits and dashes"),
+        ([*KUBERNETES, "--name", "My_run", *SCRIPT], "lowercase letters, digits and dashes"),
         ([*KUBERNETES, "--memory", "8GB", *SCRIPT], "for instance 8Gi"),
         ([*KUBERNETES, "--cpus", "0", *SCRIPT], "--cpus must be at least 1"),
         (["kubernetes", "--image", "i", "--volume", "claim", *SCRIPT], "like checkpoints:/checkpoints"),

@@ -83,7 +83,7 @@ def test_every_task_learns_how_often_the_group_was_started_before():
     "arguments", [{"num_workers": 0}, {"num_workers": -1, "chief": True}, {"num_ps": -1}]
 )
 def test_impossible_shapes(arguments):
-    with pytest.raises(ValueError, match="Try at least one worker|must not be negative"):
+    with pytest.raises(ValueError, match="needs at least one worker|must not be negative"):
         JobShape(**arguments)
 
 

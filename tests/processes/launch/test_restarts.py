@@ -52,8 +52,7 @@ def test_a_command_that_is_wrong_is_not_started_again(code):
     restarts, delays = run_attempts(RestartRules(max_restarts=3), [failed(code)])
     assert delays == []
     assert restarts.report("failed")[0] == (
-        f"failed after 0 restarts; exit code {code} says that the command itself is wrong, so it was not started "
-        "again:"
+        f"failed after 0 restarts; exit code {code} indicates an invalid command, so it was not restarted:"
     )
 
 
@@ -88,7 +87,7 @@ def test_a_wait_that_was_interrupted_is_no_restart():
 
 def test_the_announcement():
     restarts, (delay,) = run_attempts(RestartRules(max_restarts=3, backoff_seconds=0.5), [failed()])
-    assert restarts.announcement(delay) == "starting all tasks again in 0.5 s (restart 1 of 3)"
+    assert restarts.announcement(delay) == "restarting all tasks in 0.5 s (restart 1 of 3)"
 
 
 @pytest.mark.parametrize(

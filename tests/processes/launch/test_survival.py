@@ -40,7 +40,7 @@ def test_g2_a_full_disk_under_the_logs_is_one_warning(tmp_path, full):
     done = run(TALKATIVE, "--workers", "2", "--log-dir", str(tmp_path))
     assert done.returncode == 0
     warnings = [line for line in done.stderr.splitlines() if line.startswith("[tfdist-ext] cannot write")]
-    assert len(warnings) == 1 and "No space left on device. The job goes on" in warnings[0]
+    assert len(warnings) == 1 and "No space left on device. The job continues" in warnings[0]
     assert done.stdout.count("x" * 99) == 2 * 5000
 
 

@@ -164,6 +164,6 @@ def test_one_warning_where_compression_does_not_pay(host, fraction, warnings):
     with logged() as lines:
         for _ in range(2):
             step(sums, Named("kernel"), [1, 2, 3, 4])
-    told = [line for line in lines if "does not pay" in line]
+    told = [line for line in lines if "saves no bandwidth" in line]
     assert len(told) == warnings
     assert all("16 bytes" in line and "would receive 16 without" in line for line in told)

@@ -242,7 +242,7 @@ def train_on_digits(fraction):
         "weights": model.get_weights(),
         "loss": evaluation[0],
         "accuracy": evaluation[1],
-        "warned": any("does not pay" in line for line in lines),
+        "warned": any("saves no bandwidth" in line for line in lines),
         "residuals": sorted(strategy.extended.compression_residuals),
     }
 

@@ -175,7 +175,7 @@ def read_files(paths, policy, listed=False):
             distributed = strategy.experimental_distribute_dataset(with_policy(dataset, AUTO_SHARD[policy]))
         except ValueError as error:
             return str(error)
-    notices = [line for line in lines if "Input is divided" in line]
+    notices = [line for line in lines if "Input is sharded" in line]
     return [steps_of(distributed, strategy)], distributed.sharding.policy, notices
 
 
@@ -201,7 +201,7 @@ def test_I1_one_file_falls_back_to_rows_with_a_notice(worker_pool, tmp_path):
     (steps,) = global_batches([result[:2] for result in results])
     assert joined(steps) == [[0, 1, 2, 3], [4, 5, 6, 7], [8, 9]]
     for _, policy, notices in results:
-        assert policy == "DATA" and len(notices) == 1 and "by rows (DATA)" in notices[0]
+        assert policy == "DATA" and len(notices) == 1 and "by example (DATA)" in notices[0]
 
 
 def test_I1_policy_file_with_one_file_is_the_same_error_on_all_workers(worker_pool, tmp_path):

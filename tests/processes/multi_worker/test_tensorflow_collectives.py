@@ -68,7 +68,7 @@ def test_g6_on_this_machine_the_secret_is_said_to_protect_links_alone(caplog):
     task = tfdist_ext.cluster.Task("worker", 0)
     cluster = tfdist_ext.cluster.ClusterSpecification.from_jobs({"worker": addresses}, task=task)
     tensorflow_collectives.check_open(cluster, "correct horse battery", insecure=False)
-    assert "protects the links of this package, and not the gradients" in caplog.text
+    assert "The cluster secret does not protect gradients" in caplog.text
 
 
 def make_it_too_late():
@@ -83,4 +83,4 @@ def make_it_too_late():
 def test_M10_an_op_before_the_strategy_is_named_where_tensorflow_minds(worker_pool):
     # TF#30551. With the ring it is harmless (test_start.py).
     for message in worker_pool.run(make_it_too_late, num_workers=2, fresh=True):
-        assert "Make the strategy first" in message
+        assert "Create the strategy first" in message

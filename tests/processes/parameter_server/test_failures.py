@@ -46,7 +46,7 @@ def test_a_killed_worker_comes_back_and_works_and_every_row_is_applied_once(clus
 def test_with_both_workers_dead_training_waits_says_for_whom_and_goes_on_with_one(cluster):
     cluster.begin("lose_workers", policy="Synchronous", victims=[0, 1], returns=[])
     cluster.wait_for("signalled 0 1")
-    said = cluster.wait_for("none of 2 is there")
+    said = cluster.wait_for("none of 2 is available")
     for index in (0, 1):
         assert f"worker:{index} at {cluster.jobs['worker'][index]}" in said
     # The connection to the other one is still missing while this one is made.

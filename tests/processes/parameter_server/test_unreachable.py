@@ -121,7 +121,7 @@ def test_an_address_where_no_worker_listens_is_tried_a_few_times_and_named(pause
         told, attempts = outcome(impostor, ps, UNAVAILABLE)
         assert isinstance(told, tfdist_ext.WorkersLostError)
         assert str(told).startswith(
-            f"worker:0 at {impostor.address} listens, but 5 connections in a row were of no use"
+            f"worker:0 at {impostor.address} listens, but 5 connections in a row failed"
         )
         assert "the peer is not available" in str(told)
         assert told.tasks == (f"worker:0 at {impostor.address}",)

@@ -216,7 +216,7 @@ def test_a_draft_that_raises_or_is_abandoned_is_gone(directory):
     assert os.listdir(directory.path) == []
     draft.abandon()  # Twice is once.
     draft = directory.begin(1)
-    with pytest.raises(CheckpointError, match="no-such-file is gone. Another task gave this save up"):
+    with pytest.raises(CheckpointError, match="no-such-file is gone. Another task aborted this save"):
         draft.seal(["no-such-file"])
     assert os.listdir(directory.path) == []
 

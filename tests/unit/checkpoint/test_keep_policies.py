@@ -130,7 +130,7 @@ def test_unions_are_flat():
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: LatestN(0), "`n` must be a whole number of at least 1; received 0. Try `LatestN"),
+        (lambda: LatestN(0), "`n` must be an integer of at least 1; received 0. Try `LatestN"),
         (lambda: BestN("loss", -1), "`n`.*received -1. Try `BestN"),
         (lambda: BestN("loss", 1, mode="best"), "`mode` must be .*received 'best'"),
     ],

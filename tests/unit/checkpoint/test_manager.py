@@ -193,7 +193,9 @@ def test_restore_of_one_step_and_of_one_that_is_not_there(tmp_path):
     for step in (1, 2):
         checkpoints.save(step, wait=True)
     assert checkpoints.restore_or_initialize(step=1).step == 1
-    with pytest.raises(errors.CheckpointCorruptError, match=r"no checkpoint of step 5 .* those of \[1, 2\]"):
+    with pytest.raises(
+        errors.CheckpointCorruptError, match=r"no checkpoint of step 5 .* available steps: \[1, 2\]"
+    ):
         checkpoints.restore_or_initialize(step=5)
 
 

@@ -171,7 +171,7 @@ def test_no_other_interval_loses_less(cost, between_failures, factor):
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: EverySteps(0), "`n` must be a whole number of at least 1; received 0. Try `EverySteps"),
+        (lambda: EverySteps(0), "`n` must be an integer of at least 1; received 0. Try `EverySteps"),
         (lambda: EverySteps(True), "received True"),
         (lambda: EverySteps(2.5), "received 2.5"),
         (lambda: EverySeconds(-1.0), "`seconds` must be a finite number above 0; received -1.0"),

@@ -134,7 +134,7 @@ def test_an_object_that_only_one_side_has(tmp_path):
     [
         ("table", [1, 2], TypeError, "Argument `table` must be a trackable object"),
         ("model", tf.Variable(0), TypeError, "multiple values"),
-        ("metrics", tf.Variable(0), ValueError, "Argument `metrics` is taken"),
+        ("metrics", tf.Variable(0), ValueError, "Argument `metrics` conflicts with an existing name"),
     ],
 )
 def test_wrong_objects(name, value, kind, message):
@@ -174,7 +174,10 @@ def test_all_that_is_not_captured_is_named_at_once(tmp_path):
     with pytest.raises(errors.CheckpointIncompleteError) as caught:
         jobs.fit(checkpoints, Remembers())
     message = str(caught.value)
-    assert "input: _ShuffleDataset draws other numbers in every process; give it a seed" in message
+    assert (
+        "input: _ShuffleDataset generates different random numbers in every process; give it a seed"
+        in message
+    )
     assert "random/operations/" in message and "use keras.random with a" in message
     assert "callbacks/Remembers: `models` cannot be written as plain data" in message
     assert checkpoints.steps() == []
@@ -192,7 +195,7 @@ def test_a_map_that_draws_without_a_seed_is_named():
     noisy = jobs.data().map(lambda x, y: (x + tf.random.normal([3]), y))
     (piece,) = [one for one in TrainingState(jobs.network(), noisy).pieces() if one.name == "input"]
     assert not piece.captured
-    assert "Map" in piece.reason and "draws other numbers in every process" in piece.reason
+    assert "Map" in piece.reason and "generates different random numbers in every process" in piece.reason
     seeded = jobs.data().map(lambda x, y: (x + tf.random.stateless_normal([3], [1, 2]), y))
     (piece,) = [one for one in TrainingState(jobs.network(), seeded).pieces() if one.name == "input"]
     assert piece.captured
@@ -332,7 +335,7 @@ def test_unbuilt_models_are_built_from_the_data(tmp_path):
     checkpoints.save(1, wait=True)
     assert len(checkpoints.directory.records()[0].manifest.tensors) == len(checkpoints.state.variables().ids)
     lone = keras.Sequential([keras.layers.Dense(2)])
-    with pytest.raises(ValueError, match="is not built, so that it has no variables to save or restore"):
+    with pytest.raises(ValueError, match="is not built, so it has no variables to save or restore"):
         TrainingState(lone).variables()
 
 
@@ -340,7 +343,7 @@ def test_fit_on_other_data_is_an_error(tmp_path):
     checkpoints = jobs.manager(tmp_path)
     with pytest.raises(ValueError, match="`fit` does not read the dataset of the TrainingState"):
         checkpoints.state.model.fit(jobs.data(), verbose=0, callbacks=[checkpoints.keras_callback()])
-    with pytest.raises(ValueError, match="of another model"):
+    with pytest.raises(ValueError, match="belongs to a different model"):
         jobs.network().fit(checkpoints.state.dataset, verbose=0, callbacks=[checkpoints.keras_callback()])
 
 

@@ -48,7 +48,7 @@ def cluster(task_type="worker", index=0, **counts):
         (
             Surroundings(cluster=cluster("evaluator", worker=2, evaluator=1), num_gpus=2),
             "several_devices",
-            "MirroredStrategy on 2 GPUs: this process sees them, and an evaluator trains with nobody.",
+            "MirroredStrategy on 2 GPUs: this process sees them, and an evaluator does not take part in training.",
         ),
         (
             Surroundings(cluster=cluster(worker=1), num_gpus=1),

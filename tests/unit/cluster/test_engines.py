@@ -14,7 +14,7 @@ TASK = {"TF_CONFIG": '{"cluster": {}}'}
     ("variables", "name", "fact", "problem"),
     [
         (POD, "Kubernetes", "tfdist-ext manifest kubernetes", None),
-        ({**POD, **TASK}, "Kubernetes", "TF_CONFIG says which task", None),
+        ({**POD, **TASK}, "Kubernetes", "TF_CONFIG identifies the task", None),
         (SLURM_JOB, "Slurm", "not as one of its tasks", "Start it with srun"),
         # A batch script has the number of a task too.
         ({**SLURM_JOB, "SLURM_PROCID": "0"}, "Slurm", "not as one of its tasks", "Start it with srun"),
@@ -22,7 +22,7 @@ TASK = {"TF_CONFIG": '{"cluster": {}}'}
         ({**SLURM_JOB, "SLURM_PROCID": "1", "SLURM_STEP_NUM_TASKS": "2"}, "Slurm", "one of 2 tasks", None),
         ({"SLURM_JOB_ID": "7"}, "Slurm", "alone", None),
         ({"RAY_RAYLET_PID": "9"}, "Ray", "tfdist_ext.launch.ray.run", None),
-        ({"RAY_RAYLET_PID": "9", **TASK}, "Ray", "TF_CONFIG says which task", None),
+        ({"RAY_RAYLET_PID": "9", **TASK}, "Ray", "TF_CONFIG identifies the task", None),
     ],
 )
 def test_an_engine_says_what_is_and_what_is_missing(variables, name, fact, problem):

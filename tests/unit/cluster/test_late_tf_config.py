@@ -37,7 +37,7 @@ def test_h22_a_strategy_made_before_tf_config_is_set_warns_at_its_first_step(mon
     monkeypatch.setenv("TF_CONFIG", TF_CONFIG)
     fit(strategy)
     (text,) = warnings()
-    assert "at the first step at" in text and f"this {type(strategy).__name__} was made at" in text
+    assert "at the first step at" in text and f"this {type(strategy).__name__} was created at" in text
     strategy.run(lambda: 1.0)
     assert len(warnings()) == 1
 

@@ -112,7 +112,7 @@ def test_two_processes_of_one_task():
     twins = records(2)
     twins[1]["task"] = "worker:0"
     with pytest.raises(
-        ConfigurationMismatchError, match="Two processes have the same task 'worker:0'.*index of"
+        ConfigurationMismatchError, match="Two processes have the same task 'worker:0'.*unique index"
     ):
         check_records(twins, on_mismatch="warn")
 

@@ -134,16 +134,16 @@ def test_not_json_shows_the_position():
     [
         ([1], ["must be a JSON object", "a list ([1])"]),
         (config(index=2), ["worker:2", "worker (2 tasks: 0, 1)", "Set the index"]),
-        (config(index=-1), ["-1", "number from 0"]),
-        (config(index="one"), ["'one'", "number from 0"]),
-        (config(index=True), ["True", "number from 0"]),
+        (config(index=-1), ["-1", "non-negative integer"]),
+        (config(index="one"), ["'one'", "non-negative integer"]),
+        (config(index=True), ["True", "non-negative integer"]),
         (config({}), ["its cluster is empty", "unset TF_CONFIG"]),
         (config({"worker": []}), ["its cluster is empty"]),
         (config(["h:1"]), ["must map job names to addresses"]),
         (config({"worker": "h:1"}), ['Write ["h:1"]']),
-        (config({"worker": [2222]}), ["worker:0", "must be a text", "2222"]),
+        (config({"worker": [2222]}), ["worker:0", "must be a string", "2222"]),
         (config({"worker": 3}), ["must be a list of addresses"]),
-        (config({"worker": {"zero": "h:1"}}), ["'zero'", "number from 0"]),
+        (config({"worker": {"zero": "h:1"}}), ["'zero'", "non-negative integer"]),
         (config({"worker": {"0": "h:1", "00": "h:2"}}), ["one index twice"]),
         (config({"worker": ["h:1", "h:1"]}), ["worker:0 and worker:1", "same address"]),
         (config({"worker": ["localhost:1", "127.0.0.1:1"]}), ["same address"]),
@@ -157,7 +157,7 @@ def test_not_json_shows_the_position():
         ({"worker": ["h:1"], "task": {"type": "worker", "index": 0}}, ["'worker' outside \"cluster\""]),
         ({"clusters": TWO_WORKERS, "task": {"type": "worker", "index": 0}}, ["Did you mean 'cluster'?"]),
         (config(type_="ps"), ["ps:0", "only worker", '"ps": ["host:port"]']),
-        (config(environment=3), ["environment", "must be a text"]),
+        (config(environment=3), ["environment", "must be a string"]),
     ],
 )  # fmt: skip
 def test_mistakes_are_told_with_their_fix(content, parts):
@@ -182,8 +182,8 @@ def test_mistakes_are_told_with_their_fix(content, parts):
         ("", "is empty"),
         (":1", "no host"),
         ("::1:2222", "brackets"),
-        ("[nope]:1", "no IPv6 address"),
-        ("a b:1", "no host name"),
+        ("[nope]:1", "not a valid IPv6 address"),
+        ("a b:1", "not a valid host name"),
     ],
 )
 def test_addresses_that_nobody_can_connect_to(address, part):

@@ -159,7 +159,7 @@ def test_the_cost_is_tasks_times_time_times_price(tmp_path):
     with pytest.raises(ValueError, match="no price for ps"):
         costs.cost_of(run, {"worker": 1.0})
     (tmp_path / "prices.json").write_text("[1]")
-    with pytest.raises(ValueError, match="is no price table"):
+    with pytest.raises(ValueError, match="is not a valid price table"):
         costs.read_prices(tmp_path / "prices.json")
 
 

@@ -259,7 +259,7 @@ def test_devices_that_are_not_there_are_refused():
 
 def test_a_plan_of_another_function_is_refused():
     wanted = plan(lambda x: x + 1.0, [tf.ones([])])
-    with pytest.raises(ValueError, match="has nothing for the operation 'Sin"):
+    with pytest.raises(ValueError, match="has no entry for the operation 'Sin"):
         apply_plan(tf.function(tf.sin), wanted)(tf.ones([]))
     concrete = tf.function(tf.sin).get_concrete_function(tf.ones([]))
     with pytest.raises(TypeError, match="which can be traced again; received"):

@@ -127,7 +127,7 @@ def test_turns_of_a_loop(turns, loop):
     start, finish = report.schedule.start[name], report.schedule.finish[name]
     once = 2e-6 + (16 + 16 + 4) / 1e10
     assert finish - start == pytest.approx((turns or 1) * once)
-    assert any("turns of while are not known" in note for note in report.notes) == (turns is None)
+    assert any("iteration count of while is unknown" in note for note in report.notes) == (turns is None)
 
 
 def test_the_loop_of_a_gradient_turns_as_often_as_the_loop():

@@ -156,7 +156,7 @@ def test_min_cut_against_the_smallest_cut_of_the_same_balance():
 
 def test_without_scipy(monkeypatch):
     monkeypatch.setitem(sys.modules, "scipy", None)
-    with pytest.raises(ImportError, match=r"pip install 'tfdist_ext\[placement\]'"):
+    with pytest.raises(ImportError, match=r"pip install '\.\[placement\]'"):
         plan_graph(diamond(), machine(2), "m-sct")
 
 

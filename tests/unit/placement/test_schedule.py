@@ -87,7 +87,7 @@ def test_ranks_and_the_order():
     "operations, edges, message",
     [
         ([fixed("a", 1.0), fixed("a", 1.0)], [], "distinct names"),
-        ([fixed("a", 1.0)], [edge("a", "b")], "'b' is none"),
+        ([fixed("a", 1.0)], [edge("a", "b")], "'b' is unknown"),
         (
             [fixed("a", 1.0), fixed("b", 1.0)],
             [edge("a", "b"), edge("b", "a")],

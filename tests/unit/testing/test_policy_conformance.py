@@ -78,7 +78,7 @@ class SaysNothing(FreeRule):
     [
         (NeverApplies, "Nothing is in flight, and nothing starts or is applied"),
         (AppliesPairsOnly, "Nothing is in flight, and nothing starts or is applied"),
-        (DrawsAtRandom, "The same events led to other decisions"),
+        (DrawsAtRandom, "The same events led to different decisions"),
         (SaysNothing, "`waiting_for` says nothing"),
     ],
 )

@@ -77,8 +77,10 @@ def test_h17_refused_links_are_told_of_every_ten_seconds(caplog):
     for now[0] in times:
         keeper._tell_of_refusal("192.0.2.7")
     keeper.socket.close()
-    told = [record.getMessage() for record in caplog.records if "Refused a link" in record.getMessage()]
-    assert len(told) == 6 and "26 refused so far" in told[-1]
+    told = [
+        record.getMessage() for record in caplog.records if "Rejected a connection" in record.getMessage()
+    ]
+    assert len(told) == 6 and "26 rejected so far" in told[-1]
 
 
 def test_h13_a_name_with_ipv6_addresses_only(monkeypatch):

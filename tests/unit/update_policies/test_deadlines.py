@@ -141,9 +141,7 @@ def test_bound_zero_waits_for_a_worker_busy_with_a_set_of_an_epoch_that_was_clos
     table.ledger.close_epoch()
     table.ledger.begin_epoch(Leases(2, [1, 1]))
     assert table.dispatch() == {}
-    assert table.ledger.waiting_for() == (
-        "Step 0 waits for worker 0, busy with pushes nobody waits for any more."
-    )
+    assert table.ledger.waiting_for() == ("Step 0 waits for worker 0, busy with abandoned pushes.")
     assert table.arrive(0) == "dropped"
     assert table.dispatch() == {0: (0, 0)}
 

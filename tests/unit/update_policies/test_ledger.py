@@ -165,7 +165,7 @@ def test_with_nobody_there_training_waits_and_goes_on_with_who_comes():
     table.dispatch()
     table.lose(0)
     assert table.dispatch() == {}
-    assert table.ledger.waiting_for() == "Step 0 waits for a worker: none of 1 is there."
+    assert table.ledger.waiting_for() == "Step 0 waits for a worker: none of 1 is available."
     table.join(0)
     assert table.dispatch() == {0: (0, 0)}
 

@@ -222,7 +222,7 @@ def test_too_few_workers_wait_until_somebody_is_live():
     table.lose(1), table.lose(0)
     assert table.apply() is None and table.dispatch() == {}
     assert not table.ledger.epoch_finished
-    assert table.ledger.waiting_for() == "Step 0 waits for a worker: none of 2 is there."
+    assert table.ledger.waiting_for() == "Step 0 waits for a worker: none of 2 is available."
     table.join(1)
     # Both batches of the round were lost; its own place comes first.
     assert table.dispatch() == {1: (1, 0)}

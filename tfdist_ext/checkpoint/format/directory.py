@@ -215,7 +215,13 @@ class CheckpointDirectory:
                 else:
                     remove_tree(self._file_system, os.path.join(self.path, name))
             except OSError as error:
-                logging.warning("%s is a leftover in %s but could not be removed: %s", name, self.path, error)
+                logging.warning(
+                    "%s is a leftover in %s but could not be removed: %s. Training is not affected; delete it "
+                    "manually.",
+                    name,
+                    self.path,
+                    error,
+                )
         return [*removed, *sorted(replaced)]
 
     def _names(self) -> list[str]:

@@ -187,7 +187,11 @@ class Draft:
             delete_folder(self._file_system, self._directory, os.path.basename(record.path))
         except OSError as error:
             # The newer one is committed; this one is only in the way, and a sweep will find it.
-            logging.warning("%s was replaced but could not be deleted: %s", record.path, error)
+            logging.warning(
+                "%s was replaced but could not be deleted: %s. Training is not affected; delete it manually.",
+                record.path,
+                error,
+            )
 
 
 def _record(path: str, name: str) -> FileRecord:

@@ -80,8 +80,8 @@ def warn(step: int, reason: str, moved: list[int], left: int | None, directory: 
         f" What was saved at step {', '.join(map(str, moved))} is not finite, and set aside." if moved else ""
     )
     logging.warning(
-        "Training was stopped at step %d by a failure, %s: it is not complete, and nothing of it was saved in %s.%s "
-        "Mend the cause; started again, training goes on %s.",
+        "Training was stopped at step %d by a failure, %s: it is not complete, and nothing of it was saved in "
+        "%s.%s Fix the cause and restart; training resumes %s.",
         step,
         reason,
         directory,

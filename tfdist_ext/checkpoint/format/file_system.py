@@ -159,13 +159,13 @@ def explain(error: OSError, path: str, needed_bytes: int | None = None) -> Check
             "checkpoints, or choose another directory. The checkpoints that were there are intact."
         )
     elif error.errno in _REFUSED:
-        text = f"{error.strerror}. Choose a directory that this user may write to, or mend its permissions."
+        text = f"{error.strerror}. Choose a directory that this user may write to, or fix its permissions."
     elif error.errno in _NO_FOLDER:
         text = f"{error.filename or path} is a file, not a directory. Choose another directory, or move the file away."
     elif error.errno == errno.ENOENT:
         text = (
-            f"{error.filename or 'a file'} is gone. Another task gave this save up, or somebody deleted it; all tasks "
-            "must see the same directory."
+            f"{error.filename or 'a file'} is gone. Another task aborted this save, or the file was deleted; all "
+            "tasks must see the same directory."
         )
     else:
         text = f"{error.strerror or error}. The checkpoints that were there are intact."

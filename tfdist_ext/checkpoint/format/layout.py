@@ -55,7 +55,7 @@ def folder_name(kind: str, step: int, attempt: str) -> str:
     name = f"{kind}-{step:010d}-{attempt}"
     if parse_name(name) != (kind, step, attempt):
         raise ValueError(
-            "Arguments `step` and `attempt` must be a whole number of at least 0 and up to 64 letters and digits; "
+            "Arguments `step` and `attempt` must be an integer of at least 0 and up to 64 letters and digits; "
             f"received {step!r} and {attempt!r}. Try `attempt=new_attempt()`."
         )
     return name

@@ -140,13 +140,17 @@ class OwnerLock:
             dead, waited = is_dead(owner, self._me), clock() - started
             patience = here_seconds if dead is False else elsewhere_seconds
             if dead or (dead is None and touched == seen[1] and waited >= patience):
-                logging.warning("%s was left by %s, which is gone.", self._path, owner)
+                logging.warning(
+                    "%s was left by %s, which is gone. Taking over the lock; no action is needed.",
+                    self._path,
+                    owner,
+                )
                 if not self._remove(owner.token):
                     sleep(min(0.05, self._beat_seconds / 4))
             elif waited >= patience or (dead is None and touched != seen[1]):
                 raise CheckpointError(
-                    f"{self._directory} is being written by another job: {owner}. Wait for its end, or choose another "
-                    f"directory. If you know that it is gone, remove {self._path}.",
+                    f"{self._directory} is being written by another job: {owner}. Wait for it to finish, or choose "
+                    f"another directory. If that job is no longer running, remove {self._path}.",
                     path=self._directory,
                 )
             else:
@@ -162,8 +166,8 @@ class OwnerLock:
         """Raises where somebody else has taken the lock meanwhile: this process stood still for too long."""
         if self._taken_by is not None:
             raise CheckpointError(
-                f"{self._directory} was taken over by another job: {self._taken_by}. This one had not been heard of "
-                "for too long, and saves nothing more.",
+                f"{self._directory} was taken over by another job: {self._taken_by}. This job's lock expired, so "
+                "it can no longer save checkpoints.",
                 path=self._directory,
             )
 

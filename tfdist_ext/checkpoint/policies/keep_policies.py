@@ -163,5 +163,5 @@ def _members(policy: object) -> tuple:
 def _require_count(value: int, example: str) -> None:
     if isinstance(value, bool) or not isinstance(value, numbers.Integral) or value < 1:
         raise ValueError(
-            f"Argument `n` must be a whole number of at least 1; received {value!r}. Try `{example}`."
+            f"Argument `n` must be an integer of at least 1; received {value!r}. Try `{example}`."
         )

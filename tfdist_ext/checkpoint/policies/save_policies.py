@@ -283,5 +283,5 @@ def _require_positive(name: str, value: float, example: str) -> None:
 def _require_count(name: str, value: int, example: str) -> None:
     if isinstance(value, bool) or not isinstance(value, numbers.Integral) or value < 1:
         raise ValueError(
-            f"Argument `{name}` must be a whole number of at least 1; received {value!r}. Try `{example}`."
+            f"Argument `{name}` must be an integer of at least 1; received {value!r}. Try `{example}`."
         )

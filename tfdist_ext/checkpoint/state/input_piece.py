@@ -43,8 +43,8 @@ def _why_not(pipeline: tf.data.Dataset, how: str) -> str | None:
     if how == REPLAY:
         unseeded = compat.unseeded_steps(pipeline)
         return (
-            f"{unseeded[0]} draws other numbers in every process; give it a seed, or call "
-            "keras.utils.set_random_seed(...) before the dataset is made"
+            f"{unseeded[0]} generates different random numbers in every process; give it a seed, or call "
+            "keras.utils.set_random_seed(...) before the dataset is created"
             if unseeded
             else None
         )

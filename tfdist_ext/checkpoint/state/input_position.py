@@ -211,7 +211,8 @@ class InputPosition:
         asked = state.get("asked") or []
         if how == Skipping.READ and self.num_opened < until:
             logging.warning(
-                "Reading over the %d passes before: the order of the next one depends on how far they were read (%s).",
+                "Replaying the %d earlier passes, because the order of the next one depends on how far they were "
+                "read (%s). This only slows down the resume; no action is needed.",
                 until - self.num_opened,
                 step,
             )

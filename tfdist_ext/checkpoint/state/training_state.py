@@ -96,7 +96,7 @@ class TrainingState:
     def _add(self, name: str, value: Any) -> None:
         if name in ("model", "optimizer", "metrics", "more", "random", "in_objects"):
             raise ValueError(
-                f"Argument `{name}` is taken: the state has something of that name. Try another one."
+                f"Argument `{name}` conflicts with an existing name in the training state. Use a different name."
             )
         if isinstance(value, Stateful):
             self._stateful[name] = value
@@ -156,7 +156,7 @@ class TrainingState:
             # A model that a custom loop calls, or one whose train_step knows its parts, needs no more than these.
             if not all(layer.built for layer in [model, *model.layers]):
                 raise ValueError(
-                    f"Model `{model.name}` is not built, so that it has no variables to save or restore. Build it "
+                    f"Model `{model.name}` is not built, so it has no variables to save or restore. Build it "
                     "(`model.build(input_shape)`), or pass `dataset=` so that it can be built from its batches."
                 ) from error
 
@@ -328,8 +328,8 @@ class TrainingState:
             lines = "\n  ".join(f"{piece.name}: {piece.reason}" for piece in missing)
             names = ", ".join(repr(piece.name) for piece in missing)
             raise errors.CheckpointIncompleteError(
-                f"A checkpoint of this training would not be complete, and resuming from it not exact:\n  {lines}\n"
-                f"Mend it, or pass allow_missing=[{names}] to TrainingState to go on without."
+                f"A checkpoint of this training would be incomplete, so resuming would not be exact:\n  {lines}\n"
+                f"Fix these, or pass allow_missing=[{names}] to TrainingState to continue without them."
             )
         return pieces
 

@@ -36,8 +36,8 @@ def own_spill(url: str) -> str:
         found = os.lstat(folder)
         if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
             raise CheckpointError(
-                f"{folder} belongs to somebody else, who could write checkpoints there. Set {environment.SPILL} to a "
-                "folder of your own.",
+                f"{folder} is owned by another user, who could modify the checkpoints in it. Set "
+                f"{environment.SPILL} to a directory that you own.",
                 path=folder,
             )
     return path

@@ -83,8 +83,8 @@ class StoreDirectory:
         if problem is not None:
             steps = [record.step for record in self._waiting.records()]
             raise CheckpointError(
-                f"Steps {steps} could not be stored in {self.path}: {problem}. They are whole on this machine, in "
-                f"{self._waiting.path}; started here again, the job stores them and goes on from them.",
+                f"Steps {steps} could not be stored in {self.path}: {problem}. Complete copies are on this "
+                f"machine, in {self._waiting.path}. Restart the job here to upload them and resume.",
                 path=self.path,
             )
 

@@ -262,9 +262,12 @@ def restore(
     notes, problems = difference.sorted_out(allow_missing)
     if problems:
         raise errors.CheckpointMismatchError(
-            f"The checkpoint {prefix} does not fit the program:\n  " + "\n  ".join(problems) + "\n"
-            "Build the model and the optimizer as they were when it was saved, or pass `allow_missing=[...]` with "
-            "patterns of the names to go on without."
+            f"The checkpoint {prefix} does not match the program:\n  "
+            + "\n  ".join(problems)
+            + (
+                "\nBuild the model and the optimizer as they were when it was saved, or pass `allow_missing=[...]` "
+                "with patterns of the names to skip."
+            )
         )
     variables.read(prefix, skipped)
     return notes

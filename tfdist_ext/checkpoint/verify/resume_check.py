@@ -123,8 +123,8 @@ def _address(make_state: Callable | str) -> str:
         return make_state
     if make_state.__qualname__ != make_state.__name__ or make_state.__module__ == "__main__":
         raise ValueError(
-            "Argument `make_state` must be a function at the top of a module that other processes can import; received "
-            f"{make_state.__module__}:{make_state.__qualname__}. Put it in a module of its own."
+            "Argument `make_state` must be a function at the top of a module that other processes can import; "
+            f"received {make_state.__module__}:{make_state.__qualname__}. Put it in a separate module."
         )
     return f"{make_state.__module__}:{make_state.__name__}"
 
@@ -200,7 +200,9 @@ def _first_difference(whole: Mapping, first: Mapping, second: Mapping, k: int) -
     for what in ("rows", "logs"):
         for index, (expected, found) in enumerate(zip(whole[what], parted[what], strict=False)):
             if expected != found:
-                where = "before the cut (the run is not deterministic)" if index < k else "after the cut"
+                where = (
+                    "before the interruption (the run is not deterministic)" if index < k else "after the cut"
+                )
                 return f"{what} {index + 1}, {where}: {_shown(expected)} in one run, {_shown(found)} in two"
         if len(whole[what]) != len(parted[what]):
             return f"{len(whole[what])} {what} in one run, {len(first[what])} + {len(second[what])} in two"
@@ -214,7 +216,7 @@ def _first_difference_of_state(whole: Mapping[str, Any], second: Mapping[str, An
         if plain_data.dumps(whole[name]) != plain_data.dumps(second[name]):
             return f"{name}: {_shown(whole[name])} in one run, {_shown(second[name])} in two"
     more: Sequence[str] = [name for name in second if name not in whole]
-    return f"{more[0]} is there only after resuming" if more else None
+    return f"{more[0]} exists only after resuming" if more else None
 
 
 def _shown(value: Any) -> str:

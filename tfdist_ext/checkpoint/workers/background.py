@@ -34,7 +34,7 @@ def _end_with_unheard_errors() -> None:
         for error in _unheard:
             sys.stderr.write("".join(traceback.format_exception(error)))
         sys.stderr.write(
-            "The last checkpoint was not saved, and the program ended without asking: exit code 1.\n"
+            "The last checkpoint was not saved, and the program ended without calling `wait()`: exit code 1.\n"
         )
         sys.stdout.flush()
         sys.stderr.flush()
@@ -117,12 +117,12 @@ def _join(thread: threading.Thread, timeout_seconds: float | None) -> None:
     if thread.is_alive():
         if timeout_seconds is not None:
             raise errors.CheckpointError(
-                f"The checkpoint is still being written after {timeout_seconds:.0f} s. Is the disk slow, or the "
-                "directory on a network that does not answer?"
+                f"The checkpoint is still being written after {timeout_seconds:.0f} s. Check for a slow disk or an "
+                "unresponsive network file system."
             )
         logging.warning(
-            "Training waits: the checkpoint before is still being written after %.0f s. Save less often, or to a "
-            "faster disk.",
+            "Training is blocked: the previous checkpoint is still being written after %.0f s. Only speed is "
+            "affected. Save less often, or to a faster disk.",
             time.monotonic() - started,
         )
         thread.join()

@@ -133,8 +133,9 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
             iterator, batch_of = iter(self._plain), lambda element: element
         elif self._open_local.exchanges or not self._open_local.same_each_pass:
             raise RuntimeError(
-                "This distributed dataset cannot be walked inside a tf.function: its length is not known to all, "
-                "or each pass has another order. Open its iterator outside of the function and pass it in."
+                "This distributed dataset cannot be iterated inside a tf.function: its length is not known to all "
+                "workers, or its order changes in each pass. Open its iterator outside of the function and pass it "
+                "in."
             )
         else:
             iterator = iter(self._local_pipeline())

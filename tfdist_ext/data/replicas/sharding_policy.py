@@ -89,10 +89,15 @@ def _choose(dataset, extended) -> tuple[Sharding, tf.data.Dataset]:
     if policy == _POLICIES.FILE:
         raise ValueError(
             f"auto_shard_policy=FILE cannot divide this dataset over {extended.num_workers} workers: {problem}. "
-            "Let each worker have files, and steps that need not see all rows, or set auto_shard_policy to DATA."
+            "Provide at least one file per worker and avoid transformations that need the whole dataset, or set "
+            "auto_shard_policy to DATA."
         )
     if _file_sources(dataset)[0]:
-        logging.warning("Input is divided by rows (DATA), not by files: %s.", problem)
+        logging.warning(
+            "Input is sharded by example (DATA), not by file: %s. Only speed is affected: every worker reads all "
+            "files. Set auto_shard_policy to DATA to accept this.",
+            problem,
+        )
     return Sharding("DATA", f"AUTO chose rows: {problem}"), dataset
 
 
@@ -142,11 +147,11 @@ def _why_indivisible(step, policy) -> str | None:
     """Says why a step gives other rows when each worker does it on files of its own; None where it does not."""
     name = compat.dataset_type_name(step).removeprefix("_")
     if name not in _DIVISIBLE:
-        return f"`{name}` gives other rows where it sees some of the files"
+        return f"`{name}` yields different examples when it sees only some of the files"
     if compat.drops_remainder(step) and policy != _POLICIES.FILE:
         return f"`{name}` would drop a remainder on each worker"
     if compat.cache_file(step):
-        return f"`{name}` keeps rows in a file, which another worker might read"
+        return f"`{name}` caches examples in a file, which another worker might read"
     return None
 
 

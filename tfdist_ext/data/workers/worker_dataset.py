@@ -172,7 +172,9 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
             graph, reason = _shippable_graph(dataset)
             if reason is not None:
                 logging.warning(
-                    "The chief reads the datasets of all workers and sends the batches: %s.", reason
+                    "The chief reads the datasets of all workers and sends the batches: %s. Only speed is "
+                    "affected. Remove that cause if input is the bottleneck.",
+                    reason,
                 )
                 sources = datasets
                 break

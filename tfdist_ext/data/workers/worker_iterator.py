@@ -82,9 +82,9 @@ class WorkerIterator(ResumablePass):
         saved, number = len(state["shards"]), self.dataset.num_shards
         if saved != number and not self.dataset.is_one_sequence:
             raise errors.CheckpointMismatchError(
-                f"The checkpoint is of {saved} workers, each with a dataset of its own, and here are {number}: who "
-                "would read on in which cannot be known. Resume with as many workers, or at the end of an epoch; or "
-                "pass one dataset to `fit`, which is divided over any number of workers."
+                f"The checkpoint was saved with {saved} per-worker datasets, but this run has {number} workers, so "
+                "the input position cannot be restored. Resume with the same number of workers or from the end of "
+                "an epoch, or pass one dataset to `fit`, which supports any number of workers."
             )
         self.saved_leases = state
 

@@ -80,17 +80,19 @@ def _clock(seconds: float) -> str:
 
 def _remedy(run: Run, one: Straggler) -> str:
     if one.phase == "input":
-        return "Give it the files that the others have, near by; `Dataset.cache` and `prefetch` hide what is left."
+        return "Move its input files to faster storage, and use `Dataset.cache` and `prefetch`."
     if one.phase == "network":
-        return "See what else uses its link, or replace the machine."
+        return "Check for other traffic on its network link, or replace the machine."
     if run.kind == "steps":
-        helps = "ParameterServerStrategy with `Synchronous(num_backup_workers=1)` goes on without the slowest"
+        helps = (
+            "ParameterServerStrategy with `Synchronous(num_backup_workers=1)` continues without the slowest"
+        )
         return f"Replace the machine. {helps}." if one.is_persistent else f"{helps} each time."
     policy = str(run.about.get("policy", ""))
     if policy.startswith("Asynchronous"):
-        return "Nobody waits for it; what it computes is older than the rest. Replace the machine."
+        return "It blocks no other worker, but its gradients are staler. Replace the machine."
     if policy.startswith("Synchronous"):
-        return "A backup worker (`Synchronous(num_backup_workers=1)`) lets steps go on without it."
+        return "A backup worker (`Synchronous(num_backup_workers=1)`) lets steps continue without it."
     if _waits_at_bound(run):
         return f"{_INSTEAD_OF_WAITING} Or replace the machine."
     return "Raise the staleness bound, or replace the machine."
@@ -142,7 +144,8 @@ def _for_all(run: Run, split: TimeSplit, named: set[str]) -> list[Advice]:
     network = share("communication") if run.kind == "steps" else share("pull", "push")
     if network >= _WORTH_A_WORD and not named:
         text = (
-            f"Steps stand still for the network {network:.0%} of the time. Larger batches exchange less for each row; "
+            f"Steps wait for the network {network:.0%} of the time. Larger batches need less communication per "
+            "example; "
             + (
                 "`compression=tfdist_ext.TopK(0.01)` "
                 if run.kind == "steps"
@@ -164,8 +167,8 @@ def _for_all(run: Run, split: TimeSplit, named: set[str]) -> list[Advice]:
     if between >= _WORTH_A_WORD:
         found.append(
             Advice(
-                f"{between:.0%} of the time lies between steps, in callbacks. "
-                "`compile(steps_per_execution=16)` calls fewer of them.",
+                f"{between:.0%} of the time is spent between steps, in callbacks. "
+                "`compile(steps_per_execution=16)` calls them less often.",
                 between,
             )
         )

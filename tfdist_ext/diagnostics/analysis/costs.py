@@ -60,5 +60,6 @@ def read_prices(path: str | pathlib.Path) -> dict[str, float]:
         return {str(job): float(price) for job, price in table.items()}
     except (AttributeError, TypeError, ValueError) as error:
         raise ValueError(
-            f'{path} is no price table. Write JSON like {{"worker": 0.5, "ps": 0.2}}: the price of an hour of one task.'
+            f'{path} is not a valid price table. Write JSON like {{"worker": 0.5, "ps": 0.2}}: the hourly price '
+            "per task."
         ) from error

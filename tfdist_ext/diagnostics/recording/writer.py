@@ -64,7 +64,8 @@ class BackgroundWriter:
         if self._thread.is_alive():
             self.num_dropped += self._waiting.qsize()
             logging.warning(
-                "The records of this run could not be written within %.0f s; %d are lost. Is the file system slow?",
+                "The records of this run could not be written within %.0f s; %d are lost. Only the run report is "
+"affected. Record to a faster file system.",
                 timeout_seconds, self.num_dropped,
             )  # fmt: skip
 

@@ -45,7 +45,7 @@ class Request:
         if not self.command:
             raise ValueError("there is no command. Write it after `--`, for instance: -- python train.py")
         if not _NAME.fullmatch(self.name):
-            raise ValueError(f"--name {self.name!r} must be small letters, digits and dashes, 40 at most")
+            raise ValueError(f"--name {self.name!r} must be lowercase letters, digits and dashes, 40 at most")
         if self.memory is not None and not _MEMORY.fullmatch(self.memory):
             raise ValueError(f"--memory {self.memory!r} must be a whole number of Mi or Gi, for instance 8Gi")
         if self.cpus < 1 or min(self.gpus, self.max_restarts, self.grace_seconds) < 0:

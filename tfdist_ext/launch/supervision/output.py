@@ -136,7 +136,7 @@ class PrefixedPrinter:
         # Who leaves (`| head`) wants no more and no word about it.
         if self._on_loss and isinstance(error, OSError) and not isinstance(error, BrokenPipeError):
             self._on_loss(
-                f"cannot write the output of the tasks any more: {error.strerror}. The job goes on."
+                f"cannot write the output of the tasks any more: {error.strerror}. The job continues."
             )
 
 
@@ -176,7 +176,7 @@ class LogFile:
         except OSError as error:
             self._num_lost_bytes += len(data) - num_written
             reason = error.strerror or error
-            self._on_loss(f"cannot write to {self._path}: {reason}. The job goes on; its logs have gaps.")
+            self._on_loss(f"cannot write to {self._path}: {reason}. The job continues; its logs have gaps.")
 
     def close(self) -> None:
         """Closes the file."""

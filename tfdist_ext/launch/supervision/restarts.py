@@ -121,11 +121,9 @@ class GroupRestarts:
         if self.num_attempts > self._rules.max_restarts:
             self._reason = self._crash_loop()
         elif interrupted:
-            self._reason = "; a signal asked the job to stop, so it was not started again"
+            self._reason = "; a signal asked the job to stop, so it was not restarted"
         elif status in _NOT_AGAIN:
-            self._reason = (
-                f"; exit code {status} says that the command itself is wrong, so it was not started again"
-            )
+            self._reason = f"; exit code {status} indicates an invalid command, so it was not restarted"
         else:
             return self._rules.delay_seconds(self.num_attempts)
         return None
@@ -140,7 +138,7 @@ class GroupRestarts:
             A line.
         """
         times = f"restart {self.num_attempts} of {self._rules.max_restarts}"
-        return f"starting all tasks again in {delay_seconds:g} s ({times})"
+        return f"restarting all tasks in {delay_seconds:g} s ({times})"
 
     def report(self, outcome: str) -> list[str]:
         """Tells the history at the end of the job.

@@ -392,7 +392,7 @@ class Driver:
             started = self.ledger.dispatches()
         except TooFewWorkers as error:
             self._error = errors.WorkersLostError(
-                f'{error} Start the missing workers again, or choose too_few_workers="wait" or "shrink".',
+                f'{error} Restart the missing workers, or choose too_few_workers="wait" or "shrink".',
                 tasks=self._threads.missing(),
                 step=self.ledger.version,
             )

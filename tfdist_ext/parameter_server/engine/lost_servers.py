@@ -66,9 +66,9 @@ class LostServers:
         """
         for task, seconds in self.account.given_up(after_seconds).items():
             return errors.ParameterServerLostError(
-                f"{task} at {self._addresses[task]} has not answered for {seconds:.0f} s, and nobody else has the "
-                "variables on it. See whether its process is stopped and whether its machine can be reached, and start "
-                "the job again; it can go on from its last checkpoint.",
+                f"{task} at {self._addresses[task]} has not answered for {seconds:.0f} s, and its variables are "
+                "not replicated. Check that its process is running and its host is reachable, then restart the job "
+                "to resume from its last checkpoint.",
                 task=str(task),
             )
         return None
@@ -113,14 +113,14 @@ class LostServers:
     def _after_break(self, error: Exception, when: str) -> errors.ParameterServerLostError:
         task = Task("ps", compat.server_in(error) or 0)
         return errors.ParameterServerLostError(
-            f"A connection to a ps broke {when.format(compat.first_line(error))}. Start the job again; it can go on "
-            "from its last checkpoint.",
+            f"A connection to a ps broke {when.format(compat.first_line(error))}. Restart the job to resume from "
+            "its last checkpoint.",
             task=str(task),
         )
 
     def _without(self, task: Task, what: str) -> errors.ParameterServerLostError:
         return errors.ParameterServerLostError(
-            f"{task} at {self._addresses[task]} {what}, and the variables on it are lost. Start the job again; it can "
-            "go on from its last checkpoint.",
+            f"{task} at {self._addresses[task]} {what}, and the variables on it are lost. Restart the job to "
+            "resume from its last checkpoint.",
             task=str(task),
         )

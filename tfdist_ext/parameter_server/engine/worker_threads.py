@@ -134,7 +134,7 @@ class WorkerThreads:
         listens = greets or listening(address)
         do, why = self.members.seen(worker.index, answers=greets, listens=listens, now=time.monotonic())
         if Do.TELL_LOST in do:
-            logging.warning("%s at %s %s; training goes on without it.", worker.task, address, why)
+            logging.warning("%s at %s %s; training continues without it.", worker.task, address, why)
             events.emit("worker_overdue", task=str(worker.task), reason=why)
             for job in list(worker.jobs.values()):
                 job.lost(worker)
@@ -206,7 +206,12 @@ class WorkerThreads:
 
     def _connect_again(self, worker: Worker, job: Job, error: Exception) -> None:
         address, reason = self.address(worker.index), compat.first_line(error)
-        logging.warning("%s at %s is lost; training goes on without it (%s).", worker.task, address, reason)
+        logging.warning(
+            "%s at %s is lost; training continues without it (%s). Restart it to restore throughput.",
+            worker.task,
+            address,
+            reason,
+        )
         events.emit("worker_lost", task=str(worker.task), reason=reason)
         worker.forget()
         job.lost(worker)
@@ -231,9 +236,9 @@ class WorkerThreads:
             return
         self._tell_of_failure(
             errors.WorkersLostError(
-                f"{worker.task} at {address} listens, but {self.members.connections(worker.index)} connections in a "
-                f"row were of no use, and no other worker is there. The last error: {compat.first_line(error)}. See "
-                "whether another program uses the port, and whether the worker can reach the ps.",
+                f"{worker.task} at {address} listens, but {self.members.connections(worker.index)} connections in "
+                f"a row failed, and no other worker is available. The last error: {compat.first_line(error)}. "
+                "Check whether another program uses the port, and whether the worker can reach the ps.",
                 tasks=self.missing(),
             )
         )

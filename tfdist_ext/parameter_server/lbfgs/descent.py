@@ -61,7 +61,7 @@ class Descent:
         self.loss = whole.look(push, 0.0).loss
         if not math.isfinite(self.loss):
             raise ValueError(
-                f"The loss is {self.loss} at the first weights. Look for rows that are no numbers."
+                f"The loss is {self.loss} at the initial weights. Check the data for NaN or infinite values."
             )
         self.largest_gradient = math.inf
         self.logs: dict[str, Any] = {}

@@ -78,7 +78,7 @@ class SandblasterLBFGS:
             )
         for name, value in (("history", history), ("max_iterations", max_iterations)):
             if not isinstance(value, int) or value < 1:
-                raise ValueError(f"Argument `{name}` must be a whole number from 1; received {value!r}.")
+                raise ValueError(f"Argument `{name}` must be a positive integer; received {value!r}.")
         self._history, self._max_iterations = history, max_iterations
         self._line_search = LINE_SEARCHES[line_search]
         self._gradient_tolerance, self._loss_tolerance = gradient_tolerance, loss_tolerance
@@ -156,15 +156,15 @@ def _strategy_of(model) -> ParameterServerStrategy:
     strategy = getattr(model, "distribute_strategy", None)
     if not isinstance(strategy, ParameterServerStrategy) or strategy.runs_alone:
         raise ValueError(
-            f"Argument `model` must be made in the scope of a `ParameterServerStrategy`; `{model.name}` is of "
-            f"{type(strategy).__name__}. On one machine `tfdist_ext.cluster.in_process()` gives one a cluster."
+            f"Argument `model` must be created in the scope of a `ParameterServerStrategy`; `{model.name}` belongs "
+            f"to {type(strategy).__name__}. On one machine `tfdist_ext.cluster.in_process()` creates a cluster."
         )
     if strategy.transfer_dtype is not None:
         raise ValueError(
-            "L-BFGS needs gradients as they are, and `transfer_dtype` rounds them. Leave it out of the strategy."
+            "L-BFGS needs exact gradients, but `transfer_dtype` rounds them. Remove it from the strategy."
         )
     if not model.compiled:
-        raise ValueError(f"Model `{model.name}` has no loss yet. Call `model.compile(loss=...)` before.")
+        raise ValueError(f"Model `{model.name}` has no loss yet. Call `model.compile(loss=...)` first.")
     if model.built and not model.trainable_variables:
         raise ValueError(
             f"Model `{model.name}` has no trainable variables. Set `trainable = True` on some layer."
@@ -172,8 +172,8 @@ def _strategy_of(model) -> ParameterServerStrategy:
     constrained = [variable.path for variable in model.trainable_variables if variable.constraint is not None]
     if constrained:
         raise ValueError(
-            f"The variable `{constrained[0]}` has a constraint, and L-BFGS goes where the loss is lowest without any. "
-            "Leave it out, or train with `fit`."
+            f"The variable `{constrained[0]}` has a constraint, which L-BFGS does not support. Remove it, or train "
+            "with `fit`."
         )
     return strategy
 
@@ -188,6 +188,6 @@ def _finite(strategy: ParameterServerStrategy, dataset) -> WorkerDataset:
             "one by `tf.data.Dataset.from_tensor_slices((x, y)).batch(256)`."
         )
     if data.is_infinite:
-        raise ValueError("Argument `dataset` must end; it repeats for ever. Leave out `repeat()`.")
+        raise ValueError("Argument `dataset` must be finite. Remove `repeat()`.")
     # Its lengths will be those of one pass, and the caller's other passes may have others.
     return copy.copy(data) if data is dataset else data

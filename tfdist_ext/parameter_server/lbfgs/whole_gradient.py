@@ -89,8 +89,9 @@ class WholeGradient:
             logs = self._model.train_step(data)
         if self._noting.loss is None:
             raise ValueError(
-                f"`train_step` of model `{self._model.name}` does not pass its loss to `self.optimizer.scale_loss`, so "
-                "that nobody knows what L-BFGS has to make small. Call it on the loss before the gradient is taken."
+                f"`train_step` of model `{self._model.name}` does not pass its loss to "
+                "`self.optimizer.scale_loss`, so L-BFGS cannot identify the objective. Call it on the loss before "
+                "the gradient is taken."
             )
         self.rounding = float(np.finfo(self._noting.loss.dtype.as_numpy_dtype).eps)
         self._of_loss.apply([tf.cast(self._noting.loss, tf.float64)], [self._loss])
@@ -106,19 +107,19 @@ class WholeGradient:
         program.trace(fed_by_chief=True)
         if program.traced.uses_stream_index:
             raise ValueError(
-                f"Model `{model.name}` draws random numbers in training (a dropout or noise layer, perhaps), so that "
-                "its loss is another one each time. L-BFGS needs the same: leave those layers out, or train with `fit`."
+                f"Model `{model.name}` draws random numbers in training (a dropout or noise layer, perhaps), but "
+                "L-BFGS needs a deterministic loss. Remove those layers, or train with `fit`."
             )
         if program.traced.merging is None:
             raise ValueError(
-                f"The losses of model `{model.name}` are neither all means nor all sums over the rows of a batch, "
-                "so that those of several batches do not make that of all rows. Use the same `reduction` for all, and "
-                "no regularizer with sums."
+                f"The losses of model `{model.name}` are neither all means nor all sums over examples, so batch "
+                "losses cannot be combined into the loss of the dataset. Use the same `reduction` for all, and no "
+                "regularizer with sums."
             )
         if len(program.layout.applications) != 2:
             raise ValueError(
-                f"`train_step` of model `{model.name}` trains with {len(program.layout.applications) - 1} optimizers; "
-                "L-BFGS makes one loss small."
+                f"`train_step` of model `{model.name}` trains with {len(program.layout.applications) - 1} "
+                "optimizers; L-BFGS minimizes a single loss."
             )
         return program
 
@@ -147,7 +148,7 @@ class WholeGradient:
         if self._data.fed_by_chief is None:
             self._data.lengths = reader.lengths  # Nobody has to look for the ends again.
         if total is None:
-            raise ValueError("Argument `dataset` has no batch. See that it is not filtered empty.")
+            raise ValueError("Argument `dataset` is empty. Check its filters and batch size.")
         return list(total)
 
     def _on_worker(self, worker, batch) -> list:

@@ -29,8 +29,8 @@ def check_assigns_nothing(function) -> None:
     nodes = [*definition.node, *(node for one in definition.library.function for node in one.node_def)]
     if any(node.op.startswith(_WRITES) for node in nodes):
         raise CannotDivide(
-            "`train_step` assigns a `tf.Variable` that is none of Keras. Make it with `add_weight(trainable=False)`, "
-            "and workers can compute steps side by side."
+            "`train_step` assigns a `tf.Variable` that is not a Keras variable. Create it with "
+            "`add_weight(trainable=False)` so that workers can compute steps in parallel."
         )
 
 

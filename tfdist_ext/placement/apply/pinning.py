@@ -83,8 +83,8 @@ def _plannable(traced: trace.Traced, machine: Machine) -> OperationGraph:
         if one.pinned and one.pinned not in names:
             if one.group in traced.variables:
                 raise ValueError(
-                    f"{one.group} is on {one.pinned}, which is not among the devices {names}. Variables that exist "
-                    "stay where they are: try to add the device, or to make the variable on one of these."
+                    f"{one.group} is on {one.pinned}, which is not among the devices {names}. Existing variables "
+                    "cannot be moved: add the device, or create the variable on one of these."
                 )
             one = Operation(**{**vars(one), "pinned": names[0]})
         operations[name] = one
@@ -197,8 +197,8 @@ def _devices_by_origin(concrete, plan: Plan, seen: _Numbered) -> dict[tuple[int,
             path = path.removeprefix(prefix)
             if path not in plan.devices:
                 raise ValueError(
-                    f"Argument `plan` must be a plan of this function; it has nothing for the operation {path!r}. "
-                    "Try to make it again, with example arguments of this structure."
+                    f"Argument `plan` must be a plan of this function; it has no entry for the operation {path!r}. "
+                    "Recreate the plan with example arguments of this structure."
                 )
             found[seen.number_of(graph), name] = long_device(plan.devices[path])
     return found
@@ -212,6 +212,6 @@ def _check(graph, plan: Plan) -> None:
         device = one.requested or one.pinned
         if path.startswith(prefix) and device != planned and one.kind not in ("Enter", "Exit"):
             raise ValueError(
-                f"Operation {path.removeprefix(prefix)!r} is to be on {planned}, but is on {device or 'no device'}. "
-                "Try to make the plan again: the function may have changed."
+                f"Operation {path.removeprefix(prefix)!r} is planned for {planned}, but is on "
+                f"{device or 'no device'}. Recreate the plan: the function may have changed."
             )

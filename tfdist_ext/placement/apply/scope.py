@@ -89,8 +89,8 @@ def pin_layer(layer, device: str) -> None:
     elsewhere = [one.path for one in layer.weights if short_device(one.value.device) != device]
     if elsewhere:
         raise ValueError(
-            f"Layer {layer.name!r} has variables that are not on {device}, such as {elsewhere[0]!r}; variables that "
-            "exist stay where they are. Try to pin the layer before it is built."
+            f"Layer {layer.name!r} has variables that are not on {device}, such as {elsewhere[0]!r}; existing "
+            "variables cannot be moved. Pin the layer before it is built."
         )
     _wrap(layer, device)
 

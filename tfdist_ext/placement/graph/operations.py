@@ -97,7 +97,7 @@ class OperationGraph:
         for edge in edges:
             for name in (edge.producer, edge.consumer):
                 if name not in by_name:
-                    raise ValueError(f"Argument `edges` must connect known operations; {name!r} is none.")
+                    raise ValueError(f"Argument `edges` must connect known operations; {name!r} is unknown.")
             self._incoming[edge.consumer].append(edge)
             self._outgoing[edge.producer].append(edge)
         self.operations = {name: by_name[name] for name in self._topological(list(by_name))}

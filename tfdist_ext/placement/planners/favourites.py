@@ -27,8 +27,8 @@ def favourite_parents(graph: OperationGraph, machine: Machine) -> dict[str, str]
         from scipy import optimize, sparse
     except ImportError as error:
         raise ImportError(
-            'Method "m-sct" solves a linear program with SciPy, which is not installed. Run '
-            "`pip install 'tfdist_ext[placement]'`, or choose method=\"m-etf\"."
+            'Method "m-sct" solves a linear program with SciPy, which is not installed. Run `pip install '
+            "'.[placement]'` in the tfdist_ext checkout, or choose method=\"m-etf\"."
         ) from error
     names = list(graph.operations)
     index = {name: number for number, name in enumerate(names)}

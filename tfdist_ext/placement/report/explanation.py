@@ -219,7 +219,7 @@ def _parted(traced, crossing) -> list[str]:
 
 
 def _notes(traced) -> list[str]:
-    notes = [f"the turns of {name} are not known; it counts as one" for name in traced.uncounted_loops]
+    notes = [f"the iteration count of {name} is unknown; assuming one" for name in traced.uncounted_loops]
     if traced.unknown_sizes:
         notes.append(
             f"{len(traced.unknown_sizes)} tensors have no known size and count as 0 bytes, such as "
