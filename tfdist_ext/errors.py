@@ -20,7 +20,7 @@ class ClusterSpecError(TfdistError, ValueError):
 
 
 class ConfigurationMismatchError(TfdistError, RuntimeError):
-    """Two tasks of one job were started with settings that would silently train another model.
+    """Two tasks of one job have different settings or state, which would silently change the result.
 
     Attributes:
         field: Name of the setting that differs, for instance `"keras_version"`.
@@ -36,11 +36,11 @@ class ConfigurationMismatchError(TfdistError, RuntimeError):
 
 
 class AuthenticationError(TfdistError, RuntimeError):
-    """A link may not be opened: no cluster secret where one is needed, or a wrong one."""
+    """The cluster secret is wrong, or a connection requires one and none is set."""
 
 
 class StartupTimeoutError(TfdistError, TimeoutError):
-    """Not every task of the cluster answered before the start-up deadline.
+    """Timed out waiting for the tasks of the cluster to start.
 
     Attributes:
         missing: Names and addresses of the absent tasks, `("worker:1 at 127.0.0.1:2222", ...)`.
@@ -84,7 +84,7 @@ class PeerLostError(CollectiveError):
 
 
 class CollectiveTimeoutError(CollectiveError, TimeoutError):
-    """Every task is alive, but one of them did not join a collective before its deadline."""
+    """Timed out waiting for a collective, although every task is alive."""
 
 
 class SignatureMismatchError(CollectiveError):
@@ -92,11 +92,11 @@ class SignatureMismatchError(CollectiveError):
 
 
 class PeerInputError(CollectiveError):
-    """Another task's input failed, or it left the loop, while this one still needed its rows."""
+    """Another task's input failed, or it left the loop, while this task still needed its examples."""
 
 
 class ParameterServerLostError(TfdistError, RuntimeError):
-    """A ps died, or has not answered for too long. Nobody else has its variables: start the job again.
+    """A parameter server died or timed out. Its variables are lost: restart the job from a checkpoint.
 
     Attributes:
         task: The ps, for instance `"ps:0"`.
@@ -110,7 +110,7 @@ class ParameterServerLostError(TfdistError, RuntimeError):
 
 
 class WorkersLostError(TfdistError, RuntimeError):
-    """Too few workers are left, or a worker failed again and again, and the time to wait for it is over.
+    """Too few workers remain, or a worker failed repeatedly, and the wait for it timed out.
 
     Attributes:
         tasks: The workers that are missing, `("worker:1 at 127.0.0.1:2222", ...)`.
@@ -127,7 +127,7 @@ class TaskFailedError(TfdistError, RuntimeError):
     """A task of a job that was started from Python has failed, and its restarts are used up.
 
     Attributes:
-        exit_code: That of the first task to fail: 128 + the number of a signal that ended it.
+        exit_code: Exit code of the first task to fail, or 128 + the signal number if a signal ended it.
     """
 
     def __init__(self, message: str, *, exit_code: int = 1):
@@ -136,7 +136,7 @@ class TaskFailedError(TfdistError, RuntimeError):
 
 
 class CheckpointError(TfdistError, RuntimeError):
-    """A checkpoint could not be written, read, or used; what was intact before still is.
+    """A checkpoint could not be written, read or used. Existing checkpoints are not affected.
 
     Attributes:
         path: The file or directory that the error is about.
@@ -148,23 +148,23 @@ class CheckpointError(TfdistError, RuntimeError):
 
 
 class CheckpointCorruptError(CheckpointError):
-    """A file of a checkpoint is not what was written: bytes are missing, or differ."""
+    """A checkpoint file is truncated or damaged."""
 
 
 class CheckpointIncompleteError(CheckpointError):
-    """Something that training needs to go on exactly cannot be captured."""
+    """State that is required for an exact resume cannot be saved."""
 
 
 class CheckpointMismatchError(CheckpointError):
-    """A checkpoint is intact but was made of something else: other names, shapes, or another format."""
+    """A checkpoint is intact, but its names, shapes or format do not match the program."""
 
 
 class UnsupportedReleaseError(TfdistError, RuntimeError):
-    """A function of TensorFlow or Keras that this package replaces takes other arguments in the installed release."""
+    """A patched TensorFlow or Keras function has a different signature in the installed release."""
 
 
 class TPUUnavailableError(TfdistError, RuntimeError):
-    """The TPU that the environment or the program names cannot be used; the message says how to mend it.
+    """The requested TPU is unavailable. The message includes a remedy.
 
     Attributes:
         tpu: Its name or address.

@@ -1,4 +1,4 @@
-"""What must survive a crash?
+"""Checkpoints of the full training state, for fault-tolerant training and exact resume.
 
 Loaded when first used: the command that lists checkpoints does not wait for TensorFlow.
 """

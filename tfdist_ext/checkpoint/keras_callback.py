@@ -37,8 +37,8 @@ def _install() -> None:
 class CheckpointCallback(keras.callbacks.Callback):
     """Restores at the beginning of `fit`, and saves between steps and at the ends of epochs.
 
-    Made by `TrainingCheckpointManager.keras_callback()`. A program that calls `fit` several times may use it in all of
-    them: started again after a crash, it passes over those that were done.
+    Create it with `TrainingCheckpointManager.keras_callback()`. It can be used in several `fit` calls; after a
+    restart, the completed calls are skipped.
 
     Args:
         manager: `TrainingCheckpointManager`.

@@ -28,19 +28,19 @@ from tfdist_ext.contracts import savable
 
 
 class TrainingCheckpointManager:
-    """Saves a training state as often as its policy says, and restores it after a crash.
+    """Saves a training state periodically and restores it after a failure.
 
     Runs on: every worker, which call the same methods at the same steps; under parameter servers on the chief. An
     evaluator may open the same directory and restore from it.
 
     Args:
         state: What to save.
-        directory: Where: a folder, or a URL for `fsspec` ("s3://bucket/run"). If all workers see the same folder, each
-            writes its own part there; else the chief writes all.
+        directory: A directory or an `fsspec` URL ("s3://bucket/run"). On a shared file system each worker writes its
+            own part; otherwise the chief writes everything.
         save: When to save: `EverySteps`, `EverySeconds`, `OverheadBudget`, joined by `|`.
         keep: What to keep: `LatestN`, `BestN`, joined by `|`.
-        asynchronous: Whether to write while training goes on. It is held up for the copy only: for as long as it takes
-            to read the variables, and then by what the next steps overwrite.
+        asynchronous: Whether to write in the background. Training then pays only for reading the variables and for
+            copying those that later steps overwrite.
         stop_on_sigterm: Whether SIGTERM at any worker makes all of them save at the same step and end with exit code
             143. Takes effect when training begins.
 
@@ -108,7 +108,7 @@ class TrainingCheckpointManager:
     def restore_or_initialize(self, step: int | None = None) -> Restored | None:
         """Restores the newest intact checkpoint, if there is one.
 
-        Runs on: every worker, after the model was made and before the first step.
+        Runs on: every worker, after the model is created and before the first step.
 
         Args:
             step: The one to restore; None for the newest intact one.
@@ -118,7 +118,7 @@ class TrainingCheckpointManager:
 
         Raises:
             CheckpointCorruptError: There are checkpoints, and none of them is intact.
-            CheckpointMismatchError: It does not fit the program: all names that differ.
+            CheckpointMismatchError: The checkpoint does not match the program. The message lists the differences.
         """
         self._writer.wait()
         self._join()
@@ -143,7 +143,7 @@ class TrainingCheckpointManager:
         """Restores the newest intact checkpoint for a `fit`, unless this process has restored one, or saved its own.
 
         Returns:
-            What `fit` goes on from, whoever restored it; None for what is in memory.
+            The restored checkpoint that `fit` resumes from, or None to continue from the state in memory.
         """
         if self._stop is not None:
             self._stop.listen()
@@ -167,13 +167,13 @@ class TrainingCheckpointManager:
 
     # --- saving ----------------------------------------------------------------------------------------------------
     def save_if_due(self, step: int, metrics: Mapping[str, float] | None = None) -> bool:
-        """Saves if the policy, another worker, or SIGTERM says so.
+        """Saves if the policy, another worker or SIGTERM requests it.
 
         Runs on: every worker, after each step.
 
         Args:
             step: Updates applied.
-            metrics: Numbers for `BestN` and for those who list checkpoints.
+            metrics: Values to store with the checkpoint, for `BestN` and `tfdist-ext inspect`.
 
         Returns:
             True if the state was saved.
@@ -207,7 +207,7 @@ class TrainingCheckpointManager:
 
         Args:
             step: Updates applied; None for `state.step`.
-            metrics: Numbers for `BestN` and for those who list checkpoints.
+            metrics: Values to store with the checkpoint, for `BestN` and `tfdist-ext inspect`.
             wait: Whether to return only after the commit.
 
         Raises:
@@ -221,12 +221,12 @@ class TrainingCheckpointManager:
         self._save(metrics, waits=wait)
 
     def failed(self, reason: str) -> None:
-        """Saves nothing of a training that a failure has stopped, and says from where the next start goes on.
+        """Ends a failed run without saving, and logs the step from which a restart will resume.
 
         Runs on: every worker.
 
         Args:
-            reason: What went wrong, for people.
+            reason: Description of the failure.
         """
         self._join_alone_or_refuse()
         self._writer.wait()
@@ -234,9 +234,9 @@ class TrainingCheckpointManager:
         failed_runs.warn(self.state.step, reason, moved, left, self.directory.path)
 
     def wait(self, timeout_seconds: float | None = None) -> None:
-        """Waits until the last save is committed; raises what went wrong with it.
+        """Waits until the last save is committed, and raises its error if it failed.
 
-        Until the next save then, SIGTERM does what it did before, and another job may write to the directory.
+        Restores the previous SIGTERM handler and releases the directory lock until the next save.
         """
         self._writer.wait(timeout_seconds)
         if self.state.position is not None:
@@ -246,10 +246,10 @@ class TrainingCheckpointManager:
             self._stop.stop_listening()
 
     def end_fit(self) -> None:
-        """Waits for the last save, and gives SIGTERM back: nobody would look whether it came.
+        """Waits for the last save and restores the previous SIGTERM handler.
 
         Raises:
-            SystemExit: With code 143, if it came after the last step.
+            SystemExit: With code 143, if SIGTERM arrived after the last step.
         """
         self._writer.wait()
         self._give_directory_back()
@@ -261,7 +261,7 @@ class TrainingCheckpointManager:
                 raise SystemExit(preemption.EXIT_CODE)
 
     def steps(self) -> list[int]:
-        """Returns the steps of the checkpoints that are there, in their order."""
+        """Returns the steps of the existing checkpoints, in order."""
         return [record.step for record in self.directory.records() if record.problem is None]
 
     def keras_callback(self):
@@ -271,7 +271,7 @@ class TrainingCheckpointManager:
         return CheckpointCallback(self)
 
     def interrupted(self) -> None:
-        """Notes that the time until the next step is not a step's: an evaluation, for instance."""
+        """Excludes the time until the next step, such as an evaluation, from step timing."""
         self._pace.interrupted()
 
     def _join_alone_or_refuse(self) -> None:

@@ -1,4 +1,4 @@
-"""Who is there?
+"""Cluster discovery, validation and server lifecycle.
 
 TF_CONFIG, a cluster resolver or nothing becomes one validated, frozen `ClusterSpecification`; at start the
 tasks compare their settings. Servers of parameter-server jobs are started, watched and ended here. Importing

@@ -18,11 +18,11 @@ ONE_DEVICE = "one_device"
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Surroundings:
-    """What a process finds around itself.
+    """The devices and cluster that are available to a process.
 
     Attributes:
         tpu: Name or address of a TPU, `"local"` for chips in this machine, None for no TPU.
-        tpu_source: What said so, for the sentence to the user.
+        tpu_source: How the TPU was detected, for log messages.
         cluster: What TF_CONFIG, or Slurm, describes; None if there is neither.
         cluster_source: Which of the two.
         num_gpus: Logical GPUs of this process.
@@ -43,7 +43,7 @@ class StrategyChoice:
 
     Attributes:
         kind: `"tpu"`, `"parameter_servers"`, `"multi_worker"`, `"several_devices"` or `"one_device"`.
-        reason: A sentence for the user.
+        reason: Human-readable explanation.
         tpu: Name or address of the TPU, where there is one.
     """
 
@@ -59,7 +59,7 @@ def choose(surroundings: Surroundings) -> StrategyChoice:
     """Chooses a strategy; the first that applies of TPU, parameter servers, several workers, several devices.
 
     Args:
-        surroundings: What is around.
+        surroundings: The available devices and cluster.
 
     Returns:
         The choice; its reason is one sentence.

@@ -110,7 +110,7 @@ def call(task: Task, text: str) -> dict[str, Any]:
 
 
 def ping(task: Task) -> dict[str, Any]:
-    """Asks a serving task who it is, for as long as that takes.
+    """Returns the identity of a serving task. Blocks without a timeout.
 
     Runs on: chief, once it is connected; in any thread.
 

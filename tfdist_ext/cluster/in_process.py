@@ -57,8 +57,7 @@ def in_process(
 
     Runs on: chief, which is the calling process. The servers listen until the process ends.
 
-    A process has one such cluster: connecting to a second one would take the variables of the first one
-    away.
+    A process can have only one cluster, because connecting to a second would invalidate existing variables.
 
     Args:
         num_workers: Number of workers, at least 1.

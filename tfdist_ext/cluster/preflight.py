@@ -83,8 +83,8 @@ def check_records(
 
     Args:
         records: One of each task, from `describe_this_task`.
-        on_mismatch: `"warn"` turns differences into logged warnings, for those who mean it; a different
-            protocol version or world size, or two tasks of one rank, are errors all the same.
+        on_mismatch: `"warn"` logs differences instead of raising. Different protocol versions or world sizes, and
+            duplicate ranks, are always errors.
 
     Raises:
         ConfigurationMismatchError: A field differs. The message names the first such field, both tasks, both

@@ -111,7 +111,7 @@ class ReadinessProbe:
 
 
 def listening(address: str, timeout_seconds: float = _PROBE_SECONDS) -> bool:
-    """Says whether something accepts TCP connections at an address.
+    """Returns whether an address accepts TCP connections.
 
     Runs on: every task.
 
@@ -226,10 +226,10 @@ def wait_for_tasks(
 
     Args:
         specification: The cluster.
-        tasks: Whom to wait for; None means all ps and workers.
-        timeout_seconds: How long at most.
-        announce: Is given the sentence that says whom this task waits for, after 2 seconds and then every
-            30; None writes it to standard error.
+        tasks: Tasks to wait for; None means all ps and workers.
+        timeout_seconds: Maximum time to wait.
+        announce: Called with a message that lists the missing tasks, after 2 seconds and then every 30. None writes
+            it to standard error.
 
     Raises:
         StartupTimeoutError: Some did not listen in time; all of them are named.

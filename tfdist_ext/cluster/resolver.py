@@ -82,7 +82,7 @@ def from_environment(environ: Mapping[str, str] | None = None) -> tuple[ClusterS
 
 
 def as_tf_resolver(cluster: ClusterSpecification) -> tf.distribute.cluster_resolver.ClusterResolver:
-    """Shows a specification in TensorFlow's own terms.
+    """Converts a specification to a TensorFlow cluster resolver.
 
     Args:
         cluster: The specification.

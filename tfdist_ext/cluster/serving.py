@@ -42,13 +42,13 @@ class ServingExit(enum.IntEnum):
     """The exit codes of a task that served.
 
     Attributes:
-        CHIEF_ENDED: The chief said notice: its script came to its end, or called `sys.exit`.
-        CHIEF_FAILED: The chief said that an uncaught exception ended its script.
-        CHIEF_LOST: The chief was there and is gone without a notice: killed, crashed, or out of reach.
+        CHIEF_ENDED: The chief's script finished or called `sys.exit`.
+        CHIEF_FAILED: The chief reported an uncaught exception.
+        CHIEF_LOST: The chief was killed, crashed or became unreachable.
         CHIEF_NEVER_CAME: Nothing ever listened at the address of the chief.
-        INTERRUPTED: SIGINT (Ctrl-C), as a shell would say it.
-        STOPPED: SIGTERM at some task made the chief save and end, and this task with it. Where nobody saves, SIGTERM
-            ends the process as it ends any other.
+        INTERRUPTED: SIGINT (Ctrl-C).
+        STOPPED: A task received SIGTERM, and the chief saved and exited. Without checkpointing, SIGTERM has its
+            default effect.
     """
 
     CHIEF_ENDED = 0
@@ -210,18 +210,17 @@ def serve_until_chief_ends(
 
     Args:
         specification: The cluster as this task sees it.
-        startup_timeout_seconds: How long to wait for the chief to be there at all, by default
-            TFDIST_EXT_START_TIMEOUT_SECONDS, else 600; whom the task waits for is written to standard error. Also how
-            long the machine of a chief that was there may give no answer, by default 600, as when the link between
-            two hosts is down: the chief waits as long for a ps.
-        chief_timeout_seconds: How long nothing may listen at the address of a chief that was there, whose machine
-            answers.
+        startup_timeout_seconds: Timeout for the chief to start; progress is written to standard error. Defaults to
+            TFDIST_EXT_START_TIMEOUT_SECONDS, or 600. The argument also sets how long the chief's host may be
+            unreachable later (600 by default).
+        chief_timeout_seconds: How long the port of a previously running chief may be closed while its host is
+            reachable.
 
     Returns:
         The exit code for `sys.exit`, one of `ServingExit`. Why it is not 0 is written to standard error.
 
     Raises:
-        ClusterSpecError: This task is no ps or worker, or the cluster has no chief.
+        ClusterSpecError: This task is not a ps or worker, or the cluster has no chief.
         OSError: The address of this task is in use.
         RuntimeError: This process serves already.
 

@@ -31,13 +31,12 @@ def tell_of_shutdown_at_exit(
 ) -> None:
     """Lets the ps and workers know when this process ends, and whether an uncaught exception ends it.
 
-    Runs on: chief, once it is connected. A second call only adds tasks; of a cluster inside this process nobody
-    need be told. A task that cannot be told within 5
-    seconds is left alone: it finds out by itself, see `serve_until_chief_ends`.
+    Runs on: chief, once connected. Further calls only add tasks, and in-process clusters need no notification. A
+    task that cannot be notified within 5 seconds detects the exit itself; see `serve_until_chief_ends`.
 
     Args:
         specification: The cluster.
-        tasks: Whom to tell; None means all ps and workers.
+        tasks: Tasks to notify; None means all ps and workers.
 
     Raises:
         ClusterSpecError: One of `tasks` is not in the cluster.

@@ -43,7 +43,7 @@ def from_slurm(
         The specification, with this process's task.
 
     Raises:
-        ClusterSpecError: A variable is missing or damaged, or `jobs` are not the tasks that there are.
+        ClusterSpecError: A variable is missing or invalid, or `jobs` does not match the started tasks.
 
     References:
         Slurm's manual pages of `srun` (environment variables, `--distribution`) and `scontrol show hostnames`.

@@ -55,7 +55,7 @@ class ClusterSpecification:
         rpc_layer: TF_CONFIG's own `rpc_layer` entry; kept for TensorFlow's servers.
 
     Raises:
-        ClusterSpecError: The parts do not fit; the message says which, and how to mend it.
+        ClusterSpecError: The specification is inconsistent.
 
     Example:
         >>> cluster = ClusterSpecification.from_jobs(

@@ -45,7 +45,7 @@ def from_tf_config(config: str | Mapping[str, Any]) -> ClusterSpecification:
         The specification.
 
     Raises:
-        ClusterSpecError: It describes no usable cluster; the message says what is wrong and how to mend it.
+        ClusterSpecError: The configuration is invalid. The message includes a remedy.
 
     Example:
         >>> cluster = from_tf_config(

@@ -1,4 +1,4 @@
-"""Which Keras layers span tasks?"""
+"""Keras layers whose variables are sharded across tasks."""
 
 from tfdist_ext.layers.sharded_embedding import ShardedEmbedding
 

@@ -14,9 +14,8 @@ from tfdist_ext.parameter_server.variables import mark_lazy
 class ShardedEmbedding(keras.layers.Embedding):
     """An embedding whose table is split by rows over the parameter servers.
 
-    Only the rows that a batch touches travel, each once: to the worker, and their summed gradients back. With SGD and
-    Adagrad only those rows are updated, and the result is Keras' own. Adam and momentum move all rows in every step,
-    touched or not; so do they here, on the ps, unless `lazy` is set.
+    Only the unique rows that a batch looks up, and their summed gradients, are transferred. SGD and Adagrad update
+    only those rows. As in Keras, Adam and momentum update every row in every step, unless `lazy` is set.
 
     Without a ParameterServerStrategy, and on an evaluator, it is a `keras.layers.Embedding`.
 
@@ -24,8 +23,8 @@ class ShardedEmbedding(keras.layers.Embedding):
         input_dim: Number of rows.
         output_dim: Width of a row.
         num_shards: Number of shards; None for one on each ps.
-        lazy: True updates the touched rows only, under every optimizer: moments of other rows stand still. That is
-            another algorithm than Keras' ("LazyAdam"); rare rows keep their momentum until they come up again.
+        lazy: Whether every optimizer updates only the rows that were looked up, as LazyAdam does. Results then
+            differ from Keras: the moments of other rows do not decay.
         **kwargs: As for `keras.layers.Embedding`.
 
     Input shape: integers of any shape. Output shape: that shape + `[output_dim]`.

@@ -181,10 +181,10 @@ class ClusterCoordinator:
         """Puts a dataset on every worker.
 
         Args:
-            dataset: Function without arguments that returns a `tf.data.Dataset`, or a dataset: every worker reads
-                all of it. What `strategy.experimental_distribute_dataset` or
-                `strategy.distribute_datasets_from_function` returned is divided over the workers, each row once.
-                `TrainingState.dataset` of any of them goes on where a checkpoint stood.
+            dataset: A `tf.data.Dataset`, or a function without arguments that returns one; every worker reads all of
+                it. A dataset from `strategy.experimental_distribute_dataset` or
+                `strategy.distribute_datasets_from_function` is sharded across the workers. A `TrainingState.dataset`
+                resumes at the restored position.
             dataset_fn: TensorFlow's name for `dataset`.
         """
         if (dataset is None) == (dataset_fn is None):
@@ -208,7 +208,7 @@ class ClusterCoordinator:
         )
 
     def schedule(self, fn, args=(), kwargs=None) -> RemoteValue:
-        """Asks for one more step.
+        """Schedules one step for asynchronous execution.
 
         Args:
             fn: Step function or `tf.function`.
@@ -218,7 +218,7 @@ class ClusterCoordinator:
             kwargs: Its keyword arguments.
 
         Returns:
-            What it will have returned.
+            A `RemoteValue` for the result of the step.
 
         Raises:
             Whatever made an earlier step fail.
@@ -234,7 +234,7 @@ class ClusterCoordinator:
         return value
 
     def join(self) -> None:
-        """Applies until every scheduled step is applied, or dropped and counted.
+        """Blocks until every scheduled step is applied or dropped.
 
         Raises:
             tf.errors.OutOfRangeError: The data ended before as many steps as were scheduled.

@@ -118,16 +118,18 @@ class ParameterServerExtended(compat.ParameterServerExtended):
 
 @deprecated.with_aliases
 class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.ParameterServerStrategy):
-    """Training on workers whose gradients are applied to variables on parameter servers (ps).
+    """Data-parallel, fault-tolerant training with variables on parameter servers (ps).
 
-    Runs on: every task of the cluster, with the same script. On an evaluator it is the strategy of one device. On a
-    ps or a worker the constructor serves until the chief's process ends and then ends the process: exit code 0 when
-    the chief ended well, 81 when an exception ended it, 82 when it vanished, 83 when it never came. On the chief it
-    connects, and Keras' `fit`, `evaluate` and `predict` of a model made in its scope run on the workers.
+    Create and compile a model in the strategy's scope. `fit`, `evaluate` and `predict` then run on the workers.
 
-    Each batch of the dataset becomes one push of gradients. `update_policy` decides which pushes are applied, when, and
-    how old they may be; every push that is not applied is counted (`statistics`), and announced as an event. The
-    callbacks of `fit` see one version of the variables: nothing is applied while they run.
+    Runs on: every task, with the same script. On the chief, the constructor connects to the cluster. On an
+    evaluator, the strategy uses one local device. On a ps or worker, the constructor serves until the chief exits
+    and then exits the process: with code 0 on success, 81 if the chief raised an exception, 82 if it was lost, and
+    83 if it never started.
+
+    Each batch produces one push of gradients. `update_policy` decides which pushes are applied, when, and at what
+    staleness. Dropped pushes are counted in `statistics` and emitted as events. No update is applied while the
+    callbacks of `fit` run.
 
     TensorFlow's servers have neither authentication nor encryption. They belong on a trusted network.
 
@@ -137,26 +139,25 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         variable_partitioner: One of `tf.distribute.experimental.partitioners`; splits large variables into shards over
             the ps along their first dimension. None keeps each variable whole.
         update_policy: `Synchronous`, `BoundedStaleness` or `Asynchronous` (the default, what TensorFlow does).
-        requeue_dropped: True computes the batches of dropped pushes again, so that no row is lost.
-        too_few_workers: What a round of `Synchronous` does when fewer workers live than its quorum needs: "wait" (the
-            living fill the slots of the dead), "shrink" (a smaller quorum) or "fail" (a typed error).
-        worker_timeout_seconds: A push that is not back in this time is lost, and its batch is computed elsewhere.
+        requeue_dropped: Whether to recompute the batches of dropped pushes, so that no example is skipped.
+        too_few_workers: What `Synchronous` does when fewer workers are alive than its quorum: "wait" (the remaining
+            workers compute the missing pushes), "shrink" (reduce the quorum) or "fail" (raise an error).
+        worker_timeout_seconds: Timeout for a push, after which another worker computes its batch.
         fetch_every_steps: A worker computes this many batches on one copy of the variables (Downpour's n_fetch).
         push_every_steps: A worker sums the gradients of this many batches into one push (Downpour's n_push).
         local_steps: True lets a worker train its copy in between, by plain SGD with the optimizer's learning rate, as
             Downpour does. Needs `fetch_every_steps` above 1. Tables that are looked up by rows, and variables in
             shards, are pulled for each batch, and stay as they are.
-        warm_start_steps: Updates that one worker makes alone before the others begin.
-        transfer_dtype: "bfloat16" lets variables and gradients travel in half the bytes, rounded.
+        warm_start_steps: Number of initial updates that use only one worker.
+        transfer_dtype: "bfloat16" rounds variables and gradients for transfer, which halves the traffic.
         delay_compensation: `tfdist_ext.DelayCompensation`, or None.
-        startup_timeout_seconds: Longest wait for all tasks to be there, by default TFDIST_EXT_START_TIMEOUT_SECONDS,
-            else 600. Also that for a step, for a ps that does not answer, and of a ps or worker for a chief whose
-            machine does not answer, by default 600: with the link between two hosts down both sides give up after
-            this time.
+        startup_timeout_seconds: Timeout for all tasks to start. Defaults to TFDIST_EXT_START_TIMEOUT_SECONDS, or
+            600. The argument also sets the timeouts for a step, an unresponsive ps and an unreachable chief (600 by
+            default), so both sides of a network partition exit after this time.
 
     Raises:
         ClusterSpecError: The cluster has no ps or no worker.
-        StartupTimeoutError: A task did not answer; names it.
+        StartupTimeoutError: A task did not start in time.
         ValueError: Arguments that contradict each other.
 
     Example:
@@ -297,9 +298,9 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
 
     @property
     def stop_was_requested(self) -> bool:
-        """True once SIGTERM has come to a worker or a ps.
+        """Whether a worker or ps has received SIGTERM.
 
-        Who asks is expected to save and to end this process: from then on the tasks only note the signal.
+        After the first query, tasks only record the signal. The caller must then save and exit.
         """
         return not self.runs_alone and asked_to_stop(self.specification) is not None
 
@@ -320,7 +321,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
 
     @property
     def statistics(self) -> dict:
-        """Counts of the last training, in all and per worker (dispatched, applied, dropped, held, ages, waits, bytes).
+        """Total and per-worker counters of the last training run: pushes, staleness, wait times and bytes.
 
         Plain data, the same as `Statistics.as_dict()`; empty before the first step. After a `fit` that
         `steps_per_epoch` ended, the pushes that were in flight then are among the dropped.
@@ -329,7 +330,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
 
     @property
     def placement(self) -> PlacementTable:
-        """Which ps holds which variable, how many bytes, and how even that is; prints as a table."""
+        """The assignment of variables to parameter servers, with sizes and balance. Prints as a table."""
         if self.runs_alone:
             return VariablePlacer(max(1, self._num_ps), None, FULL_PS_BYTES).table()
         return self.extended.placer.table()

@@ -1,4 +1,4 @@
-"""Which strategy do I train with, and what goes with it?"""
+"""Distribution strategies and their helpers."""
 
 from tfdist_ext import deprecated
 from tfdist_ext.parameter_server.coordinator import ClusterCoordinator

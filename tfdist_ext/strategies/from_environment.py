@@ -16,7 +16,7 @@ from tfdist_ext.synchronous.multi_worker import MultiWorkerMirroredStrategy
 
 
 def choice_from_environment(*, tpu: str | None = None) -> cluster_lib.StrategyChoice:
-    """Says which strategy `strategy_from_environment` would make, and why; makes and connects nothing.
+    """Returns the choice of `strategy_from_environment` without creating a strategy or connecting.
 
     Runs on: every task.
 
@@ -53,7 +53,7 @@ def choice_from_environment(*, tpu: str | None = None) -> cluster_lib.StrategyCh
 
 
 def strategy_from_environment(*, tpu: str | None = None, update_policy=None) -> tf.distribute.Strategy:
-    """Makes the strategy that the environment asks for, and logs why.
+    """Creates the strategy that suits the environment, and logs the reason.
 
     In this order: a TPU, parameter servers (TF_CONFIG with a ps job), several workers (TF_CONFIG, or Slurm's variables
     where `srun` has started several tasks), the GPUs of this process, logical CPU devices that the program made, one
@@ -65,13 +65,13 @@ def strategy_from_environment(*, tpu: str | None = None, update_policy=None) -> 
     Args:
         tpu: Name or address of a TPU, or `"local"`; by default what the environment names, or the chips that are
             in this machine.
-        update_policy: Where there are parameter servers, what becomes of gradients; see `ParameterServerStrategy`.
+        update_policy: The update policy, if the cluster has parameter servers; see `ParameterServerStrategy`.
 
     Returns:
         `tf.distribute.TPUStrategy`, `ParameterServerStrategy`, `MultiWorkerMirroredStrategy` or `MirroredStrategy`.
 
     Raises:
-        TPUUnavailableError: There should be a TPU, and it cannot be used.
+        TPUUnavailableError: A TPU is configured but unavailable.
         ClusterSpecError: TF_CONFIG describes no usable cluster.
 
     Example:

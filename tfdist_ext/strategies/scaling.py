@@ -16,9 +16,9 @@ class ScaledSettings:
     """Settings for several replicas.
 
     Attributes:
-        batch_size: Rows of the global batch, for `dataset.batch`.
+        batch_size: Global batch size, for `dataset.batch`.
         learning_rate: For the optimizer, once warmed up.
-        steps_per_epoch: Updates of one pass over the rows; None where their number is not known.
+        steps_per_epoch: Updates per epoch, or None if the number of examples is unknown.
     """
 
     batch_size: int
@@ -34,15 +34,15 @@ def scaled_settings(
     num_rows: int | None = None,
     rule: str = "linear",
 ) -> ScaledSettings:
-    """Scales the settings of one replica to many, each with as many rows a step as the one had.
+    """Scales single-replica settings to several replicas, keeping the per-replica batch size.
 
     Runs on: anywhere.
 
     Args:
         num_replicas: N: `strategy.num_replicas_in_sync`, or the workers of a `Synchronous()` round.
-        batch_size: Rows of a step of one replica.
-        learning_rate: Of one replica.
-        num_rows: Rows of a pass; given, the number of updates is told, and a warning says if it shrinks.
+        batch_size: Per-replica batch size.
+        learning_rate: Learning rate for one replica.
+        num_rows: Examples per epoch. If given, the number of updates is computed, with a warning if it shrinks.
         rule: How the learning rate grows with N: "linear", "square root" or "none".
 
     Returns:

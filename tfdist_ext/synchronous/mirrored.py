@@ -115,9 +115,9 @@ def copies(value, devices) -> list:
 class MirroredStrategy(SynchronousStrategy, tf.distribute.MirroredStrategy):
     """Synchronous training on the devices of one host; a drop-in for `tf.distribute.MirroredStrategy`.
 
-    Runs on: the only process. With Keras `fit`, `evaluate`, `predict` and `train_on_batch` the result is the
-    single device's: the last ragged batch, several losses, clipping, loss scaling, accumulation and metrics
-    included.
+    Runs on: a single process. Keras `fit`, `evaluate`, `predict` and `train_on_batch` match single-device results,
+    including partial batches, multiple losses, clipping, loss scaling, accumulation and metrics. Random layers and
+    unsynchronized batch normalization differ.
 
     Args:
         devices: Device names, or objects of `tf.config.LogicalDevice`; all GPUs by default, else all (logical) CPUs.
@@ -125,8 +125,8 @@ class MirroredStrategy(SynchronousStrategy, tf.distribute.MirroredStrategy):
             GPUs, and a sum in the fixed order of the replicas on CPUs.
 
     Raises:
-        TypeError: `cross_device_ops` is a class or no CrossDeviceOps.
-        ValueError: A device is not there or is named twice.
+        TypeError: `cross_device_ops` is not a CrossDeviceOps instance.
+        ValueError: A device does not exist or is listed twice.
 
     Example:
         >>> strategy = MirroredStrategy(["CPU:0"])

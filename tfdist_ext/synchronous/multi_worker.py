@@ -21,8 +21,8 @@ _DEFAULT_TIMEOUT_SECONDS = 600.0
 class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorkerMirroredStrategy):
     """Synchronous training on many hosts; a drop-in for `tf.distribute.MultiWorkerMirroredStrategy`.
 
-    Runs on: every chief and worker of the cluster, with the same script. The run is the one of a single device on
-    the same global batches.
+    Runs on: the chief and every worker, with the same script. Training is data-parallel and matches a single device
+    on the same global batches, apart from random layers and unsynchronized batch normalization.
 
     Args:
         cluster_resolver: A `tf.distribute.cluster_resolver.ClusterResolver` or `tfdist_ext.cluster.
@@ -30,25 +30,27 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         communication_options: `tf.distribute.experimental.CommunicationOptions`. `bytes_per_pack` is the size of a
             message (8 MiB by default), `timeout_seconds` the deadline of a collective (600 by default);
             `implementation=NCCL` chooses `all_reduce="tensorflow"`.
-        all_reduce: Who sums gradients over workers: "ring" (our links), "tensorflow" (TensorFlow's collectives, as
-            `communication_options` say), or None for "tensorflow" where replicas are on GPUs and "ring" elsewhere.
-        compression: `tfdist_ext.TopK` to send the largest entries of each gradient and keep the rest for later steps;
-            the result is then not that of one device. None sends all. The ring only; one task compresses nothing.
-        cluster_secret: Text that all tasks share; needed as soon as an address is not on loopback, and then turns on
-            encryption and authentication. By default the environment variable TFDIST_EXT_CLUSTER_SECRET.
-        insecure: True to let links leave this machine without a secret; if the environment has one, it is used.
-        on_mismatch: "error", or "warn" to go on when tasks were started with different versions, scripts or seeds.
+        all_reduce: The all-reduce implementation: "ring" (this package's) or "tensorflow" (TensorFlow's collectives,
+            configured by `communication_options`). None selects "tensorflow" on GPUs and "ring" otherwise.
+        compression: `tfdist_ext.TopK` sends the largest entries of each gradient and carries the rest over to later
+            steps, which changes the results. Requires the ring, and has no effect with one task. None disables it.
+        cluster_secret: String shared by all tasks that enables encryption and authentication. Required if any
+            address is not loopback. Defaults to TFDIST_EXT_CLUSTER_SECRET.
+        insecure: Whether to allow connections to other hosts without a secret. A secret in the environment is still
+            used.
+        on_mismatch: "error", or "warn" to continue when tasks have different versions, scripts or seeds.
         start_timeout_seconds: How long to wait for all tasks at the start; by default
             TFDIST_EXT_START_TIMEOUT_SECONDS, else 120.
-        peer_timeout_seconds: Silence after which a task counts as lost; a closed connection counts at once.
+        peer_timeout_seconds: Time after which an unresponsive task is considered lost. A closed connection is
+            detected immediately.
 
     Raises:
-        ValueError: An argument is wrong, or `compression` is to go over TensorFlow's collectives.
+        ValueError: An argument is invalid, or `compression` is combined with TensorFlow's collectives.
         ClusterSpecError: TF_CONFIG describes no usable cluster.
-        StartupTimeoutError: A task did not answer in time; names it.
-        ConfigurationMismatchError: Two tasks differ in a setting that would train another model.
-        AuthenticationError: Links leave this machine without a secret, or gradients do over TensorFlow's collectives
-            without `insecure=True`.
+        StartupTimeoutError: A task did not start in time.
+        ConfigurationMismatchError: Two tasks differ in a setting that affects the result.
+        AuthenticationError: The cluster spans hosts and has no secret or uses TensorFlow's collectives, and
+            `insecure` is not set.
 
     Example:
         >>> strategy = MultiWorkerMirroredStrategy()      # Without TF_CONFIG: one task.

@@ -1,6 +1,6 @@
-"""How stale may a worker be, and whom do we wait for?
+"""Update policies, which control staleness and quorum in parameter server training.
 
-Policies say it, `Ledger` decides by them and keeps the accounts, `Leases` knows which batch comes next. All of it is
+`Ledger` enforces a policy and counts pushes, and `Leases` assigns batches to workers. All of it is
 plain Python: no TensorFlow, no threads, and time comes from a clock that is an argument.
 """
 

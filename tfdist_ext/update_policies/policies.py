@@ -18,11 +18,14 @@ from tfdist_ext.update_policies.rule import Rule
 
 @dataclasses.dataclass(frozen=True)
 class Synchronous:
-    """Each step sums the pushes of one round, one of each worker, as all-reduce would.
+    """Combines one push per worker into each update, as if their batches formed one global batch.
+
+    Gradients of mean losses are averaged, and those of summed losses are summed.
 
     Attributes:
-        num_backup_workers: Slowest workers a step does without; what they computed is dropped and counted.
-        max_staleness: Age in steps up to which a push that came too late enters a later round.
+        num_backup_workers: Number of slowest workers that a step does not wait for. Their pushes are dropped and
+            counted.
+        max_staleness: Maximum staleness, in steps, at which a late push can still join a later round.
 
     Example:
         >>> Synchronous(num_backup_workers=1)
@@ -52,10 +55,9 @@ class Synchronous:
 
 @dataclasses.dataclass(frozen=True)
 class BoundedStaleness:
-    """No applied push is staler than s updates.
+    """Asynchronous training in which no applied push is more than s updates stale.
 
-    Beside a worker that is much slower than s updates take, the version has to stand still until its push is applied.
-    `late` says what the others do meanwhile.
+    When a slow worker's push reaches the bound, further updates are blocked. `late` controls what happens then.
 
     Attributes:
         max_staleness: s. Infinity (`math.inf`) for no bound. 0 is sequential SGD, in the order of the dataset.
@@ -65,7 +67,7 @@ class BoundedStaleness:
             optimizer update, and a worker waits while its push cannot be applied. "merge": no worker waits. Pushes of
             one base version are averaged into one update, so the number of updates depends on timing. "drop": like
             "wait", but a push that blocks the others is dropped and counted, at most once per batch.
-        damping: Factor of the learning rate by staleness, for instance `InverseStaleness()`.
+        damping: Function from staleness to a learning rate factor, such as `InverseStaleness()`.
 
     Example:
         >>> BoundedStaleness(max_staleness=8, late="drop").max_staleness
@@ -107,10 +109,10 @@ class BoundedStaleness:
 
 @dataclasses.dataclass(frozen=True)
 class Asynchronous:
-    """Pushes are applied as they come, however stale; staleness is counted all the same.
+    """Applies each push on arrival. Staleness is recorded but not bounded.
 
     Attributes:
-        damping: Factor of the learning rate by staleness, for instance `InverseStaleness()`.
+        damping: Function from staleness to a learning rate factor, such as `InverseStaleness()`.
     """
 
     damping: Damping | None = None

@@ -49,7 +49,7 @@ class LatestN(_Joinable):
     """Keeps the newest checkpoints.
 
     Attributes:
-        n: How many. With 1, a crash that finds the newest damaged finds none before it.
+        n: Number of checkpoints to keep. With 1, there is no fallback if the newest is damaged.
 
     Example:
         >>> LatestN(3)
@@ -75,7 +75,7 @@ class BestN(_Joinable):
 
     Attributes:
         metric: Name in the manifest's metrics, for instance `"val_loss"`.
-        n: How many.
+        n: Number of checkpoints to keep.
         mode: "min" or "max" is better; "auto" is "max" for names of accuracies and scores (`"val_accuracy"`, `"auc"`),
             else "min".
 

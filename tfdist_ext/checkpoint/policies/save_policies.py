@@ -89,9 +89,9 @@ class _Joinable:
 
 @dataclasses.dataclass(frozen=True)
 class EverySteps(_Joinable):
-    """Due at every multiple of some number of steps.
+    """Saves at every multiple of `n` steps.
 
-    Where several steps are run at once a multiple may be passed rather than met; then the step after it is due.
+    If a multi-step execution passes a multiple, the save follows that execution.
 
     Attributes:
         n: Steps from one checkpoint to the next.
@@ -123,7 +123,7 @@ class EverySteps(_Joinable):
 
 @dataclasses.dataclass(frozen=True)
 class EverySeconds(_Joinable):
-    """Due when so much time has passed since the newest checkpoint was begun.
+    """Saves when `seconds` have passed since the last save began.
 
     Attributes:
         seconds: From one checkpoint to the next. `young_daly_seconds` computes a good value.
@@ -153,16 +153,15 @@ class EverySeconds(_Joinable):
 
 @dataclasses.dataclass(frozen=True)
 class OverheadBudget(_Joinable):
-    """Saves as often as a share of the training time pays for; the rule of CheckFreq.
+    """Saves as often as an overhead budget allows, following CheckFreq.
 
-    k steps lie between two checkpoints, the smallest k with `blocking_seconds / (k * seconds_per_step) <= fraction`
-    and `k * seconds_per_step >= persist_seconds`: a save does not begin before the one before it is committed. k is
-    computed anew from each measurement.
+    The interval is the smallest number of steps k with `blocking_seconds / (k * seconds_per_step) <= fraction` and
+    `k * seconds_per_step >= persist_seconds`, so saves do not overlap. It is updated after each measurement.
 
     Attributes:
-        fraction: Of the training time, that saving may cost.
-        steps_before_measured: Interval while a measurement is missing, and so the step of the first save. By 20
-            steps the first ones, which trace and warm up, no longer carry the median, and little can be lost yet.
+        fraction: Maximum fraction of training time to spend on saving.
+        steps_before_measured: Interval until the cost is measured, and thus the step of the first save. After 20
+            steps, tracing and warm-up no longer dominate the median step time, and little work is at risk.
 
     Example:
         >>> measured = SaveProgress(step=130, last_saved_step=30, seconds_per_step=0.1, blocking_seconds=0.3)

@@ -27,17 +27,16 @@ from tfdist_ext.contracts import Stateful, batch_spec_of, savable
 
 
 class TrainingState:
-    """Everything that has to be restored for training to go on as if it had never stopped.
+    """All state that is required to resume training exactly.
 
-    Runs on: every worker (the chief alone under parameter servers), after the model was made.
+    Runs on: every worker (only the chief with parameter servers), after the model is created.
 
     Args:
         model: Keras model; its optimizer, metrics, seed generators and layers' variables are found. None for a loop
             without one.
         dataset: What training reads: a `tf.data.Dataset` or a distributed dataset. Use `state.dataset` in its place.
-        input_position: How the next row is found again: "replay" (the order of the data is the same each time, and the
-            batches that were read are read over) or "iterator" (the state of the `tf.data` iterator with its buffers
-            is saved, where the pipeline can be).
+        input_position: How to restore the input position: "replay" skips the consumed batches and requires a
+            reproducible order; "iterator" saves the `tf.data` iterator and its buffers, if the pipeline supports it.
         optimizer: Optimizer of a loop without `model.compile`.
         strategy: The strategy; default: the model's, else the one in scope.
         allow_missing: Names or patterns (`"callbacks/*"`) of pieces that need not be captured, and of variables that
@@ -50,8 +49,8 @@ class TrainingState:
         dataset: Iterate over it in a custom loop, or pass it to `fit`; the first pass after a restore begins with the
             next unread batch.
         step: Updates applied.
-        epoch: Epoch that is open; in a custom loop, yours to set.
-        batch: Steps of it that were done.
+        epoch: The current epoch. Set it yourself in a custom loop.
+        batch: Steps completed in the current epoch.
         fit: Number of the `fit` that runs, from 1; 0 in a custom loop.
 
     Example:

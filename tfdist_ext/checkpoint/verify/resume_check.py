@@ -30,7 +30,7 @@ class ResumeReport:
     """What `verify_resume` found.
 
     Attributes:
-        first_difference: One sentence, or None if the runs are equal bit for bit.
+        first_difference: Description of the first difference, or None if the runs are equal bit for bit.
         num_steps: Steps that were compared.
         num_values: Arrays and numbers of the final state that were compared.
     """
@@ -63,9 +63,9 @@ def verify_resume(
             as the program does and returns a `TrainingState`, which is trained by `model.fit(state.dataset)`; or a
             pair of it and of a function `train(state, checkpoints)`, a custom loop that begins with
             `checkpoints.restore_or_initialize()` and calls `checkpoints.save_if_due(step)` after each step.
-        k: Steps before the cut.
+        k: Steps before the interruption.
         n: Steps after it.
-        fit: More arguments for `fit`, that JSON can hold; `epochs` is chosen large enough if it is not among them.
+        fit: Additional JSON-serializable arguments for `fit`. `epochs` defaults to a sufficient number.
         num_workers: Processes of a cluster, each with its TF_CONFIG.
         timeout_seconds: For each of the runs.
 
@@ -106,7 +106,7 @@ def assert_resumes_exactly(make_state: Callable | str, k: int, n: int, **argumen
 
     Args:
         make_state: See `verify_resume`.
-        k: Steps before the cut.
+        k: Steps before the interruption.
         n: Steps after it.
         **arguments: More arguments of `verify_resume`.
 

@@ -21,12 +21,12 @@ from tfdist_ext.parameter_server.strategy import ParameterServerStrategy
 
 @dataclasses.dataclass(frozen=True)
 class Minimum:
-    """Where `SandblasterLBFGS.minimize` has stopped.
+    """The result of `SandblasterLBFGS.minimize`.
 
     Attributes:
-        loss: The loss over all rows, regularization included. Where rows weigh differently (masks, weighted means)
-            Keras' `evaluate` says something else: the mean over batches of the means of their rows.
-        largest_gradient: The largest element of its gradient, without its sign.
+        loss: The loss over all examples, including regularization. With masks or weighted means it differs from
+            Keras' `evaluate`, which averages per-batch means.
+        largest_gradient: The largest absolute value in the gradient.
         num_iterations: Iterations, of which the last may have found nothing lower.
         num_gradients: Passes over the data.
         reason: Why it stopped, in words.
@@ -42,19 +42,18 @@ class Minimum:
 
 
 class SandblasterLBFGS:
-    """Makes the loss of a Keras model over all of its data small, in steps of L-BFGS on parameter servers.
+    """Minimizes the full-batch loss of a Keras model with L-BFGS on parameter servers.
 
-    Runs on: chief. For each step the workers compute the gradient of the whole data: a batch is a portion that whoever
-    is free takes. Where one is slow the others take its batches, and at last compute again what it has not finished;
-    the first to come counts. The parameter servers keep the vectors of L-BFGS, each its part, and only numbers come to
-    the chief. The portions are summed in the order of the data, so that a slow or killed worker changes no bit.
+    Runs on: chief. Batches are assigned to idle workers, which also recompute the unfinished batches of stragglers;
+    the first result is used. The L-BFGS vectors are sharded across the parameter servers, and the chief receives
+    only scalars. Gradients are summed in dataset order, so slow or failed workers do not change the result.
 
     It is for models without random layers, and data that fit into the memory of all workers together, which keep what
     they have read. The parameter servers need memory for `2 * history + 3` times the model. `BatchNormalization`
     normalizes over the rows of a batch, here as in `fit`; its moving statistics are those of the last step.
 
     Args:
-        history: Steps from which the curvature of the loss is known.
+        history: Number of past steps used to estimate the curvature.
         max_iterations: Steps to take at most.
         line_search: "strong_wolfe", or "backtracking", which looks at fewer points and takes shorter steps.
         gradient_tolerance: Stop when no element of the gradient is larger.
@@ -97,7 +96,7 @@ class SandblasterLBFGS:
             verbose: As of `fit`.
 
         Raises:
-            ValueError: The model or the data are not of this kind; says why.
+            ValueError: The model or dataset is unsupported.
         """
         strategy = _strategy_of(model)
         data = _finite(strategy, dataset)

@@ -17,9 +17,8 @@ from tfdist_ext import compat
 class DelayCompensation:
     """DC-ASGD: adds `strength * g * g * (w - w_old)` to each dense gradient.
 
-    The parameter servers keep the variables that a worker pulled until its push is applied: one more copy of the
-    model for each push on its way. Fresh pushes are applied as they are. Sparse gradients, and variables that lie in
-    shards, are left alone.
+    The parameter servers keep one extra copy of the model for each push in flight. Fresh pushes, sparse gradients
+    and sharded variables are not compensated.
 
     Attributes:
         strength: λ, 0.04 in the paper for the constant form and 2 for the adaptive one.
