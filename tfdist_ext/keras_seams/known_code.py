@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable
 
 import keras
@@ -31,6 +32,15 @@ def is_per_example(layer: keras.Layer, rank: int | None = None) -> bool:
     return all(_is_per_example(part, rank) for part in compat.layers_of(layer))
 
 
+def _overrides_helpers(layer_class: type) -> bool:
+    """Returns whether a subclass replaces a method that an inherited `call` may use, such as `convolution_op`."""
+    bases = [base for base in layer_class.__mro__ if is_known(base)]
+    return not is_known(layer_class) and any(
+        inspect.isfunction(method := getattr(layer_class, name, None)) and not is_known(method)
+        for name in set(dir(bases[0])) - set(dir(keras.Layer))
+    )
+
+
 def _is_per_example(layer: keras.Layer, rank: int | None) -> bool:
     settings = vars(layer)
     functions = [
@@ -39,6 +49,7 @@ def _is_per_example(layer: keras.Layer, rank: int | None) -> bool:
     axes = [axis for axis in keras.tree.flatten(settings.get("axis")) if isinstance(axis, int)]
     return (
         is_known(layer.call)
+        and (isinstance(layer, keras.Model) or not _overrides_helpers(type(layer)))
         and not isinstance(layer, (keras.layers.Lambda, keras.layers.TFSMLayer))
         and all(is_known(function) for function in functions if callable(function))
         and all(isinstance(operation, keras.Layer) for operation in getattr(layer, "operations", ()))

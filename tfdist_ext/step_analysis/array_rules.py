@@ -59,6 +59,8 @@ def _constant_like(node: Node) -> Value:
     operand = node.inputs[0]
     if isinstance(operand, Rows):
         return Rows(operand.axis, dataclasses.replace(operand.layout, is_exchangeable=True))
+    if isinstance(operand, values.Sizes):
+        return values.Sizes((Shared(factor=int(node.op.type == "OnesLike")),) * len(operand.entries))
     return Shared(is_zero=node.op.type == "ZerosLike")
 
 
@@ -103,7 +105,14 @@ def _reshape(node: Node) -> Value:
         raise Coupled
     axis = target.index(-1) if is_inferred else rows_of_shape(entries).axis
     if -1 in target[:axis]:
-        raise Opaque
+        example = [
+            _factor(values.length_of(operand.layout)),
+            *source[: operand.axis],
+            *source[operand.axis + 1 :],
+        ]
+        if None in example or None in target:
+            raise Opaque
+        target[target.index(-1)] = _rows_per_example(example, [size for size in target if size != -1])
     # In memory, the tensor is a sequence of chunks that each hold all examples in order.
     outer, new_outer = source[: operand.axis], target[:axis]
     if outer.count(None) != new_outer.count(None):
@@ -113,7 +122,7 @@ def _reshape(node: Node) -> Value:
         if remainder or len(set(blocks)) > 1:
             raise Coupled
         blocks = blocks[:1] * count
-    if is_inferred:
+    if is_inferred or (len(blocks) > 1 and (target[axis] is None or None in blocks)):
         blocks = tuple(
             _rows_per_example([n, *source[operand.axis + 1 :]], target[axis + 1 :]) for n in blocks
         )
@@ -121,11 +130,15 @@ def _reshape(node: Node) -> Value:
         blocks = (target[axis],)
     else:
         blocks = _rescaled(blocks, target[axis])
-    return Rows(axis, dataclasses.replace(operand.layout, blocks=blocks), operand.degree)
+    # Constants that differ along another axis form a pattern once that axis is merged with the batch axis.
+    is_exchangeable = (
+        operand.layout.is_exchangeable and blocks == operand.layout.blocks and None not in blocks
+    )
+    return Rows(axis, Layout(blocks, operand.layout.selection, is_exchangeable), operand.degree)
 
 
 def _rows_per_example(example: list[int | None], row: list[int | None]) -> int | None:
-    if None in row:
+    if None in row or -1 in row:
         # The dynamic sizes of a row come from the example's own shape, as in `[-1, length, width]`.
         if None not in example:
             raise Opaque
@@ -268,7 +281,36 @@ def _slice(node: Node) -> Value:
     nonlinear([*starts, *sizes])
     if _factor(start) != 0 or size not in (Shared(factor=-1), values.length_of(operand.layout)):
         raise Coupled
+    if size == Shared(1):  # Two unknown multiples of the batch size need not be equal.
+        raise Opaque
     return operand
+
+
+@RULES.register("XlaDynamicUpdateSlice")
+def _update_slice(node: Node) -> Value:
+    operand, update = node.inputs[:2]
+    if not isinstance(operand, Rows) or not isinstance(update, Rows):
+        raise Coupled
+    # The start is clamped, so an update that is as long as the batch axis covers it.
+    length = _factor(values.length_of(operand.layout))
+    if length is None or length != _factor(values.length_of(update.layout)):
+        raise Coupled
+    return node.propagate({0: node.axes(), 1: node.axes()}, node.axes())
+
+
+@RULES.register("SpaceToBatchND BatchToSpaceND")
+def _move_blocks(node: Node) -> Value:
+    """Dilated convolutions concatenate one batch for each offset within a spatial block."""
+    operand, count = node.inputs[0], math.prod(node.integers(1))
+    nonlinear(node.inputs[1:])
+    if not isinstance(operand, Rows) or operand.axis or operand.layout.selection is not None:
+        raise Coupled
+    blocks = operand.layout.blocks
+    if node.op.type == "SpaceToBatchND":
+        return Rows(0, Layout(blocks * count), operand.degree)
+    if blocks[: len(blocks) // count] * count != blocks:
+        raise Coupled
+    return Rows(0, Layout(blocks[: len(blocks) // count]), operand.degree)
 
 
 @RULES.register("Pad PadV2 MirrorPad")

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 
-from tfdist_ext.step_analysis import array_rules, values
+import tensorflow as tf
+
+from tfdist_ext.step_analysis import array_rules, math_rules, values
 from tfdist_ext.step_analysis.node import Node, Rules, nonlinear
 from tfdist_ext.step_analysis.values import Coupled, Layout, Opaque, Positions, Rows, RowSplits, Shared, Value
 
@@ -32,6 +34,8 @@ def _on_rows(node: Node) -> Rows:
 
 @RULES.register("Cast")
 def _cast(node: Node) -> Value:
+    if node.op.outputs[0].dtype.size < 4:  # Row numbers do not survive narrower types.
+        raise Coupled
     return node.inputs[0]
 
 
@@ -52,6 +56,8 @@ def _rearrange(node: Node) -> Value:
 @RULES.register("Pack ConcatV2")
 def _make_coordinates(node: Node) -> Value:
     positions = _positions(node, 0)
+    if len(node.inputs) == 1 and not positions.is_coordinates:
+        return dataclasses.replace(positions, rows=_on_rows(node))
     if node.op.type == "Pack":
         is_first_column = node.op.get_attr("axis") in (-1, node.rank()) and not positions.is_coordinates
     else:
@@ -85,6 +91,15 @@ def _slice(node: Node) -> Value:
     return Positions(_on_rows(node), positions.target, not node.op.get_attr("shrink_axis_mask"))
 
 
+@RULES.register("Mul")
+def _broadcast_by_ones(node: Node) -> Value:
+    """`tf.meshgrid` broadcasts row numbers by multiplying them with ones."""
+    positions, ones = _positions(node, 0), node.op.inputs[1].op
+    if positions.is_coordinates or ones.type != "Fill" or tf.get_static_value(ones.inputs[1]) != 1:
+        raise Coupled
+    return Positions(_rows(math_rules.RULES["Mul"](node.with_input(0, positions.rows))), positions.target)
+
+
 @RULES.register("Sub")
 def _difference_of_splits(node: Node) -> Value:
     if list(node.inputs) == [RowSplits("limits"), RowSplits("starts")]:
@@ -105,6 +120,14 @@ def _gather_own_rows(node: Node) -> Value:
         raise Coupled
     _rows(node.inputs[0], 0).layout.aligned_with(positions.target)
     return positions.rows
+
+
+@RULES.register("CropAndResize")
+def _crop_own_images(node: Node) -> Value:
+    positions = _positions(node, 2)
+    nonlinear(node.inputs[3:])
+    _rows(node.inputs[0], 0).layout.aligned_with(positions.target)
+    return Rows(0, _rows(node.inputs[1], 0).layout.aligned_with(positions.rows.layout))
 
 
 def _scattered(node: Node, indices: int, updates: int, destination: Value) -> Rows:

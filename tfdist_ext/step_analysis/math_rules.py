@@ -176,6 +176,18 @@ def _solve(node: Node) -> Value:
     return node.propagate(labels, max(labels.values(), key=len))
 
 
+@RULES.register("Cross")
+def _cross(node: Node) -> Value:
+    axes = node.axes(mixing=[-1])
+    return node.propagate({0: axes, 1: axes}, axes)
+
+
+@RULES.register("MatrixSetDiagV3")
+def _set_diagonal(node: Node) -> Value:
+    axes = node.axes(mixing=[-2, -1])
+    return node.propagate({0: axes, 1: axes[: node.rank(1)]}, axes)
+
+
 def _by_leading_axis(node: Node, *operands: int) -> Value:
     return node.propagate({index: [0, *[None] * (node.rank(index) - 1)] for index in operands}, [0])
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import operator
 from collections.abc import Callable, Sequence
 
@@ -34,7 +35,7 @@ def applies_to(node: Node) -> bool:
     """Returns whether an operation computes with shapes."""
     if node.op.type in ("Shape", "ShapeN", "Size"):
         return True
-    if node.op.type == "TensorScatterUpdate":
+    if node.op.type in ("TensorScatterUpdate", "PadV2", "SplitV"):
         return isinstance(node.inputs[0], Sizes)
     return node.op.type in RULES and all(
         not isinstance(value, (Rows, Positions, RowSplits))
@@ -166,6 +167,20 @@ def _update(node: Node) -> Value:
     for index, entry in zip(node.integers(1), node.entries(2), strict=True):
         entries[index] = entry
     return Sizes(tuple(entries))
+
+
+@RULES.register("PadV2")
+def _pad(node: Node) -> Value:
+    before, after = node.integers(1)
+    return Sizes(node.entries(2) * before + node.entries(0) + node.entries(2) * after)
+
+
+@RULES.register("SplitV")
+def _split(node: Node) -> list[Value]:
+    entries, sizes = node.entries(0), node.integers(1)
+    if min(sizes) < 0:
+        raise Opaque
+    return [Sizes(entries[a:b]) for a, b in itertools.pairwise([0, *itertools.accumulate(sizes)])]
 
 
 @RULES.register("Slice")

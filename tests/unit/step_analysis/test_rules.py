@@ -9,7 +9,7 @@ import tensorflow as tf
 from keras import ops
 
 from tfdist_ext import batch
-from tfdist_ext.keras_seams import batch_functions, patches
+from tfdist_ext.keras_seams import batch_functions, known_code, patches
 from tfdist_ext.step_analysis.verdict import Kind
 
 GENERATOR = np.random.default_rng(0)
@@ -25,6 +25,10 @@ def installed():
 
 def size(x):
     return tf.shape(x)[0]
+
+
+def dynamic(number):
+    return tf.random.uniform([], number, number + 1, tf.int32)
 
 
 def attention(x, ids):
@@ -97,6 +101,17 @@ FUNCTIONS = {
         "shared condition": lambda x, i: tf.cond(tf.reduce_sum(W) > 0, lambda: x, lambda: x * x),
         "gradient penalty": lambda x, i: input_gradient(x, tf.identity) ** 2,
         "adversarial sign": lambda x, i: tf.sign(input_gradient(x, tf.reduce_mean)),
+        "dilated convolution": lambda x, i: ops.conv(x, np.stack([W, W]), dilation_rate=2),
+        "slice_update": lambda x, i: ops.slice_update(x, [0, 1, 0], x[:, :1]),
+        "median": lambda x, i: ops.median(x, axis=1),
+        "cross product": lambda x, i: tf.linalg.cross(x[..., :3], x[..., 3:]),
+        "set_diag": lambda x, i: tf.linalg.set_diag(x, x[..., 0]),
+        "crops": lambda x, i: tf.image.crop_and_resize(
+            x[..., None], tf.cast(i / 4, "float32"), tf.range(size(x)), [2, 2]
+        ),
+        "frames": lambda x, i: tf.signal.frame(x, 4, 2),
+        "batched gather_nd": lambda x, i: tf.gather_nd(x, i[..., None], batch_dims=1),
+        "inferred number of views": lambda x, i: tf.reshape(tf.concat([x, -x], 0), [-1, size(x), 24])[1],
         "declared": lambda x, i: batch.per_example(in_python)(x),
     },
     Kind.MEAN: {
@@ -137,6 +152,25 @@ FUNCTIONS = {
         "centering in a loop": lambda x, i: recurrence(x, lambda state, step: step - tf.reduce_mean(state)),
         "map that sees the batch": lambda x, i: tf.map_fn(lambda one: tf.reduce_max(one * x), x),
         "gradient of a mean": lambda x, i: tf.tanh(input_gradient(x, tf.reduce_mean)),
+        "alternating labels": lambda x, i: tf.reduce_mean(
+            tf.concat([x, x * x], 0) * tf.reshape(tf.broadcast_to(W[0, :2], [size(x), 2]), [-1, 1, 1])
+        ),
+        "dynamic prefix": lambda x, i: tf.reduce_sum(
+            tf.slice(tf.reshape(x[:, : dynamic(3)], [-1]), [0], [size(x) * dynamic(2)])
+        ),
+        "reshape instead of transpose": lambda x, i: tf.reduce_sum(
+            tf.reduce_max(
+                tf.reshape(tf.transpose(x[..., : dynamic(3)], [1, 0, 2]), [size(x) * dynamic(3), 4]), 1
+            )
+        ),
+        "row numbers through bool": lambda x, i: tf.gather(
+            x, tf.cast(tf.cast(tf.range(size(x)), tf.bool), tf.int32)
+        ),
+        "scaled row numbers": lambda x, i: tf.gather(x, tf.range(size(x)) * tf.fill([size(x)], 0)),
+        "examples to space": lambda x, i: tf.batch_to_space(x, [2], [[0, 0]]),
+        "shifted update": lambda x, i: tf.reduce_sum(
+            ops.slice_update(tf.zeros([2 * size(x), 4, 6], x.dtype), [1, 0, 0], x)
+        ),
         "Python": lambda x, i: in_python(x),
         "untraceable": lambda x, i: x.numpy(),
     },
@@ -159,6 +193,19 @@ def verified_kind(function):
 @pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind in FUNCTIONS for name in FUNCTIONS[kind]])
 def test_kind_of_a_function(kind, name):
     assert verified_kind(FUNCTIONS[kind][name]) is kind
+
+
+def test_a_subclass_that_overrides_a_helper_of_call_is_analyzed():
+    class Configured(keras.layers.Conv1D):
+        def __init__(self):
+            super().__init__(2, 1)
+
+    class Centered(Configured):
+        def convolution_op(self, inputs, kernel):
+            return super().convolution_op(inputs - ops.mean(inputs, axis=0), kernel)
+
+    assert known_code.is_per_example(Configured())
+    assert not known_code.is_per_example(Centered())
 
 
 # Each takes the current tensor, an earlier one and an axis of the current one.
