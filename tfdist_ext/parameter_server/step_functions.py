@@ -8,6 +8,7 @@ import keras
 import tensorflow as tf
 from absl import logging
 
+from tfdist_ext import events
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 from tfdist_ext.keras_seams import building
@@ -20,6 +21,8 @@ from tfdist_ext.parameter_server.program.predict_program import PredictProgram
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.program.undivided import check_assigns_nothing, why_whole
 from tfdist_ext.parameter_server.whole_step import WholeStepProgram
+
+_EAGER = "the model is compiled with `run_eagerly=True`"
 
 
 class TrainFunction:
@@ -82,9 +85,12 @@ class TrainFunction:
                 if reason is None or self._sharded() is not None:
                     raise
                 self._is_whole = True
+                _report_serial(self._model, "train_step", str(reason))
                 logging.warning(
-                    "The steps of model `%s` run as a whole, one after the other, on ps:0, and workers only read the "
-                    "data. %s",
+                    "`train_step` of model `%s` is not data-parallel: it runs serially on ps:0, and workers only read "
+                    "the data. Results are exact, but more workers do not make training faster. %s Steps with "
+                    "alternating updates, as in most GANs, are data-parallel without changes under "
+                    "`tfdist_ext.MultiWorkerMirroredStrategy()`.",
                     self._model.name,
                     reason,
                 )
@@ -95,6 +101,7 @@ class TrainFunction:
                     f"`run_eagerly=True` cannot train `{name}`, which lies in shards on several parameter servers. To "
                     "debug a step, make the strategy without `variable_partitioner`, or run it without the strategy."
                 )
+            _report_serial(self._model, "train_step", _EAGER)
             logging.warning(
                 "`run_eagerly=True`: this process runs the steps of model `%s`, one after the other, and workers only "
                 "read the data. That is for looking into a step, and slow.",
@@ -180,7 +187,7 @@ class TestFunction:
                 strategy, model.test_step, spec, variables, model.metrics, trains=False, sends_at_once=True
             )
 
-        return _divided_or_whole(strategy, model, model.test_step, data, divided)
+        return _divided_or_whole(strategy, model, "test_step", data, divided)
 
     def _add(self, buckets):
         program, factor = self._program, tf.constant(1.0)
@@ -227,7 +234,7 @@ class PredictFunction:
             self._spec = data.element_spec
             building.build_layers(self._model, self._strategy, self._spec)
             self._program = _divided_or_whole(
-                self._strategy, self._model, self._model.predict_step, data,
+                self._strategy, self._model, "predict_step", data,
                 lambda: PredictProgram(self._model, self._spec, self._strategy.transfer_dtype),
             )  # fmt: skip
         program, is_whole = self._program, isinstance(self._program, WholeStepProgram)
@@ -245,8 +252,13 @@ class PredictFunction:
         )
 
 
-def _divided_or_whole(strategy, model, step, data, divided) -> Any:
+def _report_serial(model: keras.Model, method: str, reason: str) -> None:
+    events.emit("step_planned", model=model.name, method=method, data_parallel=False, reason=reason)
+
+
+def _divided_or_whole(strategy, model, method, data, divided) -> Any:
     """Returns what evaluates or predicts on workers, or has them read the data only where that cannot be."""
+    reason = _EAGER
     if not model.run_eagerly:
         try:
             program = divided()
@@ -255,8 +267,10 @@ def _divided_or_whole(strategy, model, step, data, divided) -> Any:
         except Exception as error:
             if why_whole(error) is None:
                 raise
+            reason = str(why_whole(error))
+    _report_serial(model, method, reason)
     return WholeStepProgram(
-        strategy, model, step, data.element_spec, is_eager=model.run_eagerly, trains=False
+        strategy, model, getattr(model, method), data.element_spec, is_eager=model.run_eagerly, trains=False
     )
 
 

@@ -169,6 +169,24 @@ def averaged_copy(model, gradients_of, x):
         slow.assign(slow + 0.1 * (fast - slow))
 
 
+def scheduled_average(model, gradients_of, x):
+    model.train(gradients_of())
+    model.state.assign_add(tf.reduce_mean(x, axis=0))
+    rate = 1 / (1 + tf.cast(model.optimizer.iterations, x.dtype))
+    for slow, fast in zip(model.copy.weights, model.keys.weights, strict=True):
+        slow.assign_sub(rate * (slow - fast))
+
+
+def logged_average(model, gradients_of, x):
+    averaged_copy(model, gradients_of, x)
+    return {"norm": tf.norm(model.copy.weights[0])}
+
+
+def logged_weights(model, gradients_of, x):
+    averaged_copy(model, gradients_of, x)
+    return {"norm": tf.norm(model.keys.weights[0])}
+
+
 def assigns_value(model, gradients_of, x):
     model.state.value.assign_add(tf.reduce_sum(x, axis=0))
     model.train(gradients_of())
@@ -183,10 +201,14 @@ def unseeded_noise(model, gradients_of, x):
 UPDATES = {
     "clipped gradients": clipped,
     "derived logs": derived_logs,
+    "unseeded noise": unseeded_noise,
+}
+AVERAGES = {"trainable averaged copy": averaged_copy, "scheduled average": scheduled_average}
+SERIAL_ON_SERVERS = {
     "sharpness-aware": sharpness_aware,
     "clipped weights": clipped_weights,
-    "trainable averaged copy": averaged_copy,
-    "unseeded noise": unseeded_noise,
+    "logged average": logged_average,
+    "logged weights": logged_weights,
 }
 
 

@@ -14,6 +14,8 @@ from tests.single_host import programs_of_a_kind as custom
 
 EXAMPLES, BATCH_SIZE = 12, 4
 MIRRORED, WORKERS, ROUNDS, SEQUENTIAL = "mirrored 2", "workers", "rounds", "one at a time"
+SEQUENTIAL = "one at a time"
+SERVERS = (ROUNDS, SEQUENTIAL)
 
 
 def uneven_batches(arrays, batch_size):
@@ -195,11 +197,11 @@ BATCH_WIDE_LOSSES = {
 CUSTOM_STEPS = {
     "compute_loss in the logs": Case(partial(models.built, models.ComputeLossInLogs), full=("workers 2x2",)),
     "custom mean": Case(partial(models.built, models.HandMadeLoss)),
-    "mean teacher": Case(partial(models.built, models.MeanTeacher), ci=(MIRRORED,)),
+    "mean teacher": Case(partial(models.built, models.MeanTeacher), ci=(MIRRORED,), serial=(SEQUENTIAL,)),
     "custom compute_loss": Case(
         partial(models.built, custom.OwnComputeLoss, loss=None), ci=(MIRRORED, ROUNDS)
     ),
-    "GAN": Case(models.gan, train=fit, ci=(MIRRORED,), full=("mirrored 3",)),
+    "GAN": Case(models.gan, train=fit, serial=SERVERS, ci=(MIRRORED,), full=("mirrored 3",)),
     **variants(
         "step",
         partial(custom.by_hand, counts=True),
@@ -214,6 +216,7 @@ CUSTOM_STEPS = {
     "eager step": Case(
         partial(custom.by_hand, custom.STEP_LOSSES["rows' losses over the batch size"], run_eagerly=True),
         train=fit,
+        serial=SERVERS,
     ),
     **variants(
         "regularized step",
@@ -294,8 +297,24 @@ ANALYZED_STEPS = {
         "analyzed",
         lambda update: analyzed.step(update=update),
         analyzed.UPDATES,
-        {"sharpness-aware": (MIRRORED,), "trainable averaged copy": (MIRRORED,), "unseeded noise": DIVIDING},
+        {"unseeded noise": DIVIDING},
         train=fit,
+    ),
+    **variants(
+        "analyzed",
+        lambda update: analyzed.step(update=update),
+        analyzed.AVERAGES,
+        {"trainable averaged copy": (MIRRORED,), "scheduled average": (ROUNDS,)},
+        train=fit,
+        serial=(SEQUENTIAL,),
+    ),
+    **variants(
+        "analyzed",
+        lambda update: analyzed.step(update=update),
+        analyzed.SERIAL_ON_SERVERS,
+        {"sharpness-aware": (MIRRORED,), "logged weights": (ROUNDS,)},
+        train=fit,
+        serial=SERVERS,
     ),
     "analyzed: perplexity": Case(
         partial(analyzed.step, update=analyzed.perplexity), train=fit, serial=(ROUNDS,)
@@ -372,11 +391,20 @@ INPUT_AND_LOOPS = {
         lambda options: plain(**options),
         {
             "steps_per_execution": {"steps_per_execution": 3},
+        },
+        {"steps_per_execution": (MIRRORED, WORKERS)},
+        reference=plain,
+    ),
+    **variants(
+        "compile",
+        lambda options: plain(**options),
+        {
             "run_eagerly": {"run_eagerly": True},
             "both": {"steps_per_execution": 3, "run_eagerly": True},
         },
-        {"steps_per_execution": (MIRRORED, WORKERS), "run_eagerly": (MIRRORED,)},
+        {"run_eagerly": (MIRRORED,)},
         reference=plain,
+        serial=SERVERS,
     ),
 }
 

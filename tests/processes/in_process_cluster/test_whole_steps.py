@@ -24,10 +24,8 @@ def test_every_such_step_is_that_of_one_device_where_steps_are_merged(chief, nam
 @pytest.mark.full
 def test_a_round_of_two_batches_is_one_step_on_both(chief):
     """On one device the batches are twice as large: 5 batches of 5 rows make rounds of 10, 10 and 3."""
-    found = chief(
-        programs.whole_steps, names=["reads what it applied"], policy="synchronous", rows_on_one_device=10
-    )
-    assert found["reads what it applied"] < ROUNDINGS
+    found = chief(programs.whole_steps, names=["applies twice"], policy="synchronous", rows_on_one_device=10)
+    assert found["applies twice"] < ROUNDINGS
 
 
 def test_where_a_trained_variable_lies_in_shards_they_are_refused(chief):

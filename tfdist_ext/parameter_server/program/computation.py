@@ -16,7 +16,7 @@ from tfdist_ext import compat
 from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import analyzed_steps, gathered_calls, pushed_losses, replica_state
 from tfdist_ext.keras_seams.recorder import watching_results
-from tfdist_ext.parameter_server.program import round_exchange
+from tfdist_ext.parameter_server.program import deferred_updates, round_exchange
 from tfdist_ext.parameter_server.program.layout import PushLayout
 from tfdist_ext.parameter_server.program.logs import TimedCompute
 from tfdist_ext.parameter_server.program.lost_gradients import check_none_lost
@@ -40,6 +40,7 @@ class _Run:
     rows: Any
     backups: list
     times: TimedCompute
+    deferred: list[deferred_updates.DeferredUpdate]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -58,6 +59,7 @@ class Traced:
         needs_others: Why a push depends on the other ones of its step, as the begin of a sentence; or None.
         other_metrics: Names of metrics that are no mean and no sum over the rows of a batch.
         function: What was traced.
+        deferred: Assignments that follow the application of gradients.
     """
 
     layout: PushLayout
@@ -71,6 +73,7 @@ class Traced:
     needs_others: str | None = None
     other_metrics: list[str] = dataclasses.field(default_factory=list)
     function: Any = None
+    deferred: list[deferred_updates.DeferredUpdate] = dataclasses.field(default_factory=list)
 
     def after(self, before: Traced | None) -> Traced:
         """Returns it for a step that was traced before: what was made by that trace stays of use."""
@@ -282,7 +285,8 @@ class WorkerComputation:
         replica.verdict = self._verdict
         if told is not None:
             told.place(replica, rows, data)
-        scope = PulledScope(pulled, recorder.check_access)
+        deferring = deferred_updates.DeferringScope(pulled, recorder) if self._round_size > 1 else None
+        scope = deferring or PulledScope(pulled, recorder.check_access)
         with (
             watching_results(self._metrics),
             replica_state.entered(replica),
@@ -292,7 +296,8 @@ class WorkerComputation:
             compat.tracing_inner_functions_anew(),
         ):
             logs = self._step_on(data, arguments)
-        return _Run(replica, recorder, scope, pulled, logs, rows, backups, times)
+        deferred = deferring.finish(logs) if deferring else []
+        return _Run(replica, recorder, scope, pulled, logs, rows, backups, times, deferred)
 
     def _packed(self, run: _Run, **found) -> tuple[list, Traced]:
         """Returns the outputs of compute, and what is known of them."""
@@ -323,7 +328,9 @@ class WorkerComputation:
         if self._compensation is not None:
             kept = [] if self._caches else on_their_ps(self.plan.packing.groups, run.backups)
         uses = run.replica.used_stream_index
-        traced = Traced(layout, pulled, counted, len(outputs), uses, recorder.applications, **found)
+        traced = Traced(
+            layout, pulled, counted, len(outputs), uses, recorder.applications, deferred=run.deferred, **found
+        )
         return [times, *(t.count for t in counted), *outputs, *kept], traced
 
     def _step_on(self, data, arguments):

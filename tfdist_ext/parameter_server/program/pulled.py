@@ -260,8 +260,7 @@ class PulledScope(keras.StatelessScope):
     def get_current_value(self, variable):
         """See `keras.StatelessScope`."""
         self._check_access(variable, assigns=False)
-        value = super().get_current_value(variable)
-        value = self._pulled.watched_value(variable) if value is None else value
+        value = self._read(variable)
         # `variable.value` is a `tf.Variable` on one device.
         value.assign, value.assign_add, value.assign_sub = (
             variable.assign,
@@ -271,6 +270,10 @@ class PulledScope(keras.StatelessScope):
         for name in _IN_PLACE_METHODS:
             setattr(value, name, _refuse_in_place)
         return value
+
+    def _read(self, variable: keras.Variable) -> tf.Tensor:
+        value = super().get_current_value(variable)
+        return self._pulled.watched_value(variable) if value is None else value
 
     def initial_value(self, variable: keras.Variable) -> tf.Tensor:
         """Returns the value of a variable before the step."""

@@ -103,13 +103,17 @@ class StepRecorder(ResultNotes):
         self.applications.append(kept)
         self._applied.update({id(v): v.path for v in [*kept.variables, *optimizer.variables]})
 
+    def is_applied(self, variable: keras.Variable) -> bool:
+        """Returns whether a recorded application changes a variable."""
+        return id(variable) in self._applied
+
     def check_access(self, variable, assigns: bool) -> None:
         """Refuses what depends on the outcome of a step that is applied later, or changes what only it may change."""
         if id(variable) in self._applied:
             raise CannotDivide(
                 f"`train_step` {'assigns' if assigns else 'reads'} `{variable.path}` after applying gradients to "
-                "it. On parameter servers gradients are applied after the step has returned. Compute what depends "
-                "on the new value in a callback (on_train_batch_end), or before applying."
+                "it. Parameter servers apply gradients after the step returns. Compute all gradients before applying "
+                "any (in a GAN, those of both networks), and use the new values in `on_train_batch_end`."
             )
         if assigns and not self._is_in_order and variable.name == _STATE_OF_ROWS:
             raise ValueError(

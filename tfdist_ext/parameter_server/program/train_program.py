@@ -13,7 +13,14 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.parameter_server.program import aggregation, local_steps, loss_scales, own_apply, row_update
+from tfdist_ext.parameter_server.program import (
+    aggregation,
+    deferred_updates,
+    local_steps,
+    loss_scales,
+    own_apply,
+    row_update,
+)
 from tfdist_ext.parameter_server.program import logs as logs_lib
 from tfdist_ext.parameter_server.program.computation import WorkerComputation
 from tfdist_ext.parameter_server.program.layout import FIRST_PS
@@ -189,6 +196,7 @@ class TrainProgram(WorkerComputation):
                 self._apply_one(application, received, shares, factor, kept, is_fresh)
             for variable, value in updated:
                 variable.assign(value)
+            deferred_updates.assign(self.traced.deferred)
             if self._trains:
                 self._version.assign_add(1)
             return outputs
