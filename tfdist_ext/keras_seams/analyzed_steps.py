@@ -92,7 +92,7 @@ def verdict_without_exchange(
 
 
 def build_by_tracing(strategy: tf.distribute.Strategy, model: keras.Model, specs: Any) -> None:
-    """Builds the layers that only a custom `train_step` calls, as the first step does on one device."""
+    """Builds the layers that only a custom step or `compute_loss` calls, as the first step does on one device."""
 
     def trace() -> None:
         try:

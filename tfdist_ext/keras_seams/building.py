@@ -28,7 +28,7 @@ def build(model, strategy, specs) -> None:
     """
     is_untrained = model.optimizer is not None and not model.optimizer.built
     has_unbuilt_layers = not all(layer.built for layer in compat.layers_of(model, include_self=False))
-    if is_untrained and has_unbuilt_layers and not known_code.is_known(model.train_step):
+    if is_untrained and has_unbuilt_layers and known_code.is_custom_step(model, "train_step"):
         # Layers that `call` reaches are built first, as usual; the optimizer must wait for the others.
         with strategy.scope(), compat.replaced(model, optimizer=None):
             try:

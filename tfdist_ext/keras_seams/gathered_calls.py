@@ -101,7 +101,9 @@ def _record(trace: trace_lib.Trace, site: Hashable, method: _Function, args: Any
     result = method(*marked[0], **marked[1])
     if list(map(id, before)) != list(map(id, tf.nest.flatten(marked))):
         _copy_changes(marked, given)
-    elif all(tensor.shape.rank == 0 for tensor in trace_lib.tensors_in(result)):
+    elif all(
+        tensor.shape.rank in (0, 1) for tensor in trace_lib.tensors_in(result)
+    ):  # Reduced or per example.
         # If no argument is an output of the model, every replica would repeat the whole forward pass.
         operations = [
             op for tensor in arguments.values() if tensor.consumers() for op in reach.sources(tensor)

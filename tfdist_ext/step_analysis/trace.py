@@ -191,6 +191,8 @@ class Trace:
                 layouts.append(value.layout)
             elif not values.is_constant(value) or (tensor.shape.rank == rank > 0 and tensor.shape[0] != 1):
                 return None
+            elif tensor.shape.rank == 1 and tensor.shape[0] is None:  # May hold weights for the global batch.
+                return None
         try:
             return functools.reduce(Layout.aligned_with, layouts) if layouts else None
         except values.Coupled:
