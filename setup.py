@@ -28,6 +28,7 @@ DOCS = ["myst-parser>=4.0", "sphinx>=8.0"]
 # The tools alone, for an environment with a build of TensorFlow of its own.
 TEST_TOOLS = [
     "hypothesis>=6.100",
+    "keras-rs>=0.4",
     "mypy>=1.11",
     "pytest>=8.0",
     "pytest-xdist>=3.6",

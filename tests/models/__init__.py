@@ -1,0 +1,1 @@
+"""Whole training programs, written without this package, compared with their single-device runs."""

@@ -1,0 +1,52 @@
+"""Every program equals its single-device run, and is data-parallel where expected."""
+
+import importlib.util
+
+import numpy as np
+import pytest
+
+from tests.models import comparison, running
+from tests.models.catalog import LAYOUTS, PROGRAMS
+from tests.processes.multi_worker.agreement import assert_identical
+
+CI = ("hard_negatives", "simclr", "vae")
+
+
+def cells(names, ci=()):
+    for name in names:
+        is_missing = PROGRAMS[name].module == "transformers" and not importlib.util.find_spec("keras_hub")
+        skip = pytest.mark.skipif(is_missing, reason="Needs keras-hub; run `.ci/full models`.")
+        for layout in LAYOUTS:
+            yield pytest.param(name, layout, marks=[skip, pytest.mark.ci if name in ci else pytest.mark.full])
+
+
+@pytest.fixture(scope="module")
+def run():
+    with running.runner() as function:
+        yield function
+
+
+def assert_planned(result, name, layout):
+    assert "train_step" in result["planned"]
+    assert bool(result["serial"]) == (layout in PROGRAMS[name].serial), result["serial"]
+
+
+@pytest.mark.parametrize(("name", "layout"), list(cells(PROGRAMS, CI)))
+def test_equals_one_device(run, record_property, name, layout):
+    (expected,), results = run(name, "one device"), run(name, layout)
+    record_property("data_parallel", not results[0]["serial"])
+    assert_identical(results)
+    comparison.assert_equal_runs(results[0], expected)
+    record_property("equal", True)
+    record_property("sums_repeated_ids", expected["sums_repeated_ids"])
+    assert_planned(results[0], name, layout)
+
+
+@pytest.mark.parametrize(("name", "layout"), list(cells(n for n in PROGRAMS if PROGRAMS[n].is_stochastic)))
+def test_with_sampled_noise(run, record_property, name, layout):
+    """Replicas sample other numbers than one device, so there is no reference to compare with."""
+    results = run(name, layout, stochastic=True)
+    record_property("data_parallel", not results[0]["serial"])
+    assert_identical(results)
+    assert all(np.isfinite(value).all() for value in [*results[0]["weights"], *results[0]["logs"].values()])
+    assert_planned(results[0], name, layout)
