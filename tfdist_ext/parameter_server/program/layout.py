@@ -178,7 +178,8 @@ class PushLayout:
         return DenseParts([self._add(p, s.device) for p, s in zip(parts, shards, strict=True)])
 
     def _add_rows(self, gradient, variable, shards):
-        indices = tf.reshape(gradient.indices, [-1])
+        # Constant IDs, as in position embeddings, would give the rows a static shape and pack them like dense tensors.
+        indices = tf.compat.v1.placeholder_with_default(tf.reshape(gradient.indices, [-1]), [None])
         values = tf.reshape(gradient.values, tf.concat([[-1], variable.shape[1:]], axis=0))
         values = tf.ensure_shape(values, [None, *variable.shape[1:]])
         # Each row once: the sum of what the batch says about it.
