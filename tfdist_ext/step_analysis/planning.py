@@ -43,6 +43,10 @@ def kind_of(value: Value, tensor: tf.Tensor) -> Kind | Unknown:
     is_divisible = tensor.dtype.is_floating or tensor.dtype.is_complex
     if degrees == {0} and is_divisible:
         return Kind.MEAN
+    if (
+        is_divisible and max(degrees) > 1
+    ):  # A loss weighted by the batch size, as in a metric, should end as a sum.
+        value = values.scaled(value, -1)
     return values.unresolved(tensor.op, [value], is_global=not is_divisible)
 
 

@@ -304,7 +304,8 @@ class WorkerComputation:
         recorder, pulled = run.recorder, run.pulled
         if self._trains and not recorder.applications:
             logging.warning(
-                "The training step applies no gradients: steps are counted, and nothing is trained."
+                "The training step applies no gradients: steps are counted, and nothing is trained. Apply "
+                "gradients with the optimizer in `train_step`."
             )
         weight = pushed_losses.weight_of_push(run.replica, run.rows)
         ways = dict(self._verdict.updates)

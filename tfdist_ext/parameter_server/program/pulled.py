@@ -249,9 +249,9 @@ class PulledScope(keras.StatelessScope):
         self._check_access(variable, assigns=True)
         if not self._pulled.reads_here:
             raise CannotDivideInnerGraph(
-                f"A layer assigns the variable `{variable.path}` inside a loop, a branch or a tf.function of its own. "
-                "A worker hands over what is assigned, which cannot leave such a graph: return the value from it, and "
-                "assign it outside. A seed of `keras.random` is drawn outside and passed in as a number."
+                f"A layer assigns the variable `{variable.path}` inside a loop, a branch or a nested tf.function. "
+                "Workers cannot capture assignments in a nested graph: return the value from it, and assign it "
+                "outside. For `keras.random`, generate the seed outside and pass it in."
             )
         self.assigned[id(variable)] = variable
         # What is read from a variable after an assignment has no gradient to what was assigned.

@@ -70,9 +70,9 @@ class StepRecorder(ResultNotes):
         """Keeps the gradients of one optimizer's step."""
         if replica is not None and replica.pulled is not None and not replica.pulled.reads_here:
             raise CannotDivideInnerGraph(
-                f"`train_step` applies gradients with `{optimizer.name}` inside a loop, a branch or a tf.function "
-                "of its own. A worker hands gradients over, which cannot leave such a graph: return them from it, and "
-                "apply them outside."
+                f"`train_step` applies gradients with `{optimizer.name}` inside a loop, a branch or a nested "
+                "tf.function. Workers cannot capture gradients in a nested graph: return them from it, and apply "
+                "them outside."
             )
         gradients = (
             list(grads)
@@ -117,15 +117,16 @@ class StepRecorder(ResultNotes):
             )
         if assigns and not self._is_in_order and variable.name == _STATE_OF_ROWS:
             raise ValueError(
-                f"A recurrent layer with stateful=True keeps a state for each row of the batch in `{variable.path}`, "
-                "from which the next batch goes on. Workers compute batches side by side, without a next one. "
-                "Use stateful=False, or train under update_policy=BoundedStaleness(0), which takes one batch after the "
-                "other; evaluate and predict without the strategy."
+                "A recurrent layer with stateful=True keeps a state for each example of the batch in "
+                f"`{variable.path}`, which the next batch depends on, but workers compute batches concurrently. "
+                "Use stateful=False, or train under update_policy=BoundedStaleness(0), which takes one batch after "
+                "the other; evaluate and predict without the strategy."
             )
         if assigns and variable.trainable:
             raise CannotDivide(
-                f"A layer assigns the trainable variable `{variable.path}` in its forward pass. Workers cannot: only "
-                "the optimizer changes what is trained. Keep it in a variable with trainable=False."
+                f"A layer assigns the trainable variable `{variable.path}` in its forward pass. This is "
+                "unsupported on parameter servers, where only the optimizer can update trainable variables. Keep "
+                "it in a variable with trainable=False."
             )
 
 
