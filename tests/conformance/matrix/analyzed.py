@@ -301,3 +301,14 @@ def bags_data():
     x, y = oracle.regression_data(11)
     ragged = tf.ragged.constant([[(i + k) % 5 for k in range(1 + i % 3)] for i in range(11)])
     return {"ragged": ragged, "sparse": tf.sparse.from_dense(np.maximum(x, 0))}, y
+
+
+class LooksUpAgain(keras.Sequential):
+    def train_step(self, data):
+        return {**super().train_step(data), "updated": tf.reduce_mean(self(data[0]))}
+
+
+def large_table_after_apply():
+    model = LooksUpAgain([keras.Input((), dtype="int64"), keras.layers.Embedding(40_000, 1)])
+    model.compile(keras.optimizers.SGD(0.3), "mse")
+    return model

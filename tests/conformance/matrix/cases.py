@@ -330,6 +330,9 @@ ANALYZED_STEPS = {
     "analyzed: growing vocabulary": Case(
         analyzed.growing_vocabulary, analyzed.new_ids, serial=DIVIDING, ci=(WORKERS,)
     ),
+    "analyzed: large table after apply": Case(
+        analyzed.large_table_after_apply, analyzed.new_ids, serial=(ROUNDS, SEQUENTIAL)
+    ),
     "analyzed: bags": Case(partial(analyzed.bags, False), analyzed.bags_data, oracle.batched),
     "analyzed: mixed bags": Case(
         partial(analyzed.bags, True), analyzed.bags_data, oracle.batched, serial=DIVIDING

@@ -32,6 +32,7 @@ def look_up(original):
             )  # In a loop or a branch: only a whole table has a gradient outside of it.
         if keras.backend.standardize_dtype(inputs.dtype) not in ("int32", "int64"):
             inputs = keras.ops.cast(inputs, "int32")
+        replica.recorder.check_access(table, assigns=False)
         rows = replica.pulled.rows(table, keras.ops.convert_to_tensor(inputs))
         return keras.ops.cast(rows, dtype=self.compute_dtype)
 
