@@ -99,6 +99,10 @@ def test_one_save_at_a_time_and_the_wait_is_counted(tmp_path, monkeypatch):
     monkeypatch.setattr(background, "time", clock)
 
     def hold(name, fields):
+        if not fields.get("path", "").startswith(
+            str(tmp_path)
+        ):  # A save of an earlier test may still finish.
+            return
         if name == "checkpoint_committed" and fields["step"] == 1:
             began.set()
             may_end.wait(30)
