@@ -1,0 +1,164 @@
+"""One process of a Keras contestant: `python -m benchmarks.scaling.keras_task WORKLOAD KIND FOLDER [PACK_BYTES]`."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+from keras import layers, ops
+
+import tfdist_ext
+from benchmarks import fit_programs
+from benchmarks.scaling.workloads import WORKLOADS, Pacer
+
+_Job = tuple[keras.Model, tf.data.Dataset]
+_random = np.random.default_rng(0)
+
+
+def _classifier(*stack: Any) -> keras.Model:
+    model = keras.Sequential([*stack, layers.Dense(10)])
+    model.compile("adam", keras.losses.SparseCategoricalCrossentropy(from_logits=True))
+    return model
+
+
+def _in_memory(features: Any, batch_size: int) -> tf.data.Dataset:
+    labels = _random.integers(10, size=len(tf.nest.flatten(features)[0]))
+    return tf.data.Dataset.from_tensor_slices((features, labels)).batch(batch_size).cache()
+
+
+def _conv(batch_size: int, folder: str) -> _Job:
+    stack = [keras.Input((32, 32, 3))]
+    for channels, stride in ((32, 1), (64, 2), (128, 2), (256, 2), (256, 1)):
+        stack += [layers.Conv2D(channels, 3, stride, "same"), layers.BatchNormalization(), layers.ReLU()]
+    images = _random.random((512, 32, 32, 3), np.float32)
+    return _classifier(*stack, layers.GlobalAveragePooling2D()), _in_memory(images, batch_size).repeat()
+
+
+def _mlp(batch_size: int, folder: str) -> _Job:
+    model = _classifier(keras.Input((1024,)), *(layers.Dense(1024, "relu") for _ in range(8)))
+    return model, _in_memory(_random.random((1024, 1024), np.float32), batch_size).repeat()
+
+
+class _Block(keras.Layer):
+    def __init__(self) -> None:
+        super().__init__()
+        self.attention = layers.MultiHeadAttention(4, 64)
+        self.expand, self.project = layers.Dense(1024, "relu"), layers.Dense(256)
+        self.norms = [layers.LayerNormalization() for _ in range(2)]
+
+    def call(self, x: tf.Tensor) -> tf.Tensor:
+        x = self.norms[0](x + self.attention(x, x))
+        return self.norms[1](x + self.project(self.expand(x)))
+
+
+def _transformer(batch_size: int, folder: str) -> _Job:
+    stack = [keras.Input((64,), dtype="int32"), layers.Embedding(8000, 256), *(_Block() for _ in range(4))]
+    tokens = _random.integers(8000, size=(512, 64), dtype=np.int32)
+    return _classifier(*stack, layers.GlobalAveragePooling1D()), _in_memory(tokens, batch_size).repeat()
+
+
+class _Towers(keras.Model):
+    def __init__(self) -> None:
+        super().__init__()
+        self.towers = [
+            keras.Sequential([layers.Dense(1024, "relu"), layers.Dense(512, "relu"), layers.Dense(32)])
+            for _ in range(2)
+        ]
+
+    def call(self, x: tuple[tf.Tensor, tf.Tensor]) -> tuple[tf.Tensor, tf.Tensor]:
+        return self.towers[0](x[0]), self.towers[1](x[1])
+
+    def compute_loss(
+        self, x: Any, y: Any, y_pred: Any, sample_weight: Any = None, training: bool = True
+    ) -> Any:
+        scores = ops.matmul(y_pred[0], ops.transpose(y_pred[1]))
+        labels = ops.arange(ops.shape(scores)[0])
+        return ops.mean(ops.sparse_categorical_crossentropy(labels, scores, from_logits=True))
+
+
+def _towers(batch_size: int, folder: str) -> _Job:
+    model = _Towers()
+    model.compile("sgd")
+    return model, _in_memory(tuple(_random.random((2, 4096, 256), np.float32)), batch_size).repeat()
+
+
+def _images(from_records: bool, batch_size: int, folder: str) -> _Job:
+    image = os.path.join(folder, "image.jpg")
+    records = [os.path.join(folder, f"{index}.tfrecord") for index in range(4)]
+    if not os.path.exists(image):  # The first contestant is a single process.
+        pixels = np.random.default_rng(1).integers(255, size=(320, 320, 3), dtype=np.uint8)
+        encoded = tf.io.encode_jpeg(pixels).numpy()
+        tf.io.write_file(image, encoded)
+        for path in records:
+            with tf.io.TFRecordWriter(path) as writer:
+                for _ in range(200):
+                    writer.write(encoded)
+
+    def decode(data: tf.Tensor) -> tf.Tensor:
+        return tf.image.resize(tf.io.decode_jpeg(data, 3), (32, 32)) / 255
+
+    if from_records:
+        data = tf.data.TFRecordDataset(records).repeat().map(lambda r: (decode(r), 1), tf.data.AUTOTUNE)
+        data = data.batch(batch_size, drop_remainder=True)
+    else:
+        names = tf.data.Dataset.from_tensor_slices(([image] * 8192, _random.integers(10, size=8192)))
+        data = names.shuffle(8192, seed=1).map(lambda p, y: (decode(tf.io.read_file(p)), y), tf.data.AUTOTUNE)
+        data = data.batch(batch_size).repeat()
+    stack = (
+        keras.Input((32, 32, 3)),
+        layers.Conv2D(32, 3, 2, activation="relu"),
+        layers.GlobalAveragePooling2D(),
+    )
+    return _classifier(*stack), data
+
+
+_JOBS = {
+    "jpeg": functools.partial(_images, False),
+    "records": functools.partial(_images, True),
+    "towers": _towers,
+    "conv": _conv,
+    "mlp": _mlp,
+    "transformer": _transformer,
+}
+
+
+def _count_traffic(totals: dict[str, float]) -> None:
+    mesh: Any = tfdist_ext.transport.Mesh
+    send = mesh.send
+
+    def counted(self: object, rank: int, body: bytes, *payload: Any, **options: Any) -> object:
+        totals["messages"] += 1
+        totals["bytes"] += len(body) + sum(memoryview(part).nbytes for part in payload if part is not None)
+        return send(self, rank, body, *payload, **options)
+
+    totals.update(messages=0, bytes=0)
+    mesh.send = counted
+
+
+def main(name: str, kind: str, folder: str, bytes_per_pack: str = "0") -> None:
+    """Trains until the benchmark ends this process."""
+    traffic: dict[str, float] = {}
+    strategy = tf.distribute.get_strategy()
+    if kind in ("synchronous", "lab"):
+        _count_traffic(traffic)
+        options = tf.distribute.experimental.CommunicationOptions(int(bytes_per_pack))
+        strategy = tfdist_ext.MultiWorkerMirroredStrategy(None, options, insecure=kind == "lab")
+    elif kind == "servers":
+        strategy = tfdist_ext.ParameterServerStrategy(update_policy=tfdist_ext.BoundedStaleness(8))
+    elif kind == "stock":
+        strategy = fit_programs.make_strategy("stock")
+    keras.utils.set_random_seed(1)
+    with strategy.scope():
+        model, data = _JOBS[name](WORKLOADS[name].batch_size * strategy.num_replicas_in_sync, folder)
+    pacer = Pacer(traffic.copy)
+    callback = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: pacer.step_ended())
+    model.fit(data.prefetch(2), steps_per_epoch=10**6, verbose=0, shuffle=False, callbacks=[callback])
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,86 @@
+"""Tables and the plot of the scaling benchmark."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from benchmarks.scaling.workloads import WORKLOADS
+
+TITLES = {
+    "plain": "Keras, 1 core",
+    "synchronous": "tfdist_ext, synchronous",
+    "servers": "tfdist_ext, parameter servers",
+    "stock": "Stock TensorFlow",
+    "torch": "PyTorch, 1 core",
+    "ddp": "PyTorch DDP",
+    "limit": "2 independent Keras runs",
+}
+HEADER = (
+    "| workload | run | examples/s | speed-up | range | efficiency | first step, s | peak MB |\n"
+    + "|---" * 8
+    + "|"
+)
+_PROJECTED_WORKERS = (8, 32, 256)
+_BYTES_PER_SECOND, _LATENCY_SECONDS = 10e9 / 8, 100e-6
+
+
+def line(row: dict[str, Any]) -> str:
+    """Returns one line of the table. Speed-up is over plain Keras, and efficiency is that per core."""
+    return (
+        f"| {WORKLOADS[row['workload']].title} | {TITLES[row['kind']]} | {row['examples_per_second']:,.0f} "
+        f"| {row['speedup']:.2f} | {min(row['speedups']):.2f}-{max(row['speedups']):.2f} "
+        f"| {row['speedup'] / row['cores']:.0%} | {row['first_step_seconds']:.1f} | {row['peak_megabytes']:,.0f} |"
+    )
+
+
+def projected_speedup(row: dict[str, Any], num_workers: int) -> float:
+    """Adds the cost of a ring on a network, without overlap, to the measured step of two workers."""
+    transfer = row["bytes"] * 2 * (num_workers - 1) / num_workers / _BYTES_PER_SECOND
+    latency = row["messages"] * (num_workers - 1) * _LATENCY_SECONDS
+    return row["speedup"] * num_workers / 2 * row["seconds"] / (row["seconds"] + transfer + latency)
+
+
+def projection(rows: Sequence[dict[str, Any]]) -> str:
+    """Returns the projected speed-ups of the workloads whose only shared cost is a dense all-reduce."""
+    lines = [
+        "| projection | MB per step | messages per step |"
+        + "".join(f" {n} workers |" for n in _PROJECTED_WORKERS),
+        "|---" * (3 + len(_PROJECTED_WORKERS)) + "|",
+    ]
+    for row in rows:
+        if row["kind"] == "synchronous" and row["workload"] in ("conv", "mlp"):
+            cells = "".join(f" {projected_speedup(row, n):.1f} |" for n in _PROJECTED_WORKERS)
+            lines.append(
+                f"| {WORKLOADS[row['workload']].title} | {row['bytes'] / 1e6:.1f} | {row['messages']:.0f} |{cells}"
+            )
+    return "\n".join(lines)
+
+
+def plot(rows: Sequence[dict[str, Any]], path: str) -> None:
+    """Draws the speed-up of every run on two cores."""
+    from matplotlib.figure import Figure
+
+    names = list(dict.fromkeys(row["workload"] for row in rows))
+    colors = {
+        "synchronous": "#0b5cad",
+        "servers": "#79b4ec",
+        "stock": "#e8923a",
+        "ddp": "#8c62aa",
+        "limit": "#c4c4c4",
+    }
+    figure = Figure(figsize=(10, 3.8), layout="constrained")
+    axes = figure.subplots()
+    for index, (kind, color) in enumerate(colors.items()):
+        if chosen := [row for row in rows if row["kind"] == kind]:
+            positions = [names.index(row["workload"]) + 0.17 * (index - 2) for row in chosen]
+            bars = axes.bar(
+                positions, [row["speedup"] for row in chosen], 0.16, color=color, label=TITLES[kind]
+            )
+            axes.bar_label(bars, fmt="%.1f", fontsize=8)
+    axes.axhline(1, color="black", linewidth=0.6, zorder=0)
+    axes.set_xticks(range(len(names)), [WORKLOADS[name].title for name in names])
+    axes.set_ylabel("Throughput of 2 workers / plain Keras")
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(loc="outside upper center", ncols=5, frameon=False, fontsize=9)
+    figure.savefig(path, dpi=110)
