@@ -144,6 +144,7 @@ from tfdist_ext.compat.keras_optimizers import (
     optimizer_key,
     replaced,
     scaled_learning_rate,
+    slots_of,
     strategies_of_optimizer,
     updating_by,
     variables_of,
@@ -227,3 +228,9 @@ from tfdist_ext.compat.strategies import (
 )
 from tfdist_ext.compat.versions import KERAS_LOGS_OUTPUTS_BY_ROWS, check_versions
 from tfdist_ext.compat.worker_contexts import close_worker_context, is_context_aborted
+from tfdist_ext.compat.xla import (
+    hiding_jit_compile,
+    mark_for_xla,
+    operations_without_xla_kernel,
+    without_strategy,
+)

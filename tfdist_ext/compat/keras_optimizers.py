@@ -7,6 +7,7 @@ import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import keras
 import tensorflow as tf
 
 from tfdist_ext.compat.keras_models import KerasBaseOptimizer
@@ -25,6 +26,13 @@ def apply_loss_scaled(optimizer, gradients, variables) -> None:
 def variables_of(optimizer) -> list:
     """Returns the Keras variables that an optimizer was built for."""
     return optimizer._trainable_variables
+
+
+def slots_of(optimizer: keras.Optimizer, variable: tf.Variable) -> list[tf.Variable]:
+    """Returns a variable's momentum under SGD, or its momentum and velocity under Adam."""
+    is_sgd = isinstance(optimizer, keras.optimizers.SGD)
+    slots = [optimizer.momentums] if is_sgd else [optimizer._momentums, optimizer._velocities]
+    return [slot[optimizer._get_variable_index(variable)].value for slot in slots]
 
 
 def warn_of_missing_gradients(optimizer, variables) -> None:

@@ -154,6 +154,8 @@ TABLE: tuple[Patch, ...] = (
         keras.callbacks.BackupAndRestore, "on_train_begin on_train_batch_end on_epoch_end on_train_end", "self, ...",
         "Only the chief reads, writes and deletes the backup.",
     ),
+    Patch(TensorFlowTrainer, "jit_compile", NO_FUNCTION, "Each replica's forward and backward pass can be compiled."),
+    Patch(TensorFlowTrainer, "_resolve_auto_jit_compile", "self", "One replica compiles as without a strategy."),
     # --- Data ---
     Patch(py_dataset_adapter, "random", NO_FUNCTION, "All workers read a PyDataset in the same order."),
     Patch(ArrayDataAdapter, "get_tf_dataset", "self", "All workers read arrays in the same order."),

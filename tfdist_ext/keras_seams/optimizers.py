@@ -10,7 +10,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import replica_state
+from tfdist_ext.keras_seams import fused_updates, replica_state
 from tfdist_ext.keras_seams.hooks import hooks_outside_of_replicas
 
 
@@ -26,7 +26,9 @@ def apply(optimizer, gradients, variables, method: str = "apply") -> None:
         variables: Keras variables.
         method: The method of the optimizer that the step called.
     """
-    with after(gradients):
+    # One replica keeps the exact bits of plain Keras.
+    is_distributed = tf.distribute.get_strategy().num_replicas_in_sync > 1
+    with after(gradients), fused_updates.fusing(optimizer) if is_distributed else contextlib.nullcontext():
         apply_at_once(optimizer, gradients, variables, method)
 
 

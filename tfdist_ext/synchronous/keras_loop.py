@@ -20,7 +20,7 @@ from tfdist_ext.keras_seams import batching, building, loops, patches, row_state
 from tfdist_ext.synchronous import agreement, process_groups, saving
 from tfdist_ext.synchronous.consistency import checks
 from tfdist_ext.synchronous.metric_variable import MetricVariable
-from tfdist_ext.synchronous.steps import applying
+from tfdist_ext.synchronous.steps import applying, xla
 from tfdist_ext.synchronous.steps.predict_step import PredictStep
 from tfdist_ext.synchronous.steps.step import TestStep, TrainStep
 from tfdist_ext.synchronous.steps.step_clock import StepClock
@@ -33,6 +33,7 @@ _LONG_EPOCH = 1.5
 def install() -> None:
     """Replaces the functions of Keras that must know of replicas; once in a process."""
     patches.install()
+    xla.install()
     compat.keep_losses_of_replicas_apart()
     for name in ("on_train_begin", "on_test_begin", "on_predict_begin"):
         compat.replace(keras.callbacks.CallbackList, name, _synchronizing)
@@ -69,15 +70,15 @@ class SynchronousHooks:
         """See `KerasHooks`."""
         self._synchronize_first_batch()
         if environment.switches_diagnostics_off():
-            return compat.function_of_steps(model, TrainStep(model))
+            return _function_of_steps(model, TrainStep(model))
         step = TrainStep(model, self._clock)
-        function = compat.function_of_steps(model, step, lambda: step.marks.fetched, self._clock.note)
+        function = _function_of_steps(model, step, lambda: step.marks.fetched, self._clock.note)
         return self._clock.timed(function, model)
 
     def test_function(self, model):
         """See `KerasHooks`."""
         self._synchronize_first_batch()
-        return compat.function_of_steps(model, TestStep(model))
+        return _function_of_steps(model, TestStep(model))
 
     def predict_function(self, model):
         """See `KerasHooks`."""
@@ -108,13 +109,6 @@ class SynchronousHooks:
 
     def check_compiled(self, model) -> None:
         """See `KerasHooks`."""
-        if model.jit_compile is True and self.strategy.num_replicas_in_sync > 1:
-            # XLA can neither communicate between hosts nor share variables between CPU devices.
-            logging.log_first_n(
-                logging.WARNING, "`jit_compile=True` has no effect on %d replicas: steps run without XLA.", 1,
-                self.strategy.num_replicas_in_sync,
-            )  # fmt: skip
-            model.jit_compile = False
 
     @contextlib.contextmanager
     def running(self, loop: str, model):
@@ -191,6 +185,11 @@ def _reading_whole_epochs(original: Callable[..., Iterator[Any]]) -> Callable[..
         return original(self)
 
     return enumerate_steps
+
+
+def _function_of_steps(model: keras.Model, *arguments: Any) -> Callable[..., Any]:
+    with compat.hiding_jit_compile(model):
+        return compat.function_of_steps(model, *arguments)
 
 
 def _warn_of_long_epochs(epochs) -> None:

@@ -340,6 +340,11 @@ class WorkerComputation:
         )
 
     @property
+    def is_sequential(self) -> bool:
+        """Whether the policy applies one batch at a time, with the exact bits of one device."""
+        return _is_sequential(self._strategy.update_policy)
+
+    @property
     def layout(self) -> PushLayout:
         """What the tensors of a push mean; known once compute is traced."""
         return self.traced.layout

@@ -13,6 +13,7 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.keras_seams import fused_updates
 from tfdist_ext.parameter_server.program import (
     aggregation,
     deferred_updates,
@@ -231,6 +232,8 @@ class TrainProgram(WorkerComputation):
             for part in own_apply.parts_of(call.optimizer):
                 if by_parts:
                     stack.enter_context(row_update.updating_shards_and_rows(part, gradients_of))
+                elif self._strategy.num_workers > 1 and not self.is_sequential:
+                    stack.enter_context(fused_updates.fusing(part, use_xla=False))
                 stack.enter_context(compat.scaled_learning_rate(part, factor))
             stack.enter_context(self._strategy.extended.applying())
             scale = None if scales[0] is None else tf.reduce_max(tf.stack(scales))

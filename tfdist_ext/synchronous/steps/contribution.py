@@ -169,7 +169,7 @@ class UnknownShape(ValueError):  # noqa: N818 - a signal between two traces, not
     """A tensor has a shape that only a run of the model shows."""
 
 
-def zeros_of(plan: Plan):
+def zeros_of(plan: Plan, num_rows: tf.Tensor):
     """Returns the set of a replica without rows: zeros, and sparse gradients of no row.
 
     Raises:
@@ -181,7 +181,8 @@ def zeros_of(plan: Plan):
             return compat.no_rows(spec)
         if not spec.shape.is_fully_defined():
             raise UnknownShape(f"shape {spec.shape} is not known before the step runs")
-        return tf.zeros(spec.shape, spec.dtype)
+        # From a tensor that is 0 here: constants would be folded into several copies of the size of the model.
+        return tf.fill(spec.shape, tf.cast(num_rows, spec.dtype))
 
     return [zero(spec) for spec in plan.specs]
 

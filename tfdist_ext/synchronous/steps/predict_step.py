@@ -9,7 +9,7 @@ from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import analyzed_steps, building, replica_state
 from tfdist_ext.keras_seams.recorder import Recorder, RecordingScope
 from tfdist_ext.step_analysis.verdict import Verdict
-from tfdist_ext.synchronous.steps import contribution, step_batches
+from tfdist_ext.synchronous.steps import contribution, step_batches, xla
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
 
 
@@ -78,6 +78,9 @@ class PredictStep(DistributedStep):
         specs: list = []
 
         def run(batch):
+            return xla.compiled(self.model, lambda: trace(batch))
+
+        def trace(batch: object) -> list[tf.Tensor]:
             recorder = Recorder(None, in_place=False)
             scope = RecordingScope(recorder, ())
             with replica_state.entered(replica), scope:
@@ -110,7 +113,7 @@ class PredictStep(DistributedStep):
         has_rows, replica.has_rows = replica.has_rows, None
 
         def empty():
-            updates = contribution.zeros_of(plans[local]) if local in plans else []
+            updates = contribution.zeros_of(plans[local], replica.num_rows) if local in plans else []
             return [batches.empty_batch(spec) for spec in specs] + updates
 
         return step_batches.listed(

@@ -19,7 +19,7 @@ from tfdist_ext.keras_seams import analyzed_steps, gathered_calls, optimizers, r
 from tfdist_ext.keras_seams.recorder import NeedsInPlace, Recorder, RecordingScope, watching_results
 from tfdist_ext.step_analysis import call_sites
 from tfdist_ext.step_analysis.verdict import Verdict
-from tfdist_ext.synchronous.steps import contribution, step_batches, step_clock
+from tfdist_ext.synchronous.steps import contribution, step_batches, step_clock, xla
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
 
 
@@ -97,7 +97,9 @@ class _Step(DistributedStep):
 
     def _new_marks(self) -> step_clock.StepMarks:
         # XLA cannot tell the time.
-        if self._clock is None or self.model.jit_compile:
+        if self._clock is None or (
+            self.model.jit_compile and self.model.distribute_strategy.num_replicas_in_sync == 1
+        ):
             return step_clock.StepMarks()
         return self._clock.new_step(self.model.steps_per_execution > 1 or self.model.run_eagerly)
 
@@ -179,6 +181,11 @@ class _Step(DistributedStep):
             replica.has_rows = None
 
         def run(batch, guarded):
+            if self._masked:
+                return xla.clustered(self.model, lambda: trace(batch, guarded))
+            return xla.compiled(self.model, lambda: trace(batch, guarded or xla.is_requested(self.model)))
+
+        def trace(batch: Any, guarded: bool) -> list[Any]:
             replica.guarded = guarded
             replica.recorder, replica.weights = Recorder(self._optimizer, self._in_place), []
             replica.verdict, replica.num_applications = self._verdict, 0
@@ -209,7 +216,7 @@ class _Step(DistributedStep):
         try:
             with_rows = step_batches.in_this_name_scope(lambda: run(data, guarded=True))
             return step_batches.listed(
-                tf.cond(has_rows, with_rows, lambda: contribution.zeros_of(plans[local]))
+                tf.cond(has_rows, with_rows, lambda: contribution.zeros_of(plans[local], replica.num_rows))
             )
         except contribution.UnknownShape:
             raise replica_state.ForwardCollective() from None

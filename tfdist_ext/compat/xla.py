@@ -1,0 +1,55 @@
+"""Private names of TensorFlow and Keras that control XLA compilation."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import functools
+from collections.abc import Callable
+from typing import TypeVar
+
+import keras
+import tensorflow as tf
+from tensorflow.core.framework import attr_value_pb2
+from tensorflow.python.framework import kernels
+
+from tfdist_ext.compat.keras_optimizers import replaced
+
+_Result = TypeVar("_Result")
+
+
+def without_strategy(model: keras.Model, function: Callable[[], _Result]) -> _Result:
+    """Calls a function while neither the model nor the thread has a strategy."""
+    with replaced(model, _distribute_strategy=None), concurrent.futures.ThreadPoolExecutor(1) as executor:
+        return executor.submit(function).result()
+
+
+def hiding_jit_compile(model: keras.Model) -> contextlib.AbstractContextManager[None]:
+    """Keeps Keras from compiling a whole step, collectives included, if the model has several replicas."""
+    is_distributed = model.distribute_strategy.num_replicas_in_sync > 1
+    return replaced(model, _jit_compile=False) if is_distributed else contextlib.nullcontext()
+
+
+def mark_for_xla(op: tf.Operation) -> None:
+    """Lets auto-clustering compile an operation if it can."""
+    op._set_attr("_XlaCompile", attr_value_pb2.AttrValue(b=True))
+
+
+@functools.cache
+def _compilable_types() -> frozenset[str]:
+    with tf.init_scope():  # XLA registers its kernels when it is first used.
+        tf.function(lambda x: x + x, jit_compile=True, autograph=False)(tf.constant(0.0))
+    return frozenset(
+        k.op for k in kernels.get_all_registered_kernels().kernel if k.device_type == "XLA_CPU_JIT"
+    )
+
+
+def operations_without_xla_kernel(graph: tf.Graph) -> list[str]:
+    """Returns the operation types of a graph and its functions that XLA does not support."""
+    definition = graph.as_graph_def()
+    nodes = [
+        *definition.node,
+        *(node for function in definition.library.function for node in function.node_def),
+    ]
+    found = {node.op for node in nodes} - _compilable_types() - {"Placeholder"}
+    return sorted(found | {"string inputs" for tensor in graph.inputs if tensor.dtype == tf.string})

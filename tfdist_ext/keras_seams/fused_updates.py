@@ -1,0 +1,105 @@
+"""Updates large variables in one pass over memory, instead of one pass per operation of a Keras optimizer."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tfdist_ext import compat
+
+_Update = Callable[[tf.Tensor, tf.Variable, tf.Tensor], None]
+# Smaller variables stay in the cache between operations.
+_MIN_KERNEL_ELEMENTS = 2**12
+# Compiling costs tens of milliseconds per variable.
+_MIN_XLA_ELEMENTS = 2**18
+_ELEMENTWISE = ("Adadelta", "Adagrad", "Adam", "Adamax", "Ftrl", "Lion", "Nadam", "RMSprop")
+
+
+@contextlib.contextmanager
+def fusing(optimizer: keras.Optimizer, use_xla: bool = True) -> Iterator[None]:
+    """Fuses the update rule of a stock optimizer. Clipping, weight decay and averaging remain Keras' own."""
+    if isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
+        optimizer = optimizer.inner_optimizer
+    is_stock = "update_step" not in vars(optimizer) and type(optimizer).__module__.startswith("keras.")
+    update = functools.partial(_update, optimizer, optimizer.update_step, use_xla)
+    with compat.replaced(optimizer, update_step=update) if is_stock else contextlib.nullcontext():
+        yield
+
+
+def _update(
+    optimizer: keras.Optimizer,
+    original: _Update,
+    use_xla: bool,
+    gradient: tf.Tensor,
+    variable: tf.Variable,
+    learning_rate: tf.Tensor,
+) -> None:
+    rule, size = type(optimizer).update_step, variable.shape.num_elements()
+    if size < _MIN_KERNEL_ELEMENTS or variable.dtype not in (tf.float32, tf.float64):
+        return original(gradient, variable, learning_rate)
+    if rule is keras.optimizers.Adam.update_step and _fits_adam_kernel(optimizer, variable.dtype):
+        return _adam(optimizer, gradient, variable, learning_rate)
+    if isinstance(gradient, tf.IndexedSlices):
+        return original(gradient, variable, learning_rate)
+    if rule is keras.optimizers.SGD.update_step:
+        return _sgd(optimizer, gradient, variable, learning_rate)
+    is_elementwise = any(rule is getattr(keras.optimizers, name).update_step for name in _ELEMENTWISE)
+    if use_xla and is_elementwise and size >= _MIN_XLA_ELEMENTS and not tf.executing_eagerly():
+        compiled = tf.function(lambda g, rate: original(g, variable, rate), jit_compile=True, autograph=False)
+        return compiled(gradient, keras.ops.cast(learning_rate, variable.dtype))
+    return original(gradient, variable, learning_rate)
+
+
+def _fits_adam_kernel(optimizer: keras.Optimizer, dtype: tf.DType) -> bool:
+    # The kernel computes `1 - beta` in the variable's dtype, whereas Keras does so in Python.
+    return not optimizer.amsgrad and all(
+        isinstance(beta, float) and np.isclose(1 - float(dtype.as_numpy_dtype(beta)), 1 - beta, 1e-4, 0)
+        for beta in (optimizer.beta_1, optimizer.beta_2)
+    )
+
+
+def _adam(
+    optimizer: keras.Optimizer, gradient: tf.Tensor, variable: tf.Variable, learning_rate: tf.Tensor
+) -> None:
+    cast = functools.partial(keras.ops.cast, dtype=variable.dtype)
+    step = cast(optimizer.iterations + 1)
+    momentum, velocity = compat.slots_of(optimizer, variable)
+    tf.raw_ops.ResourceApplyAdam(
+        var=variable.handle,
+        m=momentum.handle,
+        v=velocity.handle,
+        beta1_power=cast(optimizer.beta_1) ** step,
+        beta2_power=cast(optimizer.beta_2) ** step,
+        lr=cast(learning_rate),
+        beta1=tf.constant(optimizer.beta_1, variable.dtype),
+        beta2=tf.constant(optimizer.beta_2, variable.dtype),
+        epsilon=tf.convert_to_tensor(optimizer.epsilon, variable.dtype),
+        grad=cast(tf.convert_to_tensor(gradient)),  # Adam moves all rows of a table.
+        use_locking=True,
+    )
+
+
+def _sgd(
+    optimizer: keras.Optimizer, gradient: tf.Tensor, variable: tf.Variable, learning_rate: tf.Tensor
+) -> None:
+    cast = functools.partial(keras.ops.cast, dtype=variable.dtype)
+    if optimizer.momentum == 0:
+        tf.raw_ops.ResourceApplyGradientDescent(
+            var=variable.handle, alpha=cast(learning_rate), delta=cast(gradient), use_locking=True
+        )
+        return
+    (momentum,) = compat.slots_of(optimizer, variable)
+    tf.raw_ops.ResourceApplyKerasMomentum(
+        var=variable.handle,
+        accum=momentum.handle,
+        lr=cast(learning_rate),
+        grad=cast(gradient),
+        momentum=cast(optimizer.momentum),
+        use_nesterov=optimizer.nesterov,
+        use_locking=True,
+    )
