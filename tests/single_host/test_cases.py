@@ -158,7 +158,7 @@ def test_S9_overflow_on_one_replica_skips_the_step_everywhere(bad):
     assert int(optimizer.step_counter) == 1
 
 
-def test_S10_jit_compile_runs_without_xla_on_two_devices():
+def test_S10_jit_compile_runs_on_two_devices():
     # K#17187, K#21366.
     model, _ = fit_linear(2, lambda: keras.optimizers.SGD(1.0), [1] * 5, [3, 3, 3, 3, 9], 4, jit_compile=True)
     assert model.get_weights()[0].item() == 12.0

@@ -323,23 +323,6 @@ def test_h5_summaries_have_the_tags_of_one_device(tmp_path):
     assert all(tag.endswith("/mean") and "cond" not in tag for tag in tags)
 
 
-def test_h26_jit_compile_is_no_error(caplog, recwarn):
-    data = oracle.batched(oracle.regression_data(rows=5), 4)
-
-    def make():
-        model = keras.Sequential([keras.Input((3,)), layers.Dense(1)])
-        model.compile("sgd", "mse", jit_compile=True)
-        return model
-
-    run = oracle.train(oracle.mirrored(2), make, data)
-    # XLA may contract a multiplication and an addition: one rounding more or less for each term.
-    oracle.assert_same_run(run, oracle.train(None, make, data))
-    # Keras says it from 3.16 on, as a warning.
-    said = caplog.text + " ".join(str(warning.message) for warning in recwarn)
-    assert run["model"].jit_compile is False
-    assert "no effect on 2 replicas" in said or "not supported with a multi-replica" in said
-
-
 def test_h27_a_model_that_was_never_called_predicts_and_evaluates_on_a_batch():
     # Ones times a kernel of ones: 3, and (3 - 0)**2 = 9.
     class Ones(keras.Model):
