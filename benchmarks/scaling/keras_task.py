@@ -117,7 +117,7 @@ def _images(from_records: bool, batch_size: int, folder: str) -> _Job:
     return _classifier(*stack), data
 
 
-_JOBS = {
+JOBS = {
     "jpeg": functools.partial(_images, False),
     "records": functools.partial(_images, True),
     "towers": _towers,
@@ -154,7 +154,7 @@ def main(name: str, kind: str, folder: str, bytes_per_pack: str = "0") -> None:
         strategy = fit_programs.make_strategy("stock")
     keras.utils.set_random_seed(1)
     with strategy.scope():
-        model, data = _JOBS[name](WORKLOADS[name].batch_size * strategy.num_replicas_in_sync, folder)
+        model, data = JOBS[name](WORKLOADS[name].batch_size * strategy.num_replicas_in_sync, folder)
     pacer = Pacer(traffic.copy)
     callback = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: pacer.step_ended())
     model.fit(data.prefetch(2), steps_per_epoch=10**6, verbose=0, shuffle=False, callbacks=[callback])

@@ -10,6 +10,7 @@ import collections
 import itertools
 import time
 import weakref
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -41,7 +42,8 @@ class HostCollectives:
         self._last: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self._waiting: dict[int, Any] = {}
         self._numbers = itertools.count()
-        self._buffers = BufferPool()
+        self._buffers = BufferPool(max_buffers_of_a_size=128)
+        self._is_step_counted = False
         self._waits: collections.deque[tuple[float, float]] = collections.deque(maxlen=4096)
         self._transfers: collections.deque[tuple[float, float]] = collections.deque(maxlen=4096)
 
@@ -66,10 +68,7 @@ class HostCollectives:
             Tensors of the same shapes.
         """
         tensors = [tf.convert_to_tensor(tensor) for tensor in tensors]
-        sizes = [
-            None if t.shape.num_elements() is None else t.shape.num_elements() * t.dtype.size for t in tensors
-        ]
-        plan = buckets.plan_buckets([t.dtype.name for t in tensors], sizes, self._bytes_per_pack)
+        plan = self.plan(tensors)
         results: list = [None] * len(tensors)
         if tf.executing_eagerly() or len(plan) == 1:
             for number, bucket in enumerate(plan):
@@ -94,6 +93,28 @@ class HostCollectives:
             for index, output in zip(bucket, outputs, strict=True):
                 results[index] = output
         return results
+
+    def plan(self, tensors: Sequence[tf.Tensor]) -> list[list[int]]:
+        """Returns the indices of the tensors in each bucket, last tensors first."""
+        sizes = [(t.shape.num_elements() or 0) * t.dtype.size for t in tensors]
+        return buckets.plan_buckets([t.dtype.name for t in tensors], sizes, self._bytes_per_pack)
+
+    def begin_sum(self, tensors: Sequence[tf.Tensor], name: str, begins_step: bool) -> tf.Tensor:
+        """Starts the sum of one bucket ahead of the `sum` that counts the step, and returns its handle."""
+        submit = self._submit_sum(name, counts_step=False)
+
+        def begin(*arrays: np.ndarray) -> tuple[np.int64]:
+            if begins_step:
+                self._waiting.clear()  # Left by a step that failed.
+                self._count_step()
+                self._is_step_counted = True
+            return submit(*arrays)
+
+        return self._call(begin, list(tensors), [_HANDLE])[0]
+
+    def finish_sum(self, handle: tf.Tensor, specs: Sequence[tf.TensorSpec]) -> list[tf.Tensor]:
+        """Waits for the result of `begin_sum`."""
+        return self._call(self._await, [handle], specs)
 
     def gather(self, tensor, name: str, counts_step: bool = False) -> list:
         """Collects a tensor of every worker; first dimensions may differ.
@@ -138,7 +159,8 @@ class HostCollectives:
         return buffer, layout
 
     def _count_step(self):
-        self._group.step = (self._group.step or 0) + 1
+        self._group.step = (self._group.step or 0) + (not self._is_step_counted)
+        self._is_step_counted = False
 
     def _sum_now(self, name, counts_step):
         def sum_now(*arrays):

@@ -86,6 +86,7 @@ from tfdist_ext.compat.graphs import (
     ragged_math,
     registered_flops,
     return_early,
+    run_after,
     stateful_random_operations,
     traced_signatures,
     tracing_inner_functions_anew,

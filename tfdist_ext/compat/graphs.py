@@ -42,6 +42,11 @@ def constant_value(tensor: tf.Tensor) -> np.ndarray | None:
     return tensor_util.try_evaluate_constant(tensor) if value is None else value
 
 
+def run_after(op: tf.Operation, earlier: tf.Operation) -> None:
+    """Adds a control dependency to an existing operation."""
+    op._add_control_input(earlier)
+
+
 def custom_gradient_of(op: tf.Operation) -> Callable[..., list[tf.Tensor | None]] | None:
     """Returns the gradient function of an operation that `tf.custom_gradient` created."""
     is_custom = op.type == "IdentityN" and "_gradient_op_type" in op.node_def.attr

@@ -253,7 +253,8 @@ def _weigh_total(original, optimizer, loss):
     if verdict is not None and verdict.is_analyzed:
         # The analysis assumes that gradients are weighted where they are applied.
         is_scaled = isinstance(optimizer, keras.optimizers.LossScaleOptimizer)
-        if not is_scaled or verdict.adjustments or replica.is_declared_sum:
+        is_custom = verdict.is_custom_step or replica.is_declared
+        if (is_custom and not is_scaled) or verdict.adjustments or replica.is_declared_sum:
             return original(optimizer, loss)
     weight = tf.identity(tf.cast(replica.share, loss.dtype), name="share_of_rows")
     replica.weights.append(weight)

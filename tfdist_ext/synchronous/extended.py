@@ -13,6 +13,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat, errors
 from tfdist_ext.collectives import StreamAbandoned
+from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.data.replicas import datasets_of_functions, distributed_dataset
 from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.synchronous.metric_variable import MetricVariable
@@ -126,6 +127,11 @@ class SynchronousExtended(_Extended):
             For each value the list of the sum's copies on the local replicas.
         """
         raise NotImplementedError
+
+    @property
+    def overlapping_collectives(self) -> HostCollectives | None:
+        """The collectives through which a replica can send gradients during backpropagation, if any."""
+        return None
 
     def sum_step(self, per_replica, name: str, variables=(), loss_scale=lambda: None) -> list:
         """Sums what one step computed: gradients, and whatever else the replicas hand over.

@@ -19,7 +19,7 @@ from tfdist_ext.keras_seams import analyzed_steps, gathered_calls, optimizers, r
 from tfdist_ext.keras_seams.recorder import NeedsInPlace, Recorder, RecordingScope, watching_results
 from tfdist_ext.step_analysis import call_sites
 from tfdist_ext.step_analysis.verdict import Verdict
-from tfdist_ext.synchronous.steps import contribution, step_batches, step_clock, xla
+from tfdist_ext.synchronous.steps import contribution, overlap, step_batches, step_clock, xla
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
 
 
@@ -44,6 +44,7 @@ class _Step(DistributedStep):
         self._masked = False
         self._in_place = False
         self._reported = False
+        self._early = overlap.EarlyBuckets(None)
         self._verdict = Verdict()
         self._verdicts: dict[str, Verdict] = {}
 
@@ -83,7 +84,11 @@ class _Step(DistributedStep):
         marks.after(per_replica)
         self._report_uncovered_randomness()
         loss_scale = functools.partial(optimizers.loss_scale_of, self._optimizer)
-        summed = strategy.extended.sum_step(per_replica, self._name, plan.gradient_variables, loss_scale)
+        handles, per_replica = self._early.split(per_replica)
+        variables = self._early.without_sent(plan.gradient_variables)
+        with tf.control_dependencies(handles):
+            summed = strategy.extended.sum_step(per_replica, self._name, variables, loss_scale)
+        summed = self._early.receive(handles, summed)
         marks.after(summed)
         checks = []
         if strategy.extended.num_workers > 1:
@@ -157,6 +162,9 @@ class _Step(DistributedStep):
 
     def _compute_once(self, strategy, data, rows, may_be_empty):
         plans: dict = {}
+        self._early = overlap.EarlyBuckets(
+            None if tf.executing_eagerly() else strategy.extended.overlapping_collectives
+        )
         metrics = self.model.metrics
         digest = replica_values.digest_of(data)
         with watching_results(metrics), gathered_calls.intercepting(self.model, self._verdict):
@@ -180,10 +188,18 @@ class _Step(DistributedStep):
         if not may_be_empty:
             replica.has_rows = None
 
+        num_metrics = len(self.model.metrics)
+
+        def send(tensors: list[Any]) -> list[Any]:
+            is_abandoned = len(self.model.metrics) != num_metrics  # See `MetricsWereMade`.
+            return tensors if is_abandoned else self._early.send(tensors, plans[local].num_gradients)
+
         def run(batch, guarded):
             if self._masked:
-                return xla.clustered(self.model, lambda: trace(batch, guarded))
-            return xla.compiled(self.model, lambda: trace(batch, guarded or xla.is_requested(self.model)))
+                return send(xla.clustered(self.model, lambda: trace(batch, guarded)))
+            return send(
+                xla.compiled(self.model, lambda: trace(batch, guarded or xla.is_requested(self.model)))
+            )
 
         def trace(batch: Any, guarded: bool) -> list[Any]:
             replica.guarded = guarded
@@ -216,7 +232,9 @@ class _Step(DistributedStep):
         try:
             with_rows = step_batches.in_this_name_scope(lambda: run(data, guarded=True))
             return step_batches.listed(
-                tf.cond(has_rows, with_rows, lambda: contribution.zeros_of(plans[local], replica.num_rows))
+                tf.cond(
+                    has_rows, with_rows, lambda: send(contribution.zeros_of(plans[local], replica.num_rows))
+                )
             )
         except contribution.UnknownShape:
             raise replica_state.ForwardCollective() from None
