@@ -30,10 +30,23 @@ from tfdist_ext.compat.dataset_seeds import (
 )
 from tfdist_ext.compat.dataset_sources import (
     dataset_tables,
+    operation_types,
     reader_inputs,
     reads_files,
     shard_steps,
     source_strings,
+)
+from tfdist_ext.compat.dataset_stages import (
+    collate,
+    copy_operations,
+    element_from_tensors,
+    element_to_tensors,
+    is_positional_stage,
+    is_stateful_type,
+    map_parallelism,
+    nested_nodes,
+    rebuild_stage,
+    zipped_element,
 )
 from tfdist_ext.compat.datasets import (
     VariantDataset,

@@ -29,7 +29,8 @@ def _nodes(dataset: tf.data.Dataset) -> Iterator[tf.data.Dataset]:
             pending.extend(reader_inputs(node))
 
 
-def _operation_types(graph: tf.Graph) -> Iterator[str]:
+def operation_types(graph: tf.Graph) -> Iterator[str]:
+    """Yields the operation types of a graph and of the functions in its library."""
     yield from (operation.type for operation in graph.get_operations())
     for function in graph._functions.values():
         yield from (node.op for node in function.cached_definition.node_def)
@@ -40,7 +41,7 @@ def reads_files(dataset: tf.data.Dataset) -> bool:
     for node in _nodes(dataset):
         types = {dataset_type_name(node)}
         for function in dataset_functions(node):
-            types.update(_operation_types(function.graph))
+            types.update(operation_types(function.graph))
         if any(name.lstrip("_").lower().startswith(_READERS) for name in types):
             return True
     return False
