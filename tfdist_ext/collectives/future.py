@@ -7,9 +7,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import zmq
-
 from tfdist_ext import errors
+from tfdist_ext.transport.links import Tracker
 
 
 class StreamAbandoned(errors.CollectiveError):
@@ -40,7 +39,7 @@ class Future:
         self._unfinished.acquire()
         self._value: Any = None
         self._error: Exception | None = None
-        self._trackers: Sequence[zmq.MessageTracker] = ()
+        self._trackers: Sequence[Tracker] = ()
         self._finished = False
         self.finished_at = 0.0
 
@@ -76,7 +75,7 @@ class Future:
         self._trackers = ()
         return self._value
 
-    def set_result(self, value: Any, trackers: Sequence[zmq.MessageTracker] = ()) -> None:
+    def set_result(self, value: Any, trackers: Sequence[Tracker] = ()) -> None:
         """Finishes with a value, to be handed out once the messages of `trackers` have left."""
         self._value, self._trackers = value, trackers
         self._finish()

@@ -6,12 +6,11 @@ import dataclasses
 import time
 from typing import Any
 
-import zmq
-
 from tfdist_ext import errors
 from tfdist_ext.collectives.future import Future, StreamAbandoned
 from tfdist_ext.collectives.message import Collective, pack_names
 from tfdist_ext.collectives.outbox import Outbox
+from tfdist_ext.transport.links import Tracker
 
 
 @dataclasses.dataclass
@@ -48,7 +47,7 @@ class Operation:
         self.begin = time.monotonic()
         self.future = Future(self.timeout_error)
         self.asked = False
-        self.trackers: list[zmq.MessageTracker] = []
+        self.trackers: list[Tracker] = []
 
     @property
     def waited_seconds(self) -> float:

@@ -12,6 +12,7 @@ import numpy as np
 
 from tfdist_ext import errors
 from tfdist_ext.collectives import arithmetic
+from tfdist_ext.collectives.buffer_pool import BufferPool
 from tfdist_ext.collectives.direct import DirectAllReduce
 from tfdist_ext.collectives.exchange import AllGather, Barrier, Broadcast
 from tfdist_ext.collectives.future import Future
@@ -141,6 +142,7 @@ class ProcessGroup:
             group = cls(Alone(table), table, identity, options)
             group.hellos = [dict(identity.hello)]
             return group
+        received = BufferPool(max_buffers_of_a_size=12, max_bytes=32 << 20)
         mesh = Mesh(
             addresses,
             identity,
@@ -148,6 +150,7 @@ class ProcessGroup:
             secret=secret,
             insecure=insecure,
             peer_timeout_seconds=peer_timeout_seconds,
+            allocate=lambda num_bytes: received.take(num_bytes, np.dtype("uint8")).data,
         )
         table.attach(mesh)
         group = cls(mesh, table, identity, options)

@@ -13,7 +13,7 @@ import struct
 import time
 from typing import Any, NamedTuple
 
-PROTOCOL_VERSION = 4
+PROTOCOL_VERSION = 5
 MAX_BODY_BYTES = 64 * 1024
 MAX_JSON_BYTES = 4 * 1024 * 1024
 MAX_PAYLOAD_BYTES = 1 << 32
@@ -40,6 +40,8 @@ class Kind(enum.IntEnum):
     ACKNOWLEDGE_LEAVING = 5
     LOST = 6
     BULK_DATA = 7
+    OFFER_CONNECTION = 8
+    ACCEPT_CONNECTION = 9
 
 
 _DATA_KINDS = (Kind.DATA, Kind.BULK_DATA)
@@ -77,7 +79,7 @@ def unpack_head(head: bytes | memoryview, num_tasks: int) -> tuple[Header, bytes
         raise ProtocolViolation("a message of another protocol")
     if version != PROTOCOL_VERSION and kind != Kind.HELLO:
         raise ProtocolViolation(f"protocol version {version}")
-    if not Kind.HELLO <= kind <= Kind.BULK_DATA:
+    if not Kind.HELLO <= kind <= Kind.ACCEPT_CONNECTION:
         raise ProtocolViolation(f"message kind {kind}")
     if source >= num_tasks:
         raise ProtocolViolation(f"source rank {source} in a group of {num_tasks}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import threading
 from collections.abc import Iterator
 
 import zmq
@@ -16,6 +17,9 @@ from tfdist_ext.transport.security import Curve
 # Below this, copying is cheaper than telling Python, through pyzmq's collector thread, that a buffer is free
 # again.
 ZERO_COPY_BYTES = 64 * 1024
+
+# Its `wait` returns once the payload of a message may be changed again.
+Tracker = zmq.MessageTracker | threading.Event
 
 
 class LinkEvent(enum.Enum):
@@ -162,6 +166,12 @@ def open_listener(context: zmq.Context, address: Address, task_name: str, curve:
             "in the cluster of every task."
         ) from failure
     raise errors.ClusterSpecError(f"{task_name} cannot listen on {address}: {failure}.") from failure
+
+
+def listening_host(listener: zmq.Socket) -> str:
+    """Returns the numeric address of the interface that `listener` is bound to."""
+    endpoint = listener.getsockopt_string(zmq.LAST_ENDPOINT)
+    return endpoint.removeprefix("tcp://").rpartition(":")[0].strip("[]")
 
 
 def receive(listener: zmq.Socket, limit: int) -> Iterator[list[memoryview]]:

@@ -16,15 +16,25 @@ from absl import logging
 
 from tfdist_ext import deprecated, errors
 from tfdist_ext.cluster.addresses import words_if_elsewhere
-from tfdist_ext.transport import framing, security
+from tfdist_ext.transport import encrypted_links, framing, records, security
 from tfdist_ext.transport.addresses import Address
 from tfdist_ext.transport.arrivals import Arrivals
 from tfdist_ext.transport.bulk import BulkLinks, has_come
+from tfdist_ext.transport.encrypted_connection import Sender
 from tfdist_ext.transport.engine import Engine
 from tfdist_ext.transport.framing import Kind, ProtocolViolation
 from tfdist_ext.transport.handler import Handler
 from tfdist_ext.transport.handshake import Handshake, Identity, Outgoing, incomplete
-from tfdist_ext.transport.links import ZERO_COPY_BYTES, BulkLink, Link, LinkEvent, open_listener, receive
+from tfdist_ext.transport.links import (
+    ZERO_COPY_BYTES,
+    BulkLink,
+    Link,
+    LinkEvent,
+    Tracker,
+    listening_host,
+    open_listener,
+    receive,
+)
 
 _EMPTY = memoryview(b"")
 _MESSAGES_PER_ROUND = 64
@@ -48,6 +58,7 @@ class Mesh:
         secret: Cluster secret, the same on all tasks; turns on encryption and authentication.
         insecure: Allows links beyond this machine without a secret.
         peer_timeout_seconds: Silence after which a peer counts as lost; a closed connection counts at once.
+        allocate: Provides the memory of decrypted payloads; called from several threads.
 
     Attributes:
         arrivals: What has come from the others.
@@ -66,6 +77,7 @@ class Mesh:
         secret: str | None = None,
         insecure: bool = False,
         peer_timeout_seconds: float = 5.0,
+        allocate: records.Allocator = records.allocate_new,
     ):
         self._addresses = [Address.parse(address) for address in addresses]
         self._rank = identity.rank
@@ -86,6 +98,8 @@ class Mesh:
         # Notices of an end that have overtaken the last large messages, which come another way.
         self._last_words_of: dict[int, dict[str, Any]] = {}
         self._greeted: set[int] = set()
+        # Offers of a second connection wait here until the group is formed.
+        self._offers: dict[int, dict[str, Any]] = {}
         security.require_secret_beyond_loopback(self._addresses, secret, insecure)
         self._engine = Engine(
             f"tfdist_ext {identity.group_name} {self._names[self._rank]}",
@@ -94,6 +108,16 @@ class Mesh:
             on_stop=self._close_sockets,
         )
         self._open_sockets(security.Curve(secret) if secret else None)
+        self._encrypted = encrypted_links.EncryptedLinks(
+            encrypted_links.eligible_peers(self._addresses, self._rank) if secret else {},
+            listening_host(self._listener),
+            peer_timeout_seconds=peer_timeout_seconds,
+            allocate=allocate,
+            call=self._engine.call,
+            send_control=self._send_fields,
+            on_message=self._receive_decrypted,
+            on_failure=self._lose_encrypted_link,
+        )
         self._engine.start()
 
     def _open_sockets(self, curve: security.Curve | None) -> None:
@@ -160,18 +184,18 @@ class Mesh:
 
     # Engine thread only.
 
-    def send(
-        self, rank: int, body: bytes, payload=_EMPTY, *, track: bool = False
-    ) -> zmq.MessageTracker | None:
+    def send(self, rank: int, body: bytes, payload=_EMPTY, *, track: bool = False) -> Tracker | None:
         """Queues a message for a peer, or drops it if the peer is gone; see `Link.send`."""
         if self._states[rank] is not _State.ALIVE:
             return None
         return self._send(rank, Kind.DATA, body, payload, track)
 
     def _send(self, rank: int, kind: Kind, body: bytes = b"", payload=_EMPTY, track: bool = False):
-        link: Link | BulkLink = self._links[rank]
-        if kind is Kind.DATA and payload.nbytes >= ZERO_COPY_BYTES and rank in self._bulk.links:
-            kind, link = Kind.BULK_DATA, self._bulk.links[rank]
+        link: Link | BulkLink | Sender = self._links[rank]
+        if kind is Kind.DATA and payload.nbytes >= ZERO_COPY_BYTES:
+            bulk_link = self._bulk.links.get(rank) or self._encrypted.link_to(rank)
+            if bulk_link is not None:
+                kind, link = Kind.BULK_DATA, bulk_link
         head = framing.pack_head(kind, self._rank, self._incarnation, link.num_sent, body)
         return link.send(head, payload, track=track)
 
@@ -199,6 +223,26 @@ class Mesh:
                 logging.log_every_n_seconds(
                     logging.WARNING, "%s ignored %s.", 10, self._names[self._rank], violation
                 )
+
+    def _receive_decrypted(self, rank: int, head: memoryview, payload: memoryview) -> None:
+        try:
+            self._handle(head, payload, is_bulk=True)
+        except ProtocolViolation as violation:
+            self._lose_encrypted_link(rank, violation)
+
+    def _lose_encrypted_link(self, rank: int, error: Exception) -> None:
+        # The peer may have left normally, with its notice still in the listener.
+        self._receive_messages(limit=1 << 30)
+        self._encrypted.close(rank)
+        if self._states[rank] is not _State.ALIVE:
+            return
+        reason = f"its connection closed or stopped answering: {error}"
+        if isinstance(error, ProtocolViolation):
+            reason = f"its connection delivered {error}"
+        # Heartbeats may still pass, in which case the peer has no other way to find out.
+        self._send_fields([(rank, Kind.LOST, {"rank": rank, "reason": reason})])
+        self._links[rank].close(linger_seconds=0.5)
+        self._lose(rank, reason)
 
     def _handle(self, head: memoryview, payload: memoryview, *, is_bulk: bool) -> None:
         header, body = framing.unpack_head(head, len(self._names))
@@ -233,6 +277,7 @@ class Mesh:
     def _begin_to_hear(self, rank: int) -> None:
         """Counts anew what comes from a peer whose HELLO was taken."""
         self.arrivals.begin_anew(rank)
+        self._offers.pop(rank, None)
         self._bulk.open(rank, self._handshake.bulk(rank))
 
     def _handle_control(self, source: int, kind: Kind, payload: memoryview) -> None:
@@ -243,6 +288,10 @@ class Mesh:
             self._note_leaving_if_all_is_here(source)
         elif kind is Kind.ACKNOWLEDGE_LEAVING:
             self._unacknowledged.discard(source)
+        elif kind is Kind.OFFER_CONNECTION:
+            self._offers[source] = framing.unpack_json(payload)
+        elif kind is Kind.ACCEPT_CONNECTION:
+            self._encrypted.receive_acceptance(source)
         elif kind is Kind.LOST:
             fields = framing.unpack_json(payload)
             rank, reason = fields.get("rank"), str(fields.get("reason"))[:500]
@@ -295,11 +344,12 @@ class Mesh:
         self._engine.unwatch(self._links[rank].monitor)
         self._links[rank].close()
         self._bulk.close(rank)
+        self._encrypted.close(rank)
 
     def _tick(self) -> float:
         if self._closing_until is not None:
             remaining = self._closing_until - time.monotonic()
-            if self._unacknowledged & self._bulk.links.keys():
+            if self._unacknowledged & (self._bulk.links.keys() | self._encrypted.links.keys()):
                 remaining += self._bulk_linger_seconds
             if not self._unacknowledged or remaining <= 0:
                 self._engine.stop()
@@ -312,6 +362,8 @@ class Mesh:
             elif not self._handshake.missing:
                 self._formed.set()
             return 0.1
+        while self._offers:
+            self._encrypted.receive_offer(*self._offers.popitem())
         return self._handler.tick()
 
     def _fail_start(self, mismatch: errors.ConfigurationMismatchError) -> None:
@@ -332,7 +384,8 @@ class Mesh:
             return
         for rank, state in self._states.items():
             if state is _State.ALIVE:
-                message = framing.pack_json({**last_words, "bulk": self._bulk.num_sent(rank)})
+                num_bulk = self._bulk.num_sent(rank) + self._encrypted.num_sent(rank)
+                message = framing.pack_json({**last_words, "bulk": num_bulk})
                 self._send(rank, Kind.LEAVING, payload=memoryview(message))
                 self._unacknowledged.add(rank)
 
@@ -343,3 +396,4 @@ class Mesh:
             link.close(linger_seconds=0.5)
         self._bulk.close_all(linger_seconds=0.5)
         self._context.destroy()
+        self._encrypted.close_all()
