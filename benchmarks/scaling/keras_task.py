@@ -44,7 +44,9 @@ def _mlp(batch_size: int, folder: str) -> _Job:
     return model, _in_memory(_random.random((1024, 1024), np.float32), batch_size).repeat()
 
 
-class _Block(keras.Layer):
+class Block(keras.Layer):
+    """A transformer encoder layer."""
+
     def __init__(self) -> None:
         super().__init__()
         self.attention = layers.MultiHeadAttention(4, 64)
@@ -52,17 +54,20 @@ class _Block(keras.Layer):
         self.norms = [layers.LayerNormalization() for _ in range(2)]
 
     def call(self, x: tf.Tensor) -> tf.Tensor:
+        """Applies attention and the feed-forward network."""
         x = self.norms[0](x + self.attention(x, x))
         return self.norms[1](x + self.project(self.expand(x)))
 
 
 def _transformer(batch_size: int, folder: str) -> _Job:
-    stack = [keras.Input((64,), dtype="int32"), layers.Embedding(8000, 256), *(_Block() for _ in range(4))]
+    stack = [keras.Input((64,), dtype="int32"), layers.Embedding(8000, 256), *(Block() for _ in range(4))]
     tokens = _random.integers(8000, size=(512, 64), dtype=np.int32)
     return _classifier(*stack, layers.GlobalAveragePooling1D()), _in_memory(tokens, batch_size).repeat()
 
 
-class _Towers(keras.Model):
+class Towers(keras.Model):
+    """Retrieval with in-batch negatives."""
+
     def __init__(self) -> None:
         super().__init__()
         self.towers = [
@@ -71,18 +76,20 @@ class _Towers(keras.Model):
         ]
 
     def call(self, x: tuple[tf.Tensor, tf.Tensor]) -> tuple[tf.Tensor, tf.Tensor]:
+        """Embeds queries and candidates."""
         return self.towers[0](x[0]), self.towers[1](x[1])
 
     def compute_loss(
         self, x: Any, y: Any, y_pred: Any, sample_weight: Any = None, training: bool = True
     ) -> Any:
+        """Scores every query against every candidate."""
         scores = ops.matmul(y_pred[0], ops.transpose(y_pred[1]))
         labels = ops.arange(ops.shape(scores)[0])
         return ops.mean(ops.sparse_categorical_crossentropy(labels, scores, from_logits=True))
 
 
 def _towers(batch_size: int, folder: str) -> _Job:
-    model = _Towers()
+    model = Towers()
     model.compile("sgd")
     return model, _in_memory(tuple(_random.random((2, 4096, 256), np.float32)), batch_size).repeat()
 

@@ -7,6 +7,7 @@ a chain of control dependencies keeps it, so that all workers submit the same se
 from __future__ import annotations
 
 import collections
+import contextlib
 import itertools
 import time
 import weakref
@@ -193,6 +194,12 @@ class HostCollectives:
         return _unpack(values, layout)
 
     # --- from Python into the graph ------------------------------------------------------------------------------
+    def after_earlier_collectives(self) -> contextlib.AbstractContextManager[None]:
+        """Returns a context whose operations wait for the collectives of the current graph."""
+        graph = tf.compat.v1.get_default_graph()
+        last = self._last.get(graph)
+        return tf.control_dependencies([] if last is None else [graph.get_operation_by_name(last)])
+
     def _call(self, function, inputs, like) -> list:
         """Runs `function` on NumPy arrays; `like` gives dtype and static shape of each result."""
 
@@ -213,9 +220,7 @@ class HostCollectives:
                 for result, template in zip(results, like, strict=True)
             ]
         graph = tf.compat.v1.get_default_graph()
-        last = self._last.get(graph)
-        before = [] if last is None else [graph.get_operation_by_name(last)]
-        with tf.device(_HOST), tf.control_dependencies(before):
+        with tf.device(_HOST), self.after_earlier_collectives():
             outputs = tf.numpy_function(noted, inputs, [template.dtype for template in like])
         outputs = list(outputs) if isinstance(outputs, (list, tuple)) else [outputs]
         self._last[graph] = outputs[0].op.name

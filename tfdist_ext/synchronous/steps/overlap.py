@@ -32,6 +32,13 @@ class EarlyBuckets:
         sent = {index for bucket in self._buckets for index in bucket}
         return [value for index, value in enumerate(values) if index not in sent]
 
+    def in_order(self, predicate: tf.Tensor) -> tf.Tensor:
+        """Returns the predicate for a `tf.cond` whose branches must send after the preceding collectives."""
+        if self._host is None:
+            return predicate
+        with self._host.after_earlier_collectives():
+            return tf.identity(predicate)
+
     def send(self, tensors: Sequence[Any], num_gradients: int) -> list[Any]:
         """Starts the early buckets; returns their handles, followed by the tensors that they do not hold."""
         if self._host is None:

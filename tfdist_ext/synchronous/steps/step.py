@@ -228,7 +228,7 @@ class _Step(DistributedStep):
                 else step_batches.rows_or_zeros(replica.has_rows, data)
             )
             return step_batches.listed(_mask_sparse(replica, run(batch, guarded=False)))
-        has_rows, replica.has_rows = replica.has_rows, None
+        has_rows, replica.has_rows = self._early.in_order(replica.has_rows), None
         try:
             with_rows = step_batches.in_this_name_scope(lambda: run(data, guarded=True))
             return step_batches.listed(
