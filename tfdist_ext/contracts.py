@@ -6,7 +6,7 @@ Strategies and datasets derive from these classes, and checkpoints ask for them:
 from __future__ import annotations
 
 import abc
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 
@@ -28,9 +28,11 @@ class SavableStrategy:
 
     Attributes:
         saved_ledger: What the update policy has counted, or None where there is none.
+        transfer_dtype: The dtype to which gradients are rounded for transfer, or None.
     """
 
     saved_ledger: Any = None
+    transfer_dtype: Any = None
 
     @property
     def process_group(self) -> Any:
@@ -100,6 +102,18 @@ class SourcedDataset:
     """
 
     source_datasets: Sequence[Any] = ()
+
+    @property
+    def input_layout(self) -> dict[str, Any]:
+        """The choices that determine which examples a saved position refers to."""
+        return {}
+
+    def restore_input_layout(self, layout: Mapping[str, Any], restores_iterator: bool) -> None:
+        """Adopts the `input_layout` of a checkpoint, on all workers together. Missing entries are False."""
+
+    def iterate_from(self, num_steps: int) -> Iterator[Any] | None:
+        """Opens the next pass at a step, on all workers together; returns None if replaying it is as fast."""
+        return None
 
 
 class BatchedDataset(SourcedDataset, abc.ABC):

@@ -34,6 +34,8 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             configured by `communication_options`). None selects "tensorflow" on GPUs and "ring" otherwise.
         compression: `tfdist_ext.TopK` sends the largest entries of each gradient and carries the rest over to later
             steps, which changes the results. Requires the ring, and has no effect with one task. None disables it.
+        transfer_dtype: "bfloat16" or "float16" rounds gradients for transfer and adds them in float32, which changes
+            the results. Must be the same on all tasks. Requires the ring, and has no effect with one task.
         cluster_secret: String shared by all tasks that enables encryption and authentication. Required if any
             address is not loopback. Defaults to TFDIST_EXT_CLUSTER_SECRET.
         insecure: Whether to allow connections to other hosts without a secret. A secret in the environment is still
@@ -45,7 +47,8 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             detected immediately.
 
     Raises:
-        ValueError: An argument is invalid, or `compression` is combined with TensorFlow's collectives.
+        ValueError: An argument is invalid, or more than one of `compression`, `transfer_dtype` and TensorFlow's
+            collectives is requested.
         ClusterSpecError: TF_CONFIG describes no usable cluster.
         StartupTimeoutError: A task did not start in time.
         ConfigurationMismatchError: Two tasks differ in a setting that affects the result.
@@ -68,6 +71,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         *,
         all_reduce: str | None = None,
         compression: TopK | None = None,
+        transfer_dtype: str | None = None,
         cluster_secret: str | None = None,
         insecure: bool = False,
         on_mismatch: str = "error",
@@ -83,7 +87,10 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         if start_timeout_seconds is None:
             start_timeout_seconds = environment.start_timeout_seconds(default=120.0)
         _check_compression(compression, all_reduce, communication_options)
-        if compression is not None:
+        self.transfer_dtype = _checked_transfer_dtype(
+            transfer_dtype, compression, all_reduce, communication_options
+        )
+        if compression is not None or transfer_dtype is not None:
             all_reduce = "ring"
         uses_tensorflow = (
             tensorflow_collectives.are_wanted(all_reduce, communication_options) and cluster.world_size > 1
@@ -109,7 +116,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         kind = (
             tensorflow_collectives.TensorFlowCollectivesExtended if uses_tensorflow else MultiWorkerExtended
         )
-        extended = kind(self, cluster, communication_options, join, compression)
+        extended = kind(self, cluster, communication_options, join, compression, self.transfer_dtype)
         tf.distribute.Strategy.__init__(self, extended)
         if cluster_resolver is None:
             self.note_that_it_was_made_alone()
@@ -148,6 +155,27 @@ def _check_compression(compression, all_reduce, options) -> None:
             "Argument `compression` needs the ring: TensorFlow's collectives sum whole tensors. Try "
             '`all_reduce="ring"`.'
         )
+
+
+def _checked_transfer_dtype(
+    name: str | None, compression: TopK | None, all_reduce: str | None, options: compat.CommunicationOptions
+) -> tf.DType | None:
+    if name is None:
+        return None
+    if name not in ("bfloat16", "float16"):
+        raise ValueError(
+            f'Argument `transfer_dtype` must be "bfloat16", "float16" or None; received {name!r}.'
+        )
+    if compression is not None:
+        raise ValueError("Arguments `transfer_dtype` and `compression` cannot be combined. Pass one of them.")
+    if all_reduce not in (None, "ring") or (
+        all_reduce is None and tensorflow_collectives.asks_for_nccl(options)
+    ):
+        raise ValueError(
+            "Argument `transfer_dtype` requires the ring all-reduce, which adds 16-bit values in float32. Pass "
+            '`all_reduce="ring"`.'
+        )
+    return tf.as_dtype(name)
 
 
 def _checked_options(options):

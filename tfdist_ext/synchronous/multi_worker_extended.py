@@ -14,6 +14,7 @@ from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat, errors
 from tfdist_ext.collectives.cross_device import RingAllReduce
 from tfdist_ext.collectives.host_ops import HostCollectives
+from tfdist_ext.collectives.rounded_sums import RoundedSums
 from tfdist_ext.synchronous import texts
 from tfdist_ext.synchronous.compressed_sums import CompressedSums
 from tfdist_ext.synchronous.consistency import values as variable_values
@@ -33,7 +34,9 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
     runtime and coordination service are not started, so that a dead peer is a Python exception and not an abort.
     """
 
-    def __init__(self, container_strategy, cluster, communication_options, join, compression=None):
+    def __init__(
+        self, container_strategy, cluster, communication_options, join, compression=None, transfer_dtype=None
+    ):
         # Not CollectiveAllReduceExtended.__init__: it would start TensorFlow's server.
         tf.distribute.StrategyExtended.__init__(self, container_strategy)
         self._communication_options = communication_options
@@ -56,6 +59,9 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         self._compressed = None
         if compression is not None and self._host is not None:
             self._compressed = CompressedSums(compression, self._host, self._ring, self._make_residual)
+        self._rounded = None
+        if transfer_dtype is not None and self._host is not None:
+            self._rounded = RoundedSums(self._host, transfer_dtype)
 
     def _initialize_devices(self, cluster):
         """Sets what TensorFlow's `_initialize_local` would, without its collective keys and servers."""
@@ -152,9 +158,12 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
 
     def sum_step(self, per_replica, name, variables=(), loss_scale=lambda: None):
         """See `SynchronousExtended.sum_step`."""
-        if self._compressed is None or not variables:
+        if variables and self._rounded is not None:
+            sums = self._rounded.sum_step(per_replica, name, len(variables))
+        elif variables and self._compressed is not None:
+            sums = self._compressed.sum_step(per_replica, name, variables, loss_scale())
+        else:
             return super().sum_step(per_replica, name, variables, loss_scale)
-        sums = self._compressed.sum_step(per_replica, name, variables, loss_scale())
         return [copies(total, self.worker_devices) for total in sums]
 
     def _make_residual(self, value, name):

@@ -163,7 +163,7 @@ class _ModelPair:
                 )
         self._workers = workers
         self._rtol = comparison.default_tolerance(self._single.compute_dtypes()) if rtol is None else rtol
-        rounds_values = isinstance(strategy, ParameterServerStrategy) and strategy.transfer_dtype is not None
+        rounds_values = savable(strategy).transfer_dtype is not None
         # A worker's own arrays are the residuals of gradient compression.
         self._is_lossy = rounds_values or bool(savable(strategy).own_arrays)
 
