@@ -41,6 +41,12 @@ py_library(
 )
 
 py_library(
+    name = "step_analysis",
+    srcs = glob(["tfdist_ext/step_analysis/**/*.py"]),
+    deps = [":compat"],
+)
+
+py_library(
     name = "data",
     srcs = glob(["tfdist_ext/data/**/*.py"]),
     data = glob([
@@ -50,6 +56,7 @@ py_library(
     deps = [
         ":base",
         ":compat",
+        ":step_analysis",
     ],
 )
 
@@ -60,12 +67,6 @@ py_library(
         ":base",
         ":compat",
     ],
-)
-
-py_library(
-    name = "step_analysis",
-    srcs = glob(["tfdist_ext/step_analysis/**/*.py"]),
-    deps = [":compat"],
 )
 
 py_library(
@@ -95,6 +96,7 @@ py_library(
         ":base",
         ":cluster",
         ":compat",
+        ":data",
     ],
 )
 

@@ -46,7 +46,7 @@ _POSITIONAL = {
     "_TakeDataset": lambda source, stage: source.take(stage._count),
     "_SkipDataset": lambda source, stage: source.skip(stage._count),
     "_ShardDataset": lambda source, stage: source.shard(stage._num_shards, stage._index),
-    "_PrefetchDataset": lambda source, stage: source.prefetch(stage._buffer_size),
+    "_PrefetchDataset": lambda source, stage: source.prefetch(int(stage._buffer_size)),
     "_OptionsDataset": lambda source, stage: source.with_options(stage.options()),
     "_AssertCardinalityDataset": lambda source, stage: source.apply(
         tf.data.experimental.assert_cardinality(stage._expected_cardinality)
@@ -122,7 +122,9 @@ def copy_operations(operations: Iterable[tf.Operation], tensors: dict[str, tf.Te
                 if not graph._is_function(name):
                     graph._add_function_recursive(operation.graph._get_function(name))
         attributes = operation.node_def.attr
-        with graph.control_dependencies([copies[c.name] for c in operation.control_inputs if c.name in copies]):
+        with graph.control_dependencies(
+            [copies[c.name] for c in operation.control_inputs if c.name in copies]
+        ):
             copy = copies[operation.name] = graph._create_op_internal(
                 operation.type,
                 [tensors[tensor.name] for tensor in operation.inputs],

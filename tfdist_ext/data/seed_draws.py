@@ -29,15 +29,17 @@ class SeedDraws:
     Args:
         graph: The GraphDef.
         is_read: False to count the draws of a pass that is opened but never read.
+        sees_no_ops: False to count like release 0.1.0, which overlooked steps that TensorFlow removes.
 
     Attributes:
         kept: Names of the nodes whose elements a cache keeps.
         unknown: Type of a step because of which nobody knows how often a shuffle draws; or None.
     """
 
-    def __init__(self, graph, is_read: bool = True):
+    def __init__(self, graph, is_read: bool = True, sees_no_ops: bool = True):
+        self._sees_no_ops = sees_no_ops
         self._nodes = {node.name: node for node in graph.node}
-        self._identities = {one.signature.name for one in graph.library.function if _is_identity(one)}
+        self._identities = {one.signature.name for one in graph.library.function if is_identity(one)}
         self._draws: dict[str, int] = {}
         self.kept: set[str] = set()
         self.unknown: str | None = None
@@ -94,7 +96,7 @@ class SeedDraws:
             )
         else:
             is_no_op = node.op in _MAPS and node.attr["f"].func.name in self._identities
-        return self._without_no_ops(node.input[0]) if is_no_op else name
+        return self._without_no_ops(node.input[0]) if is_no_op and self._sees_no_ops else name
 
     def _node(self, name: str):
         return self._nodes[name.partition(":")[0]]
@@ -115,7 +117,7 @@ class SeedDraws:
         return node.op in GENERATOR_INPUTS or any(self._draws_below(source) for source in self._sources(node))
 
 
-def _is_identity(function: Any) -> bool:
+def is_identity(function: Any) -> bool:
     """Returns whether a FunctionDef returns its arguments unchanged."""
     sources = {f"{node.name}:output:0": node.input[0] for node in function.node_def if node.op == "Identity"}
     returned = []

@@ -8,6 +8,8 @@ in the graph share, as they shared the original one.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
+from typing import Any
 
 import tensorflow as tf
 
@@ -53,13 +55,20 @@ class SeededGraph:
             node.op in GENERATOR_INPUTS or compat.has_no_seed(node, constants) for node in self._graph.node
         )
 
-    def open(self, number: int, element_spec, num_unread: int = 0) -> tf.data.Dataset:
+    def use_legacy_order(self) -> None:
+        """Orders later passes as release 0.1.0 did on parameter servers: as if all earlier ones had been read."""
+        self._draws = self._unread_draws = SeedDraws(self._graph, sees_no_ops=False)
+
+    def open(
+        self, number: int, element_spec, num_unread: int = 0, edit: Callable[[Any], None] | None = None
+    ) -> tf.data.Dataset:
         """Makes the dataset, on the device in force, such that it is read first in the order of a pass.
 
         Args:
             number: Number of passes that were opened before.
             element_spec: Structure of specs of an element.
             num_unread: How many of the earlier passes were never read.
+            edit: Changes the GraphDef of this pass in place.
         """
         graph = tf.compat.v1.GraphDef()
         graph.CopyFrom(self._graph)
@@ -88,6 +97,8 @@ class SeededGraph:
                 generators[original.name].skip(skipped)
                 _give_generator(graph, node, generators[original.name])
         self._seed_functions(graph, number)
+        if edit is not None:
+            edit(graph)
         variant = compat.dataset_from_graph(graph.SerializeToString())
         dataset = compat.VariantDataset(variant, element_spec)
         # They must live until the last iterator is open.

@@ -15,6 +15,7 @@ from absl import logging
 
 from tfdist_ext import compat, events
 from tfdist_ext.cluster import environment
+from tfdist_ext.data.replicas import sharding_policy
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
 from tfdist_ext.keras_seams import batching, building, loops, patches, row_states
 from tfdist_ext.synchronous import agreement, process_groups, saving
@@ -115,7 +116,8 @@ class SynchronousHooks:
         """See `KerasHooks`."""
         self._loops.append((loop, model))
         try:
-            with self.strategy.translating_failures(), _whole_metrics(model):
+            order = sharding_policy.keeping_order(loop == "predict")
+            with self.strategy.translating_failures(), _whole_metrics(model), order:
                 yield
         finally:
             self._loops.pop()

@@ -27,7 +27,8 @@ from tfdist_ext.checkpoint.state.pass_order import (
     skipping,
     why_replay_is_needed,
 )
-from tfdist_ext.contracts import CountedDataset, ResumablePass
+from tfdist_ext.contracts import CountedDataset, ResumablePass, SourcedDataset
+from tfdist_ext.data.preprocessing.skipping import Progress, skip_ahead
 
 REPLAY, ITERATOR = "replay", "iterator"
 
@@ -77,6 +78,8 @@ class InputPosition:
         self._at_first_opening: dict[str, Any] | None = None
         # Of each pass that was opened: batches that were asked for, the end of the data counted as one.
         self._asked: list[int] = []
+        self._layout: dict[str, Any] | None = None
+        self._restored_layout: tuple[dict[str, Any], bool] | None = None
         self._follow(dataset)
 
     # --- transformations of the dataset ----------------------------------------------------------------------------
@@ -123,6 +126,7 @@ class InputPosition:
             "how": self.how,
             "num_opened": self.num_opened,
             "num_batches": self.num_batches,
+            "layout": self._layout,
             "asked": list(self._asked),
             "leases": self._iterator.leases_state() if of_workers else None,
             "variables_at_first_opening": self._at_first_opening or {},
@@ -154,6 +158,10 @@ class InputPosition:
             restore_iterator: Gives an iterator the state that was saved with `state`, under "iterator".
         """
         self._resume = state, within, restore_iterator
+        # Release 0.1.0 saved no layout. Batches without leases were read in the order of one device.
+        is_in_order = within and state["num_batches"] and state["leases"] is None
+        self._layout = state.get("layout", {"legacy_order": not is_in_order})
+        self._restored_layout = None if self._layout is None else (self._layout, state["how"] == ITERATOR)
 
     @property
     def is_to_resume_within(self) -> bool:
@@ -178,6 +186,7 @@ class InputPosition:
             self.on_first_pass()
             self.on_first_pass = None
         self._note_local_reads()
+        self._adopt_layout(dataset)
         if self._resume is not None:
             state, within, restore_iterator = self._resume
             self._resume = None
@@ -205,6 +214,39 @@ class InputPosition:
         self._iterator = iter(dataset)
         return self._iterator
 
+    def _adopt_layout(self, dataset: object) -> None:
+        """Divides the input as the restored run did, in this and all later passes."""
+        saved, self._layout = self._layout or {}, {}
+        if isinstance(dataset, SourcedDataset):
+            if self._restored_layout is not None:
+                dataset.restore_input_layout(*self._restored_layout)
+            self._layout = dataset.input_layout
+        if self.is_to_resume_within and saved.get("file_shards", 0) not in (
+            0,
+            self._layout.get("file_shards"),
+        ):
+            logging.warning(
+                "The checkpoint was saved with the input files sharded over %d workers, which this run does not "
+                "match. The rest of this pass may repeat or skip examples. Train with auto_shard_policy=DATA to "
+                "resume exactly on any number of workers.",
+                saved["file_shards"],
+            )
+
+    def _open_at(self, dataset: Any, num_batches: int) -> tuple[Any, int]:
+        """Opens a pass, and returns its iterator and how many of the first batches it has skipped.
+
+        The last batch is left to be read, because skipping is lazy and later passes depend on its effects.
+        """
+        iterator = None
+        # An iterator that is saved must have the structure of the one that will be restored.
+        if num_batches > 1 and self.how == REPLAY:
+            if isinstance(dataset, SourcedDataset):
+                iterator = dataset.iterate_from(num_batches - 1)
+            elif isinstance(dataset, tf.data.Dataset):
+                rest = skip_ahead(dataset, num_batches - 1)
+                iterator = None if rest is None else iter(rest)
+        return (iter(dataset), 0) if iterator is None else (iterator, num_batches - 1)
+
     def _skip_passes(self, dataset, state: dict[str, Any], until: int) -> None:
         """Opens passes that were read before, and reads of them what the order of later ones depends on."""
         how, step = skipping(self.pipeline)
@@ -217,15 +259,16 @@ class InputPosition:
                 step,
             )
         while self.num_opened < until:
-            # A dataset that reshuffles draws the order of a pass when it is opened.
-            iterator = iter(dataset)
             number = asked[self.num_opened] if self.num_opened < len(asked) else 0
             wanted = {Skipping.OPENED: 0, Skipping.BEGUN: min(1, number), Skipping.READ: number}[how]
+            # A dataset that reshuffles draws the order of a pass when it is opened.
+            iterator, skipped = self._open_at(dataset, wanted)
             if isinstance(iterator, ResumablePass):
                 iterator.replay_local_reads(wanted)  # Workers open each pass anew, by its number.
             else:
-                for _ in itertools.islice(iterator, wanted):
-                    pass
+                progress = Progress(wanted)
+                for done, _ in enumerate(itertools.islice(iterator, wanted - skipped), skipped):
+                    progress.report(done)
             self._asked.append(number)
             self.num_opened += 1
 
@@ -268,8 +311,12 @@ class InputPosition:
         self.num_opened, self.num_batches = state["num_opened"], state["num_batches"]
         self._index_of_iterator = len(self._asked)
         self._asked.append(self.num_batches)
-        self._iterator = iterator = iter(dataset)
         leases = state["leases"]
+        num_read = (
+            self.num_batches if leases is None else sum(shard["position"] for shard in leases["shards"])
+        )
+        iterator, skipped = self._open_at(dataset, 0 if saved_iterator else num_read)
+        self._iterator = iterator
         if isinstance(iterator, ResumablePass):
             if leases is None:
                 iterator.go_to_batch(self.num_batches)
@@ -280,7 +327,9 @@ class InputPosition:
         else:
             if leases is not None:
                 self.num_batches = _num_read_in_order(leases)
-            for _ in range(self.num_batches):
+            progress = Progress(self.num_batches)
+            for done in range(skipped, self.num_batches):
+                progress.report(done)
                 next(iterator)
         return iterator
 

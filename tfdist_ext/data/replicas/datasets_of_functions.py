@@ -6,6 +6,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
+from tfdist_ext.data.preprocessing import skipping
 from tfdist_ext.data.replicas import input_agreement, sharding_policy
 from tfdist_ext.data.replicas.distributed_dataset import (
     DistributedDataset,
@@ -54,17 +55,21 @@ def from_function(dataset_fn, strategy) -> DistributedDataset:
     def single(*batch):
         return _rows_counted([unwrapped(batch, dataset.element_spec)], extended)
 
-    def open_pass(_):
+    def divide(source: tf.data.Dataset) -> tf.data.Dataset:
         if num_local == 1:
-            return dataset.map(single)
-        return dataset.window(num_local).map(group_elements)
+            return source.map(single)
+        return source.window(num_local).map(group_elements)
+
+    def open_at(num_steps: int) -> tf.data.Dataset | None:
+        rest = skipping.skip_ahead(dataset, num_steps * num_local)
+        return None if rest is None else divide(rest)
 
     cardinality = int(dataset.cardinality())
     if cardinality >= 0:
         cardinality = (
             -(-cardinality // num_local) if extended.num_workers == 1 else tf.data.UNKNOWN_CARDINALITY
         )
-    opening = OpenLocal(open_pass, exchanges=extended.num_workers > 1)
+    opening = OpenLocal(lambda _: divide(dataset), exchanges=extended.num_workers > 1, open_at=open_at)
     return DistributedDataset(strategy, opening, sharding, spec, cardinality)
 
 

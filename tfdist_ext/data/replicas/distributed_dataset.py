@@ -8,8 +8,10 @@ that has run out goes on with empty sub-batches until the last one ends.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import numpy as np
 import tensorflow as tf
@@ -18,7 +20,8 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.contracts import BatchedDataset
 from tfdist_ext.data import batches, seeding
-from tfdist_ext.data.replicas import sharding_policy
+from tfdist_ext.data.preprocessing import batch_maps, deferral, skipping
+from tfdist_ext.data.replicas import early_split, file_lists, sharding_policy
 from tfdist_ext.data.replicas.distributed_iterator import DistributedIterator
 from tfdist_ext.data.replicas.exchanging_pipeline import (
     ExchangingPipeline,
@@ -38,11 +41,16 @@ class OpenLocal:
         open_pass: Function of the pass number that returns the local pipeline.
         same_each_pass: True where the pipeline of the first pass serves all later ones.
         exchanges: True where workers must tell each other batch by batch who still has data.
+        open_at: Function of a number of steps that returns the local pipeline without these
+            steps, or None if that saves no preprocessing.
+        splits_early: Whether batches are split before they are preprocessed.
     """
 
     open_pass: Callable
     same_each_pass: bool = True
     exchanges: bool = True
+    open_at: Callable[[int], tf.data.Dataset | None] = lambda num_steps: None
+    splits_early: bool = False
 
     def __call__(self, number: int):
         """Returns the local pipeline of a pass."""
@@ -71,6 +79,7 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         self._passes = itertools.count()
         self._local = None
         self._pipelines: list[ExchangingPipeline] = []
+        self._resumed: ExchangingPipeline | None = None
         self.sharding = sharding
         self.batches_a_pass: float | None = batches_a_pass
 
@@ -100,6 +109,51 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
     def length_varies(self) -> bool:
         """Whether the number of steps depends on how the input is divided, which can change with each pass."""
         return self._strategy.num_replicas_in_sync > 1 and not self.sharding.by_rows
+
+    @property
+    def input_layout(self) -> dict[str, Any]:
+        """See `SourcedDataset`."""
+        splits_early = self._plain is None and self._open_local.splits_early
+        file_shards = self._strategy.extended.num_workers if self.sharding.policy == "FILE" else 0
+        return {
+            "file_shards": file_shards,
+            "slices_file_list": self.sharding.slices_file_list,
+            "splits_early": splits_early,
+        }
+
+    def restore_input_layout(self, layout: Mapping[str, Any], restores_iterator: bool) -> None:
+        """See `SourcedDataset`."""
+        may_slice = layout.get("slices_file_list", False)
+        # An early split yields the same examples, but its iterator has another state.
+        may_split = layout.get("splits_early", False) or not restores_iterator
+        own = self.input_layout
+        if (own["slices_file_list"] and not may_slice) or (own["splits_early"] and not may_split):
+            other = from_global_dataset(self.source_datasets[0], self._strategy, may_slice, may_split)
+            self.sharding, self._open_local, self._cardinality = (
+                other.sharding,
+                other._open_local,
+                other.cardinality,
+            )
+            self._local, self._pipelines = None, []
+
+    def iterate_from(self, num_steps: int) -> Any:
+        """See `SourcedDataset`."""
+        if self._plain is not None:
+            rest = skipping.skip_ahead(self._plain, num_steps)
+            return None if rest is None else iter(rest)
+        extended = self._strategy.extended
+        local = self._open_local.open_at(num_steps) if self._open_local.same_each_pass else None
+        answers = [b"" if local is None else b"skips"]
+        if extended.num_workers > 1 and self._open_local.exchanges:
+            answers = extended.process_group.all_gather_bytes(answers[0], name="input/skip")
+        if not all(answers):
+            return None
+        if self._open_local.exchanges:
+            self._resumed = ExchangingPipeline(endless(local, extended), extended)
+            return self._resumed.open(self._strategy.next_input_number(), self._wrap)
+        iterator = self._wrap(iter(prefetched(local)))
+        iterator.close_when_garbage()
+        return iterator
 
     def __iter__(self):
         if not tf.executing_eagerly():
@@ -177,7 +231,9 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         return self._pipelines[-1]
 
 
-def from_global_dataset(dataset, strategy) -> DistributedDataset:
+def from_global_dataset(
+    dataset, strategy, may_slice_file_list: bool = True, may_split_early: bool = True
+) -> DistributedDataset:
     """Distributes a dataset of global batches.
 
     Runs on: every worker, with the same dataset.
@@ -186,6 +242,8 @@ def from_global_dataset(dataset, strategy) -> DistributedDataset:
         dataset: `tf.data.Dataset` batched to the global batch size. Its option
             `experimental_distribute.auto_shard_policy` chooses how rows are divided (see `sharding_policy`).
         strategy: The strategy.
+        may_slice_file_list: See `sharding_policy.decide`.
+        may_split_early: False to preprocess whole batches on every worker.
 
     Returns:
         A `DistributedDataset`.
@@ -197,20 +255,30 @@ def from_global_dataset(dataset, strategy) -> DistributedDataset:
         raise ValueError(f"Argument `dataset` must be a tf.data.Dataset; received {type(dataset).__name__}.")
     extended = strategy.extended
     require_batched(dataset)
-    sharding, local = sharding_policy.decide(dataset, extended)
+    sharding, local = sharding_policy.decide(dataset, extended, may_slice_file_list)
     cardinality = int(dataset.cardinality())
     num_replicas = strategy.num_replicas_in_sync
     if num_replicas == 1:
         return DistributedDataset(strategy, None, sharding, dataset.element_spec, cardinality, plain=dataset)
+    early = None
+    if sharding.policy == "DATA" and may_split_early:
+        early = early_split.plan(dataset, extended.process_group)
     if sharding.by_rows:
         replica_ids, total = extended.local_replica_ids, num_replicas
-        reopen, same_each_pass = seeding.agreed_order(local, extended)
+        reopen, same_each_pass = seeding.agreed_order(local if early is None else early.source, extended)
+        if same_each_pass:
+            reopen = functools.cache(reopen)  # A resumed pass shares the seed generators of the others.
     else:
         replica_ids, total = tuple(range(len(extended.local_replica_ids))), len(extended.local_replica_ids)
         local = sharding_policy.split_batches(local, extended.num_workers)
         cardinality = tf.data.UNKNOWN_CARDINALITY
         reopen, same_each_pass = (lambda _: local), True
     known = batches.static_num_rows(local.element_spec)
+    # Endless input in equal batches keeps its static shape, and no worker runs out.
+    is_steady = sharding.slices_file_list and file_lists.has_equal_steps(dataset, num_replicas)
+    if is_steady:
+        known = (batches.static_num_rows(dataset.element_spec) or 0) // extended.num_workers
+        cardinality = tf.data.INFINITE_CARDINALITY
     if sharding.by_rows and _may_mix_batch_sizes(dataset):
         known = None
         logging.warning(
@@ -223,7 +291,9 @@ def from_global_dataset(dataset, strategy) -> DistributedDataset:
     def split(*batch):
         batch = unwrapped(batch, local.element_spec)
         parts, counts = batches.split_over_replicas(batch, replica_ids, total, known)
-        if total != num_replicas:
+        if is_steady:
+            counts = tf.tile(counts, [extended.num_workers])
+        elif total != num_replicas:
             counts = tf.tensor_scatter_nd_update(
                 tf.zeros([num_replicas], tf.int64), [[s] for s in extended.local_replica_ids], counts
             )
@@ -232,16 +302,42 @@ def from_global_dataset(dataset, strategy) -> DistributedDataset:
         )
         return parts, tf.concat([counts, [seen]], axis=0)
 
-    def open_local(index):
+    def divide(source: tf.data.Dataset) -> tf.data.Dataset:
+        if early is not None:
+            return early_split.local_pipeline(early, source, replica_ids, total)
         if not allows_read_ahead(dataset):
-            return reopen(index).map(split)
-        return reopen(index).map(split, num_parallel_calls=tf.data.AUTOTUNE, deterministic=True)
+            return source.map(split)
+        return source.map(split, num_parallel_calls=tf.data.AUTOTUNE, deterministic=True)
+
+    def open_at(num_steps: int) -> tf.data.Dataset | None:
+        if early is not None:
+            rest = skipping.skip(reopen(0), num_steps)
+        elif sharding.by_rows:
+            rest = skipping.skip_ahead(reopen(0), num_steps)
+        else:
+            rest = _own_batches_from(num_steps, dataset, sharding, extended)
+        return None if rest is None else divide(rest)
 
     spec = batches.with_unknown_rows(local.element_spec)
-    exchanges = not (sharding.by_rows and _all_know_the_end(cardinality, extended))
-    opening = OpenLocal(open_local, same_each_pass, exchanges)
+    exchanges = not is_steady and not (sharding.by_rows and _all_know_the_end(cardinality, extended))
+    opening = OpenLocal(
+        lambda index: divide(reopen(index)), same_each_pass, exchanges, open_at, early is not None
+    )
     repeats = compat.batches_before_repeat(dataset)
     return DistributedDataset(strategy, opening, sharding, spec, cardinality, batches_a_pass=repeats)
+
+
+def _own_batches_from(
+    num_steps: int, dataset: tf.data.Dataset, sharding: sharding_policy.Sharding, extended: Any
+) -> tf.data.Dataset | None:
+    """Returns a worker's batches under FILE or OFF from a step on, or None if they must be replayed."""
+    deferred = deferral.defer(dataset)
+    if not deferred.has_work or early_split.why_whole_batches(deferred):
+        return None
+    if any(one.draws for one in deferred.functions()) or any(map(batch_maps.needs_full_size, deferred.maps)):
+        return None
+    raw = sharding_policy.shard_like(sharding, deferred.source, extended)
+    return deferred.finish(skipping.skip(sharding_policy.split_batches(raw, extended.num_workers), num_steps))
 
 
 def _may_mix_batch_sizes(dataset: tf.data.Dataset) -> bool:

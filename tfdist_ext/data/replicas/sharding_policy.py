@@ -8,15 +8,19 @@ there are enough of them, and every step does with the rows of some files what i
 
 from __future__ import annotations
 
+import contextlib
+import contextvars
 import dataclasses
 import json
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
-from tfdist_ext.data.replicas import input_agreement
+from tfdist_ext.data.replicas import file_lists, input_agreement
 
 _FILE_READERS = ("TFRecordDataset", "TextLineDataset", "FixedLengthRecordDataset", "ParquetDataset")
 # Steps that give the same rows, in whatever order, when each worker does them on files of its own.
@@ -30,6 +34,17 @@ _DIVISIBLE = frozenset(
     )
 )  # fmt: skip
 _POLICIES = tf.data.experimental.AutoShardPolicy
+_keeps_order = contextvars.ContextVar("keeps_order", default=False)
+
+
+@contextlib.contextmanager
+def keeping_order(is_required: bool) -> Iterator[None]:
+    """Makes AUTO choose DATA if `is_required`, for results that are matched to their inputs by position."""
+    token = _keeps_order.set(is_required)
+    try:
+        yield
+    finally:
+        _keeps_order.reset(token)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -39,10 +54,12 @@ class Sharding:
     Attributes:
         policy: "DATA", "FILE", "OFF", "FUNCTION" or "NONE" (one worker).
         reason: One sentence.
+        slices_file_list: Whether FILE is implemented by `file_lists`.
     """
 
     policy: str
     reason: str
+    slices_file_list: bool = False
 
     @property
     def by_rows(self) -> bool:
@@ -50,7 +67,7 @@ class Sharding:
         return self.policy in ("DATA", "NONE")
 
 
-def decide(dataset, extended) -> tuple[Sharding, tf.data.Dataset]:
+def decide(dataset, extended, may_slice_file_list: bool = True) -> tuple[Sharding, tf.data.Dataset]:
     """Chooses the policy together with the other workers.
 
     Runs on: every worker.
@@ -58,6 +75,7 @@ def decide(dataset, extended) -> tuple[Sharding, tf.data.Dataset]:
     Args:
         dataset: Dataset of global batches.
         extended: Extended object of the strategy.
+        may_slice_file_list: False to continue a run that did not use `file_lists`.
 
     Returns:
         The decision, and the dataset that this worker reads.
@@ -68,31 +86,50 @@ def decide(dataset, extended) -> tuple[Sharding, tf.data.Dataset]:
     """
     if extended.num_workers == 1:
         return Sharding("NONE", "there is one worker"), dataset
-    sharding, local = _choose(dataset, extended)
+    sharding, local = _choose(dataset, extended, may_slice_file_list)
     input_agreement.check_tables(dataset, extended.process_group)
     if sharding.policy != "OFF":
-        readers = _file_sources(dataset)[0] if sharding.policy == "FILE" else []
+        readers = _file_sources(dataset, file_lists.opens_files)[0] if sharding.policy == "FILE" else []
         input_agreement.check_global_files(dataset, readers, extended.process_group)
     return sharding, local
 
 
-def _choose(dataset, extended) -> tuple[Sharding, tf.data.Dataset]:
+def shard_like(sharding: Sharding, dataset: tf.data.Dataset, extended: Any) -> tf.data.Dataset:
+    """Applies a decision to another pipeline over the same source."""
+    if sharding.policy != "FILE":
+        return dataset
+    if not sharding.slices_file_list:
+        return _sharded(dataset, extended)
+    (reader,), _ = _file_sources(dataset, file_lists.opens_files)
+    names = file_lists.names_of(reader)
+    assert names is not None
+    return file_lists.shard(dataset, names, extended.num_workers, extended.worker_index)
+
+
+def _choose(dataset, extended, may_slice_file_list: bool) -> tuple[Sharding, tf.data.Dataset]:
     policy = dataset.options().experimental_distribute.auto_shard_policy
     if policy == _POLICIES.OFF:
         return Sharding("OFF", "the dataset's auto_shard_policy is OFF: every worker reads all rows"), dataset
     if policy == _POLICIES.DATA or policy == _POLICIES.HINT:
         return Sharding("DATA", f"the dataset's auto_shard_policy is {policy.name}"), dataset
+    if policy == _POLICIES.AUTO and _keeps_order.get():
+        return Sharding("DATA", "predictions are returned in the order of the dataset"), dataset
     sharded, problem = _shard_by_file(dataset, extended, policy)
     problem = _first_problem(problem, extended)
     if problem is None:
         return Sharding("FILE", f"the source is files ({policy.name})"), sharded
+    if may_slice_file_list or policy == _POLICIES.FILE:
+        sharded, problem = _slice_file_list(dataset, extended, policy)
+        problem = _first_problem(problem, extended)
+        if problem is None:
+            return Sharding("FILE", f"the source is files ({policy.name})", slices_file_list=True), sharded
     if policy == _POLICIES.FILE:
         raise ValueError(
             f"auto_shard_policy=FILE cannot divide this dataset over {extended.num_workers} workers: {problem}. "
             "Provide at least one file per worker and avoid transformations that need the whole dataset, or set "
             "auto_shard_policy to DATA."
         )
-    if _file_sources(dataset)[0]:
+    if _file_sources(dataset, file_lists.opens_files)[0]:
         logging.warning(
             "Input is sharded by example (DATA), not by file: %s. Only speed is affected: every worker reads all "
             "files. Set auto_shard_policy to DATA to accept this.",
@@ -118,6 +155,30 @@ def _shard_by_file(dataset, extended, policy):
         return sharded, None
     except (tf.errors.OpError, ValueError) as error:
         return None, str(getattr(error, "message", error)).split(". ")[0].strip().rstrip(".").split("\n")[0]
+
+
+def _slice_file_list(dataset: tf.data.Dataset, extended: Any, policy: Any) -> tuple[Any, str | None]:
+    readers, steps = _file_sources(dataset, file_lists.opens_files)
+    if not readers:
+        return None, "the source is not files"
+    num_replicas = extended.num_workers * len(extended.local_replica_ids)
+    for step in steps:
+        has_no_remainder = file_lists.has_equal_steps(step, num_replicas)
+        if problem := _why_indivisible(step, _POLICIES.FILE if has_no_remainder else policy):
+            return None, problem
+        name = compat.dataset_type_name(step).removeprefix("_")
+        if name in ("CacheDataset", "AssertCardinalityDataset"):
+            return None, f"`{name}` refers to the examples of all files"
+    names = file_lists.names_of(readers[0])
+    if names is None:
+        return None, "the file names are not a constant list"
+    try:
+        sharded = file_lists.shard(dataset, names, extended.num_workers, extended.worker_index)
+        if policy == _POLICIES.FILE:
+            return sharded, None
+        return sharded, file_lists.why_inexact(dataset, names, extended.num_workers)
+    except (tf.errors.OpError, ValueError) as error:
+        return None, str(error).splitlines()[0]
 
 
 def _sharded(dataset, extended) -> tf.data.Dataset:
@@ -155,7 +216,7 @@ def _why_indivisible(step, policy) -> str | None:
     return None
 
 
-def _file_sources(dataset) -> tuple[list, list]:
+def _file_sources(dataset, is_other_reader: Callable[[Any], bool] = lambda _: False) -> tuple[list, list]:
     """Returns the datasets that open files, or whose functions do, and all steps that read from these."""
     sources, steps, pending, seen = [], [], [dataset], set()
     while pending:
@@ -164,10 +225,14 @@ def _file_sources(dataset) -> tuple[list, list]:
             continue
         seen.add(id(node))
         functions = compat.dataset_functions(node)
-        if any(reader in compat.dataset_type_name(node) for reader in _FILE_READERS) or any(
-            op.type.startswith(_FILE_READERS)
-            for function in functions
-            for op in function.graph.get_operations()
+        if (
+            is_other_reader(node)
+            or any(reader in compat.dataset_type_name(node) for reader in _FILE_READERS)
+            or any(
+                op.type.startswith(_FILE_READERS)
+                for function in functions
+                for op in function.graph.get_operations()
+            )
         ):
             sources.append(node)
         else:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 import tensorflow as tf
 
 from tfdist_ext.data.held_iterator import HeldIterator
+from tfdist_ext.data.preprocessing.skipping import Progress
 
 
 class ChiefFeed:
@@ -39,6 +40,7 @@ class ChiefFeed:
         """
         index = position * self._num_shards + shard
         with self._reading:
+            progress = Progress(index)
             while self._read <= index:
                 self.num_reads = self._read + 1
                 try:
@@ -51,6 +53,8 @@ class ChiefFeed:
                 at, of = divmod(self._read, self._num_shards)
                 if self._is_used is None or not self._is_used(of, at):
                     self._kept[self._read] = element
+                else:
+                    progress.report(self._read)
                 self._read += 1
             return self._kept[index]
 

@@ -52,10 +52,11 @@ class ShardReader:
     def _new(self, data: WorkerIterator, shard: int, position: int):
         source = data.dataset.sources[shard]
         with tf.device(self._device):
-            dataset = self._datasets.get(source)
+            is_reusable = source.is_the_same_in_each_pass and not (position and source.selects_early)
+            dataset = self._datasets.get(source) if is_reusable else None
             if dataset is None:
                 num_unread = data.pass_number // 2 if data.dataset.skips_odd_passes else 0
-                dataset = source.dataset(data.pass_number, num_unread)
-                if source.is_the_same_in_each_pass:
+                dataset = source.dataset(data.pass_number, num_unread, position)
+                if is_reusable:
                     self._datasets[source] = dataset
             return source.open(dataset, position)

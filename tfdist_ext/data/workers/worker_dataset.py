@@ -8,7 +8,9 @@ chief (Python functions, lookup tables) are read there, and their batches are se
 
 from __future__ import annotations
 
+import functools
 import itertools
+from collections.abc import Mapping
 from typing import Any
 
 import tensorflow as tf
@@ -17,6 +19,7 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.contracts import SourcedDataset
 from tfdist_ext.data import seeding, shuffle_races
+from tfdist_ext.data.workers import early_selection
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 
 _LARGEST_GRAPH_BYTES = 512 << 20
@@ -30,11 +33,20 @@ class GraphSource:
         order: Its `seeding.pass_order`, the same object for all shards.
         num_shards: Number of shards.
         shard: Which one this is, or None where each shard is `dataset` itself.
+        selects_early: Whether `order` holds the pipeline of `early_selection`.
     """
 
     fed_by_chief = False
 
-    def __init__(self, dataset: tf.data.Dataset, order, num_shards: int = 1, shard: int | None = None):
+    def __init__(
+        self,
+        dataset: tf.data.Dataset,
+        order,
+        num_shards: int = 1,
+        shard: int | None = None,
+        selects_early: bool = False,
+    ):
+        self.selects_early = selects_early
         self._spec = dataset.element_spec
         self._order = order
         self._num_shards, self._shard = num_shards, shard
@@ -45,15 +57,24 @@ class GraphSource:
         """True where what `dataset` returned for one pass serves all."""
         return not self._order.differs_by_pass
 
-    def dataset(self, pass_number: int, num_unread: int = 0) -> tf.data.Dataset:
-        """Makes the dataset of a pass on the device in force; `num_unread` earlier passes were only opened."""
-        return self._order.open(pass_number, self._spec, num_unread)
+    def dataset(self, pass_number: int, num_unread: int = 0, position: int = 0) -> tf.data.Dataset:
+        """Makes the dataset of a pass on the device in force; `num_unread` earlier passes were only opened.
+
+        If `selects_early`, the result can be opened at `position` only.
+        """
+        shards = (1, 0) if self._shard is None else (self._num_shards, self._shard)
+        edit = functools.partial(early_selection.select, *shards, position) if self.selects_early else None
+        return self._order.open(pass_number, self._spec, num_unread, edit)
+
+    def use_legacy_order(self) -> None:
+        """See `SeededGraph`."""
+        self._order.use_legacy_order()
 
     def open(self, dataset: tf.data.Dataset, position: int):
         """Returns an iterator whose next element is the shard's `position`-th batch."""
-        if self._shard is not None and self._num_shards > 1:
+        if self._shard is not None and self._num_shards > 1 and not self.selects_early:
             dataset = dataset.shard(self._num_shards, self._shard)
-        if position:
+        if position and not self.selects_early:
             dataset = dataset.skip(position)
         dataset = dataset.prefetch(2)
         if not self._autotunes:
@@ -104,6 +125,7 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         self._element_spec = element_spec
         self._passes = itertools.count()
         self._num_opened_here = 0
+        self._has_legacy_order = False
 
     @classmethod
     def from_dataset(cls, dataset, num_workers: int) -> WorkerDataset:
@@ -133,7 +155,10 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
             graph, reason = None, "the tf.data service gives each reader a different order"
         elif graph is not None and shuffle_races.has_race(dataset):
             graph, reason = None, shuffle_races.DESCRIPTION
-        order = None if graph is None else seeding.pass_order(graph)
+        early = (
+            None if graph is None else early_selection.graph_of(dataset, num_workers > 1 and not everything)
+        )
+        order = None if graph is None else seeding.pass_order(early or graph)
         if order is not None and order.unknown is not None:
             reason = (
                 f"the order of a later pass depends on how `{order.unknown}` reads a step that reshuffles"
@@ -142,7 +167,7 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
             logging.info("The chief reads this dataset and sends its batches to the workers: %s.", reason)
             return cls([dataset], dataset.element_spec, num_workers, lengths, infinite, reason, True)
         sources = [
-            GraphSource(dataset, order, num_workers, None if everything else index)
+            GraphSource(dataset, order, num_workers, None if everything else index, early is not None)
             for index in range(num_workers)
         ]
         return cls(
@@ -178,7 +203,10 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
                 )
                 sources = datasets
                 break
-            sources.append(GraphSource(dataset, seeding.pass_order(graph)))
+            early = early_selection.graph_of(dataset, is_shared=False)
+            sources.append(
+                GraphSource(dataset, seeding.pass_order(early or graph), selects_early=early is not None)
+            )
         lengths = [number if number >= 0 else None for number in numbers]
         infinite = any(number == tf.data.INFINITE_CARDINALITY for number in numbers)
         distributed = cls(sources, datasets[0].element_spec, num_workers, lengths, infinite, reason)
@@ -207,6 +235,18 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
             return tf.data.INFINITE_CARDINALITY
         return tf.data.UNKNOWN_CARDINALITY if self.num_batches is None else self.num_batches
 
+    @property
+    def input_layout(self) -> dict[str, Any]:
+        """See `SourcedDataset`."""
+        return {"legacy_order": self._has_legacy_order}
+
+    def restore_input_layout(self, layout: Mapping[str, Any], restores_iterator: bool) -> None:
+        """See `SourcedDataset`."""
+        if layout.get("legacy_order") and self.fed_by_chief is None:
+            self._has_legacy_order = True
+            for source in self.sources:
+                source.use_legacy_order()
+
     def __iter__(self):
         return WorkerIterator(self, next(self._passes))
 
@@ -233,7 +273,11 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
             return f"All operations run on chief:0, which sends the batches: {self.fed_by_chief}"
         lines = []
         sharded = self.sources[0]._shard is not None and self.num_shards > 1
-        own = ["ShardDataset", "PrefetchDataset"] if sharded else ["PrefetchDataset"]
+        own = (
+            ["ShardDataset", "PrefetchDataset"]
+            if sharded and not self.sources[0].selects_early
+            else ["PrefetchDataset"]
+        )
         lines.append(", ".join([*self.sources[0].operations(), *own]))
         for index in range(self.num_shards):
             lines.append(

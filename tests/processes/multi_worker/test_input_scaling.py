@@ -1,0 +1,144 @@
+"""Workers preprocess only their own examples, shard lists of files, and resume without repeating that work."""
+
+import itertools
+
+import keras
+import pytest
+import tensorflow as tf
+
+from tests.processes.multi_worker.agreement import logged, make_strategy
+from tests.processes.multi_worker.test_input import steps_of
+from tfdist_ext.checkpoint.state.input_position import InputPosition
+
+Dataset = tf.data.Dataset
+EXAMPLES = list(range(100, 148))
+
+
+@pytest.fixture
+def paths(tmp_path):
+    for index in range(4):
+        (tmp_path / f"{index}.csv").write_text("".join(f"{number}\n" for number in EXAMPLES[index::4]))
+    return sorted(map(str, tmp_path.glob("*.csv")))
+
+
+def pipeline(name, paths, calls):
+    def parse(text):
+        calls.append(int(text))
+        return int(text)
+
+    names = Dataset.list_files(paths, seed=3)
+    lines = {
+        "memory": lambda: Dataset.from_tensor_slices(list(map(str, EXAMPLES))).shuffle(48, seed=1),
+        "reader": lambda: tf.data.TextLineDataset(paths).shuffle(8, seed=1),
+        "interleave": lambda: names.interleave(tf.data.TextLineDataset, 2),
+        "csv": lambda: tf.data.experimental.CsvDataset(paths, [tf.string]),
+        "repeated": lambda: tf.data.TextLineDataset(paths).repeat(),
+        "uneven": lambda: tf.data.TextLineDataset(paths[:3]).repeat(),
+    }[name]()
+    numbers = lines.map(
+        lambda text: tf.reshape(tf.numpy_function(parse, [text], tf.int64, stateful=False), [])
+    )
+    return numbers.batch(4, drop_remainder=name in ("repeated", "uneven"))
+
+
+def read_and_resume(name, paths):
+    strategy, calls, later_calls = make_strategy(), [], []
+    first = InputPosition(strategy.experimental_distribute_dataset(pipeline(name, paths, calls)))
+    iterator = iter(first.dataset)
+    steps = steps_of(itertools.islice(iterator, 9), strategy)
+    state = first.state()
+    steps += steps_of(iterator, strategy)
+    second = InputPosition(strategy.experimental_distribute_dataset(pipeline(name, paths, later_calls)))
+    second.load(state, within=True)
+    assert steps_of(second.dataset, strategy) == steps[9:]
+    assert len(later_calls) == 8  # Three steps and the last consumed one, of two examples each.
+    result = first.plain.sharding.policy, list(calls)
+    assert steps_of(second.dataset, strategy) == steps_of(first.dataset, strategy)
+    return result
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["memory", "interleave", *(pytest.param(name, marks=pytest.mark.full) for name in ("reader", "csv"))],
+)
+def test_examples_are_preprocessed_once_and_not_again_on_resume(worker_pool, paths, name):
+    (policy, first), (_, second) = worker_pool.run(read_and_resume, name=name, paths=paths)
+    assert policy == ("DATA" if name == "memory" else "FILE")
+    assert sorted(first + second) == EXAMPLES
+
+
+def read_repeated(name, paths):
+    strategy = make_strategy()
+    distributed = strategy.experimental_distribute_dataset(pipeline(name, paths, []))
+    return distributed.sharding.policy, tf.nest.flatten(steps_of(itertools.islice(distributed, 12), strategy))
+
+
+def test_repeated_files_are_sharded_only_if_they_divide_evenly(worker_pool, paths):
+    (policy, first), (_, second) = worker_pool.run(read_repeated, name="repeated", paths=paths)
+    assert policy == "FILE" and sorted(first + second) == EXAMPLES
+    assert worker_pool.run(read_repeated, name="uneven", paths=paths)[0][0] == "DATA"
+
+
+def resume_without_layout(paths):
+    strategy = make_strategy()
+    plain = InputPosition(pipeline("interleave", paths, []))
+    list(plain.dataset)
+    iterator = iter(plain.dataset)
+    list(itertools.islice(iterator, 3))
+    state = plain.state()
+    del state["layout"]
+    start = 2 * strategy.extended.worker_index
+    for _ in range(2):  # A checkpoint of the resumed run keeps the policy too.
+        position = InputPosition(strategy.experimental_distribute_dataset(pipeline("interleave", paths, [])))
+        position.load(state, within=True)
+        expected = [[batch.numpy().tolist()[start : start + 2]] for batch in itertools.islice(iterator, 3)]
+        assert steps_of(itertools.islice(position.dataset, 3), strategy) == expected
+        state = position.state()
+
+
+def test_earlier_checkpoints_keep_sharding_by_example(worker_pool, paths):
+    worker_pool.run(resume_without_layout, paths=paths)
+
+
+def predict(paths):
+    with make_strategy().scope():
+        model = keras.Sequential([keras.Input((), dtype="int64"), keras.layers.Identity()])
+    return model.predict(pipeline("interleave", paths, []), verbose=0).tolist()
+
+
+def test_predictions_keep_the_order_of_the_files(worker_pool, paths):
+    expected = list(pipeline("interleave", paths, []).unbatch().as_numpy_iterator())
+    assert worker_pool.run(predict, paths=paths) == [expected] * 2
+
+
+def fit_on_different_data(differs_in):
+    strategy = make_strategy()
+    rank = strategy.extended.worker_index
+    seed, offset = (rank + 1, 0.0) if differs_in == "order" else (1, float(rank))
+    dataset = (
+        Dataset.range(16).shuffle(16, seed).map(lambda i: (tf.cast([i], tf.float32) + offset, 1.0)).batch(8)
+    )
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+        model.compile("sgd", "mse")
+    with pytest.raises(Exception, match="different (examples|data|batches)"):
+        model.fit(dataset, verbose=0, shuffle=False)
+
+
+@pytest.mark.parametrize("differs_in", ["order", pytest.param("function", marks=pytest.mark.full)])
+def test_different_data_is_still_detected(worker_pool, differs_in):
+    worker_pool.run(fit_on_different_data, differs_in=differs_in)
+
+
+def distribute_generator():
+    from tfdist_ext.data.preprocessing import deferral
+
+    deferral.report_obstacle.cache_clear()
+    dataset = Dataset.from_generator(lambda: [[1, 2]], output_signature=tf.TensorSpec([2], tf.int32))
+    with logged() as lines:
+        make_strategy().experimental_distribute_dataset(dataset.prefetch(1))
+    return "".join(lines)
+
+
+def test_python_loaders_are_reported_with_a_remedy(worker_pool):
+    assert "`PyDataset` loads the data in Python. Load it" in worker_pool.run(distribute_generator)[0]

@@ -1,0 +1,1 @@
+"""Separates preprocessing from the order of a pipeline, so that it runs only on the examples that are used."""

@@ -1,0 +1,105 @@
+"""Splits each global batch before it is preprocessed, so that a worker preprocesses only its own examples."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.data import batches, fingerprints
+from tfdist_ext.data.preprocessing import batch_maps, deferral
+from tfdist_ext.data.preprocessing.map_function import on_element
+from tfdist_ext.data.replicas.input_agreement import Workers
+
+
+def plan(dataset: tf.data.Dataset, group: Workers) -> deferral.Deferred | None:
+    """Returns the deferred pipeline if all workers can split it early, and logs what prevents that."""
+    deferred = deferral.defer(dataset, allows_unseeded=True)
+    obstacle = why_whole_batches(deferred) if deferred.has_work else None
+    own = _fingerprint(deferred) if deferred.has_work and obstacle is None else ""
+    # The per-step digest covers raw data. It stands for the preprocessed data only if the functions are equal.
+    if len(set(group.all_gather_bytes(own.encode(), name="input/preprocessing"))) > 1:
+        own, obstacle = (
+            "",
+            "the workers have different paths or constants in `map`. Use the same on all workers",
+        )
+    if deferral.is_expensive(dataset):
+        deferral.report_obstacle(deferred.obstacle or obstacle)
+    return deferred if own else None
+
+
+def why_whole_batches(deferred: deferral.Deferred) -> str | None:
+    """Returns why the pending work cannot run on a part of a batch, with the remedy, or None."""
+    if deferred.join is None or not deferred.is_batched:
+        return f"`map` reads elements that are already batches. Map single examples, or {deferral.OWN_INPUT}"
+    is_padded = bool(deferred.inputs) and "Padded" in compat.dataset_type_name(deferred.join)
+    for spec in tf.nest.flatten(deferred.join.element_spec):
+        if not isinstance(spec, (tf.TensorSpec, tf.RaggedTensorSpec, tf.SparseTensorSpec)):
+            return "`batch` has a component that is not a tensor. Remove it"
+        if (is_padded or isinstance(spec, tf.SparseTensorSpec)) and not spec.shape[1:].is_fully_defined():
+            return "`padded_batch` or a sparse `batch` takes its shape from the longest example. Use a fixed shape"
+    if not all(map(batch_maps.is_per_example, deferred.maps)):
+        return "a `map` after `batch` may combine examples. Move it before `batch` or into the model"
+    return None
+
+
+def _fingerprint(deferred: deferral.Deferred) -> str:
+    tensors, parts = compat.source_strings(deferred.source), []
+    for function in deferred.functions():
+        tensors += [tensor for tensor in function.function.captured_inputs if tensor.dtype != tf.resource]
+        for node in function.nodes:
+            parts.append(node.op.encode())
+            parts += [
+                value.SerializeToString()
+                for key, value in sorted(node.attr.items())
+                if value.WhichOneof("value") in ("tensor", "i", "f", "b") and not key.startswith("_")
+            ]
+    return fingerprints.of_bytes(
+        b"".join([*parts, *(fingerprints.of_tensor(one).encode() for one in tensors)])
+    )
+
+
+def local_pipeline(
+    deferred: deferral.Deferred, raw: tf.data.Dataset, replica_ids: Sequence[int], num_replicas: int
+) -> tf.data.Dataset:
+    """Returns a dataset of the local replicas' batches, paired with all replicas' sizes and the digest.
+
+    Args:
+        deferred: The result of `plan`.
+        raw: Its source, in the order that the workers agreed on.
+        replica_ids: The replicas of this worker, in ascending order.
+        num_replicas: The number of replicas of all workers.
+    """
+    size = batches.static_num_rows(deferred.separate_draws(raw.element_spec)[0])
+    own_size = None
+    if size is not None and size >= num_replicas:
+        own_size = sum(len(range(index, size, num_replicas)) for index in replica_ids)
+
+    def select(element: Any) -> tuple[Any, Any]:
+        batch, draws = deferred.separate_draws(element)
+        positions = tf.range(batches.num_rows(batch))
+        parts, counts = batches.split_over_replicas(positions, replica_ids, num_replicas, None)
+        own = tf.concat(parts, axis=0)
+        # A worker without examples preprocesses the first one, which gives its empty batch the right shape.
+        taken = tf.pad(own, [[0, tf.maximum(1 - tf.size(own), 0)]])
+        hashes = [tf.fingerprint(tf.reshape(leaf, [1, -1])) for leaf in tf.nest.flatten(element)]
+        return _gather(batch, taken), (draws, own, tf.concat([counts, [batches.digest(hashes)]], axis=0))
+
+    def complete(pair: tuple[Any, Any]) -> tuple[Any, tf.Tensor]:
+        batch, (draws, own, summary) = pair
+        if any(map(batch_maps.needs_full_size, deferred.maps)):
+            # Copies of a local example stand in for those of other workers.
+            slots = tf.scatter_nd(own[:, None], tf.range(tf.size(own)), [tf.reduce_sum(summary[:-1])])
+            batch = _gather(deferred.apply_maps(_gather(batch, slots), draws), own)
+        else:
+            batch = batches.slice_rows(deferred.apply_maps(batch, draws), 0, tf.size(own, tf.int64))
+        num_local = len(replica_ids)
+        return batches.split_over_replicas(batch, range(num_local), num_local, own_size)[0], summary
+
+    return deferred.map(deferred.join_inputs(raw.map(on_element(select, raw))), complete)
+
+
+def _gather(batch: Any, positions: tf.Tensor) -> Any:
+    return tf.nest.map_structure(lambda leaf: tf.gather(leaf, positions), batch)
