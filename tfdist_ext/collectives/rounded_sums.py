@@ -4,8 +4,8 @@ A dense gradient is rounded on each worker, added in float32, and rounded once m
 Every worker uses the rounded values, its own included, so all workers get the same bits.
 
 bfloat16 has the range of float32. For float16, the workers first sum the largest magnitude of each gradient, and divide
-the gradient by a power of two that puts this bound just below 2**15. Finite gradients then cannot overflow, whatever the
-loss scale, and non-finite ones stay non-finite for `LossScaleOptimizer` to see.
+the gradient by a power of two that puts this bound just below 2**15. Finite gradients then cannot overflow, whatever
+the loss scale, and non-finite ones stay non-finite for `LossScaleOptimizer` to see.
 """
 
 from __future__ import annotations

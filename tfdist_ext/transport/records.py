@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 from tfdist_ext.transport.framing import MAX_PAYLOAD_BYTES, ProtocolViolation
 
 SECRET_BYTES = 32
-# Small enough that the ciphertext stays in the CPU cache between the cipher and the kernel.
+# Bounds the ciphertext buffer. Smaller records would acquire the Python lock more often.
 _RECORD_BYTES = 512 * 1024
 # The security margin of GCM shrinks with the data under one key. This limits it to 32 GiB.
 _RECORDS_PER_KEY = 1 << 16
