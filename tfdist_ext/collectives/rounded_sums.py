@@ -37,6 +37,7 @@ class RoundedSums:
     def __init__(self, host: HostCollectives, dtype: tf.DType):
         self._host, self._dtype = host, dtype
         self.can_overlap = dtype == tf.bfloat16
+        self.after_earlier_collectives = host.after_earlier_collectives
 
     def sum_step(self, per_replica: Sequence[Sequence[Any]], name: str, num_gradients: int) -> list[Any]:
         """Sums what one training step computed.

@@ -14,6 +14,7 @@ import tensorflow as tf
 from tfdist_ext import compat, errors
 from tfdist_ext.collectives import StreamAbandoned
 from tfdist_ext.collectives.host_ops import HostCollectives
+from tfdist_ext.collectives.rounded_sums import RoundedSums
 from tfdist_ext.data.replicas import datasets_of_functions, distributed_dataset
 from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.synchronous.metric_variable import MetricVariable
@@ -129,7 +130,7 @@ class SynchronousExtended(_Extended):
         raise NotImplementedError
 
     @property
-    def overlapping_collectives(self) -> HostCollectives | None:
+    def overlapping_collectives(self) -> HostCollectives | RoundedSums | None:
         """The collectives through which a replica can send gradients during backpropagation, if any."""
         return None
 

@@ -28,7 +28,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         cluster_resolver: A `tf.distribute.cluster_resolver.ClusterResolver` or `tfdist_ext.cluster.
             ClusterSpecification`. By default TF_CONFIG, and without it one task.
         communication_options: `tf.distribute.experimental.CommunicationOptions`. `bytes_per_pack` is the size of a
-            message (8 MiB by default), `timeout_seconds` the deadline of a collective (600 by default);
+            message (4 MiB by default), `timeout_seconds` the deadline of a collective (600 by default);
             `implementation=NCCL` chooses `all_reduce="tensorflow"`.
         all_reduce: The all-reduce implementation: "ring" (this package's) or "tensorflow" (TensorFlow's collectives,
             configured by `communication_options`). None selects "tensorflow" on GPUs and "ring" otherwise.

@@ -24,7 +24,7 @@ from tfdist_ext.synchronous.steps.step_times import LinkTimes
 
 # Large enough that the number of messages costs little, small enough that a large model's first message leaves while
 # the rest of the backward pass runs. On 2 processes of one host, 2, 4 and 8 MiB could not be told apart.
-_DEFAULT_BYTES_PER_PACK = 8 * 1024 * 1024
+_DEFAULT_BYTES_PER_PACK = 4 * 1024 * 1024
 
 
 class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtended):
@@ -155,6 +155,16 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         """See `SynchronousExtended.sum_over_replicas`."""
         sums = self._ring.sum_over_replicas(per_replica, name, counts_step)
         return [copies(total, self.worker_devices) for total in sums]
+
+    @property
+    def overlapping_collectives(self) -> HostCollectives | RoundedSums | None:
+        """See `SynchronousExtended.overlapping_collectives`."""
+        is_one_cpu = len(self.worker_devices) == 1 and self._local_device_type == "CPU"
+        if not is_one_cpu or self._compressed is not None:
+            return None
+        if self._rounded is not None:
+            return self._rounded if self._rounded.can_overlap else None
+        return self._host
 
     def sum_step(self, per_replica, name, variables=(), loss_scale=lambda: None):
         """See `SynchronousExtended.sum_step`."""

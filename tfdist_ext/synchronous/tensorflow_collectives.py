@@ -30,6 +30,11 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
             ) from error
         self._tensorflow_ops = self._cross_device_ops
 
+    @property
+    def overlapping_collectives(self) -> None:
+        """None, because TensorFlow schedules its own collectives."""
+        return None
+
     def sum_over_replicas(self, per_replica, name="sum", counts_step=False):
         """See `SynchronousExtended.sum_over_replicas`."""
         del name, counts_step

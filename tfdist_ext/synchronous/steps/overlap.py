@@ -9,6 +9,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.collectives.host_ops import HostCollectives
+from tfdist_ext.collectives.rounded_sums import RoundedSums
 
 _EXPENSIVE = ("MatMul", "BatchMatMul", "Einsum", "Conv", "DepthwiseConv")
 
@@ -22,7 +23,7 @@ class EarlyBuckets:
         host: The collectives, or None to send nothing early.
     """
 
-    def __init__(self, host: HostCollectives | None):
+    def __init__(self, host: HostCollectives | RoundedSums | None):
         self._host = host
         self._buckets: list[list[int]] = []
         self._specs: list[tf.TypeSpec] = []

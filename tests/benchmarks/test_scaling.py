@@ -1,0 +1,25 @@
+"""The scaling benchmark runs, and its figures follow from its measurements."""
+
+import json
+
+import pytest
+
+from benchmarks.scaling import __main__ as scaling
+from benchmarks.scaling import report
+
+
+@pytest.mark.full
+def test_one_workload(tmp_path):
+    files = ["--plot", str(tmp_path / "plot.png"), "--json", str(tmp_path / "rows.json")]
+    scaling.main(["--workloads", "towers", "--runs", "synchronous", "--rounds", "1", *files])
+    plain, workers = json.loads((tmp_path / "rows.json").read_text())["results"]
+    assert workers["speedup"] == pytest.approx(2 * plain["seconds"] / workers["seconds"])
+    # 1,608,768 float32 weights, and the embeddings with their gradients.
+    assert workers["bytes"] == pytest.approx(4 * (1_608_768 + 6 * 512 * 32), rel=0.01)
+    assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_projection():
+    # Of 4 workers each sends 1.5 x 125 MB in 0.15 s, and waits 3 x 100 times for 0.1 ms.
+    row = {"bytes": 125e6, "messages": 100, "seconds": 0.18, "speedup": 2.0}
+    assert report.projected_speedup(row, 4) == pytest.approx(2.0)
