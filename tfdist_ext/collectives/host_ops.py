@@ -7,9 +7,11 @@ a chain of control dependencies keeps it, so that all workers submit the same se
 from __future__ import annotations
 
 import collections
+import contextlib
 import itertools
 import time
 import weakref
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -41,7 +43,8 @@ class HostCollectives:
         self._last: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self._waiting: dict[int, Any] = {}
         self._numbers = itertools.count()
-        self._buffers = BufferPool()
+        self._buffers = BufferPool(max_buffers_of_a_size=128)
+        self._is_step_counted = False
         self._waits: collections.deque[tuple[float, float]] = collections.deque(maxlen=4096)
         self._transfers: collections.deque[tuple[float, float]] = collections.deque(maxlen=4096)
 
@@ -66,10 +69,7 @@ class HostCollectives:
             Tensors of the same shapes.
         """
         tensors = [tf.convert_to_tensor(tensor) for tensor in tensors]
-        sizes = [
-            None if t.shape.num_elements() is None else t.shape.num_elements() * t.dtype.size for t in tensors
-        ]
-        plan = buckets.plan_buckets([t.dtype.name for t in tensors], sizes, self._bytes_per_pack)
+        plan = self.plan(tensors)
         results: list = [None] * len(tensors)
         if tf.executing_eagerly() or len(plan) == 1:
             for number, bucket in enumerate(plan):
@@ -94,6 +94,28 @@ class HostCollectives:
             for index, output in zip(bucket, outputs, strict=True):
                 results[index] = output
         return results
+
+    def plan(self, tensors: Sequence[tf.Tensor]) -> list[list[int]]:
+        """Returns the indices of the tensors in each bucket, last tensors first."""
+        sizes = [(t.shape.num_elements() or 0) * t.dtype.size for t in tensors]
+        return buckets.plan_buckets([t.dtype.name for t in tensors], sizes, self._bytes_per_pack)
+
+    def begin_sum(self, tensors: Sequence[tf.Tensor], name: str, begins_step: bool) -> tf.Tensor:
+        """Starts the sum of one bucket ahead of the `sum` that counts the step, and returns its handle."""
+        submit = self._submit_sum(name, counts_step=False)
+
+        def begin(*arrays: np.ndarray) -> tuple[np.int64]:
+            if begins_step:
+                self._waiting.clear()  # Left by a step that failed.
+                self._count_step()
+                self._is_step_counted = True
+            return submit(*arrays)
+
+        return self._call(begin, list(tensors), [_HANDLE])[0]
+
+    def finish_sum(self, handle: tf.Tensor, specs: Sequence[tf.TensorSpec]) -> list[tf.Tensor]:
+        """Waits for the result of `begin_sum`."""
+        return self._call(self._await, [handle], specs)
 
     def gather(self, tensor, name: str, counts_step: bool = False) -> list:
         """Collects a tensor of every worker; first dimensions may differ.
@@ -138,7 +160,8 @@ class HostCollectives:
         return buffer, layout
 
     def _count_step(self):
-        self._group.step = (self._group.step or 0) + 1
+        self._group.step = (self._group.step or 0) + (not self._is_step_counted)
+        self._is_step_counted = False
 
     def _sum_now(self, name, counts_step):
         def sum_now(*arrays):
@@ -171,6 +194,12 @@ class HostCollectives:
         return _unpack(values, layout)
 
     # --- from Python into the graph ------------------------------------------------------------------------------
+    def after_earlier_collectives(self) -> contextlib.AbstractContextManager[None]:
+        """Returns a context whose operations wait for the collectives of the current graph."""
+        graph = tf.compat.v1.get_default_graph()
+        last = self._last.get(graph)
+        return tf.control_dependencies([] if last is None else [graph.get_operation_by_name(last)])
+
     def _call(self, function, inputs, like) -> list:
         """Runs `function` on NumPy arrays; `like` gives dtype and static shape of each result."""
 
@@ -191,9 +220,7 @@ class HostCollectives:
                 for result, template in zip(results, like, strict=True)
             ]
         graph = tf.compat.v1.get_default_graph()
-        last = self._last.get(graph)
-        before = [] if last is None else [graph.get_operation_by_name(last)]
-        with tf.device(_HOST), tf.control_dependencies(before):
+        with tf.device(_HOST), self.after_earlier_collectives():
             outputs = tf.numpy_function(noted, inputs, [template.dtype for template in like])
         outputs = list(outputs) if isinstance(outputs, (list, tuple)) else [outputs]
         self._last[graph] = outputs[0].op.name

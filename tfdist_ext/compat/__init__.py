@@ -30,10 +30,23 @@ from tfdist_ext.compat.dataset_seeds import (
 )
 from tfdist_ext.compat.dataset_sources import (
     dataset_tables,
+    operation_types,
     reader_inputs,
     reads_files,
     shard_steps,
     source_strings,
+)
+from tfdist_ext.compat.dataset_stages import (
+    collate,
+    copy_operations,
+    element_from_tensors,
+    element_to_tensors,
+    is_positional_stage,
+    is_stateful_type,
+    map_parallelism,
+    nested_nodes,
+    rebuild_stage,
+    zipped_element,
 )
 from tfdist_ext.compat.datasets import (
     VariantDataset,
@@ -86,6 +99,7 @@ from tfdist_ext.compat.graphs import (
     ragged_math,
     registered_flops,
     return_early,
+    run_after,
     stateful_random_operations,
     traced_signatures,
     tracing_inner_functions_anew,
@@ -144,6 +158,7 @@ from tfdist_ext.compat.keras_optimizers import (
     optimizer_key,
     replaced,
     scaled_learning_rate,
+    slots_of,
     strategies_of_optimizer,
     updating_by,
     variables_of,
@@ -227,3 +242,9 @@ from tfdist_ext.compat.strategies import (
 )
 from tfdist_ext.compat.versions import KERAS_LOGS_OUTPUTS_BY_ROWS, check_versions
 from tfdist_ext.compat.worker_contexts import close_worker_context, is_context_aborted
+from tfdist_ext.compat.xla import (
+    hiding_jit_compile,
+    mark_for_xla,
+    operations_without_xla_kernel,
+    without_strategy,
+)

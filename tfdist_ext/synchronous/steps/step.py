@@ -19,7 +19,7 @@ from tfdist_ext.keras_seams import analyzed_steps, gathered_calls, optimizers, r
 from tfdist_ext.keras_seams.recorder import NeedsInPlace, Recorder, RecordingScope, watching_results
 from tfdist_ext.step_analysis import call_sites
 from tfdist_ext.step_analysis.verdict import Verdict
-from tfdist_ext.synchronous.steps import contribution, step_batches, step_clock
+from tfdist_ext.synchronous.steps import contribution, overlap, step_batches, step_clock, xla
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
 
 
@@ -44,6 +44,7 @@ class _Step(DistributedStep):
         self._masked = False
         self._in_place = False
         self._reported = False
+        self._early = overlap.EarlyBuckets(None)
         self._verdict = Verdict()
         self._verdicts: dict[str, Verdict] = {}
 
@@ -83,7 +84,11 @@ class _Step(DistributedStep):
         marks.after(per_replica)
         self._report_uncovered_randomness()
         loss_scale = functools.partial(optimizers.loss_scale_of, self._optimizer)
-        summed = strategy.extended.sum_step(per_replica, self._name, plan.gradient_variables, loss_scale)
+        handles, per_replica = self._early.split(per_replica)
+        variables = self._early.without_sent(plan.gradient_variables)
+        with tf.control_dependencies(handles):
+            summed = strategy.extended.sum_step(per_replica, self._name, variables, loss_scale)
+        summed = self._early.receive(handles, summed)
         marks.after(summed)
         checks = []
         if strategy.extended.num_workers > 1:
@@ -97,7 +102,9 @@ class _Step(DistributedStep):
 
     def _new_marks(self) -> step_clock.StepMarks:
         # XLA cannot tell the time.
-        if self._clock is None or self.model.jit_compile:
+        if self._clock is None or (
+            self.model.jit_compile and self.model.distribute_strategy.num_replicas_in_sync == 1
+        ):
             return step_clock.StepMarks()
         return self._clock.new_step(self.model.steps_per_execution > 1 or self.model.run_eagerly)
 
@@ -155,6 +162,9 @@ class _Step(DistributedStep):
 
     def _compute_once(self, strategy, data, rows, may_be_empty):
         plans: dict = {}
+        self._early = overlap.EarlyBuckets(
+            None if tf.executing_eagerly() else strategy.extended.overlapping_collectives
+        )
         metrics = self.model.metrics
         digest = replica_values.digest_of(data)
         with watching_results(metrics), gathered_calls.intercepting(self.model, self._verdict):
@@ -178,7 +188,20 @@ class _Step(DistributedStep):
         if not may_be_empty:
             replica.has_rows = None
 
+        num_metrics = len(self.model.metrics)
+
+        def send(tensors: list[Any]) -> list[Any]:
+            is_abandoned = len(self.model.metrics) != num_metrics  # See `MetricsWereMade`.
+            return tensors if is_abandoned else self._early.send(tensors, plans[local].num_gradients)
+
         def run(batch, guarded):
+            if self._masked:
+                return send(xla.clustered(self.model, lambda: trace(batch, guarded)))
+            return send(
+                xla.compiled(self.model, lambda: trace(batch, guarded or xla.is_requested(self.model)))
+            )
+
+        def trace(batch: Any, guarded: bool) -> list[Any]:
             replica.guarded = guarded
             replica.recorder, replica.weights = Recorder(self._optimizer, self._in_place), []
             replica.verdict, replica.num_applications = self._verdict, 0
@@ -205,11 +228,13 @@ class _Step(DistributedStep):
                 else step_batches.rows_or_zeros(replica.has_rows, data)
             )
             return step_batches.listed(_mask_sparse(replica, run(batch, guarded=False)))
-        has_rows, replica.has_rows = replica.has_rows, None
+        has_rows, replica.has_rows = self._early.in_order(replica.has_rows), None
         try:
             with_rows = step_batches.in_this_name_scope(lambda: run(data, guarded=True))
             return step_batches.listed(
-                tf.cond(has_rows, with_rows, lambda: contribution.zeros_of(plans[local]))
+                tf.cond(
+                    has_rows, with_rows, lambda: send(contribution.zeros_of(plans[local], replica.num_rows))
+                )
             )
         except contribution.UnknownShape:
             raise replica_state.ForwardCollective() from None
