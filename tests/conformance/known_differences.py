@@ -49,9 +49,6 @@ PER_REPLICA = (
     "them of all rows and is equal."
 )
 
-A_BATCH_OF_ITS_OWN = (
-    "The workers of a round do not know each other's rows: each batch has its own mean and variance."
-)
 LOGS_OF_OUTPUTS = (
     "Weights and the total loss are equal. The logged loss of a single output is one that Keras 3.15 averages over "
     "batches whatever their rows, and a round is several."
@@ -84,17 +81,8 @@ KNOWN = {
         "InputSpec": not_run("No layer: it describes what a layer takes."),
         "JaxLayer": not_run("Needs the package jax."),
         "TorchModuleWrapper": not_run("Needs the package torch."),
-        "SpectralNormalization": [
-            Known(
-                "refused",
-                "It assigns a trainable variable in its forward pass.",
-                REPLICAS,
-                words=("SpectralNormalization",),
-            )
-        ],
     },
     "programs": {
-        "BatchNormalization-synchronized": [Known("differs", A_BATCH_OF_ITS_OWN, ("rounds",))],
         **OUTPUTS_IN_ROUNDS,
         "ops.associative_scan": not_run(
             "Keras 3.15 and 3.16 themselves cannot train a model with it on one device: its shape is lost."

@@ -167,7 +167,7 @@ def page():
             "\n## What differs, and why\n",
             _entries("differs"),
             "## What is refused by name\n",
-            _entries("refused"),
+            _entries("refused") if _entries("refused").strip() else "No class is unsupported.\n",
             "## What is not run\n",
             _entries("not run"),
             "## Where one device differs from itself\n",

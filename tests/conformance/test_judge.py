@@ -3,6 +3,7 @@
 import numpy as np
 
 from tests.conformance import judge
+from tests.conformance.known_differences import KNOWN, Known
 
 RUN = {"weights": {"0 Dense": np.array([1.0, 2.0])}, "history": np.array([0.5, 0.25])}
 
@@ -37,7 +38,10 @@ def test_a_known_difference_that_is_gone_is_wrong():
     assert judged(moved(1e-3), "BatchNormalization", "one at a time").status == "wrong"
 
 
-def test_a_refusal_is_one_only_from_the_package_and_by_name():
+def test_a_refusal_is_one_only_from_the_package_and_by_name(monkeypatch):
+    entry = Known("refused", "A reason.", ("workers",), words=("SpectralNormalization",))
+    monkeypatch.setitem(KNOWN["layers"], "SpectralNormalization", [entry])
+
     def refusal(message="SpectralNormalization assigns", ours=True):
         return {"error": "NotImplementedError", "message": message, "ours": ours}
 

@@ -26,10 +26,6 @@ DIFFERENCES = (
         "random layers draw for each replica; BatchNormalization takes the statistics of a replica's rows",
     ),
     (
-        lambda program: _uses("synchronized batch norm")(program) and _in_rounds(program),
-        "the workers of a round do not know each other's rows: each batch has its own mean and variance",
-    ),
-    (
         lambda program: (
             program.inputs == "repeated ids"
             and (
@@ -66,9 +62,9 @@ DIFFERENCES = (
 # (which programs, words of the error, reason).
 REFUSALS = (
     (
-        _uses("spectral norm"),
+        lambda program: _uses("spectral norm")(program) and program.strategy == "servers",
         r"trainable",
-        "assigns a trainable variable in its forward pass (docs/limitations.md)",
+        "assigns a trainable variable in its forward pass, which a serial step cannot do with sharded variables",
     ),
 )
 

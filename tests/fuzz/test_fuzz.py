@@ -100,7 +100,7 @@ def test_what_is_known_is_not_drawn_or_not_reported():
     rounds = programs.Program(strategy="servers", policy="Synchronous()", steps_per_epoch=2, batch_size=4)
     assert "anew" in known.difference(dataclasses.replace(rounds, rows=4))
     assert known.difference(dataclasses.replace(rounds, rows=5)) is None
-    refused = programs.Program(layers=("spectral norm",))
+    refused = programs.Program(strategy="servers", layers=("spectral norm",))
     assert known.refusal(refused, "assigns the trainable variable kernel")
     assert known.refusal(programs.Program(), "assigns the trainable variable kernel") is None
 

@@ -191,15 +191,6 @@ def test_a_batch_known_to_be_smaller_than_the_replicas():
     oracle.assert_same_run(oracle.train(oracle.mirrored(3), make, data), oracle.train(None, make, data))
 
 
-def test_a_layer_that_assigns_what_is_trained_is_refused():
-    with oracle.mirrored(2).scope():
-        layer = keras.layers.SpectralNormalization(keras.layers.Dense(1))
-        model = keras.Sequential([keras.Input((3,)), layer])
-        model.compile("sgd", "mse")
-    with pytest.raises(NotImplementedError, match="trainable variable"):
-        model.fit(oracle.batched(oracle.regression_data(rows=8), 4), verbose=0)
-
-
 def test_a_model_of_another_scope_is_refused_with_the_fix():
     model = compiled("mse")
     with oracle.mirrored(2).scope(), pytest.raises(ValueError, match="created outside the scope"):

@@ -186,9 +186,10 @@ def per_example(function: _Function) -> _Function:
 
     @functools.wraps(function)
     def declared(*args: Any, **kwargs: Any) -> Any:
+        inputs = trace_lib.tensors_in((args, kwargs))
         outputs = function(*args, **kwargs)
         if trace := trace_lib.current():
-            trace.trust((args, kwargs), outputs, is_declared=True)
+            trace.trust(inputs, outputs, is_declared=True)
         return outputs
 
     return cast(_Function, declared)

@@ -329,8 +329,8 @@ def _trusted_layer(layer: keras.Layer, call: _Function) -> _Function:
     @tf.autograph.experimental.do_not_convert
     @functools.wraps(call)
     def trusted(*args: Any, **kwargs: Any) -> Any:
+        inputs = trace_lib.tensors_in((args, kwargs))  # Image layers modify the dictionary that they receive.
         outputs, trace = call(*args, **kwargs), trace_lib.current()
-        inputs = trace_lib.tensors_in((args, kwargs))
         if trace is not None and inputs and known_code.is_per_example(layer, inputs[0].shape.rank):
             trace.trust(inputs, outputs)
         return outputs

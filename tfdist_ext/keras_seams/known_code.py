@@ -86,6 +86,8 @@ def needs_analysis(model: keras.Model, method: str) -> bool:
     """Returns whether a step runs user-defined code other than compiled loss and metric functions."""
     if is_custom_step(model, method) or not is_per_example(model):
         return True
+    if any(isinstance(layer, keras.layers.SpectralNormalization) for layer in compat.layers_of(model)):
+        return True  # It assigns a trainable variable.
     updates = [model.compute_metrics, *(metric.update_state for metric in metrics_of(model))]
     return method != "predict_step" and not all(map(is_known, updates))
 

@@ -99,7 +99,9 @@ def custom_gradients(trace: Trace) -> Callable[[], list[Unknown]]:
             checks += [(op, *pair) for pair in zip(op.inputs, function(op, *upstream), strict=False)]
 
     def problems() -> list[Unknown]:
-        pairs = [(op, trace.value(x), trace.value(dx)) for op, x, dx in checks if dx is not None]
+        # An unknown forward value is accepted only inside trusted code, such as Keras' CTC loss.
+        known = [check for check in checks if not isinstance(trace.value(check[0].outputs[0]), Unknown)]
+        pairs = [(op, trace.value(x), trace.value(dx)) for op, x, dx in known if dx is not None]
         return [
             Unknown(op, is_opaque=True)
             for op, x, dx in pairs

@@ -347,6 +347,11 @@ LAYERS = {
         reference=partial(models.with_table, models.DenseEmbedding),
         ci=("workers 3",),
     ),
+    "SpectralNormalization": Case(
+        partial(models.around, lambda: keras.layers.SpectralNormalization(keras.layers.Dense(3))),
+        ci=(MIRRORED,),
+        serial=(ROUNDS, SEQUENTIAL),
+    ),
     "masked LSTM": Case(models.masked_lstm, models.sequence_data, ci=(MIRRORED,), full=("workers 2x2",)),
     # E[x^2] - E[x]^2 loses about two bits more than the two-pass formula, and 1 / sqrt(var + 1e-3) multiplies that
     # by at most 500.
