@@ -38,7 +38,7 @@ def _allowing_replicas(original: property) -> property:
         else:
             original.__set__(model, value)
 
-    return original.setter(assign)
+    return property(lambda model: original.__get__(model), assign)
 
 
 def _auto_as_without_strategy(original: Callable[[keras.Model], bool]) -> Callable[[keras.Model], bool]:
