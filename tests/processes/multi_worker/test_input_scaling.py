@@ -90,6 +90,7 @@ def resume_without_layout(paths):
     start = 2 * strategy.extended.worker_index
     for _ in range(2):  # A checkpoint of the resumed run keeps the policy too.
         position = InputPosition(strategy.experimental_distribute_dataset(pipeline("interleave", paths, [])))
+        assert position.plain.sharding.policy == "FILE"
         position.load(state, within=True)
         expected = [[batch.numpy().tolist()[start : start + 2]] for batch in itertools.islice(iterator, 3)]
         assert steps_of(itertools.islice(position.dataset, 3), strategy) == expected
@@ -121,7 +122,7 @@ def fit_on_different_data(differs_in):
     with strategy.scope():
         model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
         model.compile("sgd", "mse")
-    with pytest.raises(Exception, match="different (examples|data|batches)"):
+    with pytest.raises(tf.errors.InvalidArgumentError, match="The workers read different"):
         model.fit(dataset, verbose=0, shuffle=False)
 
 
@@ -142,3 +143,42 @@ def distribute_generator():
 
 def test_python_loaders_are_reported_with_a_remedy(worker_pool):
     assert "`PyDataset` loads the data in Python. Load it" in worker_pool.run(distribute_generator)[0]
+
+
+def fit_on_images(name, directory):
+    def create():
+        if name == "records":
+            encoded = tf.data.TFRecordDataset(
+                [f"{directory}/{index}.tfrecord" for index in range(2)]
+            ).repeat()
+        else:
+            encoded = (
+                Dataset.from_tensor_slices([f"{directory}/a.jpg"] * 9).shuffle(9, seed=1).map(tf.io.read_file)
+            )
+        decoded = encoded.map(
+            lambda data: (tf.image.resize(tf.io.decode_jpeg(data, 3), (2, 2)) / 255, 1), tf.data.AUTOTUNE
+        )
+        return decoded.batch(4, drop_remainder=name == "records").repeat().prefetch(2)
+
+    strategy, losses = make_strategy(), []
+    for scope in (strategy, tf.distribute.get_strategy()):
+        with scope.scope():
+            dense = keras.layers.Dense(1, kernel_initializer="zeros")
+            model = keras.Sequential([keras.Input((2, 2, 3)), keras.layers.Flatten(), dense])
+            model.compile("sgd", "mse")
+        losses.append(model.fit(create(), steps_per_epoch=4, verbose=0, shuffle=False).history["loss"])
+    assert losses[0] == pytest.approx(losses[1], rel=1e-5)  # Float32 sums in another order.
+    return strategy.experimental_distribute_dataset(create()).input_layout
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("name", "choice"), [("jpeg", "splits_early"), ("records", "slices_file_list")])
+def test_fit_on_encoded_images(worker_pool, tmp_path, name, choice):
+    image = tf.io.encode_jpeg(tf.fill([4, 4, 3], tf.constant(99, tf.uint8))).numpy()
+    (tmp_path / "a.jpg").write_bytes(image)
+    for index in range(2):
+        with tf.io.TFRecordWriter(f"{tmp_path}/{index}.tfrecord") as writer:
+            writer.write(image)
+    assert all(
+        layout[choice] for layout in worker_pool.run(fit_on_images, name=name, directory=str(tmp_path))
+    )

@@ -192,3 +192,35 @@ def test_a_long_replay_logs_its_progress(caplog):
     now[0] = 60.0
     progress.report(2)
     assert "2 of 9" in caplog.text and "1 of 9" not in caplog.text
+
+
+def test_earlier_parameter_server_checkpoints_keep_their_order():
+    def third_pass(state):
+        dataset = Dataset.range(6).shuffle(6, seed=3).repeat(2).map(lambda i: i + 1).batch(4)
+        distributed = WorkerDataset.from_dataset(dataset, 1)
+        distributed.skips_odd_passes = True
+        position = InputPosition(dataset)
+        position.load(state, within=True)
+        batches = ShardReader("/CPU:0").at(position.open(distributed), 0, 1)
+        return [batch.numpy().tolist() for batch in batches], position.state()
+
+    state = {"how": "replay", "num_opened": 3, "num_batches": 1, "variables": {}, "variables_at_opening": {}}
+    state["leases"] = {"shards": [{"position": 1}], "pending": []}
+    batches, saved_again = third_pass(state)
+    assert batches == third_pass(saved_again)[0] == [[1, 6, 1, 3], [5, 6, 2, 4]]  # Read with late 0.1.0.
+    assert third_pass({**state, "layout": {}})[0] != batches
+
+
+@pytest.mark.full
+def test_tfds_is_split_before_parsing(tmp_path, monkeypatch):
+    tfds = pytest.importorskip("tensorflow_datasets")
+    monkeypatch.setattr(tfds.core.utils.gcs_utils, "_is_gcs_disabled", True)
+    from tfdist_ext.data.uci_digits import UciDigits
+
+    builder = UciDigits(data_dir=str(tmp_path))
+    builder.download_and_prepare()
+    config = tfds.ReadConfig(try_autocache=False)
+    dataset = builder.as_dataset(split="test[:8]", as_supervised=True, read_config=config).batch(8)
+    assert not deferral.is_expensive(early_split.plan(dataset, GROUP).source)
+    ((parts, _),) = local(dataset, [1], 2)
+    assert examples(parts) == examples(next(iter(dataset)))[4:]

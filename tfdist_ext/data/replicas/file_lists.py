@@ -69,7 +69,9 @@ def shard(dataset: tf.data.Dataset, names: np.ndarray, num_workers: int, index: 
     graph = tf.compat.v1.GraphDef.FromString(compat.serialized_graph(dataset).numpy())
     lists = {node.input[0] for node in graph.node if node.op.startswith(("TensorSliceDataset", "CSVDataset"))}
     tensors = [node.attr["value"].tensor for node in graph.node if node.name in lists and node.op == "Const"]
-    if len(tensors) != 1 or not np.array_equal(tf.make_ndarray(tensors[0]), names):
+    if len(tensors) != 1 or not np.array_equal(
+        tf.io.parse_tensor(tensors[0].SerializeToString(), tf.string).numpy(), names
+    ):
         raise ValueError("the pipeline has other sources than its list of files")
     tensors[0].CopyFrom(tf.make_tensor_proto(names[index::num_workers]))
     sharded = compat.VariantDataset(
