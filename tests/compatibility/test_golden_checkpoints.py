@@ -3,6 +3,7 @@
 import json
 import pathlib
 import shutil
+import types
 from typing import Any
 
 import numpy as np
@@ -61,3 +62,29 @@ def test_either_default_of_late_resumes_with_one_update_per_batch(
     ledger = plain_data.loads(saved.read_bytes())["books"]
     batches_left = 24 - sum(worker["applied"] for worker in ledger["statistics"].values())
     assert result["iterations"] == ledger["version"] + batches_left
+
+
+def train_after_a_callback_on_worker_1(**arguments):
+    from tests.compatibility import golden_programs
+    from tfdist_ext import checkpoint, cluster
+    from tfdist_ext.checkpoint.keras_callback import CheckpointCallback
+
+    if cluster.resolve().rank == 1:
+        CheckpointCallback(types.SimpleNamespace(keep_policy=checkpoint.LatestN(1)))
+    return golden_programs.train(**arguments)
+
+
+def test_workers_resume_alike_whether_a_checkpoint_callback_or_a_strategy_came_first(
+    release, worker_pool, tmp_path
+):
+    shutil.copytree(GOLDEN / release / "two_workers", tmp_path, dirs_exist_ok=True)
+    results = worker_pool.run(
+        train_after_a_callback_on_worker_1,
+        num_workers=2,
+        fresh=True,
+        timeout_seconds=240,
+        setup="two_workers",
+        directory=str(tmp_path),
+        save_every_steps=100,
+    )
+    assert [result["iterations"] for result in results] == [24, 24]

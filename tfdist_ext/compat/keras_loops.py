@@ -213,7 +213,7 @@ def call_around_callbacks(event: str, *, before: str | None = None, after: str) 
 
         return call_all
 
-    patches.replace(keras.callbacks.CallbackList, event, calling_all)
+    patches.replace(keras.callbacks.CallbackList, event, calling_all, outermost=True)
 
 
 def show_metrics_without_steps(model) -> Callable[[], None]:

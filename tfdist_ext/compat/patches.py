@@ -271,20 +271,33 @@ def replace_property(owner, name: str, make: Callable[[property], property]) -> 
     setattr(owner, name, make(getattr(owner, name)))
 
 
-def replace(owner, name: str, make: Callable[[Any], Any]) -> None:
+# For each installed replacement, the function that it wraps and its wrappers with their sort keys.
+_wrappers: dict[Any, tuple[Any, list[tuple[tuple[bool, str], Callable[[Any], Any]]]]] = {}
+
+
+def replace(owner, name: str, make: Callable[[Any], Any], *, outermost: bool = False) -> None:
     """Replaces a function for the whole process.
+
+    Several replacements of one function nest in a fixed order, because workers may install them in different orders.
 
     Args:
         owner: Class or module.
         name: Name there; both are in the table.
-        make: Returns the replacement, given the original.
+        make: Returns the replacement, given the original. May be called again.
+        outermost: Whether it encloses the other replacements.
 
     Raises:
         UnsupportedReleaseError: The installed release has another function there.
     """
     check(owner, name)
-    original = getattr(owner, name)
-    setattr(definer(owner, name), name, functools.update_wrapper(make(original), original))
+    current = getattr(owner, name)
+    original, wrappers = _wrappers.get(current, (current, []))
+    wrappers = sorted([*wrappers, ((outermost, make.__module__), make)], key=lambda pair: pair[0])
+    function = original
+    for _, wrap in wrappers:
+        function = functools.update_wrapper(wrap(function), function)
+    _wrappers[function] = original, wrappers
+    setattr(definer(owner, name), name, function)
 
 
 def definer(owner, name: str):
