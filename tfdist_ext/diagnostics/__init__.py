@@ -1,6 +1,6 @@
 """Diagnoses a run: its time, stragglers and cost, and its equivalence to one device.
 
-Every process listens to its own events from the first import on; whatever else is here is loaded when first used.
+Every process collects its own events from the first import. The analysis tools are loaded on first use.
 """
 
 from __future__ import annotations

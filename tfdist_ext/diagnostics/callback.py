@@ -1,4 +1,4 @@
-"""How does a run write down what happens, without `tfdist-ext run --report`?"""
+"""Records a run without `tfdist-ext run --report`."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from tfdist_ext.diagnostics.recording.run_record import RunRecord
 
 
 class RunRecorder(keras.callbacks.Callback):
-    """Writes down where the time of `fit` goes, for `tfdist-ext report`, TensorBoard and Perfetto.
+    """Records the step times of `fit` for `tfdist-ext report`, TensorBoard and Perfetto.
 
-    Runs on: every worker, with the same folder if they share a file system; with parameter servers the chief. Training
-    never waits for the disk: what cannot be written in time is dropped and counted.
+    Runs on: every worker, with the same directory if they share a file system; with parameter servers, the chief.
+    Training never waits for the disk: records that cannot be written in time are dropped and counted.
 
     Args:
-        directory: Folder of the run; made if it is not there.
+        directory: Run directory; created if it does not exist.
         tensorboard: Whether to write scalars for TensorBoard too, to `directory/tensorboard`.
 
     Example:
@@ -30,13 +30,13 @@ class RunRecorder(keras.callbacks.Callback):
         self._record: RunRecord | None = None
 
     def on_train_begin(self, logs=None):
-        """Begins to write."""
+        """Starts recording."""
         del logs
         task = str((LISTENER.about or {}).get("task", "worker:0"))
         self._record = RunRecord(LISTENER, self._directory, task, self._tensorboard)
 
     def on_train_end(self, logs=None):
-        """Writes the rest."""
+        """Flushes the remaining records."""
         del logs
         if self._record is not None:
             self._record.close()

@@ -1,4 +1,4 @@
-"""What does this process know of its run at this moment?"""
+"""Analyzes the recent steps of the running process."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from tfdist_ext.diagnostics.recording.listener import LISTENER
 
 
 def time_split() -> split.TimeSplit:
-    """Returns where the time of the last steps went.
+    """Returns the mean time of recent steps by phase.
 
-    Runs on: any worker, which knows its own steps; with parameter servers the chief, which knows all.
+    Runs on: any synchronous worker, for its own steps; with parameter servers the chief, for all workers.
 
     Returns:
-        A `TimeSplit` over the last minutes of training; print it.
+        A `TimeSplit` over the last minutes of training, which prints as a table.
 
     Example:
         >>> print(time_split())                         # After model.fit(...)      # doctest: +SKIP
-        ms a step  steps  input  compute  communication  apply  other  hidden  between
+        ms/step    steps  input  compute  communication  apply  other  hidden  between
         worker:0     900   0.21     4.02           0.35   0.41   0.08    0.00     0.31
     """
     run = Run.of(LISTENER.so_far())
@@ -28,10 +28,10 @@ def time_split() -> split.TimeSplit:
 def find_stragglers() -> list[Straggler]:
     """Returns the workers that were slow in the last minutes.
 
-    Runs on: the chief, with parameter servers. Synchronous workers know of themselves alone: `tfdist-ext report`
-    compares what they have written down.
+    Runs on: the chief, with parameter servers. Synchronous workers see only their own steps; `tfdist-ext report`
+    compares their records.
 
     Returns:
-        Those that cost most first; none if all are about as fast.
+        The stragglers, largest delay first; an empty list if all workers are about equally fast.
     """
     return stragglers.stragglers(Run.of(LISTENER.so_far()))

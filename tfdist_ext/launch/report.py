@@ -1,4 +1,4 @@
-"""`tfdist-ext report`: where did the time of my run go?"""
+"""`tfdist-ext report` analyzes a recorded run."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tfdist_ext.diagnostics.report import comparison, run_page
 from tfdist_ext.diagnostics.report.summary import summary_of
 
 _EPILOG = """\
-DIR is the folder of `tfdist-ext run --report DIR` or of the callback `tfdist_ext.diagnostics.RunRecorder`. Written
-there: report.html, report.json, and trace.json for ui.perfetto.dev; TensorBoard reads DIR/tensorboard.
+DIR is the directory passed to `tfdist-ext run --report` or `tfdist_ext.diagnostics.RunRecorder`. The command writes
+report.html, report.json and trace.json (for ui.perfetto.dev) there. TensorBoard reads DIR/tensorboard.
 
   tfdist-ext run --workers 2 --report two -- python train.py
   tfdist-ext run --workers 1 --report one -- python train.py
@@ -40,7 +40,7 @@ def main(argv: Sequence[str]) -> int:
     parser = _parser()
     arguments = parser.parse_args(list(argv))
     if bool(arguments.compare) == bool(arguments.directory):
-        parser.error("name the folder of a run, or two after --compare.")
+        parser.error("specify one run directory, or two after --compare.")
     try:
         if arguments.compare:
             summaries = [summary_of(Run.of(read_records(directory))) for directory in arguments.compare]
@@ -79,7 +79,7 @@ def write(
     (folder / "report.json").write_text(_json(summary), encoding="utf-8")
     (folder / "trace.json").write_text(_json(trace(run)), encoding="utf-8")
     lines = [run_page.headline(summary), *(f"- {one['text']}" for one in summary["advice"])]
-    return "\n".join([*lines, f"The report is {folder / 'report.html'}", ""])
+    return "\n".join([*lines, f"Report: {folder / 'report.html'}", ""])
 
 
 def _json(value: Any) -> str:
@@ -95,7 +95,7 @@ def _parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     add = parser.add_argument
-    add("directory", nargs="?", metavar="DIR", help="folder of the run")
+    add("directory", nargs="?", metavar="DIR", help="run directory")
     add(
         "--one-device",
         metavar="DIR",

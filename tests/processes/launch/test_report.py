@@ -34,7 +34,10 @@ def run_directory(tmp_path_factory):
     script = [sys.executable, str(folder / "train.py")]
     done = command("run", "--workers", "2", "--report", str(folder / "two"), "--", *script)
     assert done.returncode == 0, done.stderr
-    assert "2 workers under MultiWorkerMirroredStrategy: 16 updates and 128 rows" in done.stdout + done.stderr
+    assert (
+        "2 workers under MultiWorkerMirroredStrategy: 16 updates and 128 examples"
+        in done.stdout + done.stderr
+    )
     return folder / "two"
 
 
@@ -43,6 +46,7 @@ def test_a_run_leaves_its_report(run_directory):
     assert (summary["updates"], summary["rows"], len(summary["epochs"])) == (16, 128, 2)
     assert [process["program"] for process in summary["processes"]] == ["train.py"] * 2
     assert {task: one["count"] for task, one in summary["split"].items()} == {"worker:0": 16, "worker:1": 16}
+    assert [len(startups) for startups in summary["startups"].values()] == [1, 1]
     assert "Run of train.py" in (run_directory / "report.html").read_text()
     assert json.loads((run_directory / "trace.json").read_text())["traceEvents"]
 
@@ -60,7 +64,7 @@ def test_a_report_is_made_again_with_prices_and_another_run(run_directory, tmp_p
 
 def test_two_runs_are_compared(run_directory):
     done = command("report", "--compare", str(run_directory), str(run_directory))
-    (line,) = [line for line in done.stdout.splitlines() if line.startswith("rows a second  ")]
+    (line,) = [line for line in done.stdout.splitlines() if line.startswith("examples/s  ")]
     assert done.returncode == 0 and line.split()[-1] == "1.00"
 
 
@@ -82,4 +86,4 @@ def test_a_folder_without_records_is_one_sentence(arguments, tmp_path, monkeypat
 
 def test_report_wants_one_folder_or_two():
     done = command("report")
-    assert done.returncode == 2 and "name the folder of a run" in done.stderr
+    assert done.returncode == 2 and "specify one run directory" in done.stderr

@@ -2,6 +2,8 @@
 
 import html.parser
 import json
+import math
+import re
 
 import pytest
 
@@ -12,6 +14,7 @@ from tfdist_ext.diagnostics.analysis.run import Run
 from tfdist_ext.diagnostics.analysis.scaling import OneDevice, scaling_of
 from tfdist_ext.diagnostics.analysis.split import split_of
 from tfdist_ext.diagnostics.analysis.trace import trace
+from tfdist_ext.diagnostics.recording.windows import Windows
 from tfdist_ext.diagnostics.report import comparison, live, run_page
 from tfdist_ext.diagnostics.report.summary import summary_of
 
@@ -163,6 +166,61 @@ def test_the_cost_is_tasks_times_time_times_price(tmp_path):
         costs.read_prices(tmp_path / "prices.json")
 
 
+def fit_records(called, losses, step_seconds=1.0, startup=3.0, initial_epoch=0):
+    """Returns the records of a `fit` call with one step of 8 examples per epoch."""
+    records = []
+    for index, loss in enumerate(losses):
+        began, epoch = called + startup + index * step_seconds, initial_epoch + index
+        ended = began + step_seconds
+        fields = {
+            "task": "worker:0", "first": epoch + 1, "began": [began], "ended": [ended], "rows": [8],
+            "seconds": {"compute": [step_seconds]}, "hidden_seconds": [0.0],
+            "startup_seconds": [0.0 if index else startup],
+        }  # fmt: skip
+        records += Windows().heard("steps_timed", fields)
+        records.append(
+            {"kind": "epoch_ended", "by": "worker:0", "at": ended, "epoch": epoch, "logs": {"loss": loss}}
+        )
+    return records
+
+
+def test_fit_calls_and_their_startup_are_kept_apart():
+    first, second = fit_records(0.0, [2.0, 1.0]), fit_records(6.0, [3.0, 2.0, 1.0], step_seconds=2.0)
+    run = Run.of([recorded.made("MirroredStrategy", worker=1), *first, *second])
+    summary = summary_of(run, prices={"worker": 3600.0})
+    assert [(one["fit"], one["epoch"]) for one in summary["epochs"]] == [
+        (0, 0),
+        (0, 1),
+        (1, 0),
+        (1, 1),
+        (1, 2),
+    ]
+    assert [(fit["updates"], fit["rows_per_second"]) for fit in summary["fits"]] == [(2, 8.0), (3, 4.0)]
+    assert run_page.headline(summary).endswith(
+        "5 updates and 40 examples in 8.00 s of training (5 examples/s). Start-up took another 6.00 s."
+    )
+    assert summary["cost"]["per_epoch"] == pytest.approx(12 / 5)
+    slices = [(one["ts"], one["dur"]) for one in trace(run)["traceEvents"] if one["name"] == "start-up"]
+    assert slices == [(0, 3e6), (6e6, 3e6)]
+    page = run_page.page(summary)
+    assert page.count('aria-label="loss by epoch"') == 2
+    assert ">step time (ms)<" in page and ">time since the first step (s)<" in page
+
+
+def test_a_fit_call_that_continues_the_epochs_extends_the_previous_one():
+    run = Run.of([*fit_records(0.0, [2.0]), *fit_records(4.0, [1.0], initial_epoch=1)])
+    (fit,) = summary_of(run)["fits"]
+    assert (fit["updates"], fit["training_seconds"], fit["startup_seconds"]) == (2, 2.0, 6.0)
+
+
+@pytest.mark.parametrize("losses", [[0.0], [-2.0, -2.0], [math.nan], [1.0, math.inf, 1e38]])
+def test_the_loss_curve_accepts_any_loss(losses):
+    source = run_page.page(summary_of(Run.of(fit_records(0.0, losses))))
+    page = Checked()
+    page.feed(source)
+    assert page.open == [] and not re.search(r' d="[^"]*(nan|inf)', source)
+
+
 def test_two_runs_stand_side_by_side():
     fast, slow = (summary_of(recorded.steps(noise=0.0, slow=0, factor=factor)) for factor in (1.0, 2.0))
     lines = {
@@ -189,5 +247,5 @@ def test_the_live_page_says_who_is_slow_and_who_is_silent(name):
         return capture.get()
 
     page = shown(run.ended)
-    assert "slow in compute, 3.0 times" in page and "trains" in page and "lost" in page
+    assert "slow in compute, 3.0 times" in page and "training" in page and "lost" in page
     assert "silent for 60 s" in shown(run.ended + 60.0)

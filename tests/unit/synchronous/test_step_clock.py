@@ -3,6 +3,7 @@
 import types
 
 import pytest
+import tensorflow as tf
 
 from tfdist_ext import events
 from tfdist_ext.synchronous.steps import step_clock
@@ -54,6 +55,28 @@ def test_the_last_call_of_an_epoch_has_the_steps_that_were_left(told):
         assert (fields["ended"] >= fields["began"]).all() and (
             fields["began"][1:] >= fields["ended"][:-1] - 1e-6
         ).all()
+
+
+def test_tracing_and_graph_optimization_are_startup_and_not_input(told, monkeypatch):
+    now = 100.0
+    monkeypatch.setattr(step_clock, "time", types.SimpleNamespace(time=lambda: now))
+    model, clock = Model(), clock_of_gpus()
+
+    def run(traces):
+        nonlocal now
+        if traces:
+            now += 5.0
+            clock.new_step(of_several=False).end(tf.constant([8]))
+        # The graph's first mark comes after two seconds, and its end one second later.
+        clock.note([tf.constant([now + 2.0, 8.0], tf.float64)])
+        now += 3.0
+
+    timed = clock.timed(run, model)
+    for traces in (True, False, True):
+        timed(traces)
+    assert [fields["startup_seconds"].item() for fields in told] == [7.0, 0.0, 7.0]
+    assert [fields["seconds"]["input"].item() for fields in told] == [0.0, 2.0, 0.0]
+    assert [fields["seconds"]["compute"].item() for fields in told] == [1.0] * 3
 
 
 def test_no_steps_of_another_model_are_counted_twice(told):

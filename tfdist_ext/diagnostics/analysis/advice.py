@@ -58,7 +58,7 @@ def _for_straggler(run: Run, one: Straggler) -> Advice:
         "input": "waited for its data",
         "compute": "computed",
         "apply": "applied updates",
-        "network": "sent and fetched",
+        "network": "transferred data",
     }[one.phase]
     # A phase that takes the others no time at all has no factor worth a number.
     times = (
@@ -157,7 +157,7 @@ def _for_all(run: Run, split: TimeSplit, named: set[str]) -> list[Advice]:
     if run.kind == "pushes" and (waits := min(share("wait"), _share_of_updates(run))) >= _WORTH_A_WORD:
         text = (
             f"Updates are applied {_share_of_updates(run):.0%} of the time, and workers wait for that. Larger batches "
-            "need fewer updates; more ps share the work on large variables."
+            "need fewer updates; more servers speed up updates of large variables."
         )
         found.append(Advice(text, waits))
     between = statistics.median(

@@ -7,7 +7,7 @@ import json
 import pathlib
 from collections.abc import Mapping
 
-from tfdist_ext.diagnostics.analysis.run import Run
+from tfdist_ext.diagnostics.analysis.run import Run, epochs_of
 
 _HOUR = 3600.0
 
@@ -43,9 +43,7 @@ def cost_of(run: Run, prices: Mapping[str, float]) -> Cost:
         raise ValueError(f"The price table has no price for {', '.join(missing)}; it has {dict(prices)}.")
     hours = (run.ended - run.began) / _HOUR
     total = hours * sum(number * prices[job] for job, number in tasks.items())
-    # Every worker tells of every epoch.
-    epochs = len({(record["by"], record["epoch"]) for record in run.others.get("epoch_ended", ())})
-    epochs //= max(1, len({record["by"] for record in run.others.get("epoch_ended", ())}))
+    epochs = len(epochs_of(run))
     return Cost(total, total / epochs if epochs else None, total / max(run.rows, 1) * 1e6)
 
 

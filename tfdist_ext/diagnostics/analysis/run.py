@@ -1,7 +1,8 @@
-"""What do the records of all processes of a run say together? Pure."""
+"""Combines the records of all processes of a run."""
 
 from __future__ import annotations
 
+import bisect
 import collections
 import dataclasses
 from collections.abc import Iterable, Sequence
@@ -16,14 +17,14 @@ OWN_PHASES = {"steps": ("input", "compute", "apply"), "pushes": ("input", "pull"
 
 @dataclasses.dataclass
 class Run:
-    """The records of a run, by what they are about.
+    """The records of a run, grouped by kind.
 
     Attributes:
-        kind: "steps" where workers step together, "pushes" with parameter servers.
-        windows: What each worker did, in stretches of time: records of this kind by task, in order, by one clock.
-        about: What ran: the fields of `strategy_made`.
-        processes: One record for each process that wrote any.
-        others: All other records by kind, in the order of their times.
+        kind: "steps" for synchronous training, "pushes" for parameter servers.
+        windows: Timing records by task, in chronological order and on a common clock.
+        about: The fields of the `strategy_made` event.
+        processes: One record per recording process.
+        others: All other records by kind, in chronological order.
         clocks: Task to `clocks.Offset`.
     """
 
@@ -36,10 +37,10 @@ class Run:
 
     @classmethod
     def of(cls, records: Iterable[Record]) -> Run:
-        """Sorts records.
+        """Groups and sorts records.
 
         Args:
-            records: Those of all processes.
+            records: The records of all processes.
         """
         by_kind: dict[str, list[Record]] = collections.defaultdict(list)
         for record in records:
@@ -73,7 +74,7 @@ class Run:
 
     @property
     def rows(self) -> int:
-        """Rows that entered updates."""
+        """Number of examples that contributed to updates."""
         if self.kind == "pushes":
             return sum(record["rows"] for some in self.windows.values() for record in some)
         # Workers tell the rows of the whole batch.
@@ -81,19 +82,61 @@ class Run:
 
     @property
     def num_updates(self) -> int:
-        """How often the variables were updated."""
-        lasts = [record["last"] for some in self.windows.values() for record in some]
-        firsts = [record["first"] for some in self.windows.values() for record in some]
-        return max(lasts) - min(firsts) + 1 if lasts else 0
+        """Number of updates, summed over all `fit` calls."""
+        total = 0
+        for fit in fits_of(self):
+            records = [record for some in fit.windows.values() for record in some]
+            if records:
+                total += max(r["last"] for r in records) - min(r["first"] for r in records) + 1
+        return total
 
     def of_kind(self, *names: str) -> Sequence[Record]:
-        """Returns the other records of some kinds, in the order of their times."""
+        """Returns the other records of the given kinds, in chronological order."""
         found = [record for name in names for record in self.others.get(name, [])]
         return sorted(found, key=lambda record: record.get("at", 0.0))
 
 
+def epochs_of(run: Run) -> list[Record]:
+    """Returns the `epoch_ended` records of the first task; all tasks report the same epochs."""
+    records = run.of_kind("epoch_ended")
+    first = min((str(record["by"]) for record in records), default="")
+    offset = run.clocks.get(first, clocks.NONE).seconds
+    return [{**record, "at": record["at"] - offset} for record in records if str(record["by"]) == first]
+
+
+def fits_of(run: Run) -> list[Run]:
+    """Splits a run into its `fit` calls, each with only its own windows and epochs.
+
+    A new call begins where the epoch number does not increase. One that continues the numbering, after a restore or
+    with `initial_epoch`, belongs to the call before it.
+    """
+    epochs: list[list[Record]] = [[]]
+    for record in epochs_of(run):
+        if epochs[-1] and record["epoch"] <= epochs[-1][-1]["epoch"]:
+            epochs.append([])
+        epochs[-1].append(record)
+    ends = [some[-1]["at"] for some in epochs[:-1]]
+    fits = [dataclasses.replace(run, windows={}, others={"epoch_ended": some}, clocks={}) for some in epochs]
+    for task, records in run.windows.items():
+        for record in records:
+            # Not by its start: a worker may enter the next call before the first task has left this one.
+            fit = fits[bisect.bisect_left(ends, (record["began"] + record["ended"]) / 2)]
+            fit.windows.setdefault(task, []).append(record)
+    return fits
+
+
+def startup_seconds(record: Record) -> float:
+    """Returns the time spent tracing and optimizing the graph directly before a window."""
+    return float(record.get("startup_seconds", 0.0))
+
+
+def training_seconds(run: Run) -> float:
+    """Returns the duration of a run without start-up, long pauses and the time between `fit` calls."""
+    return sum(max(map(busy_seconds, fit.windows.values()), default=0.0) for fit in fits_of(run))
+
+
 def busy_seconds(records: Sequence[Record]) -> float:
-    """Returns the time of a worker from step to step, without long pauses, as between two epochs.
+    """Returns a worker's training time, without start-up and long pauses such as validation.
 
     Example:
         >>> busy_seconds([{"began": b, "ended": b + 1.0} for b in (0.0, 1.5, 100.0)])
@@ -101,7 +144,10 @@ def busy_seconds(records: Sequence[Record]) -> float:
     """
     lengths = sorted(record["ended"] - record["began"] for record in records)
     longest = 10 * lengths[len(lengths) // 2] if lengths else 0.0
-    gaps = [max(0.0, b["began"] - a["ended"]) for a, b in zip(records, records[1:], strict=False)]
+    gaps = [
+        max(0.0, b["began"] - startup_seconds(b) - a["ended"])
+        for a, b in zip(records, records[1:], strict=False)
+    ]
     return sum(lengths) + sum(gap for gap in gaps if gap <= longest)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import NamedTuple
 
-from tfdist_ext.diagnostics.analysis.run import Run, busy_seconds
+from tfdist_ext.diagnostics.analysis.run import Run, training_seconds
 from tfdist_ext.diagnostics.analysis.split import split_of
 
 
@@ -37,8 +37,8 @@ class Scaling:
 
 
 def rows_per_second(run: Run) -> float:
-    """Returns the speed of a run from its first step to its last, what lies between epochs left out."""
-    busy = max(map(busy_seconds, run.windows.values()), default=0.0)
+    """Returns the examples per second of `training_seconds`."""
+    busy = training_seconds(run)
     return run.rows / busy if busy else 0.0
 
 

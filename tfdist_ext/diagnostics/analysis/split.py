@@ -1,4 +1,4 @@
-"""Where did the time go? A table of tasks and phases. Pure."""
+"""Breaks down the mean step time by task and phase."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ class TaskSplit:
 
     Attributes:
         count: Steps or pushes.
-        seconds: Seconds by phase; what is in none of them is in "other".
-        hidden_seconds: Seconds of communication that the step did not stand still for.
-        between_seconds: Seconds between two of them: callbacks, and all else that is part of neither.
+        seconds: Seconds by phase; the remainder is in "other".
+        hidden_seconds: Seconds of communication that overlapped with computation.
+        between_seconds: Seconds between steps, spent mostly in callbacks.
     """
 
     count: int
@@ -28,7 +28,7 @@ class TaskSplit:
 
 @dataclasses.dataclass(frozen=True)
 class TimeSplit:
-    """Where the time of a run went; `print` it.
+    """The step time of each worker by phase. Printing it shows a table.
 
     Attributes:
         kind: "steps", or "pushes" with parameter servers.
@@ -43,7 +43,7 @@ class TimeSplit:
             return "No step was timed yet."
         phases = list(next(iter(self.tasks.values())).seconds)
         head = [
-            "ms a " + ("step" if self.kind == "steps" else "push"),
+            "ms/" + ("step" if self.kind == "steps" else "push"),
             self.kind,
             *phases,
             "hidden",
@@ -77,8 +77,8 @@ def split_of(kind: str, windows: Mapping[str, Sequence[Record]]) -> TimeSplit:
     Example:
         >>> window = {"began": 0.0, "ended": 1.0, "count": 10, "hidden_seconds": 0.1, "seconds": {"compute": 0.9}}
         >>> print(split_of("steps", {"worker:0": [window]}))
-        ms a step  steps  compute  hidden  between
-        worker:0      10    90.00   10.00    10.00
+        ms/step   steps  compute  hidden  between
+        worker:0     10    90.00   10.00    10.00
     """
     tasks = {}
     for task, records in windows.items():

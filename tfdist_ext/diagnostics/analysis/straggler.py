@@ -1,4 +1,4 @@
-"""What is known of a slow worker?"""
+"""Describes a slow worker."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ class Straggler:
     """A slow worker.
 
     Attributes:
-        task: Who.
-        phase: In what it loses most: "input", "compute", "apply", or "network".
-        factor: How many times as long that takes as on the others.
-        since: Unix seconds when it began.
-        until: Unix seconds when it ended.
-        is_persistent: Whether it was still so at the end.
-        lost_seconds: How much longer its steps took than those of the others, in all of that time.
-        lost_share: The same as a part of that time.
+        task: The worker's name, such as "worker:1".
+        phase: The phase with the largest delay: "input", "compute", "apply" or "network".
+        factor: Duration of that phase relative to the median of the other workers.
+        since: Start of the slow period, in Unix seconds.
+        until: End of the slow period, in Unix seconds.
+        is_persistent: Whether the worker was still slow at the end of the run.
+        lost_seconds: Total delay relative to the other workers.
+        lost_share: The delay as a fraction of the slow period.
     """
 
     task: str

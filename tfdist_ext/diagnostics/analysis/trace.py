@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from tfdist_ext.diagnostics.analysis.run import Run
+from tfdist_ext.diagnostics.analysis.run import Run, startup_seconds
 from tfdist_ext.diagnostics.recording.windows import AFTERWARDS
 
 MARKS = (
@@ -27,17 +27,18 @@ def trace(run: Run) -> dict[str, Any]:
     events: list[dict[str, Any]] = [
         {"ph": "M", "pid": 1, "tid": 1, "name": "process_name", "args": {"name": "tfdist_ext"}}
     ]
+    origin = min((some[0]["began"] - startup_seconds(some[0]) for some in run.windows.values()), default=0.0)
     # The lane whose number is the process' would be taken for its main thread.
     for lane, task in enumerate(run.windows, start=2):
         error = run.clocks[task].error if task in run.clocks else 0.0
         about = f"{task} (clock within {1e3 * error:.2f} ms)" if error else task
         events.append({"ph": "M", "pid": 1, "tid": lane, "name": "thread_name", "args": {"name": about}})
         for record in run.windows[task]:
-            events += _slices(record, lane, run.began, run.kind)
+            events += _slices(record, lane, origin, run.kind)
     for name in MARKS:
         for record in run.others.get(name, []):
             details = {key: str(value) for key, value in record.items() if key not in ("kind", "at")}
-            when = _microseconds(record["at"] - run.began)
+            when = _microseconds(record["at"] - origin)
             events.append(
                 {"ph": "i", "s": "g", "pid": 1, "tid": 0, "name": name, "ts": when, "args": details}
             )
@@ -48,6 +49,9 @@ def _slices(record: dict[str, Any], lane: int, origin: float, kind: str) -> Iter
     """Yields a step, and the phases inside of it: whole microseconds, so that none reaches out of it by rounding."""
     sample = record["sample"]
     common = {"ph": "X", "pid": 1, "tid": lane}
+    if startup := startup_seconds(record):
+        called, ready = (_microseconds(record["began"] - origin - before) for before in (startup, 0.0))
+        yield {**common, "name": "start-up", "ts": called, "dur": ready - called}
     edges, phases = [sample["began"] - origin], []
     for phase, seconds in sample["seconds"].items():
         if phase != "wait" and phase not in AFTERWARDS[kind]:

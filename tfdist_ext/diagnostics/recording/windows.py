@@ -84,10 +84,11 @@ class Windows:
             np.asarray(fields[name]).tolist() for name in ("began", "ended", "rows", "hidden_seconds")
         )
         seconds = {name: np.asarray(values).tolist() for name, values in fields["seconds"].items()}
+        startup = np.asarray(fields.get("startup_seconds", [0.0] * len(began))).tolist()
         start = 0
         while start < len(began):
             end = start + 1
-            while end < len(began) and ended[end] - began[start] <= self._every_seconds:
+            while end < len(began) and not startup[end] and ended[end] - began[start] <= self._every_seconds:
                 end += 1
             sample = {name: values[end - 1] for name, values in seconds.items()}
             yield {
@@ -96,6 +97,7 @@ class Windows:
                 "count": end - start, "rows": sum(rows[start:end]),
                 "seconds": {name: sum(values[start:end]) for name, values in seconds.items()},
                 "hidden_seconds": sum(hidden[start:end]),
+                **({"startup_seconds": startup[start]} if startup[start] else {}),
                 "sample": {"began": began[end - 1], "ended": ended[end - 1], "seconds": sample},
             }  # fmt: skip
             start = end

@@ -65,7 +65,7 @@ class BackgroundWriter:
             self.num_dropped += self._waiting.qsize()
             logging.warning(
                 "The records of this run could not be written within %.0f s; %d are lost. Only the run report is "
-"affected. Record to a faster file system.",
+                "affected. Record to a faster file system.",
                 timeout_seconds, self.num_dropped,
             )  # fmt: skip
 
@@ -102,6 +102,6 @@ class BackgroundWriter:
         ) as error:  # Whatever goes wrong here is no reason to lose the rest, or to stop training.
             self.num_dropped += len(arguments[0]) if arguments else 0
             logging.log_every_n_seconds(
-                logging.WARNING, "Records of this run are not written: %s.", 60, error
+                logging.WARNING, "Cannot write run records: %s. Only the run report is affected.", 60, error
             )
             return None

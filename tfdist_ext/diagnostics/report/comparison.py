@@ -39,8 +39,8 @@ def _numbers(summary: Mapping[str, Any]) -> dict[str, float]:
     workers = max(1, len(summary["split"]))
     numbers = {
         "workers": float(workers),
-        "rows a second": summary["rows_per_second"],
-        "rows a second and worker": summary["rows_per_second"] / workers,
+        "examples/s": summary["rows_per_second"],
+        "examples/s per worker": summary["rows_per_second"] / workers,
         "updates": float(summary["updates"]),
         "seconds": summary["seconds"],
     }
@@ -50,5 +50,5 @@ def _numbers(summary: Mapping[str, Any]) -> dict[str, float]:
         numbers[f"{phase} (ms)"] = 1e3 * statistics.mean(seconds)
     numbers["dropped pushes"] = float(sum(one["pushes"] for one in summary["dropped"]))
     for name, value in (summary["epochs"][-1]["logs"] if summary["epochs"] else {}).items():
-        numbers[f"{name} at the end"] = value
+        numbers[f"final {name}"] = value
     return numbers

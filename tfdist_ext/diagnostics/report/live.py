@@ -52,7 +52,7 @@ def screen(records: Sequence[Record], now: float) -> Group:
     for name in (
         "task",
         "step" if whole.kind == "steps" else "version",
-        "rows/s",
+        "examples/s",
         *phases,
         "between",
         "state",
@@ -67,9 +67,7 @@ def screen(records: Sequence[Record], now: float) -> Group:
         rate = _rate(recent[task])
         table.add_row(task, f"{last['last']:,}", f"{rate:,.0f}", *times, _state(whole, task, last, slow, now))
     clock = time.strftime("%H:%M:%S", time.localtime(now))
-    title = (
-        f"{clock}  milliseconds a {'step' if whole.kind == 'steps' else 'push'}, over {RECENT_SECONDS:.0f} s"
-    )
+    title = f"{clock}  milliseconds per {'step' if whole.kind == 'steps' else 'push'}, over {RECENT_SECONDS:.0f} s"
     return Group(Text(title, style="bold"), table, *_notes(whole))
 
 
@@ -89,14 +87,14 @@ def _state(run: Run, task: str, last: Record, slow: dict[str, Straggler], now: f
         return Text(f"silent for {now - last['ended']:.0f} s", style="yellow")
     if task in slow:
         return Text(f"slow in {slow[task].phase}, {slow[task].factor:.1f} times", style="yellow")
-    return Text("trains", style="green")
+    return Text("training", style="green")
 
 
 def _notes(run: Run) -> list[Any]:
     ages = [
         int(age) for some in run.windows.values() for record in some[-20:] for age in record.get("ages", {})
     ]
-    notes = [f"Oldest of the last pushes: {max(ages)} updates behind."] if ages else []
+    notes = [f"Maximum staleness of recent pushes: {max(ages)} updates."] if ages else []
     dropped = len(run.others.get("dropped", []))
     if dropped:
         notes.append(f"{dropped:,} pushes were dropped.")

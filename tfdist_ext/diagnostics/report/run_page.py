@@ -1,8 +1,9 @@
-"""How does the report of a run look in a browser?"""
+"""Renders the summary of a run as an HTML page."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tfdist_ext import html_page
@@ -12,6 +13,8 @@ from tfdist_ext.html_page import bullets, size, table, text
 # In the order in which they are drawn.
 _LANE = ("wait", "input", "pull", "compute", "communication", "push", "apply", "other", "between")
 _AFTERWARDS = ("queue", "held", "apply")
+# A program may call `fit` in a loop. Tables list all calls, charts only the last ones.
+_MAX_CHARTED_FITS = 6
 
 
 def page(summary: Mapping[str, Any]) -> str:
@@ -25,22 +28,25 @@ def page(summary: Mapping[str, Any]) -> str:
 
 
 def headline(summary: Mapping[str, Any]) -> str:
-    """Returns a run in a sentence."""
+    """Returns the main figures of a run as text."""
     about, tasks = summary["about"], summary["about"].get("tasks", {})
     who = " and ".join(
         f"{number} {job}{'s' if number > 1 and job != 'ps' else ''}" for job, number in tasks.items()
     )
     how = f" under {about['strategy']}" if "strategy" in about else ""
     policy = f" with {about['policy']}" if "policy" in about else ""
+    startup = (
+        f" Start-up took another {summary['startup_seconds']:.2f} s." if summary["startup_seconds"] else ""
+    )
     return (
-        f"{who or 'This process'}{how}{policy}: {summary['updates']:,} updates and {summary['rows']:,} rows in "
-        f"{summary['seconds']:.1f} s, {summary['rows_per_second']:,.0f} rows a second."
+        f"{who or 'This process'}{how}{policy}: {summary['updates']:,} updates and {summary['rows']:,} examples in "
+        f"{summary['training_seconds']:.2f} s of training ({summary['rows_per_second']:,.0f} examples/s).{startup}"
     )
 
 
 def _title(summary: Mapping[str, Any]) -> str:
     programs = [process["program"] for process in summary["processes"]]
-    return f"Run of {programs[0]}" if programs else "A run"
+    return f"Run of {programs[0]}" if programs else "Run report"
 
 
 def _findings(summary: Mapping[str, Any]) -> str:
@@ -48,7 +54,7 @@ def _findings(summary: Mapping[str, Any]) -> str:
     lines += [f"{one['text']} (saves up to {one['gain']:.0%})" for one in summary["advice"]]
     if summary["not_written"]:
         lines.append(f"{summary['not_written']:,} records could not be written in time and are missing here.")
-    return bullets(lines) if lines else "<p>No worker was slow, and nothing else stands out.</p>"
+    return bullets(lines) if lines else "<p>No straggler or other bottleneck was found.</p>"
 
 
 def _lane(one: Mapping[str, Any], kind: str) -> dict[str, float]:
@@ -61,8 +67,57 @@ def _total(lane: Mapping[str, float]) -> str:
     return f"{1e3 * sum(lane.values()):.1f} ms"
 
 
+def _fits(summary: Mapping[str, Any]) -> str:
+    rows = [
+        [
+            number, f"{one['updates']:,}", f"{one['rows']:,}",
+            f"{one['startup_seconds']:.2f}" if one["startup_seconds"] else "none recorded",
+            f"{one['training_seconds']:.2f}", f"{one['rows_per_second']:,.0f}",
+        ]
+        for number, one in enumerate(summary["fits"], start=1)
+    ]  # fmt: skip
+    head = ("fit call", "updates", "examples", "start-up (s)", "training (s)", "examples/s")
+    return f'<div class="wide">{table(head, rows, num_text=1)}</div>' if len(rows) > 1 else ""
+
+
+def _for_each_fit(summary: Mapping[str, Any], render: Callable[[int], str]) -> str:
+    count = len(summary["fits"])
+    if count == 1:
+        return render(0)
+    return "".join(
+        f"<h3>Fit call {index + 1} of {count}</h3>{render(index)}"
+        for index in range(count)[-_MAX_CHARTED_FITS:]
+    )
+
+
+def _loss(summary: Mapping[str, Any]) -> str:
+    def render(index: int) -> str:
+        epochs = [one for one in summary["epochs"] if one["fit"] == index]
+        curves = {
+            name: [(one["epoch"] + 1, one["logs"][name]) for one in epochs if name in one["logs"]]
+            for name in ("loss", "val_loss")
+        }
+        return charts.loss_curves({name: points for name, points in curves.items() if points})
+
+    return _for_each_fit(summary, render) if any("loss" in one["logs"] for one in summary["epochs"]) else ""
+
+
 def _split(summary: Mapping[str, Any]) -> str:
-    kind, split = summary["kind"], summary["split"]
+    kind = summary["kind"]
+    note = (
+        f"<p>Mean milliseconds per {'step' if kind == 'steps' else 'push'}. <em>between</em> is time outside the step, "
+        "such as callbacks. <em>hidden</em> is communication that overlaps with computation."
+        + (
+            " The last three phases take place after the worker has sent the push."
+            if kind == "pushes"
+            else ""
+        )
+        + "</p>"
+    )
+    return note + _for_each_fit(summary, lambda index: _phases(kind, summary["fits"][index]["split"]))
+
+
+def _phases(kind: str, split: Mapping[str, Any]) -> str:
     if not split:
         return "<p>No step was timed.</p>"
     lanes = {task: _lane(one, kind) for task, one in split.items()}
@@ -81,32 +136,34 @@ def _split(summary: Mapping[str, Any]) -> str:
         ]
         for task, one in split.items()
     ]  # fmt: skip
-    what = "a step" if kind == "steps" else "a push"
-    note = (
-        f"<p>Mean time of {what} in milliseconds. <em>hidden</em> is communication that nobody stood still for"
-        + (", and what follows it happens to a push once its worker has sent it" if afterwards else "")
-        + ".</p>"
-    )
     return "".join(
-        [*rows, charts.legend(phases), note, f'<div class="wide">{table(head, cells, num_text=1)}</div>']
+        [*rows, charts.legend(phases), f'<div class="wide">{table(head, cells, num_text=1)}</div>']
     )
 
 
 def _over_time(summary: Mapping[str, Any]) -> str:
     lanes = summary["over_time"]
+    left_out = _AFTERWARDS if summary["kind"] == "pushes" else ()
     totals = sorted(
-        sum(point["seconds"].values()) for points in lanes.values() for point in points if len(points) > 1
+        sum(seconds for phase, seconds in point["seconds"].items() if phase not in left_out)
+        for points in lanes.values()
+        for point in points
     )
     if not totals:
         return ""
     # A few long steps, as the first of an epoch, must not press all others to the ground.
-    highest = 1.5 * totals[int(0.9 * (len(totals) - 1))]
+    highest = 2 * totals[int(0.8 * (len(totals) - 1))]
+    starts = [one["began"] for some in summary["startups"].values() for one in some]
+    x = charts.Axis("time since the first step (s)", min([0.0, *starts]), summary["seconds"])
+    y = charts.Axis("step time (ms)", 0.0, 1e3 * highest)
+    timed = next(iter(lanes.values()))[0]["seconds"]
+    phases = ["start-up"] if starts else []
+    phases += [phase for phase in _LANE if phase in timed and phase not in left_out]
     parts = []
     for task, points in lanes.items():
-        left_out = _AFTERWARDS if summary["kind"] == "pushes" else ()
-        phases = [phase for phase in _LANE if phase in points[0]["seconds"] and phase not in left_out]
-        parts.append(f"<h3>{text(task)}</h3>{charts.columns(points, phases, summary['seconds'], highest)}")
-    return "".join(parts) + charts.axis("0 s", f"{summary['seconds']:.0f} s, to {1e3 * highest:.1f} ms")
+        bands = [{**one, "seconds": {"start-up": math.inf}} for one in summary["startups"][task]]
+        parts.append(f"<h3>{text(task)}</h3>{charts.columns([*bands, *points], phases, x, y)}")
+    return "".join(parts) + charts.legend(phases)
 
 
 def _ages(summary: Mapping[str, Any]) -> str:
@@ -125,7 +182,7 @@ def _dropped(summary: Mapping[str, Any]) -> str:
         ]
         for one in summary["dropped"]
     ]
-    head = ("worker", "reason", "pushes", "read again", "rows", "seconds")
+    head = ("worker", "reason", "pushes", "requeued", "examples", "seconds")
     return f'<div class="wide">{table(head, rows, num_text=2)}</div>' if rows else ""
 
 
@@ -141,8 +198,9 @@ def _scaling(summary: Mapping[str, Any]) -> str:
     )
     return (
         f"<p>{one['num_workers']} workers are {one['speed_up']:.2f} times as fast as one device "
-        f"({one['speed']:,.0f} against {one['one_device_speed']:,.0f} rows a second): {kind} scaling with an "
-        f"efficiency of <b>{one['efficiency']:.0%}</b>; {one['predicted_efficiency']:.0%} if nobody waited.{serial}</p>"
+        f"({one['speed']:,.0f} against {one['one_device_speed']:,.0f} examples/s): {kind} scaling with an "
+        f"efficiency of <b>{one['efficiency']:.0%}</b>. Workers spend {one['predicted_efficiency']:.0%} of their time "
+        f"on input, computation and updates.{serial}</p>"
     )
 
 
@@ -150,24 +208,25 @@ def _cost(summary: Mapping[str, Any]) -> str:
     one = summary["cost"]
     if one is None:
         return ""
-    epoch = "" if one["per_epoch"] is None else f", {one['per_epoch']:.4g} an epoch"
-    return (
-        f"<p>{one['total']:.4g} in all{epoch}, {one['per_million_rows']:.4g} for a million rows applied.</p>"
-    )
+    epoch = "" if one["per_epoch"] is None else f", {one['per_epoch']:.4g} per epoch"
+    return f"<p>{one['total']:.4g} in total{epoch}, {one['per_million_rows']:.4g} per million examples applied.</p>"
 
 
 def _epochs(summary: Mapping[str, Any]) -> str:
     epochs = summary["epochs"]
-    names = list(epochs[0]["logs"]) if epochs else []
+    names = list(dict.fromkeys(name for one in epochs for name in one["logs"]))
+    fit_column = ["fit call"] if len(summary["fits"]) > 1 else []
+    head = (*fit_column, "epoch", "ended at (s)", *names)
     rows = [
         [
+            *([f"{one['fit'] + 1}"] if fit_column else []),
             f"{one['epoch'] + 1}",
             f"{one['at']:.1f}",
-            *(f"{one['logs'].get(name, float('nan')):.4g}" for name in names),
+            *(f"{one['logs'][name]:.4g}" if name in one["logs"] else "" for name in names),
         ]
         for one in epochs
     ]
-    return f'<div class="wide">{table(("epoch", "s", *names), rows, num_text=0)}</div>' if rows else ""
+    return f'<div class="wide">{table(head, rows, num_text=len(fit_column) + 1)}</div>' if rows else ""
 
 
 def _checkpoints(summary: Mapping[str, Any]) -> str:
@@ -175,7 +234,7 @@ def _checkpoints(summary: Mapping[str, Any]) -> str:
         [f"{one['step']:,}", f"{one['at']:.1f}", f"{one['seconds']:.2f}", size(one["num_bytes"] or 0)]
         for one in summary["checkpoints"]
     ]
-    return table(("step", "at (s)", "took (s)", "bytes"), rows, num_text=0) if rows else ""
+    return table(("step", "at (s)", "duration (s)", "size"), rows, num_text=0) if rows else ""
 
 
 def _failures(summary: Mapping[str, Any]) -> str:
@@ -185,7 +244,7 @@ def _failures(summary: Mapping[str, Any]) -> str:
         for process in summary["processes"]
         if process["restarts"]
     ]
-    return table(("at", "what", "task", "reason"), rows, num_text=4) if rows else ""
+    return table(("time", "event", "task", "reason"), rows, num_text=4) if rows else ""
 
 
 def _processes(summary: Mapping[str, Any]) -> str:
@@ -195,7 +254,7 @@ def _processes(summary: Mapping[str, Any]) -> str:
         for one in summary["processes"]
     ]
     return (
-        f'<div class="wide">{table(("task", "host", "process", "clock"), rows, num_text=4)}</div>'
+        f'<div class="wide">{table(("task", "host", "process ID", "clock offset"), rows, num_text=4)}</div>'
         if rows
         else ""
     )
@@ -203,20 +262,22 @@ def _processes(summary: Mapping[str, Any]) -> str:
 
 def _clock(offset: Mapping[str, float] | None) -> str:
     if offset is None:
-        return "the only one"
-    return f"{1e3 * offset['seconds']:+.2f} ms, within {1e3 * offset['error']:.2f} ms"
+        return "not measured"
+    return f"{1e3 * offset['seconds']:+.2f} ± {1e3 * offset['error']:.2f} ms"
 
 
 _SECTIONS: Sequence[tuple[str, Any]] = (
-    ("What stands out", _findings),
-    ("Where the time went", _split),
-    ("Over the run", _over_time),
-    ("Age of applied pushes, in updates", _ages),
-    ("Work that was dropped", _dropped),
+    ("Findings", _findings),
+    ("Fit calls", _fits),
+    ("Loss", _loss),
+    ("Step time by phase", _split),
+    ("Step time over the run", _over_time),
+    ("Staleness", _ages),
+    ("Dropped pushes", _dropped),
     ("Scaling", _scaling),
     ("Cost", _cost),
     ("Epochs", _epochs),
     ("Checkpoints", _checkpoints),
     ("Failures and restarts", _failures),
-    ("What ran where", _processes),
+    ("Processes", _processes),
 )

@@ -1,4 +1,4 @@
-"""What does the report of a run say? Plain data, which the page and `report.json` both show. Pure."""
+"""Summarizes a run as plain data for the HTML report and `report.json`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 from tfdist_ext.diagnostics.analysis.advice import advice
 from tfdist_ext.diagnostics.analysis.costs import cost_of
-from tfdist_ext.diagnostics.analysis.run import Run
+from tfdist_ext.diagnostics.analysis.run import Run, epochs_of, fits_of, startup_seconds, training_seconds
 from tfdist_ext.diagnostics.analysis.scaling import OneDevice, rows_per_second, scaling_of
 from tfdist_ext.diagnostics.analysis.split import split_of
 from tfdist_ext.diagnostics.analysis.stragglers import stragglers
@@ -32,13 +32,14 @@ def summary_of(
         prices: See `costs.cost_of`.
 
     Returns:
-        What JSON can say.
+        A JSON-serializable dictionary.
 
     Raises:
         ValueError: `prices` lacks a job of the run.
     """
     split, slow = split_of(run.kind, run.windows), stragglers(run)
     scaling = None if one_device is None else scaling_of(run, one_device)
+    fits = fits_of(run)
     return {
         "about": run.about,
         "kind": run.kind,
@@ -48,18 +49,23 @@ def summary_of(
         },
         "began": run.began,
         "seconds": run.ended - run.began,
-        "updates": run.num_updates,
-        "rows": run.rows,
-        "rows_per_second": rows_per_second(run),
-        "split": {task: dataclasses.asdict(one) for task, one in split.tasks.items()},
-        "over_time": {task: _over_time(run, task) for task in run.windows},
+        **_totals(run),
+        "fits": [_totals(fit) for fit in fits],
+        "startups": {task: _startups(run, task) for task in run.windows},
+        "over_time": {
+            task: [point for fit in fits for point in _over_time(run, fit, task)] for task in run.windows
+        },
         "stragglers": [dataclasses.asdict(one) for one in slow],
         "advice": [dataclasses.asdict(one) for one in advice(run, split, slow)],
         "ages": _ages(run),
         "dropped": _dropped(run),
         "scaling": None if scaling is None else dataclasses.asdict(scaling),
         "cost": None if prices is None else dataclasses.asdict(cost_of(run, prices)),
-        "epochs": _epochs(run),
+        "epochs": [
+            {"fit": index, "epoch": record["epoch"], "at": record["at"] - run.began, "logs": record["logs"]}
+            for index, fit in enumerate(fits)
+            for record in epochs_of(fit)
+        ],
         "checkpoints": [
             {name: r.get(name) for name in ("step", "seconds", "num_bytes")} | {"at": r["at"] - run.began}
             for r in run.of_kind("checkpoint_committed")
@@ -78,10 +84,33 @@ def summary_of(
     }
 
 
-def _over_time(run: Run, task: str) -> list[dict[str, Any]]:
-    """Returns the mean step of a worker in each of at most `_MOST_POINTS` stretches."""
-    records = run.windows[task]
-    width = -(-len(records) // _MOST_POINTS)
+def _totals(run: Run) -> dict[str, Any]:
+    """Returns the figures of a run, or of one of its `fit` calls."""
+    split = split_of(run.kind, run.windows)
+    return {
+        "updates": run.num_updates,
+        "rows": run.rows,
+        "training_seconds": training_seconds(run),
+        "startup_seconds": max(
+            (sum(map(startup_seconds, some)) for some in run.windows.values()), default=0.0
+        ),
+        "rows_per_second": rows_per_second(run),
+        "split": {task: dataclasses.asdict(one) for task, one in split.tasks.items()},
+    }
+
+
+def _startups(run: Run, task: str) -> list[dict[str, float]]:
+    return [
+        {"began": record["began"] - seconds - run.began, "ended": record["began"] - run.began}
+        for record in run.windows[task]
+        if (seconds := startup_seconds(record))
+    ]
+
+
+def _over_time(run: Run, fit: Run, task: str) -> list[dict[str, Any]]:
+    """Returns a worker's mean step during one `fit` call, at a resolution of `_MOST_POINTS` for the whole run."""
+    records = fit.windows.get(task, [])
+    width = -(-len(run.windows[task]) // _MOST_POINTS)
     points = []
     for start in range(0, len(records), width):
         some = records[start : start + width]
@@ -90,17 +119,6 @@ def _over_time(run: Run, task: str) -> list[dict[str, Any]]:
         began, ended = some[0]["began"] - run.began, some[-1]["ended"] - run.began
         points.append({"began": began, "ended": ended, "seconds": seconds})
     return points
-
-
-def _epochs(run: Run) -> list[dict[str, Any]]:
-    """Returns the epochs, which every worker tells alike, as the first one does."""
-    told = run.of_kind("epoch_ended")
-    first = min((str(record["by"]) for record in told), default="")
-    return [
-        {"epoch": record["epoch"], "at": record["at"] - run.began, "logs": record["logs"]}
-        for record in told
-        if str(record["by"]) == first
-    ]
 
 
 def _ages(run: Run) -> dict[str, int]:

@@ -45,6 +45,8 @@ class StepClock:
         # Begin and end of each call, and what its graph returned of its times.
         self._calls: list[tuple[float, float, Sequence[tf.Tensor]]] = []
         self._fetched: Sequence[tf.Tensor] = ()
+        # For each call that traced its step: when it was called, and when tracing ended.
+        self._traces: list[step_times.Interval] = []
         self._steps_of: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._read_at = self._traced_at = self._links_told_at = 0.0
 
@@ -89,6 +91,8 @@ class StepClock:
             began = time.time()
             logs = function(iterator)
             ended = time.time()
+            if began < self._traced_at <= ended:
+                self._traces.append((began, self._traced_at))
             # A step that was traced first did not wait for its batch all that time.
             self._calls.append((max(began, self._traced_at), ended, self._fetched))
             # By the clock all workers look at the same time: they wait for whoever does, and should not take turns.
@@ -109,6 +113,7 @@ class StepClock:
             ends_epoch: Whether its last call may have run fewer steps than the others.
         """
         calls, links = self._calls, self._extended.take_link_times()
+        traces, self._traces = self._traces, []
         self._calls, self._read_at = [], time.time()
         if not calls:
             return
@@ -120,10 +125,12 @@ class StepClock:
         if len(began):
             first = self._steps_of[model] + 1
             self._steps_of[model] += len(began)
+            began, startup = step_times.without_startup(began, marks, traces)
             fields = step_times.divided(began, ended, marks, links)
             events.emit(
-                "steps_timed", task=self._extended.task_name, first=first, began=began, ended=ended, **fields
-            )
+                "steps_timed", task=self._extended.task_name, first=first, began=began, ended=ended,
+                startup_seconds=startup, **fields,
+            )  # fmt: skip
         if self._read_at - self._links_told_at >= _LINKS_EVERY_SECONDS:
             self._tell_links()
 

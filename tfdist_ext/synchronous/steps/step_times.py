@@ -48,6 +48,34 @@ def evenly(began: Any, ended: Any, num_steps: int, num_each: int) -> tuple[Any, 
     return began[call] + place * each, began[call] + (place + 1) * each
 
 
+def without_startup(
+    began: np.ndarray, marks: np.ndarray, traces: Sequence[Interval]
+) -> tuple[np.ndarray, np.ndarray]:
+    """Separates start-up from the steps that were traced.
+
+    TensorFlow optimizes and instantiates a graph after tracing it, so start-up lasts until the graph's first mark.
+
+    Args:
+        began: `[steps]`, when each step began. A traced step begins at the end of its trace.
+        marks: `[steps, len(MARKS)]`.
+        traces: Start and end of each trace.
+
+    Returns:
+        The start of each step without start-up, and the seconds of start-up before it.
+
+    Example:
+        >>> marks = np.array([[5.0, 6, 6, 6, 32], [7.5, 8, 8, 8, 32]])
+        >>> [values.tolist() for values in without_startup(np.array([3.0, 7.0]), marks, [(1.0, 3.0)])]
+        [[5.0, 7.0], [4.0, 0.0]]
+    """
+    starts, startup = began.copy(), np.zeros_like(began)
+    for called, traced in traces:
+        for step in np.flatnonzero(began == traced)[:1]:
+            starts[step] = np.fmax(traced, marks[step, 0])
+            startup[step] = starts[step] - called
+    return starts, startup
+
+
 def divided(began: Any, ended: Any, marks: Any, links: LinkTimes) -> dict[str, Any]:
     """Divides the time of steps.
 
