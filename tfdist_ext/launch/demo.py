@@ -1,4 +1,4 @@
-"""`tfdist-ext demo`: does training on two workers give what one device gives?"""
+"""`tfdist-ext demo` compares the results and speed of one device and several workers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.diagnostics.analysis.scaling import OneDevice
 from tfdist_ext.diagnostics.recording.files import files_of
 from tfdist_ext.launch import demo_report
-from tfdist_ext.launch.machine import describe_machine, num_cpus
+from tfdist_ext.launch.machine import describe_machine
 from tfdist_ext.launch.plan import JobShape, plan_environments
 from tfdist_ext.launch.report import write
 from tfdist_ext.launch.run import secret_of_job
@@ -33,8 +33,9 @@ _NOISE = re.compile(r"WARNING: All log messages before absl::InitializeLog|I0000
 _ROWS_A_STEP = 32
 _DESCRIPTION = """\
 Trains a small convolutional network with Keras `fit` on 1,437 handwritten digits, first on one device, then
-on worker processes of this machine under tfdist_ext.MultiWorkerMirroredStrategy, and compares the two. Needs
-no network. The exit code is 0 if the runs are equal and both accuracies are above 0.97.
+on worker processes of this machine under tfdist_ext.MultiWorkerMirroredStrategy, and compares results and speed.
+Every process uses one CPU core. No download is needed. The exit code is 0 if the runs are equal and both accuracies
+are above 0.97; it does not depend on the speed.
 """
 
 
@@ -78,6 +79,7 @@ def run(out: pathlib.Path, *, epochs: int, num_workers: int) -> int:
     """
     begin = time.monotonic()
     runs, weights = [], []
+    _say(f"A convolutional network on 1,437 digits: batch size {_ROWS_A_STEP}, one core per process.")
     with tempfile.TemporaryDirectory() as scratch:
         for index, count in enumerate((1, num_workers)):
             name = "one device" if count == 1 else f"{count} workers"
@@ -85,7 +87,7 @@ def run(out: pathlib.Path, *, epochs: int, num_workers: int) -> int:
             files = pathlib.Path(scratch, str(index))
             code = train(files, epochs=epochs, num_workers=count, report=out / "run" if count > 1 else None)
             if code != 0:
-                sys.stderr.write(f"tfdist-ext demo: the training on {name} failed; its output says why.\n")
+                sys.stderr.write(f"tfdist-ext demo: the training on {name} failed; see the output above.\n")
                 return code
             runs.append(
                 {"name": name, "workers": count, **json.loads(files.with_suffix(".json").read_text())}
@@ -95,15 +97,19 @@ def run(out: pathlib.Path, *, epochs: int, num_workers: int) -> int:
     report: dict[str, Any] = {
         "runs": runs,
         "equivalence": demo_report.compare(*weights),
+        "speed_up": demo_report.examples_per_second(runs[1]) / demo_report.examples_per_second(runs[0]),
         "seconds": round(time.monotonic() - begin, 1),
         "machine": describe_machine(),
     }
     (out / "report.json").write_text(json.dumps(report, indent=2) + "\n")
-    _say(f"\n{demo_report.as_text(report)}\n\n{report['seconds']} s; the report is {out / 'report.json'}")
+    _say(
+        f"\n{demo_report.as_text(report)}\n\nFinished in {report['seconds']:.0f} s. Results: {out / 'report.json'}"
+    )
     if files_of(out / "run"):
         # Both had the same data and batches.
-        alone = OneDevice(_ROWS_A_STEP / runs[0]["median_step_seconds"], _ROWS_A_STEP)
-        _say(f"\nWhere the time of the {runs[1]['name']} went:\n{write(str(out / 'run'), alone)}")
+        alone = OneDevice(demo_report.examples_per_second(runs[0]), _ROWS_A_STEP)
+        write(str(out / "run"), alone)
+        _say(f"Run report: {out / 'run' / 'report.html'}")
     problems = demo_report.problems(report)
     for problem in problems:
         sys.stderr.write(f"tfdist-ext demo: {problem}\n")
@@ -126,7 +132,8 @@ def train(files: pathlib.Path, *, epochs: int, num_workers: int, report: pathlib
     environments = plan_environments(
         JobShape(num_workers=num_workers),
         ports.ports,
-        num_threads=num_cpus(),
+        num_threads=num_workers,
+        force=True,
         inherited=environment.inherited(),
         secret=secret_of_job(),
     )
@@ -135,8 +142,7 @@ def train(files: pathlib.Path, *, epochs: int, num_workers: int, report: pathlib
         # The comparison is about processes: on CPUs, so that it is the same everywhere.
         variables["CUDA_VISIBLE_DEVICES"] = "-1"
         variables.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
-        if report is not None:
-            variables[environment.REPORT] = str(report.absolute())
+        variables.pop(environment.REPORT, None)
         if num_workers == 1:
             del variables["TF_CONFIG"]
             names[task] = "one device"
@@ -147,6 +153,7 @@ def train(files: pathlib.Path, *, epochs: int, num_workers: int, report: pathlib
         "--out",
         str(files),
         f"--epochs={epochs}",
+        *([] if report is None else [f"--report={report.absolute()}"]),
     ]
     supervisor = Supervisor(program, lambda _: environments, rules=Rules(), names=names, hidden=_NOISE)
     ports.release()
@@ -166,7 +173,9 @@ def _parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     add = parser.add_argument
-    add("--out", default="tfdist-ext-demo", metavar="DIR", help="for report.json (default ./tfdist-ext-demo)")
+    add(
+        "--out", default="tfdist-ext-demo", metavar="DIR", help="output directory (default ./tfdist-ext-demo)"
+    )
     add("--epochs", type=_at_least(1), default=12, metavar="N", help="epochs of each run (default 12)")
     add("--workers", type=_at_least(2), default=2, metavar="N", help="workers of the second run (default 2)")
     return parser

@@ -1,4 +1,4 @@
-"""Are the two runs of the demo equal, and is the model good? Pure."""
+"""Compares the two runs of the demo and formats the result."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 # Two workers add the rows of a batch in another order than one device. A sum of P terms then differs by at
-# most (P - 1) * 2**-53 * sum(|terms|): here P = 32 rows x 64 pixels and the terms of a gradient sum to order
-# 1, so by some 2e-13, of which a step takes a small part (the learning rate). A row that is weighted wrongly
+# most (P - 1) * 2**-53 * sum(|terms|): here P = 32 rows x 256 pixels and the terms of a gradient sum to order
+# 1, so by some 9e-13, of which a step takes a small part (the learning rate). A row that is weighted wrongly
 # moves a weight by 1e-4 and more.
 TOLERANCE = 1e-12
 MIN_ACCURACY = 0.97
@@ -82,6 +82,11 @@ def problems(report: Mapping[str, Any]) -> list[str]:
     return found
 
 
+def examples_per_second(run: Mapping[str, Any]) -> float:
+    """Returns the throughput of a run after its first step."""
+    return float(run["timed_examples"] / run["timed_seconds"])
+
+
 def as_text(report: Mapping[str, Any]) -> str:
     """Shows a report.
 
@@ -92,21 +97,31 @@ def as_text(report: Mapping[str, Any]) -> str:
         The table and the verdict.
     """
     rows = [
-        f"{run['name']:<12}{run['steps']:>7}{1000 * run['median_step_seconds']:>18.2f}"
+        f"{run['name']:<12}{run['timed_examples']:>9,}{run['timed_seconds']:>9.2f}{examples_per_second(run):>12,.0f}"
         f"{run['final_loss']:>12.4f}{run['test_accuracy']:>15.4f}"
         for run in report["runs"]
     ]
-    header = f"{'run':<12}{'steps':>7}{'median step (ms)':>18}{'final loss':>12}{'test accuracy':>15}"
+    header = (
+        f"{'run':<12}{'examples':>9}{'seconds':>9}{'examples/s':>12}{'final loss':>12}{'test accuracy':>15}"
+    )
     verdict = report["equivalence"]
+    workers, cpus = report["runs"][-1]["workers"], report["machine"]["cpus"]
+    notes = []
+    if workers > cpus:
+        notes.append(f"  There are more workers than available cores ({cpus}), which limits the speed-up.")
+    elif report["speed_up"] < 1:
+        notes.append("  Other load or a CPU quota can slow the workers down; see the run report.")
     lines = [
         header,
         *rows,
         "",
+        f"Speed-up: {report['speed_up']:.2f}x on {workers} workers (the first step is traced and not timed)",
+        *notes,
         "Largest difference of any weight between the runs:",
-        f"  {_number(verdict['max_abs_weight_difference'])} after the steps in float64 "
+        f"  {_number(verdict['max_abs_weight_difference'])} after a short run in float64 "
         f"(tolerance {verdict['tolerance']:.0e})",
-        f"  {_number(verdict['float32_max_abs_weight_difference'])} after the training in float32, "
-        "where rounding adds up",
+        f"  {_number(verdict['float32_max_abs_weight_difference'])} after the full run in float32, "
+        "where rounding errors accumulate",
         f"Verdict: {'equal' if verdict['equal'] else 'NOT equal'}",
     ]
     return "\n".join(lines)

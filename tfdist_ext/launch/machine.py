@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.metadata
 import os
 import pathlib
@@ -36,6 +37,26 @@ def num_cpus() -> int:
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
+
+
+def pin_to_core(index: int) -> None:
+    """Restricts the calling thread, and threads that it starts later, to one CPU, where the system supports it.
+
+    Args:
+        index: Selects among the available CPUs, cyclically. Separate cores come before hyperthreads of one core.
+    """
+    if hasattr(os, "sched_setaffinity"):
+        cpus = sorted(os.sched_getaffinity(0), key=lambda cpu: (_is_second_thread(cpu), cpu))
+        with contextlib.suppress(OSError):  # Some sandboxes forbid it.
+            os.sched_setaffinity(0, {cpus[index % len(cpus)]})
+
+
+def _is_second_thread(cpu: int) -> bool:
+    try:
+        siblings = pathlib.Path(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list").read_text()
+    except OSError:
+        return False
+    return siblings.strip().replace("-", ",").split(",")[0] != str(cpu)
 
 
 def _processor() -> str:

@@ -1,4 +1,4 @@
-"""How long does a step of Keras `fit` take?"""
+"""Times the steps of Keras `fit`."""
 
 from __future__ import annotations
 
@@ -8,11 +8,18 @@ import keras
 
 
 class StepTimes(keras.callbacks.Callback):
-    """Measures the time from the end of each step to the end of the next one in its epoch."""
+    """Measures the time from the end of each step to the end of the next one in its epoch.
+
+    Attributes:
+        seconds: The step times.
+        total_seconds: Time from the end of the first step, which is traced, to the end of the last.
+    """
 
     def __init__(self):
         super().__init__()
         self.seconds: list[float] = []
+        self.total_seconds = 0.0
+        self._first: float | None = None
         self._last: float | None = None
 
     def on_epoch_begin(self, epoch, logs=None):
@@ -26,4 +33,7 @@ class StepTimes(keras.callbacks.Callback):
         now = time.perf_counter()
         if self._last is not None:
             self.seconds.append(now - self._last)
+        if self._first is None:
+            self._first = now
+        self.total_seconds = now - self._first
         self._last = now

@@ -8,11 +8,18 @@ import sys
 import numpy as np
 import pytest
 
-from tfdist_ext.launch import command, demo, demo_report
+from tfdist_ext.launch import command, demo, demo_report, machine
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
-GOOD = {"steps": 540, "median_step_seconds": 0.004, "final_loss": 0.01, "test_accuracy": 0.98}
+GOOD = {
+    "steps": 540,
+    "median_step_seconds": 0.004,
+    "timed_examples": 16_000,
+    "timed_seconds": 2.0,
+    "final_loss": 0.01,
+    "test_accuracy": 0.98,
+}
 WEIGHTS = {"float64/0": np.array([[1.0, 2.0]]), "float64/1": np.zeros(1), "float32/0": np.ones(2, np.float32)}
 
 
@@ -51,7 +58,31 @@ def test_equal_runs_end_with_0_and_a_report(trained, tmp_path, capsys):
     ]
     assert report["machine"]["cpus"] >= 1 and "node" not in report["machine"]
     output = capsys.readouterr().out
-    assert "Verdict: equal" in output and "one device      540              4.00" in output
+    assert "Verdict: equal" in output and "one device     16,000     2.00       8,000" in output
+
+
+@pytest.mark.parametrize(
+    ("seconds", "cpus", "expected"),
+    [(1.25, 2, "Speed-up: 1.60x"), (4.0, 2, "Other load"), (4.0, 1, "more workers than available cores (1)")],
+)
+def test_the_speed_up_does_not_decide_the_exit_code(
+    trained, tmp_path, capsys, monkeypatch, seconds, cpus, expected
+):
+    monkeypatch.setattr(demo, "describe_machine", lambda: {"cpus": cpus})
+    trained[2] = ({**GOOD, "timed_seconds": seconds}, WEIGHTS, 0)
+    assert run(tmp_path) == 0
+    assert expected in capsys.readouterr().out
+    assert json.loads((tmp_path / "report.json").read_text())["speed_up"] == 2.0 / seconds
+
+
+def test_workers_are_pinned_to_separate_cores_first(monkeypatch):
+    pinned = []
+    monkeypatch.setattr(machine.os, "sched_getaffinity", lambda _: {4, 5, 6, 7})
+    monkeypatch.setattr(machine.os, "sched_setaffinity", lambda _, cpus: pinned.append(cpus))
+    monkeypatch.setattr(machine, "_is_second_thread", lambda cpu: cpu % 2 == 1)
+    for index in range(5):
+        machine.pin_to_core(index)
+    assert pinned == [{4}, {6}, {5}, {7}, {4}]
 
 
 @pytest.mark.parametrize(
@@ -134,6 +165,8 @@ def test_the_real_demo(tmp_path):
     # Progress of both runs, and none of the noise of TensorFlow's libraries.
     assert "[one device] Epoch 12/12" in done.stdout and "[worker:0] Epoch 12/12" in done.stdout
     assert "absl::InitializeLog" not in done.stderr
+    output = done.stdout + done.stderr
+    assert len(output.splitlines()) <= 24 and "\x1b" not in output
     # Both runs have the same data.
     scaling = json.loads((tmp_path / "run" / "report.json").read_text())["scaling"]
     assert scaling["num_workers"] == 2 and not scaling["is_weak"]
