@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import tensorflow as tf
 
-from tfdist_ext.compat.datasets import dataset_functions, dataset_inputs, dataset_type_name
+from tfdist_ext.compat.datasets import dataset_functions, dataset_inputs, dataset_nodes, dataset_type_name
 
 # Tokenizers fill their caches in conditional branches.
 _MAY_WRITE = frozenset({"LookupTableInsertV2", "If", "Case", "While"})
@@ -19,16 +19,6 @@ def reader_inputs(node: tf.data.Dataset) -> list[tf.data.Dataset]:
     return [names] if isinstance(names, tf.data.Dataset) else dataset_inputs(node)
 
 
-def _nodes(dataset: tf.data.Dataset) -> Iterator[tf.data.Dataset]:
-    pending, seen = [dataset], set()
-    while pending:
-        node = pending.pop()
-        if id(node) not in seen:
-            seen.add(id(node))
-            yield node
-            pending.extend(reader_inputs(node))
-
-
 def operation_types(graph: tf.Graph) -> Iterator[str]:
     """Yields the operation types of a graph and of the functions in its library."""
     yield from (operation.type for operation in graph.get_operations())
@@ -38,7 +28,7 @@ def operation_types(graph: tf.Graph) -> Iterator[str]:
 
 def reads_files(dataset: tf.data.Dataset) -> bool:
     """Returns whether a pipeline opens files, directly or in one of its functions."""
-    for node in _nodes(dataset):
+    for node in dataset_nodes(dataset, reader_inputs):
         types = {dataset_type_name(node)}
         for function in dataset_functions(node):
             types.update(operation_types(function.graph))
@@ -51,7 +41,7 @@ def source_strings(dataset: tf.data.Dataset) -> list[tf.Tensor]:
     """Returns the string tensors that a pipeline starts from, such as the result of `list_files`."""
     return [
         tensor
-        for node in _nodes(dataset)
+        for node in dataset_nodes(dataset, reader_inputs)
         for tensor in (*getattr(node, "_tensors", ()), getattr(node, "_filenames", None))
         if isinstance(tensor, tf.Tensor) and tensor.dtype == tf.string
     ]
@@ -61,7 +51,7 @@ def shard_steps(dataset: tf.data.Dataset) -> list[tuple[tf.data.Dataset, int, in
     """Returns each `shard` of a pipeline with its number of shards and its index."""
     return [
         (node, int(node._num_shards), int(node._index))
-        for node in _nodes(dataset)
+        for node in dataset_nodes(dataset, reader_inputs)
         if dataset_type_name(node) == "_ShardDataset"
     ]
 
@@ -69,7 +59,7 @@ def shard_steps(dataset: tf.data.Dataset) -> list[tuple[tf.data.Dataset, int, in
 def dataset_tables(dataset: tf.data.Dataset) -> list[tuple[tf.Tensor, tf.DType, tf.DType]]:
     """Returns the handle, key dtype and value dtype of each table that a function of a pipeline only reads."""
     found = {}
-    for node in _nodes(dataset):
+    for node in dataset_nodes(dataset, reader_inputs):
         for function in dataset_functions(node):
             for handle, placeholder in function.graph.captures:
                 uses = {operation.type: operation for operation in _consumers(placeholder)}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import tensorflow as tf
@@ -51,15 +51,17 @@ def dataset_functions(dataset) -> list:
     return [wrapped.function for wrapped in dataset._functions()]
 
 
-def dataset_nodes(dataset) -> Iterator[Any]:
-    """Yields a dataset and all that it reads from, each once."""
+def dataset_nodes(
+    dataset: tf.data.Dataset, inputs_of: Callable[[tf.data.Dataset], list[tf.data.Dataset]] = dataset_inputs
+) -> Iterator[Any]:
+    """Yields a dataset and all that it reads from according to `inputs_of`, each once."""
     pending, seen = [dataset], set()
     while pending:
         node = pending.pop()
         if id(node) not in seen:
             seen.add(id(node))
             yield node
-            pending.extend(dataset_inputs(node))
+            pending.extend(inputs_of(node))
 
 
 def steps_with_readers(dataset) -> Iterator[tuple[Any, tuple[str, ...]]]:

@@ -257,30 +257,34 @@ def from_global_dataset(
     require_batched(dataset)
     sharding, local = sharding_policy.decide(dataset, extended, may_slice_file_list)
     cardinality = int(dataset.cardinality())
-    num_replicas = strategy.num_replicas_in_sync
-    if num_replicas == 1:
+    if strategy.num_replicas_in_sync == 1:
         return DistributedDataset(strategy, None, sharding, dataset.element_spec, cardinality, plain=dataset)
-    early = None
-    if sharding.policy == "DATA" and may_split_early:
-        early = early_split.plan(dataset, extended.process_group)
     if sharding.by_rows:
-        replica_ids, total = extended.local_replica_ids, num_replicas
-        reopen, same_each_pass = seeding.agreed_order(local if early is None else early.source, extended)
-        if same_each_pass:
-            reopen = functools.cache(reopen)  # A resumed pass shares the seed generators of the others.
+        opening = _open_shared_batches(
+            dataset, local, strategy, sharding.policy == "DATA" and may_split_early
+        )
     else:
-        replica_ids, total = tuple(range(len(extended.local_replica_ids))), len(extended.local_replica_ids)
         local = sharding_policy.split_batches(local, extended.num_workers)
-        cardinality = tf.data.UNKNOWN_CARDINALITY
-        reopen, same_each_pass = (lambda _: local), True
-    known = batches.static_num_rows(local.element_spec)
-    # Endless input in equal batches keeps its static shape, and no worker runs out.
-    is_steady = sharding.slices_file_list and file_lists.has_equal_steps(dataset, num_replicas)
-    if is_steady:
-        known = (batches.static_num_rows(dataset.element_spec) or 0) // extended.num_workers
-        cardinality = tf.data.INFINITE_CARDINALITY
-    if sharding.by_rows and _may_mix_batch_sizes(dataset):
-        known = None
+        opening = _open_own_batches(dataset, local, strategy, sharding)
+        cardinality = tf.data.UNKNOWN_CARDINALITY if opening.exchanges else tf.data.INFINITE_CARDINALITY
+    spec = batches.with_unknown_rows(local.element_spec)
+    repeats = compat.batches_before_repeat(dataset)
+    return DistributedDataset(strategy, opening, sharding, spec, cardinality, batches_a_pass=repeats)
+
+
+def _open_shared_batches(
+    dataset: tf.data.Dataset, local: tf.data.Dataset, strategy: tf.distribute.Strategy, may_split_early: bool
+) -> OpenLocal:
+    """Plans the passes of a worker that reads every global batch of `local` and keeps its own examples."""
+    extended = strategy.extended
+    replica_ids, num_replicas = extended.local_replica_ids, strategy.num_replicas_in_sync
+    early = early_split.plan(dataset, extended.process_group) if may_split_early else None
+    reopen, same_each_pass = seeding.agreed_order(local if early is None else early.source, extended)
+    if same_each_pass:
+        reopen = functools.cache(reopen)  # A resumed pass shares the seed generators of the others.
+    size = batches.static_num_rows(local.element_spec)
+    if _may_mix_batch_sizes(dataset):
+        size = None
         logging.warning(
             "This dataset combines batches of different sizes. If the components of a batch differ in size, one "
             "replica computes the whole batch and the others receive an empty one. To use all replicas, batch each "
@@ -288,43 +292,70 @@ def from_global_dataset(
         )
 
     @plain
-    def split(*batch):
-        batch = unwrapped(batch, local.element_spec)
-        parts, counts = batches.split_over_replicas(batch, replica_ids, total, known)
-        if is_steady:
-            counts = tf.tile(counts, [extended.num_workers])
-        elif total != num_replicas:
-            counts = tf.tensor_scatter_nd_update(
-                tf.zeros([num_replicas], tf.int64), [[s] for s in extended.local_replica_ids], counts
-            )
-        seen = (
-            batches.digest(batch) if sharding.by_rows and extended.num_workers > 1 else tf.zeros([], tf.int64)
-        )
-        return parts, tf.concat([counts, [seen]], axis=0)
+    def split(*components: Any) -> tuple[Any, tf.Tensor]:
+        batch = unwrapped(components, local.element_spec)
+        parts, counts = batches.split_over_replicas(batch, replica_ids, num_replicas, size)
+        digest = batches.digest(batch) if extended.num_workers > 1 else tf.zeros([], tf.int64)
+        return parts, tf.concat([counts, [digest]], axis=0)
 
     def divide(source: tf.data.Dataset) -> tf.data.Dataset:
         if early is not None:
-            return early_split.local_pipeline(early, source, replica_ids, total)
-        if not allows_read_ahead(dataset):
-            return source.map(split)
-        return source.map(split, num_parallel_calls=tf.data.AUTOTUNE, deterministic=True)
+            return early_split.local_pipeline(early, source, replica_ids, num_replicas)
+        return _map_in_order(source, split, allows_read_ahead(dataset))
 
     def open_at(num_steps: int) -> tf.data.Dataset | None:
-        if early is not None:
-            rest = skipping.skip(reopen(0), num_steps)
-        elif sharding.by_rows:
-            rest = skipping.skip_ahead(reopen(0), num_steps)
-        else:
-            rest = _own_batches_from(num_steps, dataset, sharding, extended)
+        skip = skipping.skip_ahead if early is None else skipping.skip
+        rest = skip(reopen(0), num_steps)
         return None if rest is None else divide(rest)
 
-    spec = batches.with_unknown_rows(local.element_spec)
-    exchanges = not is_steady and not (sharding.by_rows and _all_know_the_end(cardinality, extended))
-    opening = OpenLocal(
+    exchanges = not _all_know_the_end(int(dataset.cardinality()), extended)
+    return OpenLocal(
         lambda index: divide(reopen(index)), same_each_pass, exchanges, open_at, early is not None
     )
-    repeats = compat.batches_before_repeat(dataset)
-    return DistributedDataset(strategy, opening, sharding, spec, cardinality, batches_a_pass=repeats)
+
+
+def _open_own_batches(
+    dataset: tf.data.Dataset,
+    local: tf.data.Dataset,
+    strategy: tf.distribute.Strategy,
+    sharding: sharding_policy.Sharding,
+) -> OpenLocal:
+    """Plans the passes of a worker that divides the per-worker batches of `local` among its replicas."""
+    extended = strategy.extended
+    num_local, num_replicas = len(extended.local_replica_ids), strategy.num_replicas_in_sync
+    size = batches.static_num_rows(local.element_spec)
+    # Endless input in equal batches keeps its static shape, and no worker runs out.
+    is_steady = sharding.slices_file_list and file_lists.has_equal_steps(dataset, num_replicas)
+    if is_steady:
+        size = (batches.static_num_rows(dataset.element_spec) or 0) // extended.num_workers
+
+    @plain
+    def split(*components: Any) -> tuple[Any, tf.Tensor]:
+        batch = unwrapped(components, local.element_spec)
+        parts, counts = batches.split_over_replicas(batch, tuple(range(num_local)), num_local, size)
+        if is_steady:
+            counts = tf.tile(counts, [extended.num_workers])
+        elif num_local != num_replicas:
+            slots = [[slot] for slot in extended.local_replica_ids]
+            counts = tf.tensor_scatter_nd_update(tf.zeros([num_replicas], tf.int64), slots, counts)
+        return parts, tf.concat([counts, tf.zeros([1], tf.int64)], axis=0)
+
+    def divide(source: tf.data.Dataset) -> tf.data.Dataset:
+        return _map_in_order(source, split, allows_read_ahead(dataset))
+
+    def open_at(num_steps: int) -> tf.data.Dataset | None:
+        rest = _own_batches_from(num_steps, dataset, sharding, extended)
+        return None if rest is None else divide(rest)
+
+    return OpenLocal(lambda _: divide(local), exchanges=not is_steady, open_at=open_at)
+
+
+def _map_in_order(
+    source: tf.data.Dataset, function: Callable[..., Any], reads_ahead: bool
+) -> tf.data.Dataset:
+    if not reads_ahead:
+        return source.map(function)
+    return source.map(function, num_parallel_calls=tf.data.AUTOTUNE, deterministic=True)
 
 
 def _own_batches_from(
