@@ -20,6 +20,7 @@ from tfdist_ext.compat.checkpoints import (
     tracked_objects,
     variables_in_containers,
 )
+from tfdist_ext.compat.dataset_adapters import PyDatasetAdapter
 from tfdist_ext.compat.dataset_seeds import (
     has_no_seed,
     is_unseeded_random,
@@ -45,6 +46,7 @@ from tfdist_ext.compat.dataset_stages import (
     is_stateful_type,
     map_parallelism,
     nested_nodes,
+    paced_by,
     rebuild_stage,
     zipped_element,
 )

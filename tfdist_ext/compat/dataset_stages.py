@@ -66,6 +66,17 @@ def rebuild_stage(stage: tf.data.Dataset, source: tf.data.Dataset) -> tf.data.Da
     return source.batch(stage._batch_size, stage._drop_remainder)
 
 
+def paced_by(zeros: tf.Tensor, dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """Returns `dataset`, reading one element of `zeros`, the variant of a dataset of int64 zeros, before each."""
+    variant = tf.raw_ops.DirectedInterleaveDataset(
+        selector_input_dataset=zeros,
+        data_input_datasets=[dataset._variant_tensor],
+        stop_on_empty_dataset=True,
+        **dataset._flat_structure,
+    )
+    return tf.data.experimental.from_variant(variant, dataset.element_spec)
+
+
 def collate(stage: tf.data.Dataset, examples: tf.data.Dataset, size: tf.Tensor) -> tf.data.Dataset:
     """Batches examples with the padding of a batching stage."""
     if dataset_type_name(stage) == "_PaddedBatchDataset":
