@@ -13,7 +13,8 @@ from absl import logging
 from tfdist_ext.data.preprocessing import deferral
 from tfdist_ext.data.preprocessing.map_function import on_element
 
-_REPORT_SECONDS = 10.0
+REPORT = "Restoring the input position: replayed %d of %d batches."
+REPORT_SECONDS = 10.0
 _BATCHES_PER_CHECK = 64
 
 
@@ -29,9 +30,9 @@ class Progress:
 
     def report(self, done: int) -> None:
         """Logs the position unless it was logged recently."""
-        if self.clock() - self._last >= _REPORT_SECONDS:
+        if self.clock() - self._last >= REPORT_SECONDS:
             self._last = self.clock()
-            logging.warning("Restoring the input position: replayed %d of %d batches.", done, self.total)
+            logging.warning(REPORT, done, self.total)
 
 
 def skip(dataset: tf.data.Dataset, count: int) -> tf.data.Dataset:

@@ -19,14 +19,17 @@ class ChiefFeed:
         elements: Iterator of the batches in their order, which nobody else holds.
         num_shards: Number of shards.
         is_used: Function of shard and position that says whether a batch was used before and is not needed; or None.
+        start: Index in the pass of the first of `elements`.
     """
 
-    def __init__(self, elements, num_shards: int, is_used: Callable[[int, int], bool] | None = None):
+    def __init__(
+        self, elements, num_shards: int, is_used: Callable[[int, int], bool] | None = None, start: int = 0
+    ):
         self._held = HeldIterator(elements)
         self._held.close_with(self)
         self._num_shards = num_shards
         self._is_used = is_used
-        self._read = 0
+        self._read = start
         self.num_reads = 0
         self._kept: dict[int, object] = {}
         # Reading may take long: whoever moves training forward must not wait for it.
@@ -67,17 +70,19 @@ class PerShardFeed:
     """A `ChiefFeed` for shards that each have their own pipeline.
 
     Args:
-        iterators: One iterator per shard.
+        iterators: For each shard, an iterator and the position of its first batch.
         is_used: See `ChiefFeed`.
     """
 
-    def __init__(self, iterators: Sequence[Iterator], is_used: Callable[[int, int], bool] | None) -> None:
+    def __init__(
+        self, iterators: Sequence[tuple[Iterator, int]], is_used: Callable[[int, int], bool] | None
+    ) -> None:
         def is_used_in(shard: int, _: int, position: int) -> bool:
             return is_used is not None and is_used(shard, position)
 
         self._feeds = [
-            ChiefFeed(iterator, 1, functools.partial(is_used_in, shard))
-            for shard, iterator in enumerate(iterators)
+            ChiefFeed(iterator, 1, functools.partial(is_used_in, shard), start)
+            for shard, (iterator, start) in enumerate(iterators)
         ]
 
     @property

@@ -7,6 +7,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.data.preprocessing import deferral
 from tfdist_ext.data.preprocessing.map_function import on_element
+from tfdist_ext.data.workers import replay_progress
 
 
 def graph_of(dataset: tf.data.Dataset, is_shared: bool) -> tf.compat.v1.GraphDef | None:
@@ -36,3 +37,5 @@ def select(num_shards: int, shard: int, position: int, graph: tf.compat.v1.Graph
     arguments = [*nodes[node.input[0]].input[1:], node.input[1]]
     for name, value in zip(arguments, (num_shards, shard, position), strict=True):
         nodes[name].attr["value"].tensor.CopyFrom(tf.make_tensor_proto(value, tf.int64))
+    if position:
+        replay_progress.add_to_graph(graph, node, position)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import tensorflow as tf
@@ -19,7 +19,8 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.contracts import SourcedDataset
 from tfdist_ext.data import seeding, shuffle_races
-from tfdist_ext.data.workers import early_selection
+from tfdist_ext.data.preprocessing import skipping
+from tfdist_ext.data.workers import early_selection, replay_progress
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 
 _LARGEST_GRAPH_BYTES = 512 << 20
@@ -51,6 +52,7 @@ class GraphSource:
         self._order = order
         self._num_shards, self._shard = num_shards, shard
         self._autotunes = dataset.options().autotune.enabled is True
+        replay_progress.template()  # Traced now, and not after a worker has failed.
 
     @property
     def is_the_same_in_each_pass(self) -> bool:
@@ -75,7 +77,7 @@ class GraphSource:
         if self._shard is not None and self._num_shards > 1 and not self.selects_early:
             dataset = dataset.shard(self._num_shards, self._shard)
         if position and not self.selects_early:
-            dataset = dataset.skip(position)
+            dataset = replay_progress.skip(dataset, position)
         dataset = dataset.prefetch(2)
         if not self._autotunes:
             # The thread that tunes may sleep for up to a minute on while its iterator is closed, and all calls to the
@@ -250,14 +252,28 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
     def __iter__(self):
         return WorkerIterator(self, next(self._passes))
 
-    def open_on_chief(self, pass_number: int):
-        """Returns an iterator over each source for one pass, in the process of the chief."""
+    def open_on_chief(
+        self, pass_number: int, num_unneeded: Sequence[int]
+    ) -> list[tuple[tf.data.Iterator, int]]:
+        """Opens one pass over each source in the process of the chief.
+
+        Args:
+            pass_number: The number of earlier passes.
+            num_unneeded: For each source, how many leading batches to skip if that saves preprocessing.
+
+        Returns:
+            For each source, an iterator and the index of its first batch.
+        """
         while self._num_opened_here < pass_number:
             for source in self.sources:
                 iter(source)  # A shuffle draws the order of the next pass each time it is opened.
             self._num_opened_here += 1
         self._num_opened_here += 1
-        return [iter(source) for source in self.sources]
+        opened = []
+        for source, count in zip(self.sources, num_unneeded, strict=True):
+            rest = skipping.skip_ahead(source, count) if count else None
+            opened.append((iter(source), 0) if rest is None else (iter(rest), count))
+        return opened
 
     def report(self) -> str:
         """Says on which task each operation of the input pipeline runs.

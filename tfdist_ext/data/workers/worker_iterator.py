@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import sys
+import weakref
 from collections.abc import Callable
 from typing import Any
 
 from tfdist_ext import errors
 from tfdist_ext.contracts import ResumablePass
+from tfdist_ext.data.preprocessing.skipping import Progress
 from tfdist_ext.data.workers.chief_feed import ChiefFeed, PerShardFeed
 
 
@@ -49,12 +52,26 @@ class WorkerIterator(ResumablePass):
     def feed(self) -> ChiefFeed | PerShardFeed | None:
         """The batches that the chief reads, or None where workers read."""
         if self.dataset.fed_by_chief is not None and self._feed is None:
-            iterators = self.dataset.open_on_chief(self.pass_number)
-            if len(iterators) == 1:
-                self._feed = ChiefFeed(iterators[0], self.dataset.num_shards, self.was_used)
+            opened = self.dataset.open_on_chief(self.pass_number, self._first_unused())
+            # Tracing a step opens the feed before `was_used` is set.
+            is_used = functools.partial(_was_used, weakref.ref(self))
+            if len(opened) == 1:
+                iterator, start = opened[0]
+                self._feed = ChiefFeed(iterator, self.dataset.num_shards, is_used, start)
             else:
-                self._feed = PerShardFeed(iterators, self.was_used)
+                self._feed = PerShardFeed(opened, is_used)
         return self._feed
+
+    def _first_unused(self) -> list[int]:
+        """Returns, for each source on the chief, the index of the first batch that the checkpoint has not used."""
+        if self.saved_leases is None:
+            return [0] * len(self.dataset.sources)
+        positions = [shard["position"] for shard in self.saved_leases["shards"]]
+        for shard, position in self.saved_leases["pending"]:
+            positions[shard] = min(positions[shard], position)
+        if len(self.dataset.sources) > 1:
+            return positions
+        return [min(position * len(positions) + shard for shard, position in enumerate(positions))]
 
     @property
     def num_local_reads(self) -> int:
@@ -64,9 +81,12 @@ class WorkerIterator(ResumablePass):
     def replay_local_reads(self, number: int) -> None:
         """See `ResumablePass`."""
         if number and self.dataset.fed_by_chief is not None:
-            for iterator in self.dataset.open_on_chief(self.pass_number):
-                for _ in itertools.islice(iterator, number):
-                    pass
+            # Skipping is lazy, so the last batch is read.
+            num_unneeded = [number - 1] * len(self.dataset.sources)
+            for iterator, start in self.dataset.open_on_chief(self.pass_number, num_unneeded):
+                progress = Progress(number)
+                for done, _ in enumerate(itertools.islice(iterator, number - start), start):
+                    progress.report(done)
 
     def leases_state(self) -> dict[str, Any] | None:
         """Returns which batches are unread, those in flight among them, as plain data; None where nobody reads yet."""
@@ -110,3 +130,8 @@ class WorkerIterator(ResumablePass):
                 "the model with `import keras`, or use `tf.distribute.ParameterServerStrategy`."
             )
         raise RuntimeError(message)
+
+
+def _was_used(reference: weakref.ref[WorkerIterator], shard: int, position: int) -> bool:
+    data = reference()
+    return data is not None and data.was_used is not None and data.was_used(shard, position)
