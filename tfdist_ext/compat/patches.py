@@ -122,8 +122,12 @@ TABLE: tuple[Patch, ...] = (
         keras_trainer.TFEpochIterator, "num_batches", NO_FUNCTION,
         "The progress bar counts updates, and not batches.",
     ),
+    Patch(
+        keras_trainer.TFEpochIterator, "__init__", "self, ...",
+        "Checkpoints record the input position, and workers can divide the loading of a PyDataset.",
+    ),
     *_all(
-        keras_trainer.TFEpochIterator, "__init__ __iter__ _get_iterator", "self, ...",
+        keras_trainer.TFEpochIterator, "__iter__ _get_iterator", "self, ...",
         "Checkpoints record the input position and resume from it.",
     ),
     Patch(

@@ -15,7 +15,7 @@ from absl import logging
 
 from tfdist_ext import compat, events
 from tfdist_ext.cluster import environment
-from tfdist_ext.data.replicas import sharding_policy
+from tfdist_ext.data.replicas import sharded_py_dataset, sharding_policy
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
 from tfdist_ext.keras_seams import batching, building, loops, patches, row_states
 from tfdist_ext.synchronous import agreement, process_groups, saving
@@ -39,6 +39,7 @@ def install() -> None:
     for name in ("on_train_begin", "on_test_begin", "on_predict_begin"):
         compat.replace(keras.callbacks.CallbackList, name, _synchronizing)
     compat.replace(compat.KerasEpochIterator, "_enumerate_iterator", _reading_whole_epochs)
+    compat.replace(compat.KerasEpochIterator, "__init__", _sharding_py_datasets)
     saving.install()
     agreement.install()
     patches.check_lone_models(_warn_of_lone_model)
@@ -187,6 +188,27 @@ def _reading_whole_epochs(original: Callable[..., Iterator[Any]]) -> Callable[..
         return original(self)
 
     return enumerate_steps
+
+
+def _sharding_py_datasets(original: Callable[..., None]) -> Callable[..., None]:
+    def initialize(self: Any, *args: Any, **kwargs: Any) -> None:
+        hooks, adapter = loops.innermost(), None
+        if (
+            isinstance(hooks, SynchronousHooks)
+            and kwargs.get("distribute_strategy") is hooks.strategy
+            # Keras rejects these arguments for a `PyDataset`, but would ignore them for an adapter.
+            and all(kwargs.get(name) is None for name in ("y", "sample_weight"))
+            and sharded_py_dataset.is_requested(kwargs.get("x"), hooks.strategy)
+        ):
+            adapter = kwargs["x"] = sharded_py_dataset.ShardedPyDataset(
+                kwargs["x"], hooks.strategy, kwargs.get("class_weight"), kwargs.get("shuffle", False)
+            )
+        original(self, *args, **kwargs)
+        if adapter is not None and self.steps_per_epoch and self.steps_per_epoch > 0:
+            num_executions = math.ceil(self.steps_per_epoch / self.steps_per_execution)
+            adapter.batches_per_epoch = num_executions * self.steps_per_execution
+
+    return initialize
 
 
 def _function_of_steps(model: keras.Model, *arguments: Any) -> Callable[..., Any]:

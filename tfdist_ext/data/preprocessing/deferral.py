@@ -138,7 +138,9 @@ def _defer_stage(stage: tf.data.Dataset, allows_unseeded: bool) -> Deferred:
     if name not in (*_MAPS, *_BATCHES, "_ZipDataset") and not compat.is_positional_stage(stage):
         if "GeneratorDataset" in _operation_types(stage):
             raise NotDeferrableError(
-                f"a generator or `PyDataset` loads the data in Python. Load it in a `map` over indices, or {OWN_INPUT}"
+                f"a generator or `PyDataset` loads the data in Python. Load it in a `map` over indices, or "
+                f"{OWN_INPUT}. If the batches of a `PyDataset` depend only on the index and the epoch, set "
+                "`shard_across_workers = True` in its class"
             )
         raise NotDeferrableError(
             f"`{name.lstrip('_')}` needs every element. Move expensive `map` stages after it, or {OWN_INPUT}"
