@@ -52,4 +52,8 @@ def operations_without_xla_kernel(graph: tf.Graph) -> list[str]:
         *(node for function in definition.library.function for node in function.node_def),
     ]
     found = {node.op for node in nodes} - _compilable_types() - {"Placeholder"}
+    has_growing_lists = any(node.op in ("EmptyTensorList", "TensorListResize") for node in nodes)
+    loops = [op for op in graph.get_operations() if op.type in ("While", "StatelessWhile")]
+    if has_growing_lists and any(tf.get_static_value(loop.inputs[1]) == -1 for loop in loops):
+        found.add("a loop without `maximum_iterations`")
     return sorted(found | {"string inputs" for tensor in graph.inputs if tensor.dtype == tf.string})

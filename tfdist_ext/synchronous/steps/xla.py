@@ -82,6 +82,7 @@ def clustered(model: keras.Model, compute: _Compute) -> list[Any]:
     first = len(graph.get_operations())
     results = compute()
     for op in graph.get_operations()[first:]:
-        if not op.type.startswith(("Collective", "Nccl", "PyFunc", "Placeholder")):
+        has_lists = any(tensor.dtype == tf.variant for tensor in (*op.inputs, *op.outputs))
+        if not has_lists and not op.type.startswith(("Collective", "Nccl", "PyFunc", "Placeholder")):
             compat.mark_for_xla(op)
     return results
