@@ -90,3 +90,27 @@ def test_auto_compiles_one_replica_where_plain_keras_does(replicas, expected, mo
             tf.config, "list_physical_devices", lambda: [tf.config.PhysicalDevice("GPU:0", "GPU")]
         )
         assert models.dense_model(models.sgd).jit_compile is expected
+
+
+def through_an_unbounded_loop(model, x, y):
+    _, output = tf.while_loop(lambda i, _: i < 3, lambda i, z: (i + 1, tf.tanh(z)), (0, model(x)))
+    return tf.reduce_mean((output - y) ** 2)
+
+
+def test_a_loop_that_xla_cannot_differentiate_runs_outside_of_it():
+    loss = through_an_unbounded_loop
+    run = oracle.train(oracle.mirrored(2), lambda: custom.by_hand(loss, jit_compile=True), regression())
+    oracle.assert_same_run(run, oracle.train(None, lambda: custom.by_hand(loss), regression()))
+
+
+def test_large_gradients_of_an_empty_replica_are_masked():
+    def build():
+        layers = keras.layers
+        normalization = layers.BatchNormalization(synchronized=True)
+        model = keras.Sequential([keras.Input((256,)), layers.Dense(256), normalization, layers.Dense(1)])
+        model.compile("sgd", "mse")
+        return model
+
+    x = tf.random.stateless_normal((5, 256), (1, 2), dtype=tf.float64)
+    data = tf.data.Dataset.from_tensor_slices((x, x[:, :1])).batch(4)
+    assert_equal_to_one_device(build, data)

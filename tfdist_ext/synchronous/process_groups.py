@@ -146,6 +146,8 @@ def join(
             start_timeout_seconds=start_timeout_seconds,
             peer_timeout_seconds=peer_timeout_seconds,
             collective_timeout_seconds=timeout_seconds,
+            # Above a power of two, so that the bias beside a kernel does not cost messages of its own.
+            ring_chunk_bytes=(2048 + 64) << 10,
         )
         cluster_lib.check_records(group.hellos, on_mismatch=on_mismatch)
         _groups[key] = GroupMembership(group, settings)

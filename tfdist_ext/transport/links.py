@@ -115,6 +115,8 @@ class BulkLink:
         self._socket = context.socket(zmq.PUSH)
         self._socket.linger = 0
         self._socket.sndhwm = 0
+        # Unix sockets do not grow their buffers, and every refill interrupts the computation.
+        self._socket.sndbuf = 4 << 20
         # Once only, to the peer that announced the name: after its end anybody may take that name. And without a
         # limit in time, since a peer that is stopped for long is the business of its `Link`.
         self._socket.reconnect_ivl = -1

@@ -22,6 +22,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import reach
 from tfdist_ext.keras_seams.recorder import at_path
+from tfdist_ext.keras_seams.replica_state import ReplicaState
 from tfdist_ext.step_analysis.verdict import Kind
 
 
@@ -123,9 +124,17 @@ def pack(replica, is_first, recorder, scope, logs, digest, generators=()):
     doubles = any(not isinstance(t, tf.IndexedSlices) and t.dtype == tf.float64 for t in tensors)
     rows_digest_replicas = tf.stack([replica.num_rows, digest, tf.ones([], tf.int64)])
     tensors.append(tf.cast(rows_digest_replicas, tf.float64 if doubles else tf.float32))
-    tensors = [t if isinstance(t, tf.IndexedSlices) else replica.mask(t) for t in tensors]
+    tensors = [t if isinstance(t, tf.IndexedSlices) else _masked(replica, t) for t in tensors]
     plan.specs = [tf.type_spec_from_value(tensor) for tensor in tensors]
     return tensors, plan
+
+
+def _masked(replica: ReplicaState, tensor: tf.Tensor) -> tf.Tensor:
+    """Like `replica.mask`, without a pass over a large tensor that is kept."""
+    if replica.has_rows is None or (tensor.shape.num_elements() or 0) < 2**16:
+        return replica.mask(tensor)
+    zero = tf.cast(replica.num_rows, tensor.dtype)  # See `zeros_of`.
+    return tf.cond(replica.has_rows, lambda: tensor, lambda: tf.fill(tensor.shape, zero))
 
 
 def _kind_of_log(replica, value, index: int) -> str:
