@@ -176,7 +176,15 @@ class Host(_Namespace):
         Args:
             megabits: Megabits per second.
         """
-        rate = ("rate", f"{megabits}mbit", "burst", "64kb", "latency", "2000ms")
+        # With a burst below 64 KiB plus headers, the kernel splits every large send, which at high rates takes a core.
+        rate = (
+            "rate",
+            f"{megabits}mbit",
+            "burst",
+            "64kb" if megabits < 500 else "256kb",
+            "latency",
+            "2000ms",
+        )
         self.run("tc", "qdisc", "replace", "dev", "eth0", "root", "tbf", *rate)
 
     def shrink_packets(self, most_bytes: int, *, tell: bool = True) -> None:
