@@ -7,6 +7,7 @@ import importlib.metadata
 import os
 import pathlib
 import platform
+import sys
 from typing import Any
 
 _PACKAGES = ("tensorflow", "keras", "numpy", "pyzmq")
@@ -45,7 +46,7 @@ def pin_to_core(index: int) -> None:
     Args:
         index: Selects among the available CPUs, cyclically. Separate cores come before hyperthreads of one core.
     """
-    if hasattr(os, "sched_setaffinity"):
+    if sys.platform == "linux":
         cpus = sorted(os.sched_getaffinity(0), key=lambda cpu: (_is_second_thread(cpu), cpu))
         with contextlib.suppress(OSError):  # Some sandboxes forbid it.
             os.sched_setaffinity(0, {cpus[index % len(cpus)]})
