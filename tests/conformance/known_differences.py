@@ -41,12 +41,12 @@ def not_run(reason):
 
 
 DRAWS = (
-    "Every replica (or batch of a round) draws other random numbers, as every row of one device has its own: equal in "
-    "distribution, repeatable, and the same numbers whatever processes the replicas are in."
+    "Each replica, or batch of a round, has its own random stream. Results are equal in distribution, reproducible, "
+    "and independent of how the replicas are divided among processes."
 )
 PER_REPLICA = (
-    "Mean and variance are those of each replica's rows, as in Keras' own distribution; `synchronized=True` takes "
-    "them of all rows and is equal."
+    "Mean and variance are computed per replica, as in stock Keras. `synchronized=True` uses the global batch and "
+    "matches one device."
 )
 
 LOGS_OF_OUTPUTS = (
@@ -62,10 +62,7 @@ OUTPUTS_IN_ROUNDS = (
     }
 )
 
-DISTORTED_ALIKE = (
-    "Keras distorts the images of a batch alike where their number is not known when it is traced, on one device "
-    "too."
-)
+DISTORTED_ALIKE = "Without a static batch size, Keras distorts all images alike, even on one device."
 
 KNOWN = {
     "layers": {
@@ -78,7 +75,7 @@ KNOWN = {
         ),
         "BatchNormalization": [Known("differs", PER_REPLICA, SUMMED)],
         "FlaxLayer": not_run("Needs the package flax, and Keras on JAX."),
-        "InputSpec": not_run("No layer: it describes what a layer takes."),
+        "InputSpec": not_run("Not a layer; it describes a layer's input."),
         "JaxLayer": not_run("Needs the package jax."),
         "TorchModuleWrapper": not_run("Needs the package torch."),
     },
@@ -89,7 +86,6 @@ KNOWN = {
         ),
     },
     "callbacks": {
-        "TensorBoard": not_run("Needs the package tensorboard."),
         "OrbaxCheckpoint": not_run("Needs the package orbax-checkpoint."),
     },
 }

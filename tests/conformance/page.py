@@ -18,40 +18,38 @@ HEAD = """
 # What is equal to one device
 
 Every public layer, loss, metric, optimizer, schedule, regularizer, constraint, initializer and callback of
-Keras {keras}, found from its modules, is trained in a small program in double precision: 13 rows in batches of 6, so
-that the last batch has one row and fewer than there are replicas. Weights, optimizer, logs, `evaluate` and `predict`
-are compared with the run of one device on the same batches (for `Synchronous()`, on the batch that a round makes up),
-and models are saved and loaded. A class without a program and without a line below fails the tests by name.
+Keras {keras} is trained in a small float64 program. It has 13 examples in batches of 6, so the last batch has fewer
+examples than there are replicas. Weights, optimizer state, logs, `evaluate` and `predict` are compared with a
+single-device run on the same batches (for `Synchronous()`, on each round's combined batch), and models are saved and
+loaded. Classes are discovered from Keras' modules; one that has neither a program nor an entry below fails the tests.
 
-This page is written from the tables that the programs are held against (`python -m tests.conformance --docs`): it says
-what must be so. `python -m tests.conformance` runs the programs, which takes over half an hour, and names what is not.
+This page lists the results that the tests expect, not the output of a run. `python -m tests.conformance --docs`
+generates it. `python -m tests.conformance` runs the programs and reports deviations, which takes over half an hour.
 
-## How many
+## Summary
 
-A cell says how many names are equal, and how many are refused by name or differ, as told below. Not run are those that
-need a package that TensorFlow does not bring.
+Each cell gives the number of classes or programs that match one device, followed by the exceptions described below.
 """
 READING = """
-Optimizers, schedules and callbacks are equal in their own state and effects too: learning rates, files, the epoch in
-which they stop. *Programs* are those that no class stands for: {programs}.
+For optimizers, schedules and callbacks, the comparison includes their state and effects: learning rates, files and the
+stopping epoch. *Programs* cover features that have no class: {programs}.
 
-Random layers are compared twice: two workers with two devices of one process, where all numbers are the same, and the
-moments of what they give with those of one device (five standard errors). Under `BoundedStaleness(0)` one batch is one
-step, and they draw what one device draws.
+Random layers are checked twice. Two workers must generate the same numbers as two devices in one process, and the
+moments of the outputs must be within five standard errors of one device. Under `BoundedStaleness(0)`, each batch is one
+step, and the random numbers equal those of one device.
 """
 ITSELF = """
-Without a strategy TensorFlow may run another program than the one that was written. Keras hands all gradients to its
-optimizer through one node, which TensorFlow's graph optimizer takes for an order and then removes: a variable may be
-updated before the backward pass has read it. It shows where a gradient does not depend on the value of its own
-variable, as under a linear loss (the critic of a WGAN): now and then a new model ends with other weights.
-`tf.config.optimizer.set_experimental_options({"dependency_optimization": False})` prevents it. Under the strategies of
-this package there is no such node.
+Plain Keras has a race condition. It passes all gradients to the optimizer through one node, which TensorFlow's graph
+optimizer relies on for ordering and then removes. A variable can then be updated before the backward pass reads it.
+This occasionally changes the weights if a gradient does not depend on its own variable, as with the linear loss of a
+WGAN critic. `tf.config.optimizer.set_experimental_options({"dependency_optimization": False})` prevents it. The
+strategies of this package do not create that node.
 
-Of several outputs Keras 3.16 logs the mean loss over rows, but takes a last batch that is smaller for a single row,
-where a dataset does not say beforehand how many rows come. Here it counts with all its rows, as `loss` does.
+For multi-output models, Keras 3.16 logs each output's mean loss over examples, but weights a final partial batch as one
+example if the dataset has no static batch size. tfdist_ext weights it by its size, as for `loss`.
 """
 OTHERS = """
-Keras {keras}'s own tests of losses, optimizers, callbacks and trainers, unchanged, each in the scope of a strategy
+Keras {keras}'s own tests of losses, optimizers, callbacks and trainers run unchanged in the scope of a strategy
 (`python -m tests.peers`). TensorFlow's own tests of strategies on two devices pass under `MirroredStrategy`.
 """
 PEERS = {
@@ -60,12 +58,12 @@ PEERS = {
 }
 WORDS_OF_PEERS = {
     "passed": "pass",
-    "skipped": "skipped by itself, most for want of another backend",
-    "fails on one device too": "fail on one device too, most for want of a package",
+    "skipped": "skipped, mostly because they need another backend",
+    "fails on one device too": "fail on one device too, mostly because of a missing package",
 }
 WHERE = {
     EVERYWHERE: "",
-    SUMMED: " where several replicas or batches make one step",
+    SUMMED: " where several replicas or batches form one step",
     REPLICAS: " on replicas",
     SERVERS: " on parameter servers",
     ("rounds",): " in rounds of `Synchronous()`",
@@ -164,17 +162,17 @@ def page():
             HEAD.lstrip().format(keras=version),
             _table(),
             reading,
-            "\n## What differs, and why\n",
+            "\n## Known differences\n",
             _entries("differs"),
-            "## What is refused by name\n",
+            "## Unsupported classes\n",
             _entries("refused") if _entries("refused").strip() else "No class is unsupported.\n",
-            "## What is not run\n",
+            "## Not tested\n",
             _entries("not run"),
-            "## Where one device differs from itself\n",
+            "## Defects of single-device Keras\n",
             ITSELF.lstrip(),
             "## Input pipelines\n",
             datasets_section(),
-            "## Tests of others\n",
+            "## Upstream test suites\n",
             _peers(),
         ]
     )

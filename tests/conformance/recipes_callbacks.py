@@ -14,6 +14,7 @@ import urllib.parse
 
 import keras
 import numpy as np
+import tensorflow as tf
 
 from tests.conformance import recipes_optimizers, runs
 
@@ -121,6 +122,20 @@ def _table(place, folder):
     return _seen(model, history, columns=np.array(rows[0]), rows=np.array(rows[1:], dtype="float64"))
 
 
+def _summaries(place, folder):
+    model = _model(place)
+    history = _fit(place, model, [keras.callbacks.TensorBoard(str(folder), write_graph=False)])
+    losses = [
+        (event.step, tf.make_ndarray(value.tensor))
+        for path in (folder / "train").glob("events.*")
+        for event in tf.compat.v1.train.summary_iterator(str(path))
+        for value in event.summary.value
+        if value.tag == "epoch_loss"
+    ]
+    assert losses, "no loss was written"
+    return _seen(model, history, losses=np.array(sorted(losses), dtype="float64"))
+
+
 def _checkpointed(place, folder):
     model = _model(place)
     saving = keras.callbacks.ModelCheckpoint(str(folder / "{epoch}.keras"), monitor="loss")
@@ -205,5 +220,6 @@ CALLBACKS = {
         lambda: K.SwapEMAWeights(swap_on_epoch=True),
         lambda: keras.optimizers.SGD(0.1, use_ema=True, ema_momentum=0.5),
     ),
+    "TensorBoard": _in_folder(_summaries),
     "TerminateOnNaN": _not_a_number,
 }

@@ -2,7 +2,7 @@
 
 # Place or None for both, a part of the test's name, a part of its error, the reason.
 KNOWN = (
-    (None, "::", "was created outside the scope", "It makes its model before the scope is entered: refused by name."),
+    (None, "::", "was created outside the scope", "It creates its model outside the scope, which is an error."),
     (None, "CircleTest", "pop from empty list", "It clears Keras' session, and with it TensorFlow's scopes."),
     (
         "mirrored",
@@ -28,7 +28,7 @@ KNOWN = (
         None,
         "test_swap_ema_weights_with_tf_distribute",
         "Mixing different tf.distribute.Strategy",
-        "It makes a strategy of TensorFlow's inside of ours.",
+        "It creates a stock strategy inside the scope.",
     ),
 )  # fmt: skip
 

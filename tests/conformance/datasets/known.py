@@ -1,6 +1,6 @@
 """Which public names of `tf.data` are not run, and what is refused by name? Everything else must give the same rows."""
 
-NO_ROWS = "It gives no dataset: it reads one to its end, or says something about it."
+NO_ROWS = "These do not return a dataset."
 A_SERVICE = "It needs the servers of tf.data's own service, which is another way to divide a dataset."
 
 NOT_RUN = {
@@ -24,11 +24,11 @@ NOT_RUN = {
 """Name -> a sentence for the page."""
 
 ANOTHER_DEVICE = (
-    "Random steps without a seed before it cannot be given one: TensorFlow does not write down what is on "
+    "Unseeded random stages before these cannot be seeded, because TensorFlow cannot serialize a dataset on "
     "another device."
 )
-ANY_ORDER = "Rows in any order cannot be found again."
-NO_SEED = "What draws without a seed cannot be found again."
+ANY_ORDER = "A nondeterministic order cannot be replayed."
+NO_SEED = "Their random numbers cannot be replayed."
 
 REFUSED = {
     "workers": {

@@ -7,24 +7,30 @@ from tests.conformance.datasets.catalogue import catalogue
 from tests.conformance.datasets.known import NO_SEED, NOT_RUN, REFUSED
 
 WIDTH = 120
-TITLES = {"workers": "dealt to workers", "resumed": "resumed"}
+TITLES = {"workers": "on synchronous workers", "resumed": "when resuming"}
 
 TEXT = """
-Of the {all} public names of `tf.data`, found from its modules, {run} are run in small pipelines of numbered rows,
-alone and in pairs, with seeds and without: dealt to two workers, read for three workers of parameter servers (where
-a worker takes over the shard of another in mid-pass), and stopped and resumed in the first and in a later pass.
-Each row comes once an epoch, in the order of one device where everything that draws has a seed; workers that read files
-of their own (`AutoShardPolicy.FILE`) promise no order.
+Of the {all} public names of `tf.data`, {run} are tested in small pipelines of numbered examples, alone and in pairs,
+with and without seeds. Each pipeline is sharded over two synchronous workers, read by three parameter server workers
+(one takes over another's shard in mid-pass), and stopped and resumed in the first and a later pass. Every example
+appears once per epoch. The order equals that of one device if all random stages are seeded, except under
+`AutoShardPolicy.FILE`.
 """
 
 
 def datasets_section():
     """Returns the section as Markdown, without a title."""
     counts = {"all": len(catalogue()), "run": len({name.partition(",")[0] for name in programs.RECIPES})}
-    lines = [_filled(TEXT.format(**counts)), "", "Refused by name:", ""]
+    lines = [_filled(TEXT.format(**counts)), "", "These raise an error:", ""]
     for place, names in REFUSED.items():
         lines += _entries(names, f" {TITLES[place]}")
-    lines += [_filled(f"- Steps without a seed, resumed. {NO_SEED}"), "", "Not run:", "", *_entries(NOT_RUN)]
+    lines += [
+        _filled(f"- Unseeded random stages, when resuming. {NO_SEED}"),
+        "",
+        "Not run:",
+        "",
+        *_entries(NOT_RUN),
+    ]
     return "\n".join(lines) + "\n"
 
 
