@@ -1,4 +1,4 @@
-"""Which run-time states can a caller catch?
+"""Exceptions that report the state of a running job.
 
 Every class here is a state of a running job, not a programming mistake: a wrong argument is a plain
 `ValueError` or `TypeError`. The classes carry the facts as attributes, so that a supervisor need not

@@ -1,7 +1,7 @@
-"""What just happened, for whoever cares to know?
+"""Publishes training events to subscribers.
 
-Parts of the package emit small named events; diagnostics and tests subscribe. The emitter neither knows nor
-waits for its listeners, and no fault of a listener reaches it.
+Parts of the package emit small named events; diagnostics and tests subscribe. Listeners run on the emitting
+thread, and their exceptions are logged instead of propagated.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def subscribe(listener: Listener) -> Listener:
 
 
 def unsubscribe(listener: Listener) -> None:
-    """Stops calling `listener`; one that is not subscribed is no error.
+    """Stops calling `listener`; does nothing if it is not subscribed.
 
     Args:
         listener: What was given to `subscribe`.
@@ -57,11 +57,11 @@ def unsubscribe(listener: Listener) -> None:
 
 
 def emit(name: str, /, **fields: Any) -> None:
-    """Tells every listener that `name` happened.
+    """Sends an event to every listener.
 
     Args:
         name: What happened, in the past tense where there is one, for instance `"worker_lost"`.
-        **fields: Facts about it; listeners must not change them.
+        **fields: The event's data; listeners must not change them.
     """
     fields = deprecated.with_field_warnings(name, fields)
     for listener in _listeners:

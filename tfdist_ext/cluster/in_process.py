@@ -69,7 +69,7 @@ def in_process(
         ps_threads: As `worker_threads`.
 
     Returns:
-        A resolver to make a `ParameterServerStrategy` with. Its cluster has `chief`, `worker` and `ps` on free
+        A resolver for `ParameterServerStrategy`. Its cluster has `chief`, `worker` and `ps` on free
         ports of 127.0.0.1, and this process is the chief.
 
     Raises:

@@ -33,7 +33,7 @@ def resolve(
         The validated specification.
 
     Raises:
-        ClusterSpecError: What counts describes no usable cluster. A broken TF_CONFIG is never skipped.
+        ClusterSpecError: The selected source is invalid. An invalid TF_CONFIG is never skipped.
         TypeError: `cluster_resolver` is none of these.
 
     Example:

@@ -32,8 +32,8 @@ def from_slurm(
     Runs on: every task. Without TF_CONFIG the strategies do this themselves where Slurm has started several tasks.
 
     Args:
-        jobs: How many tasks each job has, in the order of Slurm's numbers: `{"worker": 4, "ps": 2}` makes the first
-            four workers. By default what TFDIST_EXT_SLURM_JOBS says ("worker=4,ps=2"), else all are workers.
+        jobs: Number of tasks per job, in Slurm rank order: `{"worker": 4, "ps": 2}` makes the first
+            four workers. Defaults to TFDIST_EXT_SLURM_JOBS ("worker=4,ps=2"), else all are workers.
         first_port: Port of the first task of each host; the next one has the next port. By default it comes from
             SLURM_JOB_ID, so that two jobs can share a host.
         environ: Variables to read instead of the process's: SLURM_PROCID, SLURM_STEP_NODELIST,

@@ -96,7 +96,7 @@ class ClusterSpecification:
             The specification.
 
         Raises:
-            ClusterSpecError: The parts do not fit.
+            ClusterSpecError: The arguments are inconsistent.
         """
         members: list[tuple[Task, str]] = []
         for job, entries in jobs.items():
@@ -116,7 +116,7 @@ class ClusterSpecification:
     def training_tasks(self) -> tuple[Task, ...]:
         """The tasks that this one trains with, in the order of their ranks, first the chief, then the workers.
 
-        Evaluators and ps are never among them. An evaluator trains with nobody and gets only itself; so does
+        Evaluators and ps are never among them. An evaluator runs alone and gets only itself; so does
         the task of a job of one.
         """
         if self.task.type == "evaluator" or not self.members:
@@ -137,7 +137,7 @@ class ClusterSpecification:
 
     @property
     def is_chief(self) -> bool:
-        """Whether this task has rank 0, as the chief has, else worker:0, or an evaluator in its own small world."""
+        """Whether this task has rank 0: the chief, or else worker:0. An evaluator also has rank 0."""
         return self.task in self.training_tasks and self.rank == 0
 
     @property
@@ -147,11 +147,11 @@ class ClusterSpecification:
 
     @property
     def address(self) -> str | None:
-        """Address of this task, or None if nobody connects to it."""
+        """Address of this task, or None if it accepts no connections."""
         return dict(self.members).get(self.task)
 
     def address_of(self, task: Task) -> str:
-        """Looks up where a task is.
+        """Returns the address of a task.
 
         Args:
             task: A member of the cluster.
@@ -160,7 +160,7 @@ class ClusterSpecification:
             Host and port, as one string.
 
         Raises:
-            ClusterSpecError: It is no member.
+            ClusterSpecError: The task is not in the cluster.
         """
         for member, address in self.members:
             if member == task:
@@ -168,10 +168,10 @@ class ClusterSpecification:
         raise ClusterSpecError(f"Task {task} is not in the cluster, which has {_describe(self.jobs)}.")
 
     def require_parameter_servers(self, wanted_by: str = "ParameterServerStrategy") -> None:
-        """Refuses a cluster without a `ps` job.
+        """Checks that the cluster has a `ps` job.
 
         Args:
-            wanted_by: Who needs it, for the message.
+            wanted_by: Name of the caller, for the error message.
 
         Raises:
             ClusterSpecError: There is none.

@@ -24,7 +24,7 @@ def find_tpu(
         pci_devices: The folder in which the system lists PCI devices.
 
     Returns:
-        Its name or address (`"local"` for chips in this machine, None for no TPU), and what says so.
+        Its name or address (`"local"` for chips in this machine, None for no TPU), and how it was detected.
 
     Example:
         >>> find_tpu({"TPU_NAME": "my-tpu"})

@@ -1,4 +1,4 @@
-"""How do I start it?
+"""Launchers and command-line tools.
 
 The shell command `tfdist-ext`: `run` starts a script on a local cluster and supervises it, `doctor` explains
 TF_CONFIG, `demo` shows that the result equals one device's, `inspect` lists checkpoints.

@@ -42,35 +42,35 @@ def run(
     evaluator_timeout_seconds: float = 600.0,
     start_timeout_seconds: float = 600.0,
 ) -> Any:
-    """Runs a function as every task of a cluster, and returns what it returned on the chief.
+    """Runs a function on every task of a cluster and returns the chief's result.
 
-    Each task is a process of its own, with TF_CONFIG and a secret that all share: the function makes its strategy as a
-    script does that `tfdist-ext run` starts. Output comes with the name of its task. Started again with
-    `max_restarts`, training goes on from its last checkpoint, if it has a folder that all hosts see.
+    Each task is a separate process with TF_CONFIG and a shared secret, so the function creates its strategy as under
+    `tfdist-ext run`. Output is prefixed with the task name. After a restart, training resumes from its last
+    checkpoint if all hosts can access it.
 
-    Runs on: the driver of Ray. Without `ray.init` before, Ray looks for a cluster, and starts one on this machine.
+    Runs on: the Ray driver. Without a prior `ray.init`, Ray connects to a cluster or starts a local one.
 
     Args:
-        function: What every task calls. Ray pickles it: what it uses should be made or imported inside.
+        function: The training function. Ray pickles it, so create or import its dependencies inside it.
         arguments: Positional arguments for it.
         workers: Tasks of type worker.
-        ps: Parameter server tasks. With any there is a chief, which leads.
+        ps: Parameter server tasks. If positive, a coordinating chief is added.
         chief: Whether there is a chief, which trains.
         evaluator: Whether there is an evaluator.
-        resources: What each task needs, as Ray names it: `{"CPU": 4, "GPU": 1}`; or that by job, for instance
+        resources: Ray resources per task: `{"CPU": 4, "GPU": 1}`; or per task type, for instance
             `{"worker": {"CPU": 4}, "ps": {"CPU": 1}}`. One CPU by default.
-        max_restarts: How often all tasks are started again after a failure.
-        worker_restarts: How often each worker is started again alone, where there are parameter servers.
+        max_restarts: Maximum restarts of all tasks after a failure.
+        worker_restarts: Maximum restarts of each worker in a parameter server job.
         evaluator_timeout_seconds: How long the evaluator may run after training.
-        start_timeout_seconds: How long to wait for room.
+        start_timeout_seconds: How long to wait for resources.
 
     Returns:
-        What the function returned on the chief, or else on worker 0; None where that ended by `sys.exit`.
+        The result on the chief, or else on worker 0; None if that task called `sys.exit`.
 
     Raises:
         TaskFailedError: A task failed, and restarts are used up.
-        StartupTimeoutError: Ray has no room for all tasks.
-        ValueError: There can be no such job.
+        StartupTimeoutError: Ray lacks the resources for all tasks.
+        ValueError: The job configuration is invalid.
 
     Example:
         >>> history = run(train, workers=4, resources={"CPU": 2})  # doctest: +SKIP

@@ -23,11 +23,11 @@ from tfdist_ext.launch.supervision.supervisor import Supervisor
 
 _EPILOG = """\
 Every task runs the same command with its own TF_CONFIG. Output lines are prefixed with the task name.
-When a task fails all others are stopped, the first failure is named last, and its exit code is the job's. A
-worker of a job with ps is restarted alone instead. Ctrl-C and SIGTERM are passed on to all tasks; a second
-one kills. Thread counts that you set yourself (TF_NUM_INTRAOP_THREADS and the like) stay, unless --threads is
-given. Tasks share a secret that is generated for this job, so that no other user of this machine can join it, unless
-TFDIST_EXT_CLUSTER_SECRET is set; the secret does not protect parameter server traffic.
+When a task fails, all others are stopped, and the job exits with the code of the first failure. With parameter
+servers, a failed worker is restarted alone instead. Ctrl-C and SIGTERM are forwarded to all tasks; a second signal
+kills them. Thread counts in the environment, such as TF_NUM_INTRAOP_THREADS, are kept unless --threads is given.
+Tasks authenticate with TFDIST_EXT_CLUSTER_SECRET, or with a secret generated for this job if it is not set. The secret
+does not protect parameter server traffic.
 
 With --max-restarts R, a group that failed is restarted as a whole, on new ports and at most R times in
 total, unless the exit code was 2, 126 or 127, or the launcher received a signal. The script resumes from its own

@@ -67,7 +67,7 @@ def _parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     add = parser.add_argument
-    add("directory", metavar="DIR", help="folder of the run")
+    add("directory", metavar="DIR", help="run directory")
     add("--once", action="store_true", help="print once and exit")
     add("--every-seconds", type=float, default=1.0, metavar="S", help="seconds between refreshes (default 1)")
     return parser

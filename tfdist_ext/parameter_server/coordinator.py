@@ -146,7 +146,7 @@ class _NextOnly:
 
 
 class ClusterCoordinator:
-    """Runs a custom training step on the workers, and applies its gradients as the strategy's policy says.
+    """Runs a custom training step on the workers, and applies its gradients according to the update policy.
 
     Runs on: chief. The step function calls `next(iterator)` once, computes gradients with a `tf.GradientTape`, and
     applies them with `optimizer.apply_gradients(...)` once for each optimizer. It runs on a worker; gradients,
@@ -221,7 +221,7 @@ class ClusterCoordinator:
             A `RemoteValue` for the result of the step.
 
         Raises:
-            Whatever made an earlier step fail.
+            Exception: The error of an earlier step that failed.
         """
         call = ScheduledCall(fn, args or (), kwargs, PerWorkerIterator, RemoteValue)
         if not call.continues(self._running):

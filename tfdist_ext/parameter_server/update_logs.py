@@ -9,7 +9,7 @@ from tfdist_ext.parameter_server.strategy import ParameterServerStrategy
 
 
 class UpdateLogs(keras.callbacks.Callback):
-    """Adds to the logs of each epoch what the update policy did, so that History, CSVLogger and TensorBoard show it.
+    """Adds the update policy's counters to the epoch logs, for History, CSVLogger and TensorBoard.
 
     Keys: `applied_pushes`, `dropped_pushes`, `lost_pushes`, `dropped_rows`, `staleness_p50`, `staleness_p95`,
     `staleness_max` and `wait_seconds`: counts since the strategy began to train the model. Put it first in the list

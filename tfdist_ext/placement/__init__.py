@@ -1,4 +1,4 @@
-"""Where does it run?
+"""Explains, plans and applies the placement of operations and variables on devices.
 
 Loaded when first used: planning a graph and placing variables by their sizes do not wait for TensorFlow.
 """

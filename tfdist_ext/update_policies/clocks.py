@@ -20,7 +20,7 @@ from tfdist_ext.update_policies.state import PushRecord, State, Status
 
 
 class FreeRule:
-    """A worker takes its next batch when its push has been applied; nobody waits for anybody."""
+    """A worker takes its next batch when its push has been applied; workers never wait for each other."""
 
     needs_fresh_variables = False
 
@@ -60,11 +60,11 @@ class FreeRule:
         """Nothing to count."""
 
     def give_up(self, state: State) -> list[Drop]:
-        """None: nobody waits."""
+        """Drops nothing, because no worker waits."""
         return []
 
     def waiting_for(self, state: State) -> str:
-        """Names who computes."""
+        """Lists the workers that are computing."""
         flying = state.with_status(Status.IN_FLIGHT)
         if not flying:
             return nobody_computes(state)

@@ -29,16 +29,16 @@ from tfdist_ext.update_policies.statistics import Statistics
 
 @deprecated.with_aliases
 class Ledger:
-    """The accounts of parameter-server training; see the module.
+    """Tracks the pushes of parameter server training and enforces the update policy.
 
     No worker is live before `joined`. A worker computes one push at a time, and is busy until that push has
     come, whatever was decided about it meanwhile.
 
     Args:
-        policy: `Synchronous`, `BoundedStaleness`, `Asynchronous` or one's own, see `rule.py`.
+        policy: `Synchronous`, `BoundedStaleness`, `Asynchronous` or a custom policy; see `rule.py`.
         num_workers: Number of workers of the cluster: the places of a round.
         too_few_workers: With fewer live workers than a step needs (the quorum of `Synchronous`, else one):
-            "wait" lets the live ones do the work of the dead and waits if nobody is live, "shrink" makes
+            "wait" reassigns the work to live workers and blocks if there are none, "shrink" makes
             rounds smaller, "fail" raises `TooFewWorkers` from `dispatches`.
         requeue_dropped: Whether the batches of dropped pushes are read again.
         fetch_every_steps: Batches a worker may compute on one copy of the variables.
@@ -142,7 +142,7 @@ class Ledger:
         """Ends the epoch: what is not applied by now is dropped, and read again if so wished.
 
         Args:
-            reads_again: True where somebody goes on with the same leases: no batch is lost, whatever the policy.
+            reads_again: True if training continues with the same leases: no batch is lost, whatever the policy.
         """
         if self._state.applying:
             raise RuntimeError(
@@ -157,7 +157,7 @@ class Ledger:
         self._settle()
 
     def joined(self, worker: int) -> None:
-        """A worker is there, for the first time or again; it has no variables and computes nothing."""
+        """Records that a worker joined or rejoined; it has no variables and computes nothing."""
         if worker in self._state.workers and self._state.workers[worker].live:
             self.lost(worker)
         record = self._state.workers.setdefault(worker, WorkerRecord())
@@ -292,7 +292,7 @@ class Ledger:
         self._settle()
 
     def waiting_for(self) -> str:
-        """One sentence: whom training waits for, and why."""
+        """Describes what training is waiting for."""
         state = self._state
         if state.applying:
             return step_applied_now(state)

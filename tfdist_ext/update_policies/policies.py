@@ -49,7 +49,7 @@ class Synchronous:
         return None
 
     def rule(self, num_workers: int, too_few_workers: str) -> Rule:
-        """The policy at work."""
+        """Returns the rule that implements this policy."""
         return RoundRule(num_workers, self.num_backup_workers, self.max_staleness, too_few_workers)
 
 
@@ -99,7 +99,7 @@ class BoundedStaleness:
         return self.clock == "version" and self.late == "merge" and self.max_staleness > 0
 
     def rule(self, num_workers: int, too_few_workers: str) -> Rule:
-        """The policy at work."""
+        """Returns the rule that implements this policy."""
         if self.clock == "worker":
             return ClockRule(self.max_staleness)
         if self.merges:
@@ -121,7 +121,7 @@ class Asynchronous:
         _require_damping(self.damping)
 
     def rule(self, num_workers: int, too_few_workers: str) -> Rule:
-        """The policy at work."""
+        """Returns the rule that implements this policy."""
         return FreeRule()
 
 

@@ -61,7 +61,7 @@ class Drop(NamedTuple):
 
 
 class Rule(Protocol):
-    """One policy at work; see the module for what each method is for.
+    """The scheduling decisions of an update policy; see the guide to custom policies.
 
     Attributes:
         needs_fresh_variables: True if a worker must fetch the variables before every push.
@@ -78,7 +78,7 @@ class Rule(Protocol):
         ...
 
     def choices(self, state: State) -> Iterator[Choice]:
-        """Yields who starts now; `state` has changed by the choice when the next one is asked for."""
+        """Yields the workers that start now; `state` is updated after each choice."""
         ...
 
     def settle(self, state: State) -> list[Drop]:
@@ -94,11 +94,11 @@ class Rule(Protocol):
         ...
 
     def give_up(self, state: State) -> list[Drop]:
-        """Pushes in flight that others shall not wait for."""
+        """Returns the in-flight pushes to drop."""
         ...
 
     def waiting_for(self, state: State) -> str:
-        """One sentence: whom training waits for, and why; some worker is active."""
+        """Describes what training is waiting for; at least one worker is active."""
         ...
 
 
@@ -116,7 +116,7 @@ class RememberingRule(Protocol):
 
 
 class Policy(Protocol):
-    """What the user chooses."""
+    """The configuration that is passed as `update_policy`."""
 
     @property
     def damping(self) -> Damping | None:
@@ -124,5 +124,5 @@ class Policy(Protocol):
         ...
 
     def rule(self, num_workers: int, too_few_workers: str) -> Rule:
-        """The policy at work on a number of workers."""
+        """Returns the rule for a number of workers."""
         ...

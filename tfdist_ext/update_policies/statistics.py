@@ -14,9 +14,9 @@ class WorkerStatistics:
     """Counts of pushes, unless their names say otherwise.
 
     Attributes:
-        dispatched: Sets it was given. Each is in flight, arrived, held, or one of the next four.
+        dispatched: Pushes assigned to the worker. Each is in flight, arrived, held, or one of the next four.
         applied: Pushes that entered an update.
-        dropped: Pushes refused, or given up, by the policy.
+        dropped: Pushes dropped by the policy.
         lost: Pushes that died with the worker, were not back in time, or could not be pulled.
         ran_out: Pushes whose batch turned out not to exist.
         held: Pushes held now.
@@ -41,7 +41,7 @@ class WorkerStatistics:
 
     @property
     def settled(self) -> int:
-        """Pushes whose fate is known."""
+        """Pushes in a final state."""
         return self.applied + self.dropped + self.lost + self.ran_out
 
     def as_dict(self) -> dict[str, Any]:
@@ -53,7 +53,7 @@ class WorkerStatistics:
 
 
 class Statistics:
-    """The accounts of all workers.
+    """The counters of all workers.
 
     Attributes:
         workers: Worker index to its statistics.
@@ -90,7 +90,7 @@ class Statistics:
         return workers
 
     def load_state_dict(self, state: dict[int, Any]) -> None:
-        """Goes on from the counts of `state_dict`; nothing may be in flight."""
+        """Restores the counts of `state_dict`; nothing may be in flight."""
         for index in {*self.workers, *state}:
             worker, saved = self.of(index), dict(state.get(index, {}))
             for name in _SETTLED:

@@ -144,7 +144,7 @@ class EverySeconds(_Joinable):
         return True
 
     def is_due(self, progress: SaveProgress) -> str | None:
-        """Due if the time is over and there is something new to save."""
+        """Due if the interval has elapsed and there is new state to save."""
         passed_seconds = progress.seconds - progress.last_saved_seconds
         if passed_seconds < self.seconds or not progress.steps_since_save:
             return None

@@ -113,12 +113,12 @@ class TrainingState:
 
     @property
     def participants(self) -> participants.Participants:
-        """Who saves together."""
+        """The processes that save together."""
         return participants.of_strategy(self.strategy)
 
     # --- variables -------------------------------------------------------------------------------------------------
     def variables(self) -> VariableList:
-        """Returns the list of all variables there are now.
+        """Returns all current variables.
 
         Raises:
             ValueError: The model or an optimizer is not built yet.
@@ -133,10 +133,10 @@ class TrainingState:
         return self._variables
 
     def build(self) -> None:
-        """Makes variables that do not exist yet, such as those of metrics, from the types of the dataset's batches.
+        """Builds variables that do not exist yet, such as those of metrics, from the types of the dataset's batches.
 
         Raises:
-            ValueError: The model is not built, and nothing says on what it will be called.
+            ValueError: The model is not built, and its input signature is unknown.
         """
         if self.model is not None and not compat.is_built(self.model):
             self._build_model(self.model)
@@ -212,7 +212,7 @@ class TrainingState:
 
     # --- Python state ----------------------------------------------------------------------------------------------
     def python_state(self) -> dict[str, Any]:
-        """Returns what this worker has besides variables, as plain data."""
+        """Returns this worker's state other than variables, as plain data."""
         ledger = savable(self.strategy).saved_ledger
         return {
             "step": self.step,
@@ -234,7 +234,7 @@ class TrainingState:
         return {name: value.state_dict() for name, value in self._stateful.items()}
 
     def load_objects_state(self, state: dict[str, Any]) -> None:
-        """Takes over what `objects_state` returned."""
+        """Restores the result of `objects_state`."""
         for name in set(state) & set(self._stateful):
             self._stateful[name].load_state_dict(state[name])
 
@@ -255,14 +255,14 @@ class TrainingState:
         return reading is None or self.batch > 0 or reading.continues
 
     def load_python_state(self, state: dict[str, Any], steps_aside: int = 0) -> list[str]:
-        """Takes over what `python_state` returned, but for input and callbacks, whose time comes later.
+        """Restores the result of `python_state`, except input and callbacks, which are restored later.
 
         Args:
             state: Of this worker, or of the chief where this worker has none.
             steps_aside: 0 for this worker's own.
 
         Returns:
-            Sentences about what could not be restored.
+            A message for each part that could not be restored.
         """
         self.step, self.epoch, self.batch = state["step"], state["epoch"], state["batch"]
         notes = random_streams.restore_process(state["random"], steps_aside)
@@ -282,7 +282,7 @@ class TrainingState:
 
     # --- completeness ------------------------------------------------------------------------------------------------
     def pieces(self) -> list[Piece]:
-        """Says of every piece of state whether it is captured, and why not; see `require_complete`."""
+        """Lists each piece of state and, if it cannot be captured, the reason; see `require_complete`."""
         variables = self.variables()
         pieces = [
             Piece(name="variables", captured=True, reason=f"{len(variables.ids)} variables"),
@@ -315,7 +315,7 @@ class TrainingState:
         """Returns `pieces()` if all are captured or allowed not to be.
 
         Raises:
-            CheckpointIncompleteError: A piece is not; the message has all of them.
+            CheckpointIncompleteError: Required state cannot be captured; the message lists it.
         """
         pieces = self.pieces()
         missing = [

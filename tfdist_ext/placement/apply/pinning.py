@@ -33,7 +33,7 @@ def plan(
 ) -> Plan:
     """Plans where the operations of a function should run.
 
-    Variables that exist stay where they are, with all that uses them directly, and so does what a function captures.
+    Existing variables, the operations that use them directly, and captured tensors are not moved.
     Arguments are expected on the default device, or on the first of `devices` where that is not among them.
 
     Runs on: one process; the function is traced and does not run.
@@ -42,11 +42,11 @@ def plan(
         function: tf.function, ConcreteFunction, or Python function.
         example_args: Example arguments: tensors, arrays or specs.
         devices: Names such as "CPU:1"; None for all local ones.
-        memory_bytes: What fits on a device, by name; those left out have no limit.
-        links: `Link` by (from, to); those left out have 10 microseconds and 10 GB/s.
+        memory_bytes: Memory limit by device name; unlimited by default.
+        links: `Link` by (from, to); the default is 10 microseconds and 10 GB/s.
         machine: Devices and links with their speeds, in place of the three above.
         method: One of `METHODS`.
-        assume_batch: Size that an unknown first dimension counts as.
+        assume_batch: Size to assume for an unknown first dimension.
 
     Returns:
         The plan, for `apply_plan`.
@@ -97,11 +97,11 @@ def _plannable(traced: trace.Traced, machine: Machine) -> OperationGraph:
 
 
 def apply_plan(function, plan: Plan):
-    """Makes a function whose every operation runs where a plan says.
+    """Returns a function whose operations run on the devices of a plan.
 
-    It is the function, traced again, with the same variables and captures; gradients flow through it. It computes the
-    same bits, but for one optimization of TensorFlow: Grappler turns sums of sums on one device into one sum, added in
-    another order. With `tf.config.optimizer.set_experimental_options({"arithmetic_optimization": False})` it does not.
+    The function is retraced with the same variables and captures, and is differentiable. Results are bit-identical,
+    except that Grappler merges and reorders nested sums within a device. To prevent this, call
+    `tf.config.optimizer.set_experimental_options({"arithmetic_optimization": False})`.
     Python code of the function runs three times while it is traced.
 
     Args:

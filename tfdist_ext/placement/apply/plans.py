@@ -30,12 +30,12 @@ class InfeasiblePlacementError(ValueError):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Plan:
-    """A placement with what is predicted of it.
+    """A placement and its predicted cost.
 
     Attributes:
         devices: Device by operation.
         method: The planner that made it.
-        predicted_seconds: Of one step.
+        predicted_seconds: Predicted step time.
         cut_bytes: Bytes that cross between devices in a step, each tensor once for each destination.
         peak_bytes: By device, variables included.
 
@@ -87,7 +87,7 @@ class Plan:
         return cls(**fields)
 
     def differences(self, other: Plan) -> dict[str, tuple[str | None, str | None]]:
-        """Returns (device here, device there) of each operation that another plan has elsewhere."""
+        """Returns (this device, other device) for each operation that another plan places differently."""
         names = {**self.devices, **other.devices}
         pairs = {name: (self.devices.get(name), other.devices.get(name)) for name in names}
         return {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}

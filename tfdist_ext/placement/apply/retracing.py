@@ -13,7 +13,7 @@ from tfdist_ext.placement.graph.trace import is_plain
 
 
 class RetracingError(RuntimeError):
-    """A tf.function was traced more often than it may be.
+    """A tf.function was traced more often than allowed.
 
     Attributes:
         arguments: Names of the arguments that differ from the most similar call before.
@@ -25,16 +25,16 @@ class RetracingError(RuntimeError):
 
 
 class no_retracing:
-    """Fails with the argument to blame when a tf.function is traced again.
+    """Raises an error that names the changed argument when a tf.function is retraced.
 
-    Called in place of the function it fails before anything runs. As a context manager it watches the function where
-    others call it, Keras for one, and fails at the end.
+    As a wrapper, it raises before the function runs. As a context manager, it also observes calls by other code, such
+    as Keras, and raises on exit.
 
     Runs on: one process.
 
     Args:
         function: tf.function, or Python function, which becomes one.
-        max_traces: Traces that are allowed in all; more than 1 for a function that is meant to have several, such
+        max_traces: Total number of traces allowed; more than 1 for a function that is meant to have several, such
             as one for full batches and one for the last.
 
     Raises:

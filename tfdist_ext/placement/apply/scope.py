@@ -16,12 +16,12 @@ from tfdist_ext.placement.model.devices import long_device, require_device, shor
 class on:
     """Pins variables and operations to a device: of a block, of a function, or of a Keras layer.
 
-    `tf.device` does not reach as far: around the making of a layer it places the variables alone, and in a tf.function
-    it does not reach into functions called there. This does, with loops, conditionals and gradients. What asks for
-    another device inside, with `tf.device` or `on`, gets that. Layers that are made in a block are pinned wherever they
-    are called later. When a tf.function is traced, every operation made inside is checked.
+    `tf.device` around a layer's construction places only its variables, and in a tf.function it does not extend to
+    nested functions. `on` covers both, including loops, conditionals and gradients. An inner `tf.device` or `on` takes
+    precedence. Layers created in the block stay pinned wherever they are called. When a tf.function is traced, the
+    device of every operation in the block is verified.
 
-    The gradient of a pinned layer or function is pinned where the tape that takes it is inside, too; else use
+    The gradient of a pinned layer or function is pinned only if its tape is inside the block too; otherwise use
     `apply_plan` for the whole step.
 
     Runs on: one process, or the chief of a cluster, whose devices can be named.
@@ -30,7 +30,7 @@ class on:
         device: Name such as "CPU:1" or "/job:ps/task:0".
 
     Raises:
-        ValueError: When entered or called: there is no such device; the message lists those there are. For a layer:
+        ValueError: When entered or called: the device is unknown; the message lists the valid ones. For a layer:
             it has variables elsewhere.
 
     Example:

@@ -42,13 +42,13 @@ class Operation:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Edge:
-    """One tensor on its way to one operation, or the mere order of two.
+    """A tensor that an operation consumes, or a control dependency.
 
     Attributes:
         producer: Name of the operation that makes it.
-        output: Which of its outputs; -1 for mere order.
+        output: Which of its outputs; -1 for a control dependency.
         consumer: Name of the operation that takes it.
-        num_bytes: Its size; 0 for mere order.
+        num_bytes: Its size; 0 for a control dependency.
         dtype: TensorFlow's name, such as "float32".
         shape: Its shape, None for unknown sizes; None where not even the rank is known.
         sparse: True for a part of `IndexedSlices` or of a SparseTensor.
@@ -64,19 +64,19 @@ class Edge:
 
     @property
     def is_control(self) -> bool:
-        """True for mere order."""
+        """True for a control dependency."""
         return self.output < 0
 
 
 class OperationGraph:
-    """Operations and edges without a cycle.
+    """A directed acyclic graph of operations.
 
     Args:
         operations: In any order.
         edges: The tensors that go from one operation to another.
 
     Raises:
-        ValueError: A name is there twice or unknown, or the edges make a cycle.
+        ValueError: A name is duplicated or unknown, or the edges form a cycle.
 
     Attributes:
         operations: By name, in a topological order: the order they were given in, as far as possible.

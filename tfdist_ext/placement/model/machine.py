@@ -22,7 +22,7 @@ class Device:
         name: TensorFlow's name.
         flops_per_second: Peak arithmetic.
         bytes_per_second: Memory bandwidth.
-        memory_bytes: What fits; infinite where nobody said.
+        memory_bytes: Memory capacity; unlimited by default.
         overhead_seconds: Least time of an operation.
     """
 
@@ -58,7 +58,7 @@ class Device:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Link:
-    """What sending a tensor costs: latency + bytes / bandwidth.
+    """The cost of a transfer: latency + bytes / bandwidth.
 
     Attributes:
         latency_seconds: For each tensor.
@@ -82,11 +82,11 @@ class Link:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Machine:
-    """Devices and what links them.
+    """Devices and the links between them.
 
     Attributes:
         devices: In the order of preference among equals.
-        link: Between any two of them, unless `links` says otherwise.
+        link: The default link between two devices.
         links: By (from, to).
 
     Example:
@@ -109,7 +109,7 @@ class Machine:
                     raise ValueError(f"Argument `links` must connect known devices {names}; received {pair}.")
 
     def device(self, name: str) -> Device:
-        """Returns the device of a name; raises `ValueError` with those there are."""
+        """Returns the device of a name; raises `ValueError` if it is unknown."""
         for device in self.devices:
             if device.name == name:
                 return device

@@ -30,9 +30,9 @@ def explain(
     assume_batch: int | None = None,
     **kwargs: Any,
 ) -> Report:
-    """Says where the operations of a function run and what crosses between devices.
+    """Reports where the operations of a function run and which tensors cross devices.
 
-    Runs on: one process. Nothing of the function runs unless `assigned` or `measure` is set; then its effects happen.
+    Runs on: one process. The function runs, with its side effects, only if `assigned` or `measure` is set.
 
     Args:
         function: tf.function, ConcreteFunction, or Python function, which is traced.
@@ -40,7 +40,7 @@ def explain(
         machine: Devices with their speeds, and links; None: the local devices with rough figures.
         assigned: Whether to ask TensorFlow where it puts each operation: a fresh copy of the function is run once.
         measure: Whether to run the function a few times and take the median.
-        assume_batch: Size that an unknown first dimension counts as.
+        assume_batch: Size to assume for an unknown first dimension.
         **kwargs: More example arguments.
 
     Returns:

@@ -82,12 +82,12 @@ class Report:
         schedule: The predicted schedule.
         measured_seconds: Median of a few runs; None where that was not asked for.
         unplaced: Operations for which no device is requested, beside no variable.
-        apart: Sentences: an operation without a request takes a variable from another device.
-        soft_placement: Sentences: TensorFlow put an operation elsewhere than it was requested.
-        not_honoured: Sentences: a request that cannot or did not count.
-        colocations: Sentences: a request or a move that parts an operation from its variable.
+        apart: Messages about unplaced operations that read a variable on another device.
+        soft_placement: Messages about operations that TensorFlow moved from their requested device.
+        not_honoured: Messages about device requests that are ignored.
+        colocations: Messages about requests or moves that separate an operation from its variable.
         suggestions: The largest gain first.
-        notes: Sentences about what is not known.
+        notes: Messages about missing information.
     """
 
     function: str
@@ -115,7 +115,7 @@ class Report:
         return sum(transfer.num_bytes for transfer in self.transfers)
 
     def device_of(self, name: str) -> str:
-        """Returns where an operation is expected to run; raises `KeyError` for one that is not there."""
+        """Returns where an operation is expected to run; raises `KeyError` if it is unknown."""
         for row in self.operations:
             if row.name == name:
                 return row.device
@@ -159,11 +159,11 @@ class Report:
         return f"<pre>{html.escape(str(self))}</pre>"
 
     def to_json(self) -> str:
-        """Returns all of it as text."""
+        """Returns the report as text."""
         return json.dumps(dataclasses.asdict(self), indent=1)
 
     def to_html(self, path: str | os.PathLike[str]) -> None:
-        """Writes one file that a browser shows without a network."""
+        """Writes the report as a self-contained HTML file."""
         pathlib.Path(path).write_text(report_html.page(self), encoding="utf-8")
 
 

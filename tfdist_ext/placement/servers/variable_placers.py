@@ -13,7 +13,7 @@ from tfdist_ext.placement.servers.variables import PlacementTable
 
 
 class FairSharePartitioner(tf.distribute.experimental.partitioners.Partitioner):
-    """Splits a variable that weighs more than a fair share of a parameter server, and no other.
+    """Shards only the variables that exceed one parameter server's fair share.
 
     A fair share is total / num_tasks. A variable of weight w gets ceil(w / (share x slack)) shards along its first
     dimension, at most `num_tasks`, so that no task need hold more than `slack` fair shares of one variable: what
@@ -24,7 +24,7 @@ class FairSharePartitioner(tf.distribute.experimental.partitioners.Partitioner):
     Runs on: the chief.
 
     Args:
-        total_weight: Of all variables together: bytes, or traffic in bytes a step.
+        total_weight: Total size of all variables in bytes, or their traffic in bytes per step.
         num_tasks: Number of ps.
         slack: Fair shares that a shard may weigh.
         weight: Function of `shape` (`tf.TensorShape`) and `dtype` that returns the weight of a variable; None means its
@@ -74,12 +74,12 @@ class FairSharePartitioner(tf.distribute.experimental.partitioners.Partitioner):
 def variable_traffic(
     function, example_args: Sequence = (), *, assume_batch: int | None = None
 ) -> dict[str, int]:
-    """Counts the bytes that a step takes from each variable and brings to it.
+    """Counts the bytes that a step reads from and writes to each variable.
 
     Args:
         function: tf.function or Python function: a training step.
         example_args: Example arguments: tensors, arrays or specs.
-        assume_batch: Size that an unknown first dimension counts as.
+        assume_batch: Size to assume for an unknown first dimension.
 
     Returns:
         Bytes a step by name of variable: what goes to operations on other variables or on none, and what comes from
@@ -121,7 +121,7 @@ def placement_table(
         example_args: Example arguments.
         num_tasks: Number of ps.
         weight: What to balance, by name of variable, such as what `variable_traffic` returned; None: bytes with slots.
-        assume_batch: Size that an unknown first dimension counts as.
+        assume_batch: Size to assume for an unknown first dimension.
 
     Returns:
         The table of bytes; under a `weight` it is balanced by that, and its own imbalance is that of bytes.

@@ -14,14 +14,14 @@ TABLE_FORMAT = 1
 def largest_first(
     sizes: Mapping[str, float], num_tasks: int, occupied: Sequence[float] | None = None
 ) -> dict[str, int]:
-    """Deals variables to tasks: the largest first, each to the task that holds least so far.
+    """Assigns variables in order of decreasing size, each to the least loaded task.
 
     The fullest task gets at most 4/3 - 1/(3 m) times what it gets in the best of all placements on m tasks
     that are empty at first.
 
     Args:
-        sizes: Bytes of each variable with all that must lie beside it (its optimizer slots). Equal sizes are
-            dealt in the order of appearance.
+        sizes: Bytes of each variable including its optimizer slots. Equal sizes are
+            assigned in the order of appearance.
         num_tasks: Number of tasks, m.
         occupied: Bytes that each task holds already; None means nothing.
 
@@ -62,12 +62,12 @@ def largest_first(
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class PlacementRow:
-    """Where one variable lies.
+    """The placement of one variable.
 
     Attributes:
         variable: Its name.
         num_bytes: Its own bytes.
-        slot_bytes: Bytes of its optimizer slots, which lie beside it.
+        slot_bytes: Bytes of its optimizer slots, which are colocated with it.
         task: Index of the ps.
     """
 
@@ -84,14 +84,14 @@ class PlacementRow:
 
 @dataclasses.dataclass(frozen=True)
 class PlacementTable:
-    """Where all variables of a model lie; `str()` of it is a table to read.
+    """The placement of all variables of a model, which prints as a table.
 
     Attributes:
         rows: One for each variable.
         num_tasks: Number of ps, also those that hold nothing.
 
     Raises:
-        ValueError: A row names a task that does not exist, or a variable is there twice.
+        ValueError: A row names a task that does not exist, or a variable is listed twice.
 
     Example:
         >>> print(PlacementTable((
