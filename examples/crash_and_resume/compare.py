@@ -1,17 +1,17 @@
-"""The job without kills and with them, and are the last bits equal? `python -m examples.crash_and_resume.compare`."""
+"""Compares an uninterrupted job with a killed and resumed one: `python -m examples.crash_and_resume.compare`."""
 
 import argparse
 import subprocess
 import sys
 import tempfile
 
-WORTH_SHOWING = ("start ", "killed after", "weights ", "each row", "accuracy")
+WORTH_SHOWING = ("start ", "killed after", "weights ", "each example", "accuracy")
 
 
 def main():
     """Parses the flags, runs both jobs, and says whether they are equal."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--workers", type=int, default=2, help="processes of the job (%(default)s)")
+    parser.add_argument("--workers", type=int, default=2, help="number of workers (%(default)s)")
     parser.add_argument("--kill-at-steps", default="30,75", metavar="K,K", help="see main.py (%(default)s)")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
@@ -21,7 +21,7 @@ def main():
         killed = results(arguments.workers, f"{folder}/killed", arguments.kill_at_steps)
     # All workers of both jobs say the same.
     equal = len(whole) == len(killed) == arguments.workers and len({*whole, *killed}) == 1
-    print("== the same bits" if equal else f"== NOT the same bits: {whole} and {killed}")
+    print("== bit-identical" if equal else f"== NOT bit-identical: {whole} and {killed}")
     return 0 if equal else 1
 
 
@@ -51,7 +51,7 @@ def results(num_workers, directory, kill_at_steps=None):
     said = {}
     for line in lines:
         task, _, text = line.partition("] ")
-        if text.startswith(("weights ", "each row ")):
+        if text.startswith(("weights ", "each example ")):
             said[task] = said.get(task, "") + text + " "
     return list(said.values())
 

@@ -19,19 +19,19 @@ def main():
         type=_numbers,
         default=(),
         metavar="K,K",
-        help="of the first, the second, ... start",
+        help="step after which each successive attempt is killed",
     )
     add(
         "--directory",
         default=DIRECTORY,
-        help="for checkpoints; training goes on with what is there (%(default)s)",
+        help="checkpoint directory to save to and resume from (%(default)s)",
     )
     add("--losses", metavar="FILE", help="append the loss of each step to this file, as JSON lines")
     arguments = parser.parse_args()
     result = train.train(arguments.directory, arguments.kill_at_steps, arguments.losses)
     fewest, most = result["times_seen"]
     print(f"weights {result['weights']}, optimizer {result['optimizer']}, after {result['steps']} steps")
-    print(f"each row seen {fewest if fewest == most else f'{fewest} to {most}'} times")
+    print(f"each example seen {fewest if fewest == most else f'{fewest} to {most}'} times")
     print(f"test accuracy {result['test_accuracy']:.4f}", flush=True)
 
 

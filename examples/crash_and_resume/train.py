@@ -1,4 +1,4 @@
-"""A training job that is killed in mid-epoch, and ends with the bits of the one that was not.
+"""A training job that is killed in mid-epoch, resumes, and ends bit-identical to an uninterrupted run.
 
 It has what makes resuming hard: data in another order each epoch, dropout, batch normalization, a learning rate that
 falls step by step, averaged weights, and moments of Adam. The lines after `# tfdist_ext:` are all that differs from
@@ -101,7 +101,7 @@ class Diary(keras.callbacks.Callback):
 
     def on_train_begin(self, logs=None):
         """Comes after the restore."""
-        print(f"start {start_number()}: goes on after step {self._state.step}", flush=True)
+        print(f"start {start_number()}: starting from step {self._state.step}", flush=True)
 
     def on_train_batch_end(self, batch, logs=None):
         """Notes the loss, as Keras reports it: the mean of the epoch so far."""

@@ -21,4 +21,4 @@ def test_killed_and_the_same_bits(tmp_path, monkeypatch):
         (whole, other), killed = (job.result() for job in jobs)
     assert killed == [whole, other] and whole == other
     # Three epochs, each of which has all rows.
-    assert "after 135 steps" in whole and "each row seen 3 times" in whole
+    assert "after 135 steps" in whole and "each example seen 3 times" in whole

@@ -1,4 +1,4 @@
-"""A loop by hand, two ways: `python -m examples.custom_loop.main --strategy synchronous|parameter_servers`."""
+"""Custom training loops: `python -m examples.custom_loop.main --strategy synchronous|parameter_servers`."""
 
 import argparse
 import os
@@ -17,11 +17,11 @@ def main():
     add = parser.add_argument
     add("--strategy", choices=["synchronous", "parameter_servers"], default="synchronous")
     add("--epochs", type=int, default=6, help="passes over the 1,437 training images (%(default)s)")
-    add("--staleness", type=int, default=4, help="updates that a gradient may be old on parameter servers")
+    add("--staleness", type=int, default=4, help="staleness bound on parameter servers, in updates")
     add(
         "--directory",
         type=pathlib.Path,
-        help=f"for checkpoints; training goes on with what is there (one for each kind of cluster in {DIRECTORY})",
+        help=f"checkpoint directory to save to and resume from (one per kind of cluster in {DIRECTORY})",
     )
     arguments = parser.parse_args()
     num_tasks = len(tfdist_ext.cluster.resolve().members)
@@ -34,13 +34,13 @@ def main():
         total = result["statistics"]
         if total is not None:
             print(
-                f"{total['rows_applied']} rows in {total['applied']} updates, {total['dropped']} dropped, age of "
-                f"gradients: median {total['age_p50']}, at most {total['age_max']} updates"
+                f"{total['rows_applied']} examples in {total['applied']} updates, {total['dropped']} dropped, "
+                f"staleness: median {total['age_p50']}, at most {total['age_max']} updates"
             )
     if not result["step_losses"]:
-        print(f"nothing was left to train: delete {directory}, or pass --directory, for a new run")
+        print(f"training has already finished: delete {directory}, or pass --directory, for a new run")
     accuracy, error = result["test_accuracy"], result["test_pixel_error"]
-    print(f"test accuracy {accuracy:.4f}, error of a pixel {error:.3f}", flush=True)
+    print(f"test accuracy {accuracy:.4f}, pixel error {error:.3f}", flush=True)
 
 
 if __name__ == "__main__":

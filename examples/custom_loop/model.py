@@ -1,4 +1,4 @@
-"""A network with two heads: which digit is it, and what did the image look like?
+"""A network with two heads, which classify a digit and reconstruct its image.
 
 Both training loops use it. Its loss has a part of each head, and is no loss that `model.compile` would know.
 """

@@ -61,6 +61,6 @@ def test_parameter_servers(tmp_path):
     )
     assert done.returncode == 0, done.stdout + done.stderr
     # 1,437 images an epoch, each of them once.
-    assert f"{EPOCHS * 1437} rows in {EPOCHS * STEPS_PER_EPOCH} updates, 0 dropped" in done.stdout
+    assert f"{EPOCHS * 1437} examples in {EPOCHS * STEPS_PER_EPOCH} updates, 0 dropped" in done.stdout
     assert int(re.search(r"at most (\d+) updates", done.stdout)[1]) <= 4
     assert float(re.search(r"test accuracy ([\d.]+)", done.stdout)[1]) > ACCURACY_OF_PARAMETER_SERVERS

@@ -19,13 +19,11 @@ def main():
     parser = argparse.ArgumentParser("python -m examples.time_to_quality.main", description=__doc__)
     parser.add_argument("--workers", type=int, default=4, help="workers; the last one is slow")
     parser.add_argument("--slow-worker", default="10x", metavar="FACTORx", help="how many times slower it is")
+    parser.add_argument("--delay-ms", type=float, default=50.0, help="minimum step time of every worker")
     parser.add_argument(
-        "--delay-ms", type=float, default=50.0, help="what a step of any worker takes at least"
+        "--pushes", "--sets", type=int, default=936, help="batches of 64 examples that each policy applies"
     )
-    parser.add_argument(
-        "--pushes", "--sets", type=int, default=936, help="batches of 64 rows that each policy applies"
-    )
-    parser.add_argument("--measure-every", type=float, default=0.5, help="seconds between two looks")
+    parser.add_argument("--measure-every", type=float, default=0.5, help="seconds between evaluations")
     parser.add_argument(
         "--seeds",
         type=int,
@@ -42,7 +40,7 @@ def main():
         help=f"some of: {', '.join(map(repr, policies))}; all if not given",
     )
     parser.add_argument(
-        "--target", type=float, help=f"log-loss; one device's at the end + {MARGIN} if not given"
+        "--target", type=float, help=f"target log-loss (default: the final single-device loss + {MARGIN})"
     )
     parser.add_argument(
         "--json",

@@ -1,4 +1,4 @@
-"""What do the curves say? A table and a picture."""
+"""Summarizes the results as a table and a plot."""
 
 import statistics
 
@@ -61,12 +61,12 @@ def table(results: dict) -> str:
     header = [
         "policy",
         "seconds to target",
-        "seconds in all",
-        "updates in all",
+        "total seconds",
+        "total updates",
         "final log-loss",
         "largest rise",
         "staleness p50 / p95 / max",
-        "applied of the slow worker",
+        "applied from the slow worker",
         "dropped",
     ]
     lines = [_line(header), "|---" * len(header) + "|"]
@@ -148,7 +148,7 @@ def _draw_curves(axes, results: dict) -> None:
     ticks = [tick for tick in (0, 1, 2, 5, 10, 20, 50, 100, 200) if tick <= axes.get_xlim()[1]]
     axes.set_xticks(ticks, [str(tick) for tick in ticks])
     axes.set_xlabel("seconds since the first step (logarithmic from 2)")
-    axes.set_ylabel("log-loss of held-out rows (nats)")
+    axes.set_ylabel("log-loss of held-out examples (nats)")
     axes.set_title("Time to quality with one slow worker")
     axes.grid(alpha=0.3)
     axes.legend(frameon=False)
@@ -165,7 +165,7 @@ def _draw_staleness(all_axes, runs: list) -> None:
         axes.set_yticks([1e-3, 1e-1], ["0.1 %", "10 %"])
         axes.minorticks_off()
         axes.text(0.98, 0.92, run["policy"], transform=axes.transAxes, ha="right", va="top")
-    all_axes[0].set_title("How stale was what was applied?")
+    all_axes[0].set_title("Staleness of applied pushes")
     all_axes[-1].set_xlabel("staleness (updates)")
 
 
@@ -187,5 +187,5 @@ def _draw_work(axes, runs: list) -> None:
     axes.set_yticks(range(len(runs)), [run["policy"] for run in reversed(runs)])
     axes.set_xlim(0, 1.75 * max(run["statistics"]["total"]["dispatched"] for run in runs))
     axes.set_xlabel("pushes")
-    axes.set_title("What became of the work?")
+    axes.set_title("Applied and dropped pushes")
     axes.legend(frameon=False, fontsize="small", loc="upper center", bbox_to_anchor=(0.5, -0.2))

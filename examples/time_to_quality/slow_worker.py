@@ -1,4 +1,4 @@
-"""How is one worker of a cluster made slow, while training runs?
+"""Slows down one worker of a cluster during training.
 
 A worker's delay is a number in a resource that each worker has of its own: the training step, wherever it runs, finds
 the one of its machine by name. It sleeps on the worker, in the step, where no prefetching hides it.

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.usefixtures("preloaded_python")
 FOLDER = pathlib.Path(__file__).parents[2] / "notebooks"
 NOTEBOOKS = {path.stem: path for path in sorted(FOLDER.glob("*.ipynb"))}
 CELL_TIMEOUT_SECONDS = 300
-INSTALLS = "# Installs what this notebook needs, unless it is there"
+INSTALLS = "# Installs missing dependencies"
 
 
 @pytest.fixture(params=NOTEBOOKS)

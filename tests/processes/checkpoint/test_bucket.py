@@ -40,7 +40,7 @@ def train(directory, spill, *flags, **variables):
     done = subprocess.run(
         command, env=environment, capture_output=True, text=True, timeout=240, check=False, stdin=subprocess.DEVNULL
     )  # fmt: skip
-    said = [line for line in done.stdout.splitlines() if line.startswith(("weights ", "each row "))]
+    said = [line for line in done.stdout.splitlines() if line.startswith(("weights ", "each example "))]
     return done.returncode, said or done.stderr[-3000:]
 
 
@@ -49,7 +49,7 @@ def test_killed_here_and_finished_there(bucket, tmp_path):
     assert train(url, tmp_path / "here", "--kill-at-steps", "70", **bucket)[0] == -9
     finished = train(url, tmp_path / "there", TFDIST_RESTART_COUNT="1", **bucket)
     assert finished == train(str(tmp_path / "folder"), tmp_path / "unused")
-    assert "after 135 steps" in finished[1][0] and finished[1][1] == "each row seen 3 times"
+    assert "after 135 steps" in finished[1][0] and finished[1][1] == "each example seen 3 times"
     inspected = subprocess.run(
         [sys.executable, "-m", "tfdist_ext.launch.command", "inspect", url, "--verify"],
         env={**environment_of_a_task(), **bucket}, capture_output=True, text=True, timeout=120, check=True,

@@ -40,8 +40,8 @@ def test_a_job_that_loses_a_node_in_mid_epoch_ends_with_the_same_bits(apply, tmp
     ]
     with apply("--workers", "2", command=command) as kubelet:
         first, second = kubelet.pods.values()
-        first.wait_for("goes on after step 0")
-        second.wait_for("goes on after step 0")
+        first.wait_for("starting from step 0")
+        second.wait_for("starting from step 0")
         assert first.is_ready() and second.is_ready()
         wait_for_step(losses, 70, first)
         second.disrupt(signal.SIGKILL)
@@ -50,13 +50,14 @@ def test_a_job_that_loses_a_node_in_mid_epoch_ends_with_the_same_bits(apply, tmp
         assert len(first.codes) == 2 and "worker:1" in "\n".join(first.lines)
         for pod in (first, second):
             assert (
-                "".join(f"{line} " for line in pod.lines if line.startswith(("weights", "each row"))) == whole
+                "".join(f"{line} " for line in pod.lines if line.startswith(("weights", "each example")))
+                == whole
             )
 
 
 def wait_for_step(losses, step, pod):
     """Waits until the job has noted so many losses."""
-    pod.wait_for("goes on")
+    pod.wait_for("starting from")
     for _ in range(600):
         if losses.exists() and len(losses.read_text().splitlines()) >= step:
             return
@@ -71,7 +72,7 @@ def test_where_a_worker_of_parameter_servers_is_drained_the_job_saves_and_comes_
         chief.wait_for("at step")
         worker.disrupt(signal.SIGTERM)
         assert chief.wait() == [143, 0], "\n".join(chief.lines)
-        assert "each row was applied 2.0 times" in chief.lines
+        assert "each example was applied 2.0 times" in chief.lines
         codes = {name: pod.wait() for name, pod in kubelet.pods.items()}
         # The Job of the workers is complete with the first that ends well: the other is removed, or has ended too.
         workers = [codes.pop("train-worker-0"), codes.pop("train-worker-1")]
@@ -85,7 +86,7 @@ def test_a_worker_that_comes_back_when_all_is_done_is_removed(apply, tmp_path):
     with apply("--workers", "2", "--ps", "1", command=command) as kubelet:
         chief, worker = kubelet.pods["train-chief-0"], kubelet.pods["train-worker-1"]
         chief.wait_for("at evaluation")
-        worker.disrupt(signal.SIGKILL, before_return=lambda: chief.wait_for("each row was applied"))
+        worker.disrupt(signal.SIGKILL, before_return=lambda: chief.wait_for("each example was applied"))
         assert chief.wait() == [0], "\n".join(chief.lines)
         assert kubelet.pods["train-worker-0"].wait() == [0]
         # It is made again while the chief ends, or no more.

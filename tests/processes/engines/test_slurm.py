@@ -72,7 +72,7 @@ def last_words(slurm, job, written):
     """Waits for the end of a job; returns what its two workers said, if they said the same."""
     wait_until(lambda: not slurm.run("squeue", "--noheader", f"--jobs={job}").stdout.strip(), written, slurm)
     text = written.read_text()
-    said = [line for line in text.splitlines() if line.startswith(("weights", "each row"))]
+    said = [line for line in text.splitlines() if line.startswith(("weights", "each example"))]
     assert len(said) == 4, text
     return "".join(f"{line} " for line in dict.fromkeys(said))
 
