@@ -13,7 +13,15 @@ version = release = tfdist_ext.__version__
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 source_suffix = {".md": "markdown"}
 html_theme = "alabaster"
-html_theme_options = {"page_width": "1100px", "description": "tf.distribute for Keras 3"}
+html_theme_options = {
+    "description": "tf.distribute for Keras 3",
+    "page_width": "min(1280px, 96vw)",
+    "body_max_width": "none",
+    "sidebar_width": "270px",
+    "font_family": "system-ui, sans-serif",
+    "font_size": "15px",
+}
+html_static_path = ["_static"]
 myst_heading_anchors = 3
 # Public names are those of `__all__`, also where another file of the folder defines them.
 autodoc_default_options = {"members": True, "imported-members": True, "show-inheritance": True}
