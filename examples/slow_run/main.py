@@ -70,6 +70,8 @@ def main():
     is_slow = why == "straggler" and strategy.extended.worker_index == 1
     with strategy.scope():
         model = make_model(width=32_000 if why == "network" else 64, seconds=0.06 if is_slow else 0.02)
+    # tfdist_ext: the pause differs between workers on purpose.
+    strategy.mark_per_worker(model.layers[-1])
     model.fit(make_data(0.06 if why == "input" else 0.0), epochs=2, verbose=0)
 
 
