@@ -70,12 +70,23 @@ py_library(
 )
 
 py_library(
+    name = "sharding",
+    srcs = glob(["tfdist_ext/sharding/**/*.py"]),
+    deps = [
+        ":collectives",
+        ":compat",
+        ":step_analysis",
+    ],
+)
+
+py_library(
     name = "keras_seams",
     srcs = glob(["tfdist_ext/keras_seams/**/*.py"]),
     deps = [
         ":base",
         ":compat",
         ":data",
+        ":sharding",
         ":step_analysis",
     ],
 )
@@ -140,6 +151,7 @@ py_library(
         ":data",
         ":keras_seams",
         ":placement",
+        ":sharding",
         ":step_analysis",
         ":update_policies",
     ],
@@ -155,6 +167,7 @@ py_library(
         ":compat",
         ":data",
         ":keras_seams",
+        ":sharding",
         ":step_analysis",
     ],
 )
@@ -175,7 +188,11 @@ py_library(
 py_library(
     name = "layers",
     srcs = glob(["tfdist_ext/layers/**/*.py"]),
-    deps = [":parameter_server"],
+    deps = [
+        ":compat",
+        ":keras_seams",
+        ":sharding",
+    ],
 )
 
 py_library(

@@ -51,16 +51,10 @@ class RingAllReduce(tf.distribute.CrossDeviceOps):
             totals = self._host.sum([sums[i] for i in dense], name, counts_step) if dense else []
             for i, total in zip(dense, totals, strict=True):
                 sums[i] = total
-            for i in sorted(sparse):
-                sums[i] = self._gather_rows(sums[i], f"{name}/rows/{i}")
+            own = [local.sum_duplicate_rows(sums[i]) for i in sorted(sparse)]
+            for i, rows in zip(sorted(sparse), self._host.gather_rows(own, f"{name}/rows"), strict=True):
+                sums[i] = rows
         return [local.sum_duplicate_rows(v) if i in sparse else v for i, v in enumerate(sums)]
-
-    def _gather_rows(self, value, name):
-        # Rows summed here first: less to send, and no more than the rows touched.
-        value = local.sum_duplicate_rows(value)
-        rows = self._host.gather(value.values, f"{name}/values")
-        indices = self._host.gather(value.indices, f"{name}/indices")
-        return tf.IndexedSlices(tf.concat(rows, axis=0), tf.concat(indices, axis=0), value.dense_shape)
 
     # --- tf.distribute.CrossDeviceOps ----------------------------------------------------------------------------
     def reduce_implementation(self, reduce_op, per_replica_value, destinations, options):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -80,6 +81,22 @@ class AllGather:
         }
         arrays[self._rank] = self._array.copy()
         return [arrays[rank] for rank in sorted(arrays)]
+
+
+class AllToAll(AllGather):
+    """Every rank gets its own array from each rank; otherwise like `AllGather`."""
+
+    def __init__(self, rank: int, arrays: Sequence[np.ndarray], *, chunk_bytes: int = _CHUNK_BYTES):
+        super().__init__(rank, len(arrays), arrays[rank], chunk_bytes=chunk_bytes)
+        self._arrays = arrays
+
+    def start(self) -> list[Message]:
+        """Sends each peer its array, chunk by chunk."""
+        return [
+            Message(peer, chunk, hop=number, piece=len(self._arrays[peer]))
+            for peer in sorted(self.missing)
+            for number, chunk in enumerate(_chunks(_flat(self._arrays[peer]), self._chunk_bytes))
+        ]
 
 
 class Broadcast:

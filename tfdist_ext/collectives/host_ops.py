@@ -11,16 +11,19 @@ import contextlib
 import itertools
 import time
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
-from tfdist_ext.collectives import buckets
+from tfdist_ext import compat
+from tfdist_ext.collectives import buckets, bundles
 from tfdist_ext.collectives.buffer_pool import BufferPool
 
 _HOST = "/device:CPU:0"
+
+HostCall = Callable[[Callable[..., Any], Sequence[tf.Tensor], Sequence[Any]], list[tf.Tensor]]
 
 
 class HostCollectives:
@@ -36,7 +39,7 @@ class HostCollectives:
 
     def __init__(self, group, bytes_per_pack: int, note_failure):
         self.num_workers = group.size
-        self._group = group
+        self.group = group
         self._bytes_per_pack = bytes_per_pack
         self._note_failure = note_failure
         # The name of the last collective of each graph being traced: the operation itself would keep its graph.
@@ -73,7 +76,7 @@ class HostCollectives:
         results: list = [None] * len(tensors)
         if tf.executing_eagerly() or len(plan) == 1:
             for number, bucket in enumerate(plan):
-                outputs = self._call(
+                outputs = self.call(
                     self._sum_now(f"{name}/{number}", counts_step and number == 0),
                     [tensors[i] for i in bucket],
                     [tensors[i] for i in bucket],
@@ -82,7 +85,7 @@ class HostCollectives:
                     results[index] = output
             return results
         handles = [
-            self._call(
+            self.call(
                 self._submit_sum(f"{name}/{number}", counts_step and number == 0),
                 [tensors[i] for i in bucket],
                 [_HANDLE],
@@ -90,7 +93,7 @@ class HostCollectives:
             for number, bucket in enumerate(plan)
         ]
         for bucket, handle in zip(plan, handles, strict=True):
-            outputs = self._call(self._await, [handle], [tensors[i] for i in bucket])
+            outputs = self.call(self._await, [handle], [tensors[i] for i in bucket])
             for index, output in zip(bucket, outputs, strict=True):
                 results[index] = output
         return results
@@ -111,11 +114,11 @@ class HostCollectives:
                 self._is_step_counted = True
             return submit(*arrays)
 
-        return self._call(begin, list(tensors), [_HANDLE])[0]
+        return self.call(begin, list(tensors), [_HANDLE])[0]
 
     def finish_sum(self, handle: tf.Tensor, specs: Sequence[tf.TensorSpec]) -> list[tf.Tensor]:
         """Waits for the result of `begin_sum`."""
-        return self._call(self._await, [handle], specs)
+        return self.call(self._await, [handle], specs)
 
     def gather(self, tensor, name: str, counts_step: bool = False) -> list:
         """Collects a tensor of every worker; first dimensions may differ.
@@ -134,14 +137,25 @@ class HostCollectives:
         def gather_now(array):
             if counts_step:
                 self._count_step()
-            return tuple(self._group.all_gather(array, name=name))
+            return tuple(self.group.all_gather(array, name=name))
 
-        return self._call(gather_now, [tensor], [shaped] * self._group.size)
+        return self.call(gather_now, [tensor], [shaped] * self.group.size)
+
+    def gather_rows(self, gradients: Sequence[tf.IndexedSlices], name: str) -> list[tf.IndexedSlices]:
+        """Concatenates the rows of sparse gradients over all workers, with one message per peer."""
+        if not gradients:
+            return []
+        inputs = [tensor for gradient in gradients for tensor in (gradient.values, gradient.indices)]
+        specs = [tf.TensorSpec(tf.TensorShape([None]).concatenate(t.shape[1:]), t.dtype) for t in inputs]
+        parts = self.call(
+            lambda *arrays: bundles.concatenated(bundles.all_gather(self.group, arrays, name)), inputs, specs
+        )
+        return list(map(tf.IndexedSlices, parts[::2], parts[1::2], [g.dense_shape for g in gradients]))
 
     def broadcast(self, tensor, name: str):
         """Gives the chief's tensor to every worker."""
         tensor = tf.convert_to_tensor(tensor)
-        return self._call(lambda array: (self._group.broadcast(array, name=name),), [tensor], [tensor])[0]
+        return self.call(lambda array: (self.group.broadcast(array, name=name),), [tensor], [tensor])[0]
 
     # --- host functions ----------------------------------------------------------------------------------------
     def _pack(self, arrays):
@@ -160,7 +174,7 @@ class HostCollectives:
         return buffer, layout
 
     def _count_step(self):
-        self._group.step = (self._group.step or 0) + (not self._is_step_counted)
+        self.group.step = (self.group.step or 0) + (not self._is_step_counted)
         self._is_step_counted = False
 
     def _sum_now(self, name, counts_step):
@@ -168,9 +182,9 @@ class HostCollectives:
             if counts_step:
                 self._count_step()
             if len(arrays) == 1 and arrays[0].size <= 1024:
-                return (self._group.all_reduce(arrays[0], name=name),)
+                return (self.group.all_reduce(arrays[0], name=name),)
             buffer, layout = self._pack(arrays)
-            return _unpack(self._group.submit_all_reduce(buffer, name=name).result(), layout)
+            return _unpack(self.group.submit_all_reduce(buffer, name=name).result(), layout)
 
         return sum_now
 
@@ -181,7 +195,7 @@ class HostCollectives:
             buffer, layout = self._pack(arrays)
             number = next(self._numbers)
             began = time.time()
-            future = self._group.submit_all_reduce(buffer, name=name)
+            future = self.group.submit_all_reduce(buffer, name=name)
             self._waiting[number] = (future, layout, began)
             return (np.int64(number),)
 
@@ -200,9 +214,36 @@ class HostCollectives:
         last = self._last.get(graph)
         return tf.control_dependencies([] if last is None else [graph.get_operation_by_name(last)])
 
-    def _call(self, function, inputs, like) -> list:
-        """Runs `function` on NumPy arrays; `like` gives dtype and static shape of each result."""
+    def continue_after(self, tensor: tf.Tensor) -> None:
+        """Makes the later collectives of the current graph wait for a tensor too."""
+        if not tf.executing_eagerly():
+            with self.after_earlier_collectives():
+                self._last[tensor.graph] = tf.identity(tensor).op.name
 
+    def reserve(self) -> tuple[HostCall, tf.Operation]:
+        """Reserves the next place among the graph's collectives for some whose inputs do not exist yet.
+
+        Returns:
+            A function like `call` that adds a collective at that place, and the operation that waits for them.
+        """
+        # These two are stateful in place of the collectives, which `tf.function` would run in order of creation.
+        with tf.device(_HOST), self.after_earlier_collectives():
+            before = tf.timestamp()
+            with tf.control_dependencies([before]):
+                after = tf.timestamp().op
+        self._last[after.graph] = after.name
+
+        def call(
+            function: Callable[..., Any], inputs: Sequence[tf.Tensor], like: Sequence[Any]
+        ) -> list[tf.Tensor]:
+            noted = self._noted(lambda _, *arrays: function(*arrays))
+            outputs = _in_graph(noted, [before, *inputs], like, stateful=False)
+            compat.run_after(after, outputs[0].op)
+            return outputs
+
+        return call, after
+
+    def _noted(self, function: Callable[..., Any]) -> Callable[..., Any]:
         def noted(*arrays):
             began = time.time()
             try:
@@ -213,20 +254,34 @@ class HostCollectives:
                 self._note_failure(error)
                 raise
 
+        return noted
+
+    def call(self, function, inputs, like) -> list:
+        """Runs a function that communicates on NumPy arrays; `like` gives dtype and static shape of each result."""
+        noted = self._noted(function)
         if tf.executing_eagerly():
             results = noted(*[value.numpy() for value in inputs])
             return [
                 tf.convert_to_tensor(result, template.dtype)
                 for result, template in zip(results, like, strict=True)
             ]
-        graph = tf.compat.v1.get_default_graph()
-        with tf.device(_HOST), self.after_earlier_collectives():
-            outputs = tf.numpy_function(noted, inputs, [template.dtype for template in like])
-        outputs = list(outputs) if isinstance(outputs, (list, tuple)) else [outputs]
-        self._last[graph] = outputs[0].op.name
-        for output, template in zip(outputs, like, strict=True):
-            output.set_shape(template.shape)
+        with self.after_earlier_collectives():
+            outputs = _in_graph(noted, inputs, like, stateful=True)
+        self._last[outputs[0].graph] = outputs[0].op.name
         return outputs
+
+
+def _in_graph(
+    function: Callable[..., Any], inputs: Sequence[tf.Tensor], like: Sequence[Any], stateful: bool
+) -> list[tf.Tensor]:
+    with tf.device(_HOST):
+        outputs = tf.numpy_function(
+            function, inputs, [template.dtype for template in like], stateful=stateful
+        )
+    outputs = list(outputs) if isinstance(outputs, (list, tuple)) else [outputs]
+    for output, template in zip(outputs, like, strict=True):
+        output.set_shape(template.shape)
+    return outputs
 
 
 def _taken(values: collections.deque) -> list:

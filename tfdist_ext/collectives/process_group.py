@@ -14,7 +14,7 @@ from tfdist_ext import errors
 from tfdist_ext.collectives import arithmetic
 from tfdist_ext.collectives.buffer_pool import BufferPool
 from tfdist_ext.collectives.direct import DirectAllReduce
-from tfdist_ext.collectives.exchange import AllGather, Barrier, Broadcast
+from tfdist_ext.collectives.exchange import AllGather, AllToAll, Barrier, Broadcast
 from tfdist_ext.collectives.future import Future
 from tfdist_ext.collectives.message import Collective
 from tfdist_ext.collectives.operation import Operation
@@ -229,6 +229,26 @@ class ProcessGroup:
     def all_gather(self, array: Any, *, name: str, stream: str = "step") -> list[np.ndarray]:
         """Collects the arrays of all tasks; see `submit_all_gather`."""
         return self.submit_all_gather(array, name=name, stream=stream).result()
+
+    def all_to_all(
+        self, arrays: Sequence[np.ndarray], *, name: str, stream: str = "step"
+    ) -> list[np.ndarray]:
+        """Sends each task a different vector.
+
+        Args:
+            arrays: A contiguous vector for each rank, all of one dtype. They are not copied and must not change.
+            name: Name of the operation.
+            stream: Stream it belongs to.
+
+        Returns:
+            The vector that each rank sent to this task.
+        """
+        if len(arrays) != self.size or any(a.ndim != 1 or a.dtype != arrays[0].dtype for a in arrays):
+            found = ", ".join(map(_describe, arrays))
+            raise ValueError(f"Argument `arrays` must be {self.size} vectors of one dtype; received {found}.")
+        machine = AllToAll(self.rank, arrays, chunk_bytes=self._chunk_bytes)
+        largest = max(array.nbytes for array in arrays)
+        return self._submit("all_to_all", name, stream, arrays[0].dtype.name, machine, largest).result()
 
     def submit_all_gather_bytes(self, payload: bytes, *, name: str, stream: str = "step") -> Future:
         """Collects a byte string of every task; returns the future of their list, by rank."""

@@ -72,10 +72,10 @@ class RoundedSums:
         totals = self._host.sum([values[i] for i in dense], name, counts_step=not units) if dense else []
         for i, total in zip(dense, totals, strict=True):
             sums[i] = restore(i, total)
-        for i, own in sparse.items():
-            rows = tf.concat(self._host.gather(values[i], f"{name}/rows/{i}/values"), axis=0)
-            indices = tf.concat(self._host.gather(own.indices, f"{name}/rows/{i}/indices"), axis=0)
-            sums[i] = local.sum_duplicate_rows(tf.IndexedSlices(restore(i, rows), indices, own.dense_shape))
+        own = [tf.IndexedSlices(values[i], rows.indices, rows.dense_shape) for i, rows in sparse.items()]
+        for i, rows in zip(sparse, self._host.gather_rows(own, f"{name}/rows"), strict=True):
+            restored = tf.IndexedSlices(restore(i, rows.values), rows.indices, rows.dense_shape)
+            sums[i] = local.sum_duplicate_rows(restored)
         return sums
 
     def plan(self, tensors: Sequence[tf.Tensor]) -> list[list[int]]:

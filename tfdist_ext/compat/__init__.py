@@ -100,6 +100,7 @@ from tfdist_ext.compat.graphs import (
     no_rows,
     ragged_math,
     registered_flops,
+    replace_input,
     return_early,
     run_after,
     stateful_random_operations,
@@ -156,7 +157,9 @@ from tfdist_ext.compat.keras_models import (
 )
 from tfdist_ext.compat.keras_optimizers import (
     apply_loss_scaled,
+    clipping_by,
     decays,
+    is_updating_by,
     optimizer_key,
     replaced,
     scaled_learning_rate,
@@ -190,10 +193,16 @@ from tfdist_ext.compat.remote import (
     whole_server_def,
 )
 from tfdist_ext.compat.sharded_variables import (
+    CustomShardedVariable,
+    current_component,
+    describe_initial_values,
     let_keras_variables_be_sharded,
     no_recording,
     record_read,
     record_row_read,
+    stateless_seed,
+    stored_in,
+    table_of,
 )
 from tfdist_ext.compat.strategies import (
     CollectiveAllReduceExtended,

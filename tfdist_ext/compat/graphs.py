@@ -42,6 +42,11 @@ def constant_value(tensor: tf.Tensor) -> np.ndarray | None:
     return tensor_util.try_evaluate_constant(tensor) if value is None else value
 
 
+def replace_input(op: tf.Operation, index: int, tensor: tf.Tensor) -> None:
+    """Connects an input of an existing operation to another tensor."""
+    op._update_input(index, tensor)
+
+
 def run_after(op: tf.Operation, earlier: tf.Operation) -> None:
     """Adds a control dependency to an existing operation."""
     op._add_control_input(earlier)

@@ -91,6 +91,18 @@ def updating_by(optimizer, update: Callable, decay: Callable) -> Iterator[None]:
         yield
 
 
+def clipping_by(
+    optimizer: keras.Optimizer, clip: Callable[..., list[Any]]
+) -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which `clip(original, gradients)` clips an optimizer's gradients."""
+    return replaced(optimizer, _clip_gradients=functools.partial(clip, optimizer._clip_gradients))
+
+
+def is_updating_by(optimizer: keras.Optimizer) -> bool:
+    """Returns whether `updating_by` is active for an optimizer."""
+    return "_backend_update_step" in vars(optimizer)
+
+
 def decays(optimizer, variable) -> bool:
     """Whether an optimizer decays the weights in a Keras variable."""
     return optimizer.weight_decay is not None and optimizer._use_weight_decay(variable)

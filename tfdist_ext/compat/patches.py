@@ -210,6 +210,7 @@ TABLE: tuple[Patch, ...] = (
     ),
     # --- Variables in shards, tables by rows ---
     Patch(keras.Variable, "handle", NO_FUNCTION, _SHARDED),
+    Patch(keras.Variable, "_initialize_with_initializer", "self, initializer", _SHARDED),
     Patch(keras.Variable, "__array__", "self, dtype, ...", _SHARDED),
     Patch(keras.Variable, "_serialize_to_tensors", "self", _SHARDED),
     Patch(keras.Variable, "_restore_from_tensors", "self, restored_tensors", _SHARDED),

@@ -2,14 +2,111 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
+from collections.abc import Callable
+from typing import Any
+
 import keras
+import numpy as np
 import tensorflow as tf
+from keras.src.backend.tensorflow import random as keras_random
 from tensorflow.python.checkpoint import tensor_callable
 from tensorflow.python.eager import record as tape_record
 from tensorflow.python.eager import tape as gradient_tape
+from tensorflow.python.ops import resource_variable_ops
 
 from tfdist_ext.compat import patches
-from tfdist_ext.compat.strategies import ShardedVariable
+from tfdist_ext.compat.keras_optimizers import replaced
+from tfdist_ext.compat.strategies import DistributedVariable, ShardedVariable
+
+
+class CustomShardedVariable(ShardedVariable):
+    """A `ShardedVariable` of `num_rows` rows whose subclass decides which rows are in which of `variables`."""
+
+    def __init__(self, variables: list[tf.Variable], num_rows: int, name: str):
+        super().__init__(variables, name=name)
+        self._shape = tf.TensorShape([num_rows, *variables[0].shape[1:]])
+        self._saving_variable = resource_variable_ops.UninitializedVariable(
+            shape=self._shape, dtype=self.dtype, name=name, trainable=variables[0].trainable
+        )
+
+    def read_value(self) -> tf.Tensor:
+        """Returns the whole value."""
+        raise NotImplementedError
+
+    def split(self, value: Any) -> list[tf.Tensor]:
+        """Returns the part of a whole value that belongs to each of `variables`."""
+        raise NotImplementedError
+
+    def check_exportable(self) -> None:
+        """Raises an error if the variable cannot be part of a SavedModel."""
+
+    def numpy(self) -> np.ndarray:
+        """Returns the whole value."""
+        return self.read_value().numpy()
+
+    def __getitem__(self, key: Any) -> tf.Tensor:
+        return self.read_value()[key]
+
+    def _update(self, method: str, value: Any, *args: Any, **kwargs: Any) -> CustomShardedVariable:
+        for shard, part in zip(self.variables, self.split(value), strict=True):
+            getattr(shard, method)(part)
+        return self
+
+    assign = functools.partialmethod(_update, "assign")
+    assign_add = functools.partialmethod(_update, "assign_add")
+    assign_sub = functools.partialmethod(_update, "assign_sub")
+
+    def _decompose_indices(self, indices: tf.Tensor) -> tuple[list[tf.Tensor], tf.Tensor]:
+        raise NotImplementedError(
+            f"Direct access to rows of `{self.name}` is unsupported. Call its layer instead."
+        )
+
+    def _export_to_saved_model_graph(self, *args: Any, **kwargs: Any) -> list[tf.Tensor]:
+        self.check_exportable()
+        return super()._export_to_saved_model_graph(*args, **kwargs)
+
+    @classmethod
+    def _overload_operator(cls, operator: str) -> None:
+        setattr(cls, operator, lambda self, *args: getattr(tf.Tensor, operator)(self.read_value(), *args))
+
+
+CustomShardedVariable._overload_all_operators()
+tf.register_tensor_conversion_function(
+    CustomShardedVariable,
+    lambda value, dtype=None, **_: tf.convert_to_tensor(value.read_value(), dtype),
+    priority=99,
+)
+
+
+def stored_in(variable: keras.Variable, value: tf.Variable) -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which a Keras variable has the value and the shape of another `tf.Variable`."""
+    return replaced(variable, _value=value, _shape=tuple(value.shape))
+
+
+def current_component(variable: tf.Variable) -> tf.Variable:
+    """Returns the copy of a mirrored variable that the current replica or update uses."""
+    return variable._get_on_device_or_primary() if isinstance(variable, DistributedVariable) else variable
+
+
+def table_of(layer: keras.layers.Embedding) -> keras.Variable | None:
+    """Returns the table of an embedding layer, or None if LoRA or quantization changes its lookups."""
+    return None if layer.lora_enabled or layer.quantization_mode else vars(layer).get("_embeddings")
+
+
+def stateless_seed(seed: int | keras.random.SeedGenerator) -> tf.Tensor:
+    """Returns the seed that Keras passes to TensorFlow's stateless random operations."""
+    return keras_random._cast_seed(keras_random.draw_seed(seed))
+
+
+def describe_initial_values(describe: Callable[..., Callable[[], Any]]) -> None:
+    """Has Keras pass `describe(initializer, shape, dtype, path)` as the `initial_value` of a `tf.Variable`."""
+
+    def initialize(self: keras.Variable, initializer: Callable[..., Any]) -> None:
+        self._initialize(describe(initializer, self._shape, self._dtype, self.path))
+
+    patches.replace(keras.Variable, "_initialize_with_initializer", lambda original: initialize)
 
 
 def record_read(variable, value) -> None:
@@ -85,7 +182,13 @@ def _averaged(original):
             original(self, trainable_variables)
             return
         for variable in trainable_variables:
-            variable.assign(average_of[id(variable)])
+            average = average_of[id(variable)]
+            if isinstance(variable._value, ShardedVariable):
+                for shard, source in zip(variable._value.variables, average._value.variables, strict=True):
+                    with tf.device(shard.device):
+                        shard.assign(source.read_value())
+            elif average is not None:
+                variable.assign(average)
 
     return overwrite_with_average
 

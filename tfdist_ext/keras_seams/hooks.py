@@ -116,6 +116,11 @@ def hooks_of(strategy) -> KerasHooks | None:
     return strategy.keras_hooks if isinstance(strategy, HookedStrategy) else None
 
 
+def is_synchronous(strategy: tf.distribute.Strategy | None) -> bool:
+    """Returns whether a strategy is one of this package's mirrored strategies."""
+    return hooks_of(strategy) is not None and not isinstance(strategy, tf.distribute.ParameterServerStrategy)
+
+
 def hooks_of_model(model) -> KerasHooks | None:
     """Returns the hooks of the strategy under whose scope a model was made, or None."""
     return hooks_of(compat.strategy_of(model))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import keras
@@ -11,7 +12,8 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import fused_updates, replica_state
-from tfdist_ext.keras_seams.hooks import hooks_outside_of_replicas
+from tfdist_ext.keras_seams.hooks import hooks_outside_of_replicas, is_synchronous
+from tfdist_ext.sharding import row_update, sparse_gradients
 
 
 def apply(optimizer, gradients, variables, method: str = "apply") -> None:
@@ -29,7 +31,27 @@ def apply(optimizer, gradients, variables, method: str = "apply") -> None:
     # One replica keeps the exact bits of plain Keras.
     is_distributed = tf.distribute.get_strategy().num_replicas_in_sync > 1
     with after(gradients), fused_updates.fusing(optimizer) if is_distributed else contextlib.nullcontext():
-        apply_at_once(optimizer, gradients, variables, method)
+        with _by_rows(optimizer, gradients, variables) as gradients:
+            apply_at_once(optimizer, gradients, variables, method)
+
+
+@contextlib.contextmanager
+def _by_rows(optimizer: keras.Optimizer, gradients: Sequence[Any], variables: Any) -> Iterator[Sequence[Any]]:
+    """Has sparse gradients update only their rows under a synchronous strategy; yields the gradients to apply."""
+    strategy = tf.distribute.get_strategy()
+    if not is_synchronous(strategy) or compat.is_updating_by(optimizer):
+        yield gradients
+        return
+    variables = compat.variables_of(optimizer) if variables is None else variables
+    if strategy.num_replicas_in_sync == 1 and len(gradients) == len(variables):
+        pairs = zip(gradients, variables, strict=True)
+        gradients = [sparse_gradients.summed(g) if sparse_gradients.is_summed(v) else g for g, v in pairs]
+    if any(isinstance(gradient, tf.IndexedSlices) for gradient in gradients):
+        with row_update.updating_shards_and_rows(optimizer, lambda _, gradient: [gradient]):
+            yield gradients
+    else:
+        yield gradients
+    sparse_gradients.report_dense_updates(optimizer, gradients, variables)
 
 
 def apply_at_once(optimizer, gradients, variables, method: str = "apply") -> None:
@@ -158,11 +180,12 @@ def dispatch(original):
         hooks = hooks_outside_of_replicas()
         if hooks is not None:
             return hooks.apply(self, grads, trainable_variables, "apply")
+        trainable_variables = None if trainable_variables is None else list(trainable_variables)
         if replica is None:
-            with counting_atomically(self):
+            with counting_atomically(self), _by_rows(self, grads, trainable_variables) as grads:
                 return original(self, grads, trainable_variables)
         if replica.num_replicas == 1 and replica.recorder is None:
-            with after(grads):
+            with after(grads), _by_rows(self, grads, trainable_variables) as grads:
                 return original(self, grads, trainable_variables)
         return _apply_in_step(replica, self, grads, trainable_variables, "apply")
 

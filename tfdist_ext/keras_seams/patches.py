@@ -27,6 +27,7 @@ from tfdist_ext.keras_seams import (
     replica_state,
 )
 from tfdist_ext.keras_seams.hooks import hooks_of, hooks_of_model
+from tfdist_ext.sharding.initial_values import InitialValue
 
 # Weyl sequence: replicas get seeds far apart. The first one keeps that of one device.
 _GOLDEN_RATIO = 0x9E3779B9
@@ -47,6 +48,8 @@ def install() -> None:
     for name, make in replica_collectives.REPLACEMENTS.items():
         compat.replace(tf.distribute.ReplicaContext, name, make)
     compat.replace(keras.callbacks.CallbackList, "on_epoch_end", _telling_epochs)
+    compat.let_keras_variables_be_sharded()
+    compat.describe_initial_values(InitialValue)
     optimizers.install()
     losses.install()
     adjustments.install()

@@ -139,7 +139,9 @@ class ReplicaState:
         if self.has_rows is None:
             return value
         if isinstance(value, tf.IndexedSlices):
-            return tf.IndexedSlices(self.mask(value.values), value.indices, value.dense_shape)
+            # No rows at all: a lazy optimizer would also update rows whose gradient is zero.
+            count = tf.where(self.has_rows, tf.int32.max, 0)
+            return tf.IndexedSlices(value.values[:count], value.indices[:count], value.dense_shape)
         return tf.where(self.has_rows, value, tf.zeros_like(value))
 
 

@@ -1,66 +1,141 @@
-"""How is an embedding table kept that no single parameter server should hold?"""
+"""An embedding layer for tables that are too large for one task."""
 
 from __future__ import annotations
+
+from typing import Any
 
 import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext.parameter_server.strategy import ParameterServerStrategy
-from tfdist_ext.parameter_server.variables import mark_lazy
+from tfdist_ext import compat
+from tfdist_ext.keras_seams.hooks import hooks_of
+from tfdist_ext.layers import pooling
+from tfdist_ext.sharding import ids, sparse_gradients
+from tfdist_ext.sharding.initial_values import TableInitializer
+from tfdist_ext.sharding.variable import is_sharded
 
 
 @keras.saving.register_keras_serializable(package="tfdist_ext")
-class ShardedEmbedding(keras.layers.Embedding):
-    """An embedding whose table is split by rows over the parameter servers.
+class ShardedEmbedding(keras.layers.Embedding, ids.StrictIds):
+    """An embedding whose table is split by rows over parameter servers or synchronous workers.
 
     Only the unique rows that a batch looks up, and their summed gradients, are transferred. SGD and Adagrad update
     only those rows. As in Keras, Adam and momentum update every row in every step, unless `lazy` is set.
 
-    Without a ParameterServerStrategy, and on an evaluator, it is a `keras.layers.Embedding`.
+    Without a strategy it holds the whole table, with the same initial values and the same checkpoints.
 
     Args:
         input_dim: Number of rows.
         output_dim: Width of a row.
-        num_shards: Number of shards; None for one on each ps.
+        num_shards: Number of shards on parameter servers; None for one on each.
         lazy: Whether every optimizer updates only the rows that were looked up, as LazyAdam does. Results then
-            differ from Keras: the moments of other rows do not decay.
+            differ from Keras: the moments of other rows do not decay. Requires a strategy of this package.
+        shard_over_workers: Whether each worker of a `MultiWorkerMirroredStrategy` holds one shard instead of the whole
+            table. All workers must then call the layer, and read its weights, together. Regularizers, constraints
+            and LoRA on the table are unsupported.
+        combiner: "sum" or "mean" to pool the last axis of padded, ragged or sparse IDs. With `mask_zero=True`, ID 0
+            is padding. The mean divides by the sum of the weights, and an empty list gives zeros.
         **kwargs: As for `keras.layers.Embedding`.
 
-    Input shape: integers of any shape. Output shape: that shape + `[output_dim]`.
+    Call arguments:
+        inputs: Integers of any shape; at least two dimensions with a `combiner`.
+        weights: With a `combiner`, an optional weight for each ID, in the same structure.
+
+    Output shape: the input shape, without its last axis if there is a `combiner`, + `[output_dim]`.
 
     Example:
         >>> layer = ShardedEmbedding(10, 4)
         >>> tuple(layer(keras.ops.convert_to_tensor([[1, 2, 1]])).shape)
         (1, 3, 4)
+        >>> pooled = ShardedEmbedding(10, 4, combiner="mean")
+        >>> tuple(pooled(tf.ragged.constant([[1, 2, 1], [7]])).shape)
+        (2, 4)
     """
 
     def __init__(
-        self, input_dim, output_dim, *args, num_shards: int | None = None, lazy: bool = False, **kwargs
+        self,
+        input_dim,
+        output_dim,
+        *args,
+        num_shards: int | None = None,
+        lazy: bool = False,
+        shard_over_workers: bool = False,
+        combiner: str | None = None,
+        **kwargs,
     ):
         if num_shards is not None and num_shards < 1:
             raise ValueError(f"Argument `num_shards` must be at least 1, or None; received {num_shards}.")
+        if combiner not in (None, "sum", "mean"):
+            raise ValueError(f'Argument `combiner` must be "sum", "mean" or None; received {combiner!r}.')
+        # Keras' constructor builds the layer if it gets `weights`.
+        weights = kwargs.pop("weights", None)
         super().__init__(input_dim, output_dim, *args, **kwargs)
         self.num_shards = num_shards
         self.lazy = lazy
+        self.shard_over_workers = shard_over_workers
+        self.combiner = combiner
+        if shard_over_workers and (
+            self.embeddings_regularizer or self.embeddings_constraint or self.lora_rank
+        ):
+            raise ValueError(
+                "`embeddings_regularizer`, `embeddings_constraint` and `lora_rank` read the whole table, which is "
+                "unsupported with `shard_over_workers=True`. Use `activity_regularizer` or the optimizer's "
+                "`weight_decay`."
+            )
+        if weights is not None:
+            self.build()
+            self.set_weights(weights if isinstance(weights, list) and len(weights) == 1 else [weights])
 
     def build(self, input_shape=None):
         """See `keras.layers.Layer`."""
-        strategy = tf.distribute.get_strategy()
-        if isinstance(strategy, ParameterServerStrategy) and not strategy.runs_alone:
-            number = self.num_shards or strategy.num_ps
-            partitioner = tf.distribute.experimental.partitioners.FixedShardsPartitioner(number)
-            with strategy.extended.placer.splitting_by(partitioner):
-                super().build(input_shape)
-        else:
+        initializer = TableInitializer(self.embeddings_initializer, self.num_shards, self.shard_over_workers)
+        with compat.replaced(self, embeddings_initializer=initializer):
             super().build(input_shape)
-            if self.lazy:
-                logging.info(
-                    "`lazy` of layer `%s` has no effect without a ParameterServerStrategy.", self.name
-                )
+        if self.shard_over_workers:
+            sparse_gradients.mark_summed(self._embeddings)
         if self.lazy:
-            mark_lazy(self._embeddings)
+            sparse_gradients.mark_lazy(self._embeddings)
+            if hooks_of(tf.distribute.get_strategy()) is None:
+                logging.info("`lazy` of layer `%s` has no effect without a tfdist_ext strategy.", self.name)
+
+    def call(self, inputs: Any, weights: Any = None) -> tf.Tensor | tf.RaggedTensor:
+        """Looks up the IDs, and pools their rows if there is a `combiner`."""
+        return self._pooled(super().call, inputs, weights)
+
+    def quantized_call(self, inputs: Any, weights: Any = None) -> tf.Tensor | tf.RaggedTensor:
+        """Like `call`, after `quantize`."""
+        return self._pooled(super().quantized_call, inputs, weights)
+
+    def _pooled(self, rows_of: pooling.Lookup, inputs: Any, weights: Any) -> tf.Tensor | tf.RaggedTensor:
+        if not tf.distribute.has_strategy() and not is_sharded(
+            self._embeddings
+        ):  # Strategies check by themselves.
+            inputs = ids.checked(self._embeddings, ids.as_ids(inputs))
+        if self.combiner is not None:
+            return pooling.pool(rows_of, ids.as_ids(inputs), weights, self.combiner, self.mask_zero)
+        if weights is not None:
+            raise ValueError(
+                f'Layer `{self.name}` received `weights`, which require `combiner="sum"` or `"mean"`.'
+            )
+        return rows_of(inputs)
+
+    def compute_mask(self, inputs: Any, mask: Any = None) -> Any:
+        """Returns Keras' mask, or None after pooling."""
+        return None if self.combiner else super().compute_mask(inputs, mask)
+
+    def compute_output_shape(self, input_shape: tuple[int | None, ...]) -> tuple[int | None, ...]:
+        """See `keras.layers.Layer`."""
+        return super().compute_output_shape(input_shape[:-1] if self.combiner else input_shape)
+
+    def compute_output_spec(self, inputs: keras.KerasTensor, weights: Any = None) -> keras.KerasTensor:
+        """See `keras.layers.Layer`."""
+        spec = super().compute_output_spec(inputs)
+        return keras.KerasTensor(spec.shape, spec.dtype) if self.combiner and spec.ndim == 2 else spec
 
     def get_config(self):
         """See `keras.layers.Layer`."""
-        return {**super().get_config(), "num_shards": self.num_shards, "lazy": self.lazy}
+        config = {**super().get_config(), "num_shards": self.num_shards, "lazy": self.lazy}
+        # Omitted by default, for subclasses whose constructors do not accept them.
+        options = {"shard_over_workers": self.shard_over_workers, "combiner": self.combiner}
+        return {**config, **{name: value for name, value in options.items() if value}}

@@ -6,7 +6,8 @@ import contextlib
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams.optimizers import apply_at_once, build_if_needed
-from tfdist_ext.parameter_server.program import aggregation, own_apply, row_update
+from tfdist_ext.parameter_server.program import aggregation, own_apply
+from tfdist_ext.sharding import row_update
 
 
 def apply_on_servers(strategy, optimizer, gradients, variables, method: str = "apply") -> None:

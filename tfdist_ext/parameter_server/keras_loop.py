@@ -49,7 +49,6 @@ _mode = _Mode()
 def install() -> None:
     """Replaces the functions of Keras that must know of workers and parameter servers; once in a process."""
     patches.install()
-    compat.let_keras_variables_be_sharded()
     compat.replace(compat.KerasEpochIterator, "_enumerate_iterator", enumerate_steps)
     compat.replace_property(compat.KerasEpochIterator, "num_batches", num_batches)
     compat.replace(keras.layers.Embedding, "call", embedding.look_up)

@@ -10,15 +10,14 @@ bytes (docs/design/compute-and-apply.md). So a further ps is used only once thos
 from __future__ import annotations
 
 import collections
-import contextlib
 import dataclasses
 import weakref
-from typing import Any
 
 import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.placement import PlacementRow, PlacementTable, largest_first
+from tfdist_ext.sharding.initial_values import InitialValue
 
 FULL_PS_BYTES = 4 << 20
 
@@ -38,20 +37,6 @@ class _Placed:
 
 def _num_bytes(variable) -> int:
     return variable.shape.num_elements() * variable.dtype.size
-
-
-# Comparing Keras variables compares their values, so that they cannot be kept in a push.
-_lazy_tables: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-
-
-def mark_lazy(variable) -> None:
-    """Lets every optimizer update only the touched rows of a table: for Adam and momentum another algorithm."""
-    _lazy_tables[id(variable)] = variable
-
-
-def is_lazy(variable) -> bool:
-    """Returns True for a table that `mark_lazy` was called on."""
-    return _lazy_tables.get(id(variable)) is variable
 
 
 def device_of_task(task: int) -> str:
@@ -98,6 +83,10 @@ class VariablePlacer:
         ):
             beside = None
         initial, dtype = kwargs.get("initial_value"), kwargs.get("dtype")
+        partitioner = self._partitioner
+        if isinstance(initial, InitialValue) and initial.table is not None:
+            number = initial.table.num_shards or self._num_ps
+            partitioner = tf.distribute.experimental.partitioners.FixedShardsPartitioner(number)
         first = self._least_loaded(self._num_needed()) if self._task is None else self._task
         # Where it will live, so that a large table does not pass through the chief.
         with tf.device(device_of_task(first)):
@@ -112,25 +101,15 @@ class VariablePlacer:
             beside = beside.variables[0]
         if beside is not None:
             return self._create_one(next_creator, kwargs, task_of_device(beside.device), beside)
-        sizes = self._shard_sizes(initial.shape, initial.dtype)
+        sizes = self._shard_sizes(partitioner, initial.shape, initial.dtype)
         if len(sizes) == 1:
             return self._create_one(next_creator, kwargs, first)
         return self._create_shards(next_creator, kwargs, sizes, None)
 
-    @contextlib.contextmanager
-    def splitting_by(self, partitioner):
-        """Splits the variables that are made meanwhile by another partitioner; None leaves the strategy's."""
-        before = self._partitioner
-        self._partitioner = partitioner or before
-        try:
-            yield
-        finally:
-            self._partitioner = before
-
-    def _shard_sizes(self, shape: tf.TensorShape, dtype: tf.DType) -> list[int]:
-        if self._partitioner is None or self._task is not None or not shape.rank:
+    def _shard_sizes(self, partitioner, shape: tf.TensorShape, dtype: tf.DType) -> list[int]:
+        if partitioner is None or self._task is not None or not shape.rank:
             return [shape[0] if shape.rank else 1]
-        wanted = list(self._partitioner(shape=shape, dtype=dtype))
+        wanted = list(partitioner(shape=shape, dtype=dtype))
         if not wanted or wanted[0] < 1 or any(number != 1 for number in wanted[1:]):
             raise ValueError(
                 "Argument `variable_partitioner` must return a number of shards for the first dimension and 1 for all "

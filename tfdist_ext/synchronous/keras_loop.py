@@ -25,6 +25,7 @@ from tfdist_ext.synchronous.steps import applying, xla
 from tfdist_ext.synchronous.steps.predict_step import PredictStep
 from tfdist_ext.synchronous.steps.step import TestStep, TrainStep
 from tfdist_ext.synchronous.steps.step_clock import StepClock
+from tfdist_ext.synchronous.tables import lookups
 
 # How many times the data an epoch may cover before somebody should hear of it.
 _LONG_EPOCH = 1.5
@@ -41,6 +42,7 @@ def install() -> None:
     compat.replace(compat.KerasEpochIterator, "_enumerate_iterator", _reading_whole_epochs)
     compat.replace(compat.KerasEpochIterator, "__init__", _sharding_py_datasets)
     saving.install()
+    compat.replace(keras.layers.Embedding, "call", lookups.look_up)
     agreement.install()
     patches.check_lone_models(_warn_of_lone_model)
 

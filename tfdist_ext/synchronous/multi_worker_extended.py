@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import tensorflow as tf
@@ -21,10 +22,19 @@ from tfdist_ext.synchronous.consistency import values as variable_values
 from tfdist_ext.synchronous.extended import SynchronousExtended
 from tfdist_ext.synchronous.mirrored import copies
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
+from tfdist_ext.synchronous.tables import updates as table_updates
+from tfdist_ext.synchronous.tables import variable as tables
 
 # Large enough that the number of messages costs little, small enough that a large model's first message leaves while
 # the rest of the backward pass runs. On 2 processes of one host, 2, 4 and 8 MiB could not be told apart.
 _DEFAULT_BYTES_PER_PACK = 4 * 1024 * 1024
+
+
+@dataclasses.dataclass
+class _OwnValue:
+    """An initial value that is not replaced by the chief's."""
+
+    value: tf.Tensor
 
 
 class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtended):
@@ -94,7 +104,17 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         return False
 
     def _create_variable(self, next_creator: Callable[..., tf.Variable], **kwargs: Any) -> tf.Variable:
-        variable = super()._create_variable(next_creator, **kwargs)
+        initial, beside = kwargs.get("initial_value"), kwargs.get("colocate_with")
+        create = super()._create_variable
+        kwargs["colocate_with"] = tables.local_part(beside)
+        if self._host is not None and tables.is_requested(initial, beside):
+            del kwargs["initial_value"], kwargs["shape"]
+            return tables.create(
+                initial,
+                self._host,
+                lambda value: create(next_creator, initial_value=_OwnValue(value), **kwargs),
+            )
+        variable = create(next_creator, **kwargs)
         if (
             self._host is not None
             and tf.executing_eagerly()
@@ -105,11 +125,24 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
                 variable_values.set_baseline(variable, variable_values.fingerprint(variable))
         return variable
 
+    def _validate_colocate_with_variable(self, colocate_with_variable: tf.Variable) -> None:
+        super()._validate_colocate_with_variable(tables.local_part(colocate_with_variable))
+
+    def _update(
+        self, var: tf.Variable, fn: Callable[..., Any], args: Sequence[Any], kwargs: Any, group: bool
+    ) -> Any:
+        if tables.over_workers(var) is not None:  # `SwapEMAWeights` updates a table from its slot.
+            var, args = tables.local_part(var), [tables.local_part(argument) for argument in args]
+        return super()._update(var, fn, args, kwargs, group)
+
     def _get_variable_creator_initial_value(self, replica_id, device, primary_var, **kwargs):
         if replica_id > 0:
             return compat.MirroredExtended._get_variable_creator_initial_value(
                 self, replica_id=replica_id, device=device, primary_var=primary_var, **kwargs
             )
+
+        if isinstance(kwargs["initial_value"], _OwnValue):
+            return kwargs["initial_value"].value
 
         def initial_value():
             value = kwargs["initial_value"]
@@ -167,7 +200,18 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         return self._host
 
     def sum_step(self, per_replica, name, variables=(), loss_scale=lambda: None):
-        """See `SynchronousExtended.sum_step`."""
+        """See `SynchronousExtended.sum_step`. For a sharded table, returns the gradient of this worker's shard."""
+        sharded = {i: table for i, v in enumerate(variables) if (table := tables.over_workers(v)) is not None}
+        if sharded:
+            own = iter(table_updates.sum_on_owners(list(sharded.values()), [per_replica[i] for i in sharded]))
+            values, others = (
+                [x for i, x in enumerate(xs) if i not in sharded] for xs in (per_replica, variables)
+            )
+            rest = iter(self.sum_step(values, name, others, loss_scale))
+            devices = self.worker_devices
+            return [
+                copies(next(own), devices) if i in sharded else next(rest) for i in range(len(per_replica))
+            ]
         if variables and self._rounded is not None:
             sums = self._rounded.sum_step(per_replica, name, len(variables))
         elif variables and self._compressed is not None:

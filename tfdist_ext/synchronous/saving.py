@@ -12,6 +12,7 @@ import keras
 from tfdist_ext import compat
 from tfdist_ext.keras_seams.hooks import hooks_of_model
 from tfdist_ext.synchronous import process_groups, staged_files
+from tfdist_ext.synchronous.tables import variable as tables
 
 _Function = Callable[..., Any]
 
@@ -23,6 +24,7 @@ def install() -> None:
     compat.replace(compat.keras_h5_saving, "save_model_to_hdf5", _staging)
     compat.replace(compat.saved_model_saving, "save_and_return_nodes", _staging)
     compat.replace(keras.Model, "export", _staging_other_formats)
+    compat.replace(keras.callbacks.BackupAndRestore, "on_train_begin", _rejecting_shards, outermost=True)
     compat.replace(compat.keras_files, "makedirs", _allowing_existing)
     for name in ("on_train_begin", "on_train_batch_end", "on_epoch_end", "on_train_end"):
         compat.replace(keras.callbacks.BackupAndRestore, name, _on_chief_only)
@@ -54,7 +56,10 @@ def _staging_other_formats(original: _Function) -> _Function:
         self: keras.Model, filepath: Any, format: str = "tf_saved_model", *args: Any, **kwargs: Any
     ) -> Any:
         # `tf.saved_model.save` stages by itself, and Keras then prints the final path.
-        return (original if format == "tf_saved_model" else staging)(self, filepath, format, *args, **kwargs)
+        with tables.gathered(self):
+            return (original if format == "tf_saved_model" else staging)(
+                self, filepath, format, *args, **kwargs
+            )
 
     return export
 
@@ -79,3 +84,15 @@ def _on_chief_only(original: _Function) -> _Function:
             original(self, *args, **kwargs)
 
     return method
+
+
+def _rejecting_shards(original: _Function) -> _Function:
+    def on_train_begin(self: keras.callbacks.Callback, logs: Any = None) -> None:
+        if any(tables.over_workers(variable) is not None for variable in self.model.variables):
+            raise NotImplementedError(
+                "`BackupAndRestore` saves on the chief only, which is unsupported for tables that are sharded over "
+                "workers. Use `tfdist_ext.checkpoint.TrainingCheckpointManager`."
+            )
+        original(self, logs)
+
+    return on_train_begin

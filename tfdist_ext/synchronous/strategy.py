@@ -19,6 +19,7 @@ from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.synchronous import keras_loop
 from tfdist_ext.synchronous.consistency import model_state
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
+from tfdist_ext.synchronous.tables import lookups
 
 # A type checker sees the mixin on top of what it is mixed into.
 _Strategy: Any = tf.distribute.Strategy if TYPE_CHECKING else object
@@ -174,7 +175,7 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
 
         @tf.autograph.experimental.do_not_convert
         def run_on_replica(*args, **kwargs):
-            with replica_state.entered(self.state_of_this_replica(rows)):
+            with replica_state.entered(self.state_of_this_replica(rows)), lookups.batching():
                 return converted(*args, **kwargs)
 
         return run_on_replica

@@ -17,22 +17,10 @@ from tfdist_ext import compat, graph_times
 from tfdist_ext.parameter_server.program.logs import IS_TIMED
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.parameter_server.program.undivided import CannotDivide, CannotDivideInnerGraph
+from tfdist_ext.sharding.variable import is_sharded, shards_of
 
 _ROWS_ABOVE_BYTES = 256 << 10
 _IN_PLACE_METHODS = [name for name in dir(tf.Variable) if name.startswith("scatter_")]
-
-
-def shards_of(variable) -> list:
-    """Returns the `tf.Variable`s that hold a Keras variable: one, or its shards."""
-    value = compat.stored(variable)
-    return list(value.variables) if isinstance(value, compat.ShardedVariable) else [value]
-
-
-def is_sharded(variable) -> bool:
-    """Returns True for a Keras variable that lies on several ps; a `tf.Variable` lies on one."""
-    return not isinstance(variable, tf.Variable) and isinstance(
-        compat.stored(variable), compat.ShardedVariable
-    )
 
 
 def is_large(variable) -> bool:

@@ -20,13 +20,13 @@ from tfdist_ext.parameter_server.program import (
     local_steps,
     loss_scales,
     own_apply,
-    row_update,
 )
 from tfdist_ext.parameter_server.program import logs as logs_lib
 from tfdist_ext.parameter_server.program.computation import WorkerComputation
 from tfdist_ext.parameter_server.program.layout import FIRST_PS
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import is_sharded
+from tfdist_ext.sharding import row_update
 
 
 class TrainProgram(WorkerComputation):

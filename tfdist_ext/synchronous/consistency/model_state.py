@@ -13,6 +13,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.data import fingerprints
 from tfdist_ext.synchronous.consistency import settings, values
+from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable
 
 _OWNERS = (
     keras.Layer,
@@ -77,6 +78,7 @@ class ModelState:
     def __init__(self, model: keras.Model, *, with_optimizers: bool) -> None:
         self.owners: list[tuple[str, Any]] = []
         self.variables: list[tuple[str, tf.Variable]] = []
+        self._sharded: list[WorkerShardedVariable] = []
         self._omitted = (keras.layers.InputLayer, *(() if with_optimizers else (keras.Optimizer,)))
         self._seen: set[int] = set()
         self._visit(model, "")
@@ -102,6 +104,9 @@ class ModelState:
     def settings(self) -> dict[str, Item]:
         """Returns the settings, adapted state and lookup tables."""
         items = {}
+        for index, table in enumerate(self._sharded):
+            label = f"the value last assigned to sharded table `{table.name}` (load weights on every worker)"
+            items[f"sharded {index}"] = Item(label, table.assigned)
         for index, (label, owner) in enumerate(self.owners):
             if fingerprints.is_excluded(owner):
                 continue
@@ -127,6 +132,8 @@ class ModelState:
                 self._visit(element, label)
         elif isinstance(value, keras.Variable):
             self._visit(compat.stored(value), f"`{value.path}`")
+        elif isinstance(value, WorkerShardedVariable):
+            self._sharded.append(value)
         elif isinstance(value, tf.Variable):
             is_local = value.synchronization == tf.VariableSynchronization.ON_READ
             if not is_local and not fingerprints.is_excluded(value):

@@ -10,7 +10,8 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import recorder, replica_collectives, replica_state
 from tfdist_ext.keras_seams.missing_gradients import warn_once
-from tfdist_ext.keras_seams.optimizers import apply, build_if_needed, loss_scale_of
+from tfdist_ext.keras_seams.optimizers import build_if_needed, loss_scale_of
+from tfdist_ext.synchronous.tables.updates import apply, own_part
 
 
 def apply_in_place(replica, optimizer, gradients, variables, method: str = "apply") -> None:
@@ -77,6 +78,7 @@ def apply_everywhere(strategy, optimizer, gradients, variables, method: str = "a
         for g in gradients
         if g is not None
     ]
+    given = list(map(own_part, with_gradients, given))
     strategy.extended.update_each_local_replica(lambda local: apply(optimizer, given, with_gradients, method))
 
 

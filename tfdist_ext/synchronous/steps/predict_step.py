@@ -11,6 +11,8 @@ from tfdist_ext.keras_seams.recorder import Recorder, RecordingScope
 from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.synchronous.steps import contribution, step_batches, xla
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
+from tfdist_ext.synchronous.tables import lookups
+from tfdist_ext.synchronous.tables.variable import over_workers
 
 
 class PredictStep(DistributedStep):
@@ -77,13 +79,15 @@ class PredictStep(DistributedStep):
         replica.is_whole = replica.has_whole_batch = verdict.needs_whole_batch
         specs: list = []
 
+        has_shards = any(over_workers(variable) is not None for variable in self.model.variables)
+
         def run(batch):
-            return xla.compiled(self.model, lambda: trace(batch))
+            return (xla.clustered if has_shards else xla.compiled)(self.model, lambda: trace(batch))
 
         def trace(batch: object) -> list[tf.Tensor]:
             recorder = Recorder(None, in_place=False)
             scope = RecordingScope(recorder, ())
-            with replica_state.entered(replica), scope:
+            with replica_state.entered(replica), scope, lookups.batching():
                 outputs = self.python_step(batch)
             structures[local] = outputs
             flat = [
@@ -101,7 +105,7 @@ class PredictStep(DistributedStep):
         if not may_be_empty:
             replica.has_rows = None
             return step_batches.listed(run(data))
-        always_runs = tf.executing_eagerly() or verdict.writes_variables
+        always_runs = tf.executing_eagerly() or verdict.writes_variables or has_shards
         if verdict.writes_tables:
             always_runs = step_batches.updates_tables(local, always_runs)
         if always_runs:

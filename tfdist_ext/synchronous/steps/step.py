@@ -21,6 +21,8 @@ from tfdist_ext.step_analysis import call_sites
 from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.synchronous.steps import contribution, overlap, step_batches, step_clock, xla
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
+from tfdist_ext.synchronous.tables import lookups
+from tfdist_ext.synchronous.tables import updates as table_updates
 
 
 class MetricsWereMade(Exception):  # noqa: N818 - a signal between two traces, not an error
@@ -208,7 +210,12 @@ class _Step(DistributedStep):
             replica.is_whole = replica.has_whole_batch = self._verdict.needs_whole_batch
             replica.added = []
             scope = RecordingScope(replica.recorder, self._deferred_variables())
-            with replica_state.entered(replica), scope, call_sites.following(self._verdict):
+            with (
+                replica_state.entered(replica),
+                scope,
+                call_sites.following(self._verdict),
+                lookups.batching(),
+            ):
                 logs = self.python_step(batch)
             generators = random_ops.generators_of(self.model)
             tensors, plans[local] = contribution.pack(
@@ -262,7 +269,7 @@ class _Step(DistributedStep):
                 plan, [values[local] for values in updates], summed[-1][local][0]
             )
             if gradients:
-                optimizers.apply(
+                table_updates.apply(
                     self._optimizer, [g[local] for g in gradients], plan.gradient_variables, plan.method
                 )
             drawn = None

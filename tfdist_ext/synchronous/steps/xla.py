@@ -11,7 +11,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams.hooks import hooks_of_model
+from tfdist_ext.keras_seams.hooks import is_synchronous
 
 _Compute = Callable[[], list[Any]]
 
@@ -25,10 +25,7 @@ def install() -> None:
 def _num_replicas(model: keras.Model) -> int:
     """Returns the number of replicas of a model under one of our synchronous strategies, else 0."""
     strategy = compat.strategy_of(model)
-    is_synchronous = hooks_of_model(model) is not None and not isinstance(
-        strategy, tf.distribute.ParameterServerStrategy
-    )
-    return strategy.num_replicas_in_sync if is_synchronous else 0
+    return strategy.num_replicas_in_sync if is_synchronous(strategy) else 0
 
 
 def _allowing_replicas(original: property) -> property:

@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tfdist_ext.parameter_server.program.row_update import updates_rows_only, updating_shards_and_rows
-from tfdist_ext.parameter_server.variables import mark_lazy
+from tfdist_ext.sharding.row_update import updates_rows_only, updating_shards_and_rows
+from tfdist_ext.sharding.sparse_gradients import mark_lazy
 
 
 def table():

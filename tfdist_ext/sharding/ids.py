@@ -1,0 +1,55 @@
+"""Validates the IDs of an embedding lookup. As in Keras, negative IDs count from the end of the table."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext.step_analysis import trace
+
+
+def out_of_range_message(table: keras.Variable) -> str:
+    """Returns the error message, up to the offending ID."""
+    return (
+        f"An ID is out of range for embedding table `{table.path}` with {table.shape[0]} rows. Increase `input_dim`, "
+        "or map IDs into range with `keras.layers.Hashing` or `IntegerLookup`. Received ID:"
+    )
+
+
+def as_ids(inputs: Any) -> tf.Tensor | tf.RaggedTensor | tf.SparseTensor:
+    """Converts the input of an embedding layer to integers, as Keras does."""
+    ids = keras.ops.convert_to_tensor(inputs)
+    return ids if ids.dtype in (tf.int32, tf.int64) else keras.ops.cast(ids, "int32")
+
+
+def look_up(rows_of: Callable[[tf.Tensor], tf.Tensor], inputs: Any) -> tf.Tensor | tf.RaggedTensor:
+    """Applies a lookup of dense IDs to dense, ragged or sparse inputs. Missing sparse entries are ID 0."""
+    ids = as_ids(inputs)
+    if isinstance(ids, tf.RaggedTensor):
+        return ids.with_flat_values(rows_of(ids.flat_values))
+    return rows_of(tf.sparse.to_dense(tf.sparse.reorder(ids)) if isinstance(ids, tf.SparseTensor) else ids)
+
+
+def checked(table: keras.Variable, ids: Any) -> Any:
+    """Returns `ids` after an assertion that raises `tf.errors.InvalidArgumentError`. XLA has no assertions."""
+    if isinstance(ids, (tf.RaggedTensor, tf.SparseTensor)):
+        return ids.with_values(checked(table, ids.values))
+    if tf.__internal__.get_enclosing_xla_context() is not None or trace.current() is not None:
+        return ids
+    # Raw operations, because the analysis of custom steps counts the calls of `tf.reduce_max`.
+    flat = tf.cast(tf.reshape(ids, [-1]), tf.int64)
+    lowest, highest = tf.raw_ops.Min(input=flat, axis=0), tf.raw_ops.Max(input=flat, axis=0)
+    is_low = lowest < -table.shape[0]
+    assertion = tf.raw_ops.Assert(
+        condition=~is_low & (highest < table.shape[0]),
+        data=[out_of_range_message(table), tf.where(is_low, lowest, highest)],
+    )
+    with tf.control_dependencies([assertion]):
+        return tf.identity(ids)
+
+
+class StrictIds:
+    """Marks embedding layers whose IDs are validated on every kind of device."""

@@ -1,0 +1,167 @@
+"""Computes the initial value of one shard without creating the whole table.
+
+Keras' random initializers use the counter-based Philox generator. Starting its counter at the position of a row gives
+exactly the values that the row has in the whole table on a CPU, so they do not depend on the number of shards.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+import math
+from collections.abc import Callable
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext import compat
+from tfdist_ext.sharding.layout import RowLayout
+from tfdist_ext.sharding.variable import rows_per_chunk
+
+# Smaller tables are initialized whole and then split.
+LARGE_TABLE_BYTES = 16 << 20
+# The standard deviation of a unit normal distribution that is truncated at two standard deviations.
+_TRUNCATED_STDDEV = 0.87962566103423978
+
+_Rows = Callable[[int, int], tf.Tensor]
+
+
+@dataclasses.dataclass
+class TableInitializer:
+    """Carries a layer's sharding options to the strategy, since Keras may create the variable long after `build`."""
+
+    initializer: Callable[..., Any]
+    num_shards: int | None
+    over_workers: bool
+
+    def __call__(self, shape: tuple[int, ...], dtype: str | None = None) -> Any:
+        """Returns the whole initial value."""
+        return self.initializer(shape, dtype=dtype)
+
+
+class InitialValue:
+    """What a strategy receives as the `initial_value` of a Keras variable.
+
+    Attributes:
+        path: The variable's path.
+        shape: Its whole shape.
+        dtype: Its dtype.
+        table: The options of its `ShardedEmbedding`, or None.
+    """
+
+    def __init__(self, initializer: Callable[..., Any], shape: tuple[int, ...], dtype: str, path: str):
+        self.table = initializer if isinstance(initializer, TableInitializer) else None
+        self._initializer: Any = initializer if self.table is None else self.table.initializer
+        self.shape, self.dtype, self.path = shape, tf.as_dtype(dtype), path
+
+    def __call__(self) -> Any:
+        """Returns the whole value."""
+        return self._initializer(self.shape, dtype=self.dtype.name)
+
+    @property
+    def is_large(self) -> bool:
+        """Whether no task should create the whole value if the variable is sharded."""
+        return math.prod(self.shape) * self.dtype.size >= LARGE_TABLE_BYTES
+
+    def shard(self, layout: RowLayout, index: int) -> tf.Tensor | None:
+        """Returns a shard on the current device, or None if the whole value must be created and split. Eager only."""
+        if not self.is_large or self._rows is None:
+            return None
+        shard = tf.raw_ops.Empty(shape=[layout.shard_sizes[index], *self.shape[1:]], dtype=self.dtype)
+        for _, start, offset, size in layout.blocks_of(index, rows_per_chunk(self.shape, self.dtype)):
+            rows = self._rows(start, size)
+            shard = tf.raw_ops.InplaceUpdate(x=shard, i=tf.range(offset, offset + size), v=rows)
+        return shard
+
+    @functools.cached_property
+    def _rows(self) -> _Rows | None:
+        initializer, dtype, rest = self._initializer, self.dtype, self.shape[1:]
+        if dtype in (tf.float16, tf.float32, tf.float64):
+            if distribution := _distribution(initializer, self.shape):
+                seed = compat.stateless_seed(initializer.seed)
+                return functools.partial(_random_rows, *distribution, seed, rest, dtype)
+            kinds = keras.initializers
+            if type(initializer) in (kinds.Zeros, kinds.Ones):
+                return lambda start, size: initializer((size, *rest), dtype.name)
+            if type(initializer) is kinds.Constant and not np.ndim(initializer.value):
+                return lambda start, size: initializer((size, *rest), dtype.name)
+            if type(initializer) is kinds.Constant:
+                whole = np.broadcast_to(initializer.value, self.shape)
+                return lambda start, size: tf.cast(whole[start : start + size], dtype)
+            if "partition_offset" in inspect.signature(initializer).parameters:
+                return self._partition
+        logging.warning(
+            "The initializer of `%s` cannot be applied in chunks, so the whole table (%.0f MB) is created before it is "
+            "sharded. Only memory is affected. Use a uniform, normal, variance scaling or constant initializer of "
+            "Keras, or accept `partition_shape` and `partition_offset` in a custom one.",
+            *(self.path, math.prod(self.shape) * dtype.size / 1e6),
+        )
+        return None
+
+    def _partition(self, start: int, size: int) -> tf.Tensor:
+        shape, offset = (size, *self.shape[1:]), (start, *[0] * len(self.shape[1:]))
+        rows = self._initializer(
+            self.shape, dtype=self.dtype.name, partition_shape=shape, partition_offset=offset
+        )
+        return tf.ensure_shape(tf.convert_to_tensor(rows, self.dtype), shape)
+
+
+def _distribution(initializer: Any, shape: tuple[int, ...]) -> tuple[str, float, float] | None:
+    """Returns the name of a Keras initializer's distribution, with its bounds or its mean and standard deviation."""
+    kinds, call = keras.initializers, type(initializer).__call__
+    if call is kinds.RandomUniform.__call__:
+        found = "uniform", initializer.minval, initializer.maxval
+    elif call is kinds.RandomNormal.__call__:
+        found = "normal", initializer.mean, initializer.stddev
+    elif call is kinds.TruncatedNormal.__call__:
+        found = "truncated", initializer.mean, initializer.stddev
+    elif (
+        call is kinds.VarianceScaling.__call__ and len(shape) == 2 and not vars(initializer).get("input_axes")
+    ):
+        fan = {"fan_in": shape[0], "fan_out": shape[1], "fan_avg": sum(shape) / 2}[initializer.mode]
+        variance = initializer.scale / max(1.0, fan)
+        found = {
+            "uniform": ("uniform", -math.sqrt(3.0 * variance), math.sqrt(3.0 * variance)),
+            "untruncated_normal": ("normal", 0.0, math.sqrt(variance)),
+            "truncated_normal": ("truncated", 0.0, math.sqrt(variance) / _TRUNCATED_STDDEV),
+        }[initializer.distribution]
+    else:
+        return None
+    return None if np.ndim(found[1]) or np.ndim(found[2]) else found
+
+
+def _random_rows(
+    name: str,
+    first: float,
+    second: float,
+    seed: tf.Tensor,
+    rest: tuple[int, ...],
+    dtype: tf.DType,
+    start: int,
+    size: int,
+) -> tf.Tensor:
+    # One value of the counter gives 128 bits. For rejection sampling, TensorFlow reserves 64 values per element.
+    width, per_group = math.prod(rest), 2 if dtype == tf.float64 else 4
+    group, skipped = divmod(start * width, per_group)
+    advance = group * per_group * 64 if name == "truncated" else group
+    key, counter = tf.raw_ops.StatelessRandomGetKeyCounter(seed=seed)
+    generate = {
+        "uniform": tf.raw_ops.StatelessRandomUniformV2,
+        "normal": tf.raw_ops.StatelessRandomNormalV2,
+        "truncated": tf.raw_ops.StatelessTruncatedNormalV2,
+    }[name]
+    values = generate(
+        shape=[skipped + size * width],
+        key=key,
+        counter=counter + tf.constant([advance, 0], tf.uint64),
+        alg=tf.random.Algorithm.PHILOX.value,
+        dtype=dtype,
+    )
+    values = tf.reshape(values[skipped:], [size, *rest])
+    if name == "uniform":
+        return values * (tf.cast(second, dtype) - tf.cast(first, dtype)) + tf.cast(first, dtype)
+    return values * second + first

@@ -1,0 +1,116 @@
+"""Decides which tables an optimizer updates by rows, and keeps their gradients sparse up to the update."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import keras
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext import compat
+from tfdist_ext.collectives import local
+
+# Rows without a gradient stay as they are, so that updating only the others is the same algorithm.
+_EXACT_BY_ROWS = (keras.optimizers.SGD, keras.optimizers.Adagrad)
+# Above the vocabularies of language models, for which dense updates are usual.
+_COSTLY_ROWS = 300_000
+
+# Comparing Keras variables compares their values, so they cannot be members of a set.
+_lazy: weakref.WeakValueDictionary[int, keras.Variable] = weakref.WeakValueDictionary()
+_summed: weakref.WeakValueDictionary[int, keras.Variable] = weakref.WeakValueDictionary()
+_reported: weakref.WeakSet[keras.Optimizer] = weakref.WeakSet()
+
+
+def mark_lazy(variable: keras.Variable) -> None:
+    """Lets every optimizer update only the touched rows of a table, which changes Adam and momentum."""
+    _lazy[id(variable)] = _summed[id(variable)] = variable
+
+
+def mark_summed(variable: keras.Variable) -> None:
+    """Has the gradients of repeated IDs summed on a single replica too."""
+    _summed[id(variable)] = variable
+
+
+def is_lazy(variable: keras.Variable) -> bool:
+    """Returns whether `mark_lazy` was called on a table."""
+    return id(variable) in _lazy
+
+
+def is_summed(variable: keras.Variable) -> bool:
+    """Returns whether `mark_summed` or `mark_lazy` was called on a table."""
+    return id(variable) in _summed
+
+
+def updates_rows_only(optimizer: keras.Optimizer, variable: keras.Variable) -> bool:
+    """Returns whether the update rule changes only the rows that a sparse gradient has."""
+    is_exact = type(optimizer) in _EXACT_BY_ROWS and not vars(optimizer).get("momentum")
+    return isinstance(variable, keras.Variable) and (is_exact or is_lazy(variable))
+
+
+def values_of(gradient: Any) -> Any:
+    """Returns the rows of a sparse gradient, or a dense gradient itself."""
+    return gradient.values if isinstance(gradient, tf.IndexedSlices) else gradient
+
+
+def with_values(gradient: Any, values: tf.Tensor) -> Any:
+    """Inverts `values_of`."""
+    if isinstance(gradient, tf.IndexedSlices):
+        return tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
+    return values
+
+
+def summed(gradient: Any) -> Any:
+    """Returns a gradient in which no row is repeated."""
+    return local.sum_duplicate_rows(gradient) if isinstance(gradient, tf.IndexedSlices) else gradient
+
+
+def clipped(
+    optimizer: keras.Optimizer, clip: Callable[[list[Any]], list[Any]], gradients: list[Any]
+) -> list[Any]:
+    """Applies Keras' `clip` to the rows of sparse gradients, which it would make dense."""
+    if not (optimizer.global_clipnorm or optimizer.clipvalue):
+        return clip(gradients)
+    # Keras sums repeated rows when it densifies: before clipping values, but after computing the global norm.
+    gradients = list(map(summed, gradients)) if optimizer.clipvalue else gradients
+    gradients = list(map(with_values, gradients, clip(list(map(values_of, gradients)))))
+    return gradients if optimizer.clipvalue else list(map(summed, gradients))
+
+
+def report_dense_updates(
+    optimizer: keras.Optimizer, gradients: Sequence[Any], variables: Sequence[Any]
+) -> None:
+    """Warns once per optimizer if its cost grows with the size of large embedding tables."""
+    if isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
+        optimizer = optimizer.inner_optimizer
+    costly = [
+        (variable, remedy)
+        for gradient, variable in zip(gradients, variables, strict=False)
+        if isinstance(variable, keras.Variable) and variable.ndim and variable.shape[0] >= _COSTLY_ROWS
+        if (remedy := _remedy(optimizer, gradient, variable))
+    ]
+    if costly and optimizer not in _reported:
+        _reported.add(optimizer)
+        num_bytes = sum(table.shape.num_elements() * tf.as_dtype(table.dtype).size for table, _ in costly)
+        others = f" and {len(costly) - 1} more" if len(costly) > 1 else ""
+        logging.warning(
+            "`%s` rewrites all %.0f MB of embedding table `%s`%s, and any slots, in every step. Only speed and memory "
+            "are affected. To update only the rows of the batch, %s.",
+            *(type(optimizer).__name__, num_bytes / 1e6, costly[0][0].path, others, costly[0][1]),
+        )
+
+
+def _remedy(optimizer: keras.Optimizer, gradient: Any, variable: keras.Variable) -> str | None:
+    if variable.name == "embeddings" and (variable.regularizer or variable.constraint):
+        return "replace the table's regularizer or constraint with an `activity_regularizer`"
+    if not isinstance(gradient, tf.IndexedSlices):
+        return None
+    if not updates_rows_only(optimizer, variable):
+        return "use Adagrad, SGD without momentum, or `tfdist_ext.layers.ShardedEmbedding(lazy=True)`"
+    if compat.decays(optimizer, variable):
+        return 'call `optimizer.exclude_from_weight_decay(var_names=["embeddings"])`'
+    if optimizer.use_ema or optimizer.gradient_accumulation_steps:
+        return "turn off `use_ema` and `gradient_accumulation_steps`"
+    return None

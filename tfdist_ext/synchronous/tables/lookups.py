@@ -1,0 +1,176 @@
+"""Looks up embeddings under the synchronous strategies, with one exchange for all sharded tables of a step."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.collectives.host_ops import HostCall, HostCollectives
+from tfdist_ext.keras_seams import replica_state
+from tfdist_ext.keras_seams.hooks import is_synchronous
+from tfdist_ext.sharding import fusion
+from tfdist_ext.sharding import ids as ids_lib
+from tfdist_ext.step_analysis import trace as trace_lib
+from tfdist_ext.synchronous.tables import routing
+from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, over_workers
+
+
+@dataclasses.dataclass
+class _Lookup:
+    variable: keras.Variable
+    table: WorkerShardedVariable
+    shard: tf.Tensor
+    ids: tf.Tensor
+
+
+def _exchange(call: HostCall, lookups: Sequence[_Lookup], is_checked: tf.Tensor) -> list[tf.Tensor]:
+    """Returns the rows of each lookup."""
+    by_table: dict[int, list[_Lookup]] = {}
+    for lookup in lookups:
+        by_table.setdefault(id(lookup.table), []).append(lookup)
+    firsts = [same[0] for same in by_table.values()]
+    group, layouts = firsts[0].table.host.group, [first.table.layout for first in firsts]
+    messages = [ids_lib.out_of_range_message(first.variable) for first in firsts]
+
+    def request(checks: np.ndarray, *ids: np.ndarray) -> list[np.ndarray]:
+        counts, wanted, positions = routing.request_rows(group, layouts, ids, messages if checks else None)
+        return [counts, *wanted, *positions]
+
+    ids = [tf.concat([lookup.ids for lookup in same], 0) for same in by_table.values()]
+    specs = [tf.TensorSpec([None, None], tf.int64), *[tf.TensorSpec([None], tf.int64)] * (2 * len(ids))]
+    try:
+        counts, *vectors = call(request, [is_checked, *ids], specs)
+    except routing.InvalidIdError as error:  # In a graph, TensorFlow makes the same conversion.
+        raise tf.errors.InvalidArgumentError(None, None, str(error)) from None
+    served = [tf.gather(first.shard, wanted) for first, wanted in zip(firsts, vectors, strict=False)]
+    distinct = call(functools.partial(routing.return_rows, group), [counts, *served], served)
+    results = {}
+    for same, rows, positions in zip(by_table.values(), distinct, vectors[len(ids) :], strict=True):
+        parts = tf.split(positions, [tf.size(one.ids) for one in same]) if len(same) > 1 else [positions]
+        results.update({id(one): tf.gather(rows, part) for one, part in zip(same, parts, strict=True)})
+    return [results[id(lookup)] for lookup in lookups]
+
+
+class _Batch:
+    """Lookups in a graph whose exchange has its place among the collectives, but is not built yet."""
+
+    def __init__(self, host: HostCollectives, is_checked: tf.Tensor):
+        self._is_checked = is_checked
+        self._call, self._done = host.reserve()
+        self.dependents = fusion.Dependents(self._done)
+        self._lookups: list[_Lookup] = []
+        self._results: list[tf.Tensor] = []
+
+    def add(self, lookup: _Lookup) -> tf.Tensor:
+        self._lookups.append(lookup)
+        with tf.control_dependencies([self._done]):
+            self._results.append(
+                fusion.stand_in(tf.TensorSpec([None, lookup.table.shape[1]], lookup.table.dtype))
+            )
+        return self._results[-1]
+
+    def build(self) -> None:
+        with compat.no_recording(), tf.control_dependencies(None):
+            for pair in zip(
+                self._results, _exchange(self._call, self._lookups, self._is_checked), strict=True
+            ):
+                fusion.connect(*pair)
+
+
+class _Tracing(threading.local):
+    graph: tf.Graph | None = None
+    batch: _Batch | None = None
+
+    def flush(self) -> None:
+        batch, self.batch = self.batch, None
+        if batch is not None:
+            batch.build()
+
+
+_tracing = _Tracing()
+
+
+@contextlib.contextmanager
+def batching() -> Iterator[None]:
+    """Combines the lookups of the replica function that is being traced."""
+    outer = _tracing.graph, _tracing.batch
+    _tracing.graph = None if tf.executing_eagerly() else tf.compat.v1.get_default_graph()
+    _tracing.batch = None
+    try:
+        yield
+    finally:
+        try:
+            _tracing.flush()
+        finally:
+            _tracing.graph, _tracing.batch = outer
+
+
+def _fetch(lookup: _Lookup) -> tf.Tensor:
+    replica, host = replica_state.current_replica(), lookup.table.host
+    if replica is not None and replica.guarded:
+        raise replica_state.ForwardCollective()
+    is_checked = tf.constant(True) if replica is None or replica.has_rows is None else replica.has_rows
+    if _tracing.graph is None:
+        message = (
+            "Open the `GradientTape` inside the `tf.function` that looks up a table sharded over workers."
+        )
+        return tf.raw_ops.PreventGradient(
+            input=_exchange(host.call, [lookup], is_checked)[0], message=message
+        )
+    if _tracing.graph is not tf.compat.v1.get_default_graph():
+        raise NotImplementedError(
+            f"`{lookup.table.name}` is sharded over workers, which all take part in each lookup. Move the lookup out "
+            "of the `tf.cond`, `tf.while_loop` or nested `tf.function`, or pass `shard_over_workers=False`."
+        )
+    if _tracing.batch is None or _tracing.batch.dependents.include_any([lookup.ids, lookup.shard]):
+        _tracing.flush()
+        _tracing.batch = _Batch(host, is_checked)
+    return _tracing.batch.add(lookup)
+
+
+def _sharded_rows(variable: keras.Variable, table: WorkerShardedVariable, ids: tf.Tensor) -> tf.Tensor:
+    variable.value  # noqa: B018 - a step's scope notices reads that follow the update
+    if trace_lib.current() is not None:  # Never executed; the analysis only needs the structure of a lookup.
+        return tf.gather(tf.convert_to_tensor(table.shard), ids)
+    with compat.no_recording():
+        flat = tf.reshape(tf.cast(ids, tf.int64), [-1])
+        shard = compat.read_without_copy(compat.current_component(table.shard))
+        rows = _fetch(_Lookup(variable, table, shard, flat))
+    if table.shard.trainable and not tf.distribute.in_cross_replica_context():
+        shape = tf.constant(table.shape.as_list(), tf.int64)
+        compat.record_row_read(
+            table, rows, lambda dy: tf.IndexedSlices(tf.convert_to_tensor(dy), flat % table.shape[0], shape)
+        )
+    rows = tf.reshape(rows, tf.concat([tf.shape(ids), table.shape[1:]], 0))
+    rows.set_shape(ids.shape.concatenate(table.shape[1:]))
+    return rows
+
+
+def look_up(original: Callable[[keras.Layer, Any], Any]) -> Callable[[keras.Layer, Any], Any]:
+    """Returns the replacement of `keras.layers.Embedding.call`."""
+
+    @tf.autograph.experimental.do_not_convert
+    def call(self: keras.layers.Embedding, inputs: Any) -> Any:
+        variable = compat.table_of(self)
+        if (table := over_workers(variable)) is not None:
+            rows = ids_lib.look_up(functools.partial(_sharded_rows, variable, table), inputs)
+            return keras.ops.cast(rows, self.compute_dtype)
+        strategy = tf.distribute.get_strategy()
+        if variable is None or not is_synchronous(strategy) or tf.distribute.in_cross_replica_context():
+            return original(self, inputs)
+        # On GPUs, Keras' own layer returns zeros for invalid IDs, which programs may rely on.
+        is_strict = isinstance(self, ids_lib.StrictIds) or "CPU" in strategy.extended.worker_devices[0]
+        if is_strict:
+            inputs = ids_lib.checked(variable, ids_lib.as_ids(inputs))
+        return original(self, inputs)
+
+    return call
