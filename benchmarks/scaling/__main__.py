@@ -12,7 +12,7 @@ import importlib.util
 import statistics
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from benchmarks.machine import write_results
@@ -44,12 +44,37 @@ def _start(stack: contextlib.ExitStack, name: str, kind: str, folder: str) -> li
     ]
 
 
-def measure(name: str, kinds: Sequence[str], num_rounds: int) -> list[dict[str, Any]]:
-    """Returns a row for plain Keras and for each other kind of run."""
-    workload, rows, paced, workers = WORKLOADS[name], {}, {}, {}
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
-        for kind in dict.fromkeys(["plain", *kinds]):
-            tasks = _start(stack, name, kind, folder)
+def _steps(name: str, kind: str) -> int:
+    if WORKLOADS[name].table_rows and kind == "plain":
+        return 1  # Keras copies every table in every step, which takes up to seconds.
+    # A step of the parameter servers is the batch of one worker.
+    return WORKLOADS[name].steps * (2 if kind == "servers" else 1)
+
+
+def _groups(names: Sequence[str], kinds: Sequence[str]) -> Iterator[list[tuple[str, str]]]:
+    """Yields the runs that take turns: those of one workload, or one kind of run at both table sizes."""
+    has_torch = importlib.util.find_spec("torch") is not None
+    kinds = [kind for kind in dict.fromkeys(["plain", *kinds]) if has_torch or kind not in ("torch", "ddp")]
+    ranking = [name for name in names if WORKLOADS[name].table_rows]
+    for name in names:
+        omitted = ("sharded",) if WORKLOADS[name].has_torch else ("sharded", "torch", "ddp")
+        if name not in ranking:
+            yield [(name, kind) for kind in kinds if kind not in omitted]
+    # All ranking runs together would need about 40 GB.
+    yield from (
+        [(name, kind) for name in ranking] for kind in kinds if ranking and kind not in ("stock", "limit")
+    )
+
+
+def measure(runs: Sequence[tuple[str, str]], num_rounds: int) -> list[dict[str, Any]]:
+    """Returns a row for each pair of a workload and a kind of run."""
+    rows: dict[tuple[str, str], dict[str, Any]] = {}
+    paced, workers = {}, {}
+    with contextlib.ExitStack() as stack:
+        folders = {name: stack.enter_context(tempfile.TemporaryDirectory()) for name in dict(runs)}
+        for run in runs:
+            name, kind = run
+            tasks = _start(stack, name, kind, folders[name])
             reporting = tasks[-1:] if kind == "servers" else tasks
             try:
                 first = max(task.result()["seconds"] for task in reporting)
@@ -58,31 +83,23 @@ def measure(name: str, kinds: Sequence[str], num_rounds: int) -> list[dict[str, 
                     raise
                 print(f"Stock TensorFlow cannot run {name}: {error}", file=sys.stderr)
                 continue
-            workers[kind] = tasks[:2] + (workers["plain"] if kind == "limit" else [])
-            paced[kind] = workers[kind] if kind == "limit" else reporting
-            rows[kind] = {
+            workers[run] = tasks + (workers[name, "plain"] if kind == "limit" else [])
+            paced[run] = workers[run] if kind == "limit" else reporting
+            rows[run] = {
                 "workload": name,
                 "kind": kind,
-                "cores": len(workers[kind]),
+                "cores": len(workers[run][:2]),
                 "first_step_seconds": first,
             }
-        # A step of the parameter servers is the batch of one worker.
         rounds = [
-            {
-                kind: run_round(tasks, workload.steps * (2 if kind == "servers" else 1))
-                for kind, tasks in paced.items()
-            }
-            for _ in range(num_rounds)
+            {run: run_round(tasks, _steps(*run)) for run, tasks in paced.items()} for _ in range(num_rounds)
         ]
-        for kind, row in rows.items():
-            medians = {key: statistics.median(each[kind][key] for each in rounds) for key in rounds[0][kind]}
-            speedups = [
-                len(paced[kind]) * each["plain"]["seconds"] / each[kind]["seconds"] for each in rounds
-            ]
-            rate = len(paced[kind]) * workload.batch_size / medians["seconds"]
-            baseline = workload.batch_size / statistics.median(each["plain"]["seconds"] for each in rounds)
-            row.update(medians, examples_per_second=rate, speedup=rate / baseline, speedups=speedups)
-            row["peak_megabytes"] = max(task.peak_megabytes() for task in workers[kind])
+        for run, row in rows.items():
+            row.update({key: statistics.median(each[run][key] for each in rounds) for key in rounds[0][run]})
+            examples = len(paced[run]) * WORKLOADS[run[0]].batch_size
+            row["rates"] = [examples / each[run]["seconds"] for each in rounds]
+            row["examples_per_second"] = examples / row["seconds"]
+            row["peak_megabytes"] = max(task.peak_megabytes() for task in workers[run])
     return list(rows.values())
 
 
@@ -97,12 +114,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     rows = []
     print(report.HEADER)
-    for name in options.workloads:
-        has_torch = WORKLOADS[name].has_torch and importlib.util.find_spec("torch") is not None
-        for row in measure(
-            name, [k for k in options.runs if has_torch or k not in ("torch", "ddp")], options.rounds
-        ):
+    for runs in _groups(options.workloads, options.runs):
+        for row in measure(runs, options.rounds):
             rows.append(row)
+            plain = next(one for one in rows if one["workload"] == row["workload"])
+            row["speedup"] = row["examples_per_second"] / plain["examples_per_second"]
+            row["speedups"] = [rate / base for rate, base in zip(row["rates"], plain["rates"], strict=True)]
             print(report.line(row), flush=True)
     print("\n" + report.projection(rows))
     if options.json:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import sys
+from collections.abc import Callable
 from typing import Any
 
 import keras
@@ -14,7 +15,7 @@ from keras import layers, ops
 
 import tfdist_ext
 from benchmarks import fit_programs
-from benchmarks.scaling.workloads import WORKLOADS, Pacer
+from benchmarks.scaling.workloads import NUM_DENSE, NUM_TABLES, TABLE_WIDTH, WORKLOADS, Pacer, clicks
 
 _Job = tuple[keras.Model, tf.data.Dataset]
 _random = np.random.default_rng(0)
@@ -124,7 +125,23 @@ def _images(from_records: bool, batch_size: int, folder: str) -> _Job:
     return _classifier(*stack), data
 
 
-JOBS = {
+def _ranking(table_rows: int, kind: str, batch_size: int, folder: str) -> _Job:
+    table: Any = layers.Embedding
+    if kind in ("sharded", "servers"):
+        table = functools.partial(tfdist_ext.layers.ShardedEmbedding, shard_over_workers=True)
+    ids, dense = keras.Input((NUM_TABLES,), dtype="int64"), keras.Input((NUM_DENSE,))
+    x = layers.Concatenate()([*(table(table_rows, TABLE_WIDTH)(ids[:, i]) for i in range(NUM_TABLES)), dense])
+    model = keras.Model(
+        (ids, dense), layers.Dense(1)(layers.Dense(256, "relu")(layers.Dense(512, "relu")(x)))
+    )
+    model.compile(keras.optimizers.Adagrad(0.05), keras.losses.BinaryCrossentropy(from_logits=True))
+    *features, labels = clicks(table_rows)
+    return model, tf.data.Dataset.from_tensor_slices((tuple(features), labels)).batch(
+        batch_size
+    ).cache().repeat()
+
+
+JOBS: dict[str, Callable[[int, str], _Job]] = {
     "jpeg": functools.partial(_images, False),
     "records": functools.partial(_images, True),
     "towers": _towers,
@@ -151,7 +168,7 @@ def main(name: str, kind: str, folder: str, bytes_per_pack: str = "0") -> None:
     """Trains until the benchmark ends this process."""
     traffic: dict[str, float] = {}
     strategy = tf.distribute.get_strategy()
-    if kind in ("synchronous", "lab"):
+    if kind in ("synchronous", "sharded", "lab"):
         _count_traffic(traffic)
         options = tf.distribute.experimental.CommunicationOptions(int(bytes_per_pack))
         strategy = tfdist_ext.MultiWorkerMirroredStrategy(None, options, insecure=kind == "lab")
@@ -160,8 +177,9 @@ def main(name: str, kind: str, folder: str, bytes_per_pack: str = "0") -> None:
     elif kind == "stock":
         strategy = fit_programs.make_strategy("stock")
     keras.utils.set_random_seed(1)
+    job = JOBS.get(name) or functools.partial(_ranking, WORKLOADS[name].table_rows, kind)
     with strategy.scope():
-        model, data = JOBS[name](WORKLOADS[name].batch_size * strategy.num_replicas_in_sync, folder)
+        model, data = job(WORKLOADS[name].batch_size * strategy.num_replicas_in_sync, folder)
     pacer = Pacer(traffic.copy)
     callback = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: pacer.step_ended())
     model.fit(data.prefetch(2), steps_per_epoch=10**6, verbose=0, shuffle=False, callbacks=[callback])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Sequence
 from typing import Any
 
@@ -10,6 +11,7 @@ from benchmarks.scaling.workloads import WORKLOADS
 TITLES = {
     "plain": "Keras, 1 core",
     "synchronous": "tfdist_ext, synchronous",
+    "sharded": "tfdist_ext, sharded over workers",
     "servers": "tfdist_ext, parameter servers",
     "stock": "Stock TensorFlow",
     "torch": "PyTorch, 1 core",
@@ -58,29 +60,37 @@ def projection(rows: Sequence[dict[str, Any]]) -> str:
 
 
 def plot(rows: Sequence[dict[str, Any]], path: str) -> None:
-    """Draws the speed-up of every run on two cores."""
+    """Draws the runs on two cores: their speed-up, or for ranking their throughput."""
     from matplotlib.figure import Figure
 
-    names = list(dict.fromkeys(row["workload"] for row in rows))
     colors = {
         "synchronous": "#0b5cad",
+        "sharded": "#1a9988",
         "servers": "#79b4ec",
         "stock": "#e8923a",
         "ddp": "#8c62aa",
         "limit": "#c4c4c4",
     }
-    figure = Figure(figsize=(10, 3.8), layout="constrained")
-    axes = figure.subplots()
-    for index, (kind, color) in enumerate(colors.items()):
-        if chosen := [row for row in rows if row["kind"] == kind]:
-            positions = [names.index(row["workload"]) + 0.17 * (index - 2) for row in chosen]
-            bars = axes.bar(
-                positions, [row["speedup"] for row in chosen], 0.16, color=color, label=TITLES[kind]
-            )
-            axes.bar_label(bars, fmt="%.1f", fontsize=8)
-    axes.axhline(1, color="black", linewidth=0.6, zorder=0)
-    axes.set_xticks(range(len(names)), [WORKLOADS[name].title for name in names])
-    axes.set_ylabel("Throughput of 2 workers / plain Keras")
-    axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(loc="outside upper center", ncols=5, frameon=False, fontsize=9)
-    figure.savefig(path, dpi=110)
+    panels: dict[bool, dict[str, list[dict[str, Any]]]] = {}
+    for row in rows:
+        workload = WORKLOADS[row["workload"]]
+        group = panels.setdefault(bool(workload.table_rows), {}).setdefault(workload.title, [])
+        group += [row] if row["kind"] in colors else []
+    figure, legend = Figure(figsize=(12, 4), layout="constrained"), {}
+    (grid,) = figure.subplots(1, len(panels), squeeze=False, width_ratios=list(map(len, panels.values())))
+    for axes, (is_ranking, groups) in zip(grid, panels.items(), strict=True):
+        for center, group in enumerate(groups.values()):
+            for index, row in enumerate(group):
+                height = row["examples_per_second"] / 1000 if is_ranking else row["speedup"]
+                bar = axes.bar(
+                    center + 0.18 * (index - (len(group) - 1) / 2), height, 0.17, color=colors[row["kind"]]
+                )
+                axes.bar_label(bar, fmt="%.0f" if is_ranking else "%.1f", fontsize=8)
+                legend[TITLES[row["kind"]]] = bar
+        axes.set_xticks(range(len(groups)), [textwrap.fill(title, 14) for title in groups])
+        axes.set_ylabel(
+            "Thousand examples per second" if is_ranking else "Throughput of 2 workers / plain Keras"
+        )
+        axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(list(legend.values()), list(legend), loc="outside upper center", ncols=3, frameon=False)
+    figure.savefig(path, dpi=100)

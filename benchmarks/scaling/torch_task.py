@@ -10,7 +10,7 @@ import sys
 import torch
 from torch import nn
 
-from benchmarks.scaling.workloads import WORKLOADS, Pacer
+from benchmarks.scaling.workloads import NUM_DENSE, NUM_TABLES, TABLE_WIDTH, WORKLOADS, Pacer, clicks
 
 
 def _job(name: str) -> tuple[nn.Module, torch.Tensor]:
@@ -31,21 +31,48 @@ def _job(name: str) -> tuple[nn.Module, torch.Tensor]:
     return nn.Sequential(*stack, nn.Flatten(), nn.Linear(256, 10)), features
 
 
+class Ranking(nn.Module):
+    """Embedding tables with sparse gradients, followed by an MLP."""
+
+    def __init__(self, table_rows: int):
+        super().__init__()
+        self.tables = nn.ModuleList(
+            nn.Embedding(table_rows, TABLE_WIDTH, sparse=True) for _ in range(NUM_TABLES)
+        )
+        width = NUM_TABLES * TABLE_WIDTH + NUM_DENSE
+        self.top = nn.Sequential(
+            nn.Linear(width, 512), nn.ReLU(), nn.Linear(512, 256), nn.ReLU(), nn.Linear(256, 1)
+        )
+
+    def forward(self, ids: torch.Tensor, dense: torch.Tensor) -> torch.Tensor:
+        """Returns the logits."""
+        return self.top(torch.cat([*(table(ids[:, i]) for i, table in enumerate(self.tables)), dense], 1))
+
+
 def main(name: str, kind: str, folder: str) -> None:
-    """Trains with PyTorch's default Adam until the benchmark ends this process."""
+    """Trains with PyTorch's default Adam, or Adagrad for ranking, until the benchmark ends this process."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # As TensorFlow does.
-    model, features = _job(name)
+    workload, rank = WORKLOADS[name], 0
+    if workload.table_rows:
+        model, columns = Ranking(workload.table_rows), list(map(torch.tensor, clicks(workload.table_rows)))
+        optimizer, loss = torch.optim.Adagrad(model.parameters(), 0.05), nn.BCEWithLogitsLoss()
+    else:
+        model, features = _job(name)
+        columns = [features, torch.randint(10, (len(features),))]
+        optimizer, loss = torch.optim.Adam(model.parameters()), nn.CrossEntropyLoss()
     if kind == "ddp":
         rank = json.loads(os.environ["TF_CONFIG"])["task"]["index"]
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         torch.distributed.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=2)
         model = nn.parallel.DistributedDataParallel(model)
-    optimizer, size = torch.optim.Adam(model.parameters()), WORKLOADS[name].batch_size
-    labels, pacer = torch.randint(10, (len(features),)), Pacer()
-    for x, y in itertools.cycle(zip(features.split(size), labels.split(size), strict=True)):
+    batches, pacer = (
+        list(zip(*(column.split(workload.batch_size) for column in columns), strict=True)),
+        Pacer(),
+    )
+    for *x, y in itertools.cycle(batches[rank :: 2 if kind == "ddp" else 1]):
         optimizer.zero_grad()
-        nn.functional.cross_entropy(model(x), y).backward()
+        loss(model(*x), y).backward()
         optimizer.step()
         pacer.step_ended()
 

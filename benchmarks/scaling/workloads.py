@@ -8,6 +8,8 @@ import sys
 import time
 from collections.abc import Callable
 
+import numpy as np
+
 PREFIX = "RESULT "
 # Steps that are not timed after a pause, during which prefetch buffers have filled.
 WARMUP_STEPS = 8
@@ -21,6 +23,7 @@ class Workload:
     batch_size: int
     steps: int
     has_torch: bool = False
+    table_rows: int = 0
 
 
 WORKLOADS = {
@@ -30,7 +33,21 @@ WORKLOADS = {
     "conv": Workload("Convolutional network", 32, 12, has_torch=True),
     "mlp": Workload("34 MB MLP", 128, 12, has_torch=True),
     "transformer": Workload("Transformer", 8, 10, has_torch=True),
+    "ranking": Workload("Ranking, 100k rows", 1024, 20, has_torch=True, table_rows=100_000),
+    "ranking-large": Workload("Ranking, 1M rows", 1024, 20, has_torch=True, table_rows=1_000_000),
 }
+NUM_TABLES, TABLE_WIDTH, NUM_DENSE = 26, 16, 13
+
+
+def clicks(table_rows: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Returns the Zipf-distributed IDs, the dense features and the labels of the ranking workloads."""
+    random, size = np.random.default_rng(0), 32_768
+    ids = random.zipf(1.1, (size, NUM_TABLES)) % table_rows
+    return (
+        ids,
+        random.random((size, NUM_DENSE), np.float32),
+        random.integers(2, size=(size, 1)).astype("float32"),
+    )
 
 
 class Pacer:
@@ -57,4 +74,4 @@ class Pacer:
             result = {name: (value - self._start[name]) / self._steps for name, value in self._read().items()}
             print(PREFIX + json.dumps(result), flush=True)
             self._steps = int(sys.stdin.readline() or sys.exit())
-            self._remaining = self._steps + WARMUP_STEPS
+            self._remaining = self._steps + min(self._steps, WARMUP_STEPS)
