@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
+import itertools
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -12,6 +15,7 @@ import numpy as np
 import tensorflow as tf
 from keras.src.backend.tensorflow import random as keras_random
 from tensorflow.python.checkpoint import tensor_callable
+from tensorflow.python.distribute import sharded_variable
 from tensorflow.python.eager import record as tape_record
 from tensorflow.python.eager import tape as gradient_tape
 from tensorflow.python.ops import resource_variable_ops
@@ -19,6 +23,28 @@ from tensorflow.python.ops import resource_variable_ops
 from tfdist_ext.compat import patches
 from tfdist_ext.compat.keras_optimizers import replaced
 from tfdist_ext.compat.strategies import DistributedVariable, ShardedVariable
+
+_keys = itertools.count()
+_by_key: weakref.WeakValueDictionary[int, CustomShardedVariable] = weakref.WeakValueDictionary()
+
+
+class _CustomSpec(sharded_variable.ShardedVariableSpec):
+    """Keeps the layout through `tf.nest` and `tf.function`, which would rebuild a variable with contiguous shards."""
+
+    value_type = property(lambda self: CustomShardedVariable)
+
+    def __init__(self, key: int, *variable_specs: tf.TypeSpec):
+        super().__init__(*variable_specs)
+        self._key = key
+
+    def _serialize(self) -> tuple[Any, ...]:
+        return self._key, *self._variable_specs
+
+    def _from_components(self, variables: list[tf.Variable]) -> CustomShardedVariable:
+        original = _by_key[self._key]
+        rebuilt = copy.copy(original)
+        vars(rebuilt).update(_variables=list(variables), _original=original)
+        return rebuilt
 
 
 class CustomShardedVariable(ShardedVariable):
@@ -30,6 +56,12 @@ class CustomShardedVariable(ShardedVariable):
         self._saving_variable = resource_variable_ops.UninitializedVariable(
             shape=self._shape, dtype=self.dtype, name=name, trainable=variables[0].trainable
         )
+        self._key = next(_keys)
+        _by_key[self._key] = self
+
+    @property
+    def _type_spec(self) -> _CustomSpec:
+        return _CustomSpec(self._key, *super()._type_spec._variable_specs)
 
     def read_value(self) -> tf.Tensor:
         """Returns the whole value."""
@@ -37,6 +69,10 @@ class CustomShardedVariable(ShardedVariable):
 
     def split(self, value: Any) -> list[tf.Tensor]:
         """Returns the part of a whole value that belongs to each of `variables`."""
+        raise NotImplementedError
+
+    def route(self, ids: tf.Tensor) -> tuple[list[tf.Tensor], tf.Tensor]:
+        """Returns the rows that a vector of IDs selects in each of `variables`, and the shard of each ID."""
         raise NotImplementedError
 
     def check_exportable(self) -> None:
@@ -59,9 +95,17 @@ class CustomShardedVariable(ShardedVariable):
     assign_sub = functools.partialmethod(_update, "assign_sub")
 
     def _decompose_indices(self, indices: tf.Tensor) -> tuple[list[tf.Tensor], tf.Tensor]:
-        raise NotImplementedError(
-            f"Direct access to rows of `{self.name}` is unsupported. Call its layer instead."
-        )
+        return self.route(tf.convert_to_tensor(indices))
+
+    def _serialize_to_tensors(self) -> dict[str, Any]:
+        return {"VARIABLE_VALUE": tensor_callable.Callable(self.read_value, self.dtype, "/device:CPU:0")}
+
+    def _restore_from_tensors(self, restored: dict[str, tf.Tensor]) -> None:
+        self.assign(restored["VARIABLE_VALUE"])
+
+    def _copy_trackable_to_cpu(self, object_map: dict[Any, Any]) -> None:
+        super()._copy_trackable_to_cpu(object_map)
+        object_map[self] = self._type_spec._from_components(object_map[self].variables)
 
     def _export_to_saved_model_graph(self, *args: Any, **kwargs: Any) -> list[tf.Tensor]:
         self.check_exportable()
@@ -78,6 +122,23 @@ tf.register_tensor_conversion_function(
     lambda value, dtype=None, **_: tf.convert_to_tensor(value.read_value(), dtype),
     priority=99,
 )
+
+
+@tf.experimental.dispatch_for_api(tf.nn.embedding_lookup, {"params": CustomShardedVariable, "ids": tf.Tensor})
+def _embedding_lookup(params: Any, ids: Any, max_norm: float | None = None, name: str | None = None) -> Any:
+    rows = params.sparse_read(ids)
+    if max_norm is None:
+        return rows
+    return tf.clip_by_norm(rows, max_norm, axes=list(range(1 - params.shape.rank, 0)))
+
+
+@tf.experimental.dispatch_for_api(
+    tf.nn.safe_embedding_lookup_sparse, {"embedding_weights": CustomShardedVariable}
+)
+def _safe_lookup(*args: Any, **kwargs: Any) -> tf.Tensor:
+    # TensorFlow's own dispatcher assumes contiguous shards.
+    table = args[0] if args else kwargs.pop("embedding_weights")
+    return tf.nn.safe_embedding_lookup_sparse(table.read_value(), *args[1:], **kwargs)
 
 
 def stored_in(variable: keras.Variable, value: tf.Variable) -> contextlib.AbstractContextManager[None]:

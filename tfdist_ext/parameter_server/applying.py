@@ -6,8 +6,8 @@ import contextlib
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams.optimizers import apply_at_once, build_if_needed
-from tfdist_ext.parameter_server.program import aggregation, own_apply
-from tfdist_ext.sharding import row_update
+from tfdist_ext.parameter_server.program import own_apply, shard_gradients
+from tfdist_ext.sharding import row_update, sparse_gradients
 
 
 def apply_on_servers(strategy, optimizer, gradients, variables, method: str = "apply") -> None:
@@ -24,8 +24,10 @@ def apply_on_servers(strategy, optimizer, gradients, variables, method: str = "a
     """
     variables = list(compat.variables_of(optimizer) if variables is None else variables)
     build_if_needed(optimizer, variables)
+    gradients = list(gradients)
+    sparse_gradients.report_dense_updates(optimizer, gradients, variables)
     with contextlib.ExitStack() as stack:
         for part in own_apply.parts_of(optimizer):
-            stack.enter_context(row_update.updating_shards_and_rows(part, aggregation.split_whole))
+            stack.enter_context(row_update.updating_shards_and_rows(part, shard_gradients.split_whole))
         stack.enter_context(strategy.extended.applying())
-        apply_at_once(optimizer, list(gradients), variables, method)
+        apply_at_once(optimizer, gradients, variables, method)

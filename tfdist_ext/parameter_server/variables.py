@@ -12,14 +12,20 @@ from __future__ import annotations
 import collections
 import dataclasses
 import weakref
+from collections.abc import Callable
+from typing import Any
 
 import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.placement import PlacementRow, PlacementTable, largest_first
 from tfdist_ext.sharding.initial_values import InitialValue
+from tfdist_ext.sharding.layout import RowLayout
+from tfdist_ext.sharding.variable import RowShardedVariable, layout_of, rows_of_shard
 
 FULL_PS_BYTES = 4 << 20
+# Smaller tables of a `ShardedEmbedding` have contiguous shards.
+_INTERLEAVED_BYTES = 1 << 20
 
 
 @dataclasses.dataclass(eq=False)
@@ -47,6 +53,33 @@ def device_of_task(task: int) -> str:
 def task_of_device(device: str) -> int:
     """Returns the index of the ps of a device name."""
     return int(tf.DeviceSpec.from_string(device).task or 0)
+
+
+class _InitialRows:
+    """Computes an initial value on the servers: a large one shard by shard, any other at once on ps `task`."""
+
+    def __init__(self, initial: Any, dtype: tf.DType | None, task: int):
+        self._initial, self.dtype = initial, dtype
+        self._whole: tf.Tensor | None = None
+        self.is_large = isinstance(initial, InitialValue) and initial.is_large
+        described = initial if self.is_large else self.whole(task)
+        self.shape, self.dtype = tf.TensorShape(described.shape), described.dtype
+
+    def whole(self, task: int) -> tf.Tensor:
+        if self._whole is None:
+            with tf.device(device_of_task(task)):
+                value = self._initial() if callable(self._initial) else self._initial
+                self._whole = tf.convert_to_tensor(value, dtype=self.dtype)
+        return self._whole
+
+    def shard(self, layout: RowLayout, index: int, task: int) -> tf.Tensor:
+        if self.is_large:
+            with tf.init_scope(), tf.device(device_of_task(task)):
+                if (shard := self._initial.shard(layout, index)) is not None:
+                    return shard
+        whole = self.whole(task)
+        with tf.device(whole.device):
+            return rows_of_shard(whole, layout, index)
 
 
 class VariablePlacer:
@@ -82,29 +115,33 @@ class VariablePlacer:
             and not isinstance(beside, compat.ShardedVariable)
         ):
             beside = None
-        initial, dtype = kwargs.get("initial_value"), kwargs.get("dtype")
+        initial = kwargs.get("initial_value")
+        table = initial.table if isinstance(initial, InitialValue) else None
         partitioner = self._partitioner
-        if isinstance(initial, InitialValue) and initial.table is not None:
-            number = initial.table.num_shards or self._num_ps
+        if table is not None:
+            number = table.num_shards or self._num_ps
             partitioner = tf.distribute.experimental.partitioners.FixedShardsPartitioner(number)
-        first = self._least_loaded(self._num_needed()) if self._task is None else self._task
-        # Where it will live, so that a large table does not pass through the chief.
-        with tf.device(device_of_task(first)):
-            initial = tf.convert_to_tensor(initial() if callable(initial) else initial, dtype=dtype)
-        kwargs.update(initial_value=initial, dtype=initial.dtype)
-        if initial.shape.num_elements() == 1 and self._task is None:
-            first = 0  # Metrics and counters together: the first ps draws the logs from them.
+        task = self._least_loaded(self._num_needed()) if self._task is None else self._task
+        source = _InitialRows(initial, kwargs.get("dtype"), task)
+        kwargs.update(dtype=source.dtype)
+        if source.shape.num_elements() == 1 and self._task is None:
+            task = 0  # Metrics and counters together: the first ps draws the logs from them.
         if isinstance(beside, compat.ShardedVariable):
-            if initial.shape == beside.shape:
-                sizes = [shard.shape[0] for shard in beside.variables]
-                return self._create_shards(next_creator, kwargs, sizes, list(beside.variables))
+            if source.shape == beside.shape:
+                return self._create_shards(next_creator, kwargs, source, layout_of(beside), beside.variables)
             beside = beside.variables[0]
         if beside is not None:
-            return self._create_one(next_creator, kwargs, task_of_device(beside.device), beside)
-        sizes = self._shard_sizes(partitioner, initial.shape, initial.dtype)
-        if len(sizes) == 1:
-            return self._create_one(next_creator, kwargs, first)
-        return self._create_shards(next_creator, kwargs, sizes, None)
+            task = task_of_device(beside.device)
+        elif len(sizes := self._shard_sizes(partitioner, source.shape, source.dtype)) > 1:
+            layout = RowLayout.contiguous(sizes)
+            if table is not None and (source.is_large or _num_bytes(source) >= _INTERLEAVED_BYTES):
+                layout = RowLayout.interleaved(layout.num_rows, len(sizes))
+            return self._create_shards(next_creator, kwargs, source, layout, None)
+        if source.is_large and source.shape.rank and (table is not None or beside is not None):
+            value = source.shard(RowLayout.contiguous([source.shape[0]]), 0, task)
+        else:
+            value = source.whole(task)
+        return self._create_one(next_creator, {**kwargs, "initial_value": value}, task, beside)
 
     def _shard_sizes(self, partitioner, shape: tf.TensorShape, dtype: tf.DType) -> list[int]:
         if partitioner is None or self._task is not None or not shape.rank:
@@ -119,21 +156,28 @@ class VariablePlacer:
         number = min(wanted[0], shape[0])
         return [shape[0] // number + (index < shape[0] % number) for index in range(number)]
 
-    def _create_shards(self, next_creator, kwargs, sizes, beside):
-        initial, name = kwargs["initial_value"], kwargs.get("name") or "Variable"
-        shards, start = [], 0
-        for index, size in enumerate(sizes):
-            part = {**kwargs, "name": f"{name}/part_{index}"}
-            task = (
-                self._least_loaded(self._num_ps) if beside is None else task_of_device(beside[index].device)
-            )
-            with tf.device(initial.device):
-                part["initial_value"] = initial[start : start + size]
+    def _create_shards(
+        self,
+        next_creator: Callable[..., tf.Variable],
+        kwargs: dict[str, Any],
+        source: _InitialRows,
+        layout: RowLayout,
+        beside: list[tf.Variable] | None,
+    ) -> compat.ShardedVariable:
+        name, shards = kwargs.get("name") or "Variable", []
+        for index in range(len(layout.shard_sizes)):
+            owner = None if beside is None else beside[index]
+            task = self._least_loaded(self._num_ps) if owner is None else task_of_device(owner.device)
+            part = {
+                **kwargs,
+                "name": f"{name}/part_{index}",
+                "initial_value": source.shard(layout, index, task),
+            }
             part.pop("shape", None)
-            neighbour = None if beside is None else beside[index]
-            shards.append(self._create_one(next_creator, part, task, neighbour))
-            start += size
-        return compat.ShardedVariable(shards, name=name)
+            shards.append(self._create_one(next_creator, part, task, owner))
+        if len(layout.blocks) == len(shards):
+            return compat.ShardedVariable(shards, name=name)
+        return RowShardedVariable(shards, layout, name)
 
     def _create_one(self, next_creator, kwargs, task: int, beside=None):
         with tf.device(device_of_task(task)):

@@ -11,7 +11,6 @@ from tfdist_ext import compat
 from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.keras_seams.recorder import at_path
 from tfdist_ext.parameter_server.program.layout import FIRST_PS, DenseParts, PushLayout, ReceivedPush
-from tfdist_ext.parameter_server.program.pulled import owner_of_rows, shards_of
 from tfdist_ext.step_analysis.verdict import Kind
 
 
@@ -67,7 +66,7 @@ def new_values(layout: PushLayout, pushes: Sequence[ReceivedPush], shares, of_lo
     """
     results = []
     for index, (variable, _, change) in enumerate(layout.updates):
-        with tf.device(shards_of(variable)[0].device):
+        with tf.device(compat.stored(variable).device):
             current = tf.convert_to_tensor(compat.stored(variable))
             way = layout.ways.get(id(variable))
             if change is None:
@@ -176,37 +175,6 @@ def _shares_by_weight(pushes: Sequence[ReceivedPush]):
     alike = tf.constant(1 / len(pushes), total.dtype)
     shares = [tf.where(total == 0, alike, tf.math.divide_no_nan(weight, total)) for weight in weights]
     return lambda position, dtype: tf.cast(shares[position], dtype)
-
-
-def sharded_whole(parts: Sequence[tf.Tensor]):
-    """Returns the whole gradient of a variable whose shards' parts are given, sparse ones with global rows."""
-    if len(parts) == 1:
-        return parts[0]
-    if not isinstance(parts[0], tf.IndexedSlices):
-        return tf.concat(parts, axis=0)
-    starts, start = [], tf.constant(0, parts[0].indices.dtype)
-    for part in parts:
-        starts.append(start)
-        start = start + tf.cast(part.dense_shape[0], start.dtype)
-    return tf.IndexedSlices(
-        tf.concat([part.values for part in parts], axis=0),
-        tf.concat([part.indices + begin for part, begin in zip(parts, starts, strict=True)], axis=0),
-        tf.concat([[tf.cast(start, tf.int64)], parts[0].dense_shape[1:]], axis=0),
-    )
-
-
-def split_whole(variable, gradient) -> list:
-    """Returns one gradient for each shard of a variable, out of the gradient of the whole of it."""
-    shards = shards_of(variable)
-    if len(shards) == 1:
-        return [gradient]
-    if not isinstance(gradient, tf.IndexedSlices):
-        return tf.split(gradient, [shard.shape[0] for shard in shards])
-    owner, local = owner_of_rows(shards, gradient.indices)
-    values = tf.dynamic_partition(gradient.values, owner, len(shards))
-    rows = tf.dynamic_partition(local, owner, len(shards))
-    shapes = [tf.constant(shard.shape.as_list(), tf.int64) for shard in shards]
-    return [tf.IndexedSlices(v, r, s) for v, r, s in zip(values, rows, shapes, strict=True)]
 
 
 def joined(first: ReceivedPush, second: ReceivedPush) -> list[tf.Tensor]:

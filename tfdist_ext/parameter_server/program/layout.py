@@ -12,10 +12,13 @@ from collections.abc import Sequence
 import keras
 import tensorflow as tf
 
+from tfdist_ext import compat
 from tfdist_ext.keras_seams import reach
 from tfdist_ext.parameter_server.program.packing import Packing
-from tfdist_ext.parameter_server.program.pulled import Pulled, is_sharded, owner_of_rows, shards_of
+from tfdist_ext.parameter_server.program.pulled import Pulled
+from tfdist_ext.parameter_server.program.shard_gradients import split_whole
 from tfdist_ext.parameter_server.variables import device_of_task
+from tfdist_ext.sharding.variable import is_sharded, layout_of, locate, shards_of
 from tfdist_ext.step_analysis.verdict import Kind, Verdict
 
 FIRST_PS = device_of_task(0)
@@ -174,7 +177,7 @@ class PushLayout:
         if isinstance(gradient, tf.IndexedSlices):
             return SparseParts(self._add_rows(gradient, variable, shards))
         gradient = tf.ensure_shape(gradient, variable.shape)
-        parts = [gradient] if len(shards) == 1 else tf.split(gradient, [s.shape[0] for s in shards])
+        parts = split_whole(variable, gradient)
         return DenseParts([self._add(p, s.device) for p, s in zip(parts, shards, strict=True)])
 
     def _add_rows(self, gradient, variable, shards):
@@ -188,7 +191,7 @@ class PushLayout:
         values = tf.ensure_shape(values, [None, *variable.shape[1:]])
         if len(shards) == 1:
             return [(self._add(values, shards[0].device), self._add(unique, shards[0].device))]
-        owner, local = owner_of_rows(shards, unique)
+        owner, local = locate(layout_of(compat.stored(variable)), unique)
         parts = tf.dynamic_partition(values, owner, len(shards))
         rows = tf.dynamic_partition(local, owner, len(shards))
         return [

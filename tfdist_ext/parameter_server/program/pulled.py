@@ -17,7 +17,7 @@ from tfdist_ext import compat, graph_times
 from tfdist_ext.parameter_server.program.logs import IS_TIMED
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.parameter_server.program.undivided import CannotDivide, CannotDivideInnerGraph
-from tfdist_ext.sharding.variable import is_sharded, shards_of
+from tfdist_ext.sharding.variable import is_sharded, join_shards, layout_of, locate, shards_of
 
 _ROWS_ABOVE_BYTES = 256 << 10
 _IN_PLACE_METHODS = [name for name in dir(tf.Variable) if name.startswith("scatter_")]
@@ -141,7 +141,7 @@ class Pulled:
             with tf.device(shard.device):
                 parts.append(self._shortened(shard.read_value()))
         parts = [tf.cast(self._here(part), compat.stored(variable).dtype) for part in parts]
-        return parts[0] if len(parts) == 1 else tf.concat(parts, axis=0)
+        return parts[0] if len(parts) == 1 else join_shards(parts, layout_of(compat.stored(variable)))
 
     def _here(self, value: tf.Tensor) -> tf.Tensor:
         """Returns on the worker what a ps has sent, once the time was taken at which it came."""
@@ -185,7 +185,7 @@ class Pulled:
         shards = shards_of(variable)
         if len(shards) == 1:
             return self._gather_shard(shards[0], unique)
-        owner, local = owner_of_rows(shards, unique)
+        owner, local = locate(layout_of(compat.stored(variable)), unique)
         order = tf.dynamic_partition(tf.range(tf.size(unique)), owner, len(shards))
         wanted = tf.dynamic_partition(local, owner, len(shards))
         parts = [self._gather_shard(shard, some) for shard, some in zip(shards, wanted, strict=True)]
@@ -196,25 +196,6 @@ class Pulled:
         with tf.device(shard.device):
             rows = self._shortened(shard.sparse_read(ids))
         return tf.cast(self._here(rows) if self.reads_here else tf.identity(rows), shard.dtype)
-
-
-def owner_of_rows(shards, ids: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
-    """Returns, for rows of a sharded table, the shard that holds each and its row number there.
-
-    Args:
-        shards: The shards, in the order of their rows.
-        ids: Vector of row numbers of the whole table.
-
-    Returns:
-        Pair of an int32 and an integer vector of the dtype of `ids`.
-    """
-    ends, end = [], 0
-    for shard in shards:
-        end += shard.shape[0]
-        ends.append(end)
-    owner = tf.searchsorted(tf.constant(ends, ids.dtype), ids, side="right")
-    starts = tf.constant([0, *ends[:-1]], ids.dtype)
-    return owner, ids - tf.gather(starts, owner)
 
 
 class PulledScope(keras.StatelessScope):

@@ -20,13 +20,14 @@ from tfdist_ext.parameter_server.program import (
     local_steps,
     loss_scales,
     own_apply,
+    shard_gradients,
 )
 from tfdist_ext.parameter_server.program import logs as logs_lib
 from tfdist_ext.parameter_server.program.computation import WorkerComputation
 from tfdist_ext.parameter_server.program.layout import FIRST_PS
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import is_sharded
-from tfdist_ext.sharding import row_update
+from tfdist_ext.sharding import row_update, sparse_gradients
 
 
 class TrainProgram(WorkerComputation):
@@ -213,7 +214,7 @@ class TrainProgram(WorkerComputation):
         parts, whole = {}, []
         for index in range(len(variables)):
             per_shard = aggregation.sum_gradients(received, shares, application, index)
-            gradient = aggregation.sharded_whole(per_shard)
+            gradient = shard_gradients.sharded_whole(variables[index], per_shard)
             parts[id(gradient)] = per_shard
             whole.append(gradient)
         if self._compensation is not None and not is_fresh:
@@ -221,12 +222,13 @@ class TrainProgram(WorkerComputation):
 
         def gradients_of(variable, gradient):
             known = parts.get(id(gradient))
-            return known if known is not None else aggregation.split_whole(variable, gradient)
+            return known if known is not None else shard_gradients.split_whole(variable, gradient)
 
         by_parts = any(
             is_sharded(v) or isinstance(g, tf.IndexedSlices) for g, v in zip(whole, variables, strict=True)
         )
         call = self.layout.calls[application]
+        sparse_gradients.report_dense_updates(call.optimizer, whole, variables)
         scales = [one.scale(application) for one in received]
         with contextlib.ExitStack() as stack:
             for part in own_apply.parts_of(call.optimizer):
