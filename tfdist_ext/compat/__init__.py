@@ -7,6 +7,7 @@ new release is checked against this one folder; `patches.py` lists what is repla
 from tfdist_ext.compat.checkpoints import (
     CONTAINER_PROXIES,
     OBJECT_GRAPH_KEY,
+    BundleEntry,
     Trackable,
     TrackableObjectGraph,
     global_generator,
@@ -16,7 +17,7 @@ from tfdist_ext.compat.checkpoints import (
     outlasts_a_sampled_input,
     read_for_saving,
     restore_from_values,
-    stored_variables,
+    stored_variable,
     tracked_objects,
     variables_in_containers,
 )
@@ -200,6 +201,7 @@ from tfdist_ext.compat.sharded_variables import (
     no_recording,
     record_read,
     record_row_read,
+    run_independently,
     stateless_seed,
     stored_in,
     table_of,

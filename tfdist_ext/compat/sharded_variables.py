@@ -191,6 +191,11 @@ def record_row_read(variable, rows, to_gradient) -> None:
     )
 
 
+def run_independently(op: tf.Operation) -> None:
+    """Exempts a stateful operation from the program order of the `tf.function` that is being traced."""
+    op.graph.experimental_acd_manager.run_independently(op)
+
+
 def no_recording():
     """Returns a context in which gradient tapes record nothing."""
     return tape_record.stop_recording()
