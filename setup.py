@@ -20,6 +20,7 @@ PLACEMENT = ["scipy>=1.11"]
 REPORT = ["rich>=13.0", "tensorboard>=2.18"]
 # Checkpoints at URLs; other stores than S3 need what fsspec names for them.
 CLOUD = ["fsspec>=2024.10", "s3fs>=2024.10"]
+PARQUET = ["pyarrow>=14.0"]
 RAY = ["ray[train]>=2.40"]
 # TensorFlow Datasets imports importlib_resources for MovieLens without asking for it.
 EXAMPLES = ["importlib_resources>=6.0", "matplotlib>=3.8"]
@@ -38,6 +39,7 @@ TEST_TOOLS = [
     *REPORT,
     *CLOUD,
     *RAY,
+    *PARQUET,
     # What the tests hold against what this package writes: Kubernetes' schemas, a server of S3, Perfetto.
     "kubernetes-validate>=1.30",
     "moto[server]>=5.0",
@@ -76,6 +78,7 @@ setuptools.setup(
         "report": REPORT,
         "cloud": CLOUD,
         "ray": RAY,
+        "parquet": PARQUET,
         "examples": EXAMPLES,
         "notebooks": NOTEBOOKS,
         "docs": [*DOCS, *CPU],

@@ -90,7 +90,8 @@ def test_saved_and_exported_models_hold_the_whole_table(worker_pool, tmp_path):
     for history, *outputs in worker_pool.run(train_and_save, timeout_seconds=240, folder=str(tmp_path)):
         np.testing.assert_allclose(history, losses, atol=1e-6)
         np.testing.assert_allclose(outputs, [expected] * 2, atol=1e-6)
-    np.testing.assert_allclose(tf.saved_model.load(tmp_path / "export").serve(IDS), expected, atol=1e-6)
+    served = tf.saved_model.load(tmp_path / "export")
+    np.testing.assert_allclose(served.serve(IDS), expected, atol=1e-6)
 
 
 def custom_loop(distributed=True):

@@ -1,0 +1,64 @@
+"""Both file formats give the same examples, and the whole job resumes and exports under both strategies."""
+
+import gzip
+import pathlib
+import re
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+from examples.click_ranking import quality
+from examples.click_ranking.criteo import files
+
+pytestmark = pytest.mark.usefixtures("preloaded_python")
+SERVE = """
+import sys, numpy as np, tensorflow as tf
+rows = [line.rstrip("\\n").split("\\t") for line in open("test.tsv")]
+model = tf.saved_model.load("export")
+counts, categories = [[float(v or 0) for v in row[1:14]] for row in rows], [row[14:] for row in rows]
+np.save("served.npy", [model.serve(tf.constant(counts), tf.constant(categories))[:, 0], [float(r[0]) for r in rows]])
+assert "tfdist_ext.layers" not in sys.modules
+"""
+
+
+def examples_of(path, shard=(1, 0)):
+    return np.vstack(
+        [np.hstack([y, x["counts"], x["ids"]]) for x, y in files.read([str(path)], 100, 997, shard)]
+    )
+
+
+def test_all_formats_and_their_shards_hold_the_same_examples(tmp_path):
+    for name in ("a.tsv", "a.parquet"):
+        files.generate(tmp_path / name, 2500, seed=0)
+    (tmp_path / "a.gz").write_bytes(gzip.compress((tmp_path / "a.tsv").read_bytes().replace(b"\n", b"\r\n")))
+    expected = examples_of(tmp_path / "a.tsv")
+    assert expected.shape == (2500, 40)
+    for path in tmp_path.iterdir():
+        np.testing.assert_array_equal(examples_of(path), expected)
+        ids = np.vstack([examples_of(path, (2, index)) for index in range(2)])[:, 14:]
+        assert sorted(ids.tolist()) == sorted(expected[:, 14:].tolist())
+
+
+@pytest.mark.parametrize(
+    ("strategy", "file_format", "num_steps"),
+    [("workers", "tsv", 32), pytest.param("servers", "parquet", 64, marks=pytest.mark.full)],
+)
+def test_the_job_resumes_and_serves_what_the_evaluator_measured(strategy, file_format, num_steps, tmp_path):
+    flags = (
+        f"--strategy {strategy} --format {file_format} --examples 16384 --table-rows 1000 --batch-size 256"
+    )
+    flags += f" --save-every 16 --kill-at-step 20 --directory {tmp_path}"
+    command = [sys.executable, "-m", "examples.click_ranking.criteo", *flags.split()]
+    done = subprocess.run(
+        command, cwd=pathlib.Path(__file__).parents[3], capture_output=True, text=True, timeout=900
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "resumed from step 16" in done.stdout
+    step, auc = re.findall(r"step (\d+): log-loss .*, AUC (.*)", done.stdout)[-1]
+    assert int(step) == num_steps and float(auc) > 0.7
+    files.generate(tmp_path / "test.tsv", 8192, seed=1)
+    subprocess.run([sys.executable, "-c", SERVE], cwd=tmp_path, check=True, timeout=300)
+    # Keras approximates the AUC with 200 thresholds.
+    assert quality.area_under_curve(*np.load(tmp_path / "served.npy")) == pytest.approx(float(auc), abs=2e-3)

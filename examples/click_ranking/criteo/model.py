@@ -1,0 +1,23 @@
+"""A deep and cross network (Wang et al., "DCN V2", 2021) with one embedding table per category."""
+
+import keras
+from keras import layers
+
+import tfdist_ext
+from examples.click_ranking.criteo.files import NUM_CATEGORIES, NUM_COUNTS
+
+
+def build_model(table_rows: int) -> keras.Model:
+    """Returns a model of the click probability."""
+    counts = keras.Input((NUM_COUNTS,), name="counts")
+    ids = keras.Input((NUM_CATEGORIES,), dtype="int64", name="ids")
+    # tfdist_ext: the tables are sharded over the parameter servers, or else over the workers.
+    tables = [
+        tfdist_ext.layers.ShardedEmbedding(table_rows, 16, shard_over_workers=True, name=f"C{index + 1}")
+        for index in range(NUM_CATEGORIES)
+    ]
+    base = x = layers.Concatenate()([counts, *(table(ids[:, index]) for index, table in enumerate(tables))])
+    for _ in range(2):
+        x = x + base * layers.Dense(base.shape[-1])(layers.Dense(32, use_bias=False)(x))
+    x = layers.Dense(64, "relu")(layers.Dense(128, "relu")(x))
+    return keras.Model({"counts": counts, "ids": ids}, layers.Dense(1, "sigmoid")(x))
