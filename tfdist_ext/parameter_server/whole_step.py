@@ -103,7 +103,7 @@ class WholeStepProgram:
     def times(self, counts) -> None:
         """Workers only read the data."""
 
-    def bytes_pulled(self, counts, tensors) -> int:
+    def bytes_pulled(self, counts) -> int:
         """No variable goes to a worker."""
         return 0
 

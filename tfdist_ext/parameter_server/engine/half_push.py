@@ -67,7 +67,7 @@ class HalfPush(ComputedPush):
         halves, program = self.program.halves, self.program
         outputs = halves.second(halves.batch_of(self.batch), *self.inputs, whole, worker.constant(place))
         counts, buckets, kept = program.divide(outputs)
-        self.pulled(worker, program.bytes_pulled(counts, buckets))
+        self.pulled(worker, program.bytes_pulled(counts))
         self.buckets, self.kept, self.is_sent = buckets, self.kept or kept, True
         return program.times(counts)
 

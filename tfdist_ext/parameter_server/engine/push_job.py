@@ -87,7 +87,7 @@ class PushJob:
             counts, some, kept = program.divide(outputs)
             times.add(called, time.time(), program.times(counts))
             rows += program.layout.num_rows(some)
-            self._receiver.pulled(worker, program.bytes_pulled(counts, some))
+            self._receiver.pulled(worker, program.bytes_pulled(counts))
             buckets = some if buckets is None else list(program.join(*buckets, *some))
             if program.steps_locally:
                 cached = list(program.local_step(cached, some))

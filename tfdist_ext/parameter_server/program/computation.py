@@ -50,7 +50,7 @@ class Traced:
     Attributes:
         layout: What the tensors of a push mean.
         pulled: Which variables the step read.
-        counted: Tables of which the shapes of the first outputs tell how many rows were pulled.
+        num_counts: How many of the first outputs report times and pulled bytes by their shapes.
         num_buckets: How many outputs after these are the push; the rest is for the ps.
         uses_stream_index: Whether the step draws random numbers.
         applications: How gradients were applied.
@@ -64,7 +64,7 @@ class Traced:
 
     layout: PushLayout
     pulled: Pulled
-    counted: list
+    num_counts: int
     num_buckets: int
     uses_stream_index: bool
     applications: list
@@ -142,7 +142,7 @@ class WorkerComputation:
         )
         scout.trace(fed_by_chief=False)
         pulled = scout.traced.pulled
-        found = [*pulled.large_read, *(rows.variable for rows in pulled.touched)]
+        found = [*pulled.large_read, *pulled.touched]
         keeps_copies = options.get("caches") or options.get("compensation") is not None
         whole = pulled.large_read if keeps_copies else ()
         return cls(strategy, step, batch_spec, found, trains=True, whole=whole, **options)
@@ -296,6 +296,7 @@ class WorkerComputation:
             compat.tracing_inner_functions_anew(),
         ):
             logs = self._step_on(data, arguments)
+        pulled.complete_lookups()
         deferred = deferring.finish(logs) if deferring else []
         return _Run(replica, recorder, scope, pulled, logs, rows, backups, times, deferred)
 
@@ -320,19 +321,23 @@ class WorkerComputation:
         times = run.times.as_shape(pulled.arrivals, outputs)
         if self.sends_at_once:
             outputs = on_their_ps(layout.packing.groups, outputs)
-        # Shapes alone tell the chief how many rows of a table were pulled. Where they are those whose gradients are
-        # pushed, nothing more need be returned.
-        trained = {id(variable) for variable, _, _ in layout.row_widths}
-        twice = len({id(t.variable) for t in pulled.touched}) < len(pulled.touched)
-        counted = [t for t in pulled.touched if twice or id(t.variable) not in trained]
+        # The chief sees shapes without fetching anything.
+        counts = [times, tf.zeros([0, tf.add_n(pulled.row_bytes)], tf.bool)] if pulled.row_bytes else [times]
         kept = []
         if self._compensation is not None:
             kept = [] if self._caches else on_their_ps(self.plan.packing.groups, run.backups)
         uses = run.replica.used_stream_index
         traced = Traced(
-            layout, pulled, counted, len(outputs), uses, recorder.applications, deferred=run.deferred, **found
+            layout,
+            pulled,
+            len(counts),
+            len(outputs),
+            uses,
+            recorder.applications,
+            deferred=run.deferred,
+            **found,
         )
-        return [times, *(t.count for t in counted), *outputs, *kept], traced
+        return [*counts, *outputs, *kept], traced
 
     def _step_on(self, data, arguments):
         return compat.inlined(self._step)(
@@ -351,7 +356,7 @@ class WorkerComputation:
 
     def divide(self, outputs):
         """Returns what compute gave: the tensors whose shapes are times and counts, the buckets, what the ps keep."""
-        start = 1 + len(self.traced.counted)
+        start = self.traced.num_counts
         end = start + self.traced.num_buckets
         return outputs[:start], list(outputs[start:end]), list(outputs[end:])
 

@@ -1,39 +1,59 @@
-"""How does `keras.layers.Embedding` look up rows of a table that lies on parameter servers?"""
+"""Makes `keras.layers.Embedding` validate its IDs and read only their rows from parameter servers."""
 
 from __future__ import annotations
 
-import keras
+import functools
+from collections.abc import Callable
+from typing import Any
 
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat
 from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.parameter_server.program.pulled import is_large
+from tfdist_ext.sharding import ids as ids_lib
+from tfdist_ext.sharding import initial_values
+from tfdist_ext.sharding.variable import read_rows, shards_of
+from tfdist_ext.step_analysis import trace
 
 
-def look_up(original):
-    """Returns the `call` that embedding layers get: on a worker only the touched rows of a large table travel.
+def look_up(original: Callable[[keras.Layer, Any], Any]) -> Callable[[keras.Layer, Any], Any]:
+    """Returns the replacement of `keras.layers.Embedding.call`."""
 
-    Args:
-        original: The unbound method it replaces.
-
-    Returns:
-        A function with the same signature.
-    """
-
-    def call(self, inputs):
-        replica = replica_state.current_replica()
-        table = getattr(self, "_embeddings", None)
-        plain = (
-            table is not None and not self.lora_enabled and getattr(self, "quantization_mode", None) is None
-        )
-        if replica is None or replica.pulled is None or not plain or not is_large(table):
+    @tf.autograph.experimental.do_not_convert
+    def call(self: keras.layers.Embedding, inputs: Any) -> Any:
+        table, replica = compat.table_of(self), replica_state.current_replica()
+        if table is None or trace.current() is not None:
             return original(self, inputs)
-        if not replica.pulled.reads_here:
-            return original(
-                self, inputs
-            )  # In a loop or a branch: only a whole table has a gradient outside of it.
-        if keras.backend.standardize_dtype(inputs.dtype) not in ("int32", "int64"):
-            inputs = keras.ops.cast(inputs, "int32")
-        replica.recorder.check_access(table, assigns=False)
-        rows = replica.pulled.rows(table, keras.ops.convert_to_tensor(inputs))
-        return keras.ops.cast(rows, dtype=self.compute_dtype)
+        rows_of = None
+        if replica is not None and replica.pulled is not None:
+            # In a loop or a branch, only a whole table has a gradient outside of it.
+            if is_large(table) and replica.pulled.reads_here:
+                replica.recorder.check_access(table, assigns=False)
+                rows_of = functools.partial(replica.pulled.rows, table)
+        elif not _is_on_servers(table):
+            return original(self, inputs)
+        elif _is_too_large_to_copy(table) and table.value is compat.stored(table):  # Not in `stateless_call`.
+            rows_of = functools.partial(read_rows, table.value)
+        elif not tf.distribute.has_strategy() and not isinstance(self, ids_lib.StrictIds):
+            return original(self, inputs)  # An export of Keras' own layer stays free of assertions.
+        ids = ids_lib.checked(table, ids_lib.as_ids(inputs))
+        if rows_of is None:
+            return original(self, ids)
+        rows = ids_lib.look_up(lambda some: rows_of(_non_negative(some, table.shape[0])), ids)
+        return keras.ops.cast(rows, self.compute_dtype)
 
     return call
+
+
+def _non_negative(ids: tf.Tensor, num_rows: int) -> tf.Tensor:
+    return tf.cast(ids, tf.int32 if num_rows <= tf.int32.max else tf.int64) % num_rows
+
+
+def _is_on_servers(table: keras.Variable) -> bool:
+    return compat.stored(table) is not None and shards_of(table)[0].device.startswith("/job:ps/")
+
+
+def _is_too_large_to_copy(table: keras.Variable) -> bool:
+    return table.shape.num_elements() * compat.stored(table).dtype.size >= initial_values.LARGE_TABLE_BYTES

@@ -9,16 +9,14 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 
-import keras
 import tensorflow as tf
 
-from tfdist_ext import compat
 from tfdist_ext.keras_seams import reach
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.parameter_server.program.pulled import Pulled
 from tfdist_ext.parameter_server.program.shard_gradients import split_whole
 from tfdist_ext.parameter_server.variables import device_of_task
-from tfdist_ext.sharding.variable import is_sharded, layout_of, locate, shards_of
+from tfdist_ext.sharding.variable import is_sharded, shards_of
 from tfdist_ext.step_analysis.verdict import Kind, Verdict
 
 FIRST_PS = device_of_task(0)
@@ -71,6 +69,7 @@ class PushLayout:
     ):
         self.tensors: list[tf.Tensor] = []
         self._devices: list[str] = []
+        self._varying: set[int] = set()
         self.applications = [(a.optimizer, list(a.variables)) for a in recorder.applications]
         self.gradient_parts = [
             [self._add_gradient(g, v) for g, v in zip(a.gradients, a.variables, strict=True)]
@@ -89,11 +88,16 @@ class PushLayout:
         self.weight_position = self._add(weight, FIRST_PS)
         self.rows_position = self.weight_position if rows is None else self._add(rows, FIRST_PS)
         specs = [tf.TensorSpec(tensor.shape, tensor.dtype) for tensor in self.tensors]
+        # Constant IDs, as in position embeddings, can give rows a static shape.
+        for position in self._varying:
+            specs[position] = tf.TensorSpec([None, *specs[position].shape[1:]], specs[position].dtype)
         # Gradients may be rounded on the way; counts and statistics are sums that must not be.
         shortened = [transfer_dtype if index < num_gradients else None for index in range(len(specs))]
-        self.packing = Packing(specs, self._devices, shortened)
+        self.packing = Packing(specs, self._devices, shortened, varying=self._varying)
         self._row_group = next(
-            i for i, g in enumerate(self.packing.groups) if g.joined and g.device == FIRST_PS
+            i
+            for i, g in enumerate(self.packing.groups)
+            if g.joined and not g.is_varying and g.device == FIRST_PS
         )
 
     def note_kinds_of_logs(self, verdict: Verdict) -> None:
@@ -105,19 +109,6 @@ class PushLayout:
     def num_bytes(self) -> int:
         """Bytes of what has a fixed size."""
         return self.packing.num_bytes
-
-    @property
-    def row_widths(self) -> list[tuple[keras.Variable, int, int]]:
-        """For each shard of a sparse gradient: its variable, its position among the buckets, and the bytes of a row."""
-        widths = []
-        by_member = {g.members[0]: i for i, g in enumerate(self.packing.groups) if not g.joined}
-        for (_, variables), gradients in zip(self.applications, self.gradient_parts, strict=True):
-            for variable, of_variable in zip(variables, gradients, strict=True):
-                for values, indices in of_variable.positions if isinstance(of_variable, SparseParts) else ():
-                    spec = self.packing.specs[values]
-                    row = spec.shape[1:].num_elements() * spec.dtype.size
-                    widths.append((variable, by_member[values], row + self.packing.specs[indices].dtype.size))
-        return widths
 
     def pack(self, num_rows: tf.Tensor) -> list[tf.Tensor]:
         """Returns the tensors to send, and forgets those of the trace.
@@ -181,23 +172,19 @@ class PushLayout:
         return DenseParts([self._add(p, s.device) for p, s in zip(parts, shards, strict=True)])
 
     def _add_rows(self, gradient, variable, shards):
-        # Constant IDs, as in position embeddings, would give the rows a static shape and pack them like dense tensors.
-        indices = tf.compat.v1.placeholder_with_default(tf.reshape(gradient.indices, [-1]), [None])
-        values = tf.reshape(gradient.values, tf.concat([[-1], variable.shape[1:]], axis=0))
-        values = tf.ensure_shape(values, [None, *variable.shape[1:]])
-        # Each row once: the sum of what the batch says about it.
-        unique, positions = tf.unique(indices, out_idx=tf.int64)
-        values = tf.math.unsorted_segment_sum(values, positions, tf.size(unique, out_type=tf.int64))
-        values = tf.ensure_shape(values, [None, *variable.shape[1:]])
-        if len(shards) == 1:
-            return [(self._add(values, shards[0].device), self._add(unique, shards[0].device))]
-        owner, local = locate(layout_of(compat.stored(variable)), unique)
-        parts = tf.dynamic_partition(values, owner, len(shards))
-        rows = tf.dynamic_partition(local, owner, len(shards))
-        return [
-            (self._add(p, s.device), self._add(r, s.device))
-            for p, r, s in zip(parts, rows, shards, strict=True)
+        ids, values = tf.convert_to_tensor(gradient.indices), tf.convert_to_tensor(gradient.values)
+        # The gradient of a single lookup has distinct IDs already.
+        if not (tf.is_symbolic_tensor(ids) and ids.op.type == "Unique" and ids.value_index == 0):
+            ids, positions = tf.unique(tf.reshape(ids, [-1]))
+            values = tf.reshape(values, [-1, *variable.shape[1:]])
+            values = tf.math.unsorted_segment_sum(values, positions, tf.size(ids))
+        values.set_shape([None, *variable.shape[1:]])
+        added = [
+            (self._add(part.values, shard.device), self._add(part.indices, shard.device))
+            for part, shard in zip(split_whole(variable, tf.IndexedSlices(values, ids)), shards, strict=True)
         ]
+        self._varying.update(*added)
+        return added
 
     def _add_update(self, variable, scope, pulled):
         new = tf.convert_to_tensor(scope.state_mapping[id(variable)])

@@ -2,14 +2,14 @@
 
 A message between two tasks costs the same whether it carries 40 bytes or 40 kB, and so does every tensor that the
 chief has to keep track of. Tensors that go to, or come from, one task are joined end to end, whatever their dtypes:
-each is looked at as elements of the shortest one. Large ones and those whose shape is only known at run time go by
-themselves, because joining copies them.
+each is looked at as elements of the shortest one. Large ones go by themselves, because joining copies them. The rows
+and IDs of embedding tables, whose number varies, form a second message that starts with their lengths.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import tensorflow as tf
 
@@ -25,12 +25,14 @@ class Group:
         dtype: Dtype of what travels.
         members: Their positions in the list that is packed.
         joined: False for a tensor that goes by itself, in its own shape.
+        is_varying: Whether the first dimension of its joined members is only known at run time.
     """
 
     device: str
     dtype: tf.DType
     members: tuple[int, ...]
     joined: bool
+    is_varying: bool = False
 
 
 class Packing:
@@ -41,6 +43,7 @@ class Packing:
         devices: Device of each tensor's parameter server.
         transfer_dtypes: For each tensor the dtype in which it travels, or None for its own. A shorter one rounds.
         below_bytes: Smaller tensors are joined.
+        varying: Positions of tensors of which only the first dimension is unknown, and which are joined too.
 
     Example:
         >>> packing = Packing([tf.TensorSpec([2]), tf.TensorSpec([], tf.int64)], ["/job:ps/task:0"] * 2)
@@ -57,18 +60,19 @@ class Packing:
         devices: Sequence[str],
         transfer_dtypes: Sequence[tf.DType | None] | None = None,
         below_bytes: int = _PACK_BELOW_BYTES,
+        varying: Collection[int] = (),
     ):
         self.specs = list(specs)
         wanted = [None] * len(self.specs) if transfer_dtypes is None else transfer_dtypes
         self._dtypes = [_as_sent(spec.dtype, bucket) for spec, bucket in zip(self.specs, wanted, strict=True)]
-        joined: dict[str, list[int]] = {}
+        joined: dict[tuple[str, bool], list[int]] = {}
         alone: list[Group] = []
         for position, (spec, device) in enumerate(zip(specs, devices, strict=True)):
             small = (
                 spec.shape.is_fully_defined() and spec.shape.num_elements() * spec.dtype.size < below_bytes
             )
-            if small and spec.dtype != tf.string:
-                joined.setdefault(device, []).append(position)
+            if position in varying or (small and spec.dtype != tf.string):
+                joined.setdefault((device, position in varying), []).append(position)
             else:
                 alone.append(Group(device, self._dtypes[position], (position,), joined=False))
         self.groups = [
@@ -77,8 +81,9 @@ class Packing:
                 min((self._dtypes[m] for m in members), key=lambda d: d.size),
                 tuple(members),
                 joined=True,
+                is_varying=is_varying,
             )
-            for device, members in joined.items()
+            for (device, is_varying), members in joined.items()
         ] + alone
 
     @property
@@ -89,6 +94,15 @@ class Packing:
             for spec, bucket in zip(self.specs, self._dtypes, strict=True)
             if spec.shape.is_fully_defined()
         )
+
+    def varying_bytes(self, buckets: Sequence[tf.Tensor]) -> int | tf.Tensor:
+        """Returns the bytes of the other joined tensors; outside of a graph, without fetching the buckets."""
+        total = 0
+        for group, bucket in zip(self.groups, buckets, strict=True):
+            if group.is_varying:
+                length = tf.size(bucket, tf.int64) if tf.is_symbolic_tensor(bucket) else bucket.shape[0]
+                total += (length - _header_length(group)) * group.dtype.size
+        return total
 
     def pack(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         """Returns one tensor for each group."""
@@ -108,6 +122,8 @@ class Packing:
         if not group.joined:
             return buckets[0]
         flat = [_seen_as(bucket, group.dtype) for bucket in buckets] + list(tail)
+        if group.is_varying:
+            flat.insert(0, _seen_as(tf.concat(tf.shape_n(flat, tf.int64), 0), group.dtype))
         return flat[0] if len(flat) == 1 else tf.concat(flat, axis=0)
 
     def unpack(self, buckets: Sequence[tf.Tensor]) -> list[tf.Tensor]:
@@ -127,9 +143,14 @@ class Packing:
         if not group.joined:
             position = group.members[0]
             return [_cast(bucket, self.specs[position].dtype)]
-        lengths = self._lengths(group)
-        has_tail = bucket.shape[0] != sum(lengths)
-        parts = tf.split(bucket, [*lengths, -1] if has_tail else lengths)
+        if group.is_varying:
+            start = _header_length(group)
+            header = _seen_again(bucket[:start], tf.int64, tf.TensorShape([len(group.members)]))
+            parts = tf.split(bucket, tf.concat([[start], header], 0), num=1 + len(group.members))[1:]
+        else:
+            lengths = self._lengths(group)
+            has_tail = bucket.shape[0] != sum(lengths)
+            parts = tf.split(bucket, [*lengths, -1] if has_tail else lengths)
         members = []
         for position, part in zip(group.members, parts, strict=False):
             spec = self.specs[position]
@@ -152,6 +173,10 @@ def on_their_ps(groups, buckets) -> list:
     return placed
 
 
+def _header_length(group: Group) -> int:
+    return len(group.members) * tf.int64.size // group.dtype.size
+
+
 def _as_sent(dtype: tf.DType, bucket: tf.DType | None) -> tf.DType:
     if dtype == tf.bool:
         return tf.int32
@@ -161,15 +186,15 @@ def _as_sent(dtype: tf.DType, bucket: tf.DType | None) -> tf.DType:
 
 def _seen_as(tensor: tf.Tensor, dtype: tf.DType) -> tf.Tensor:
     """Returns the memory of a tensor as a vector of another dtype, of the same size or shorter."""
-    flat = tf.reshape(tensor, [-1])
-    return flat if flat.dtype == dtype else tf.reshape(tf.bitcast(flat, dtype), [-1])
+    tensor = tensor if tensor.dtype == dtype else tf.bitcast(tensor, dtype)
+    return tensor if tensor.shape.rank == 1 else tf.reshape(tensor, [-1])
 
 
 def _seen_again(part: tf.Tensor, dtype: tf.DType, shape: tf.TensorShape) -> tf.Tensor:
     if part.dtype != dtype:
         ratio = dtype.size // part.dtype.size
         part = tf.bitcast(part if ratio == 1 else tf.reshape(part, [-1, ratio]), dtype)
-    return tf.reshape(part, shape)
+    return part if part.shape == shape else tf.reshape(part, [-1 if size is None else size for size in shape])
 
 
 def _cast(tensor: tf.Tensor, dtype: tf.DType) -> tf.Tensor:

@@ -58,5 +58,6 @@ class PredictProgram:
         scope = PulledScope(pulled, recorder.check_access)
         with replica_state.entered(replica), scope, compat.tracing_inner_functions_anew():
             outputs = self._model.predict_step(data)
+        pulled.complete_lookups()
         self.structure = outputs
         return [tf.convert_to_tensor(leaf) for leaf in tf.nest.flatten(outputs, expand_composites=True)]

@@ -7,7 +7,6 @@ gradient tapes are told that what was pulled is the variable.
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable
 
 import keras
@@ -16,8 +15,9 @@ import tensorflow as tf
 from tfdist_ext import compat, graph_times
 from tfdist_ext.parameter_server.program.logs import IS_TIMED
 from tfdist_ext.parameter_server.program.packing import Packing
+from tfdist_ext.parameter_server.program.row_exchange import RowExchange
 from tfdist_ext.parameter_server.program.undivided import CannotDivide, CannotDivideInnerGraph
-from tfdist_ext.sharding.variable import is_sharded, join_shards, layout_of, locate, shards_of
+from tfdist_ext.sharding.variable import is_sharded, join_shards, layout_of, shards_of
 
 _ROWS_ABOVE_BYTES = 256 << 10
 _IN_PLACE_METHODS = [name for name in dir(tf.Variable) if name.startswith("scatter_")]
@@ -29,23 +29,6 @@ def is_large(variable) -> bool:
         is_sharded(variable)
         or variable.shape.num_elements() * compat.stored(variable).dtype.size >= _ROWS_ABOVE_BYTES
     )
-
-
-@dataclasses.dataclass
-class TouchedRows:
-    """The rows of one table that a batch looked up.
-
-    Attributes:
-        variable: The Keras variable.
-        row_bytes: Bytes of one row.
-        id_bytes: Bytes of one row number.
-        count: Tensor of shape [rows, 0], whose shape tells the chief how many rows were pulled.
-    """
-
-    variable: keras.Variable
-    row_bytes: int
-    id_bytes: int
-    count: tf.Tensor
 
 
 class PullPlan:
@@ -96,6 +79,8 @@ class Pulled:
 
     Attributes:
         arrivals: Times at which something came from the ps.
+        touched: The table of each lookup by rows.
+        row_bytes: For each completed exchange, the bytes of its IDs and rows.
     """
 
     def __init__(self, plan: PullPlan, buckets, graph):
@@ -105,7 +90,9 @@ class Pulled:
         values = plan.packing.unpack([self._here(bucket) for bucket in buckets])
         self._values = {id(v): value for v, value in zip(plan.variables, values, strict=True)}
         self.large_read: list = []
-        self.touched: list[TouchedRows] = []
+        self.touched: list[keras.Variable] = []
+        self.row_bytes: list[tf.Tensor] = []
+        self._exchange: RowExchange | None = None
 
     @property
     def reads_here(self) -> bool:
@@ -149,6 +136,8 @@ class Pulled:
         if not IS_TIMED:
             return value
         self.arrivals.append(graph_times.time_after(value))
+        # An exchange of rows is built after the operations that use it, so program order could form a cycle.
+        compat.run_independently(self.arrivals[-1].op)
         return graph_times.begun_after(self.arrivals[-1], value)
 
     def _shortened(self, value):
@@ -160,42 +149,37 @@ class Pulled:
 
         Args:
             variable: Keras variable of shape [rows, ...] that is large or sharded.
-            ids: Integer tensor of row numbers; negative ones count from the end, as in Keras.
+            ids: Integer tensor of valid, non-negative row numbers.
 
         Returns:
             Tensor of shape `ids.shape + variable.shape[1:]`.
         """
-        total = variable.shape[0]
-        ids = tf.where(ids < 0, ids + tf.cast(total, ids.dtype), ids)
         with compat.no_recording():
-            unique, positions = tf.unique(tf.reshape(ids, [-1]), out_idx=tf.int64)
-            rows = self._gather(variable, unique)
+            unique, positions = tf.unique(tf.reshape(ids, [-1]))
+            if self._exchange is None or self._exchange.dependents.include_any([unique]):
+                self.complete_lookups()
+                self._exchange = RowExchange(self._plan.transfer_dtype, self._here)
+            rows = self._exchange.add(variable, unique)
         if variable.trainable:
             shape = tf.constant(variable.shape.as_list(), unique.dtype)
             compat.record_row_read(
-                compat.stored(variable), rows, lambda gradient: tf.IndexedSlices(gradient, unique, shape)
+                compat.stored(variable),
+                rows,
+                lambda dy: tf.IndexedSlices(tf.convert_to_tensor(dy), unique, shape),
             )
-        count = tf.zeros([tf.shape(unique)[0], 0], tf.bool)
-        width = variable.shape[1:].num_elements() * compat.stored(variable).dtype.size
-        self.touched.append(TouchedRows(variable, width, unique.dtype.size, count))
+        self.touched.append(variable)
         looked_up = tf.gather(rows, positions)
-        return tf.reshape(looked_up, tf.concat([tf.shape(ids), variable.shape[1:]], axis=0))
+        if ids.shape.rank != 1:
+            looked_up = tf.reshape(looked_up, tf.concat([tf.shape(ids), variable.shape[1:]], axis=0))
+        looked_up.set_shape(ids.shape.concatenate(variable.shape[1:]))
+        return looked_up
 
-    def _gather(self, variable, unique):
-        shards = shards_of(variable)
-        if len(shards) == 1:
-            return self._gather_shard(shards[0], unique)
-        owner, local = locate(layout_of(compat.stored(variable)), unique)
-        order = tf.dynamic_partition(tf.range(tf.size(unique)), owner, len(shards))
-        wanted = tf.dynamic_partition(local, owner, len(shards))
-        parts = [self._gather_shard(shard, some) for shard, some in zip(shards, wanted, strict=True)]
-        rows = tf.dynamic_stitch(order, parts)
-        return tf.ensure_shape(rows, [None, *variable.shape[1:]])
-
-    def _gather_shard(self, shard, ids):
-        with tf.device(shard.device):
-            rows = self._shortened(shard.sparse_read(ids))
-        return tf.cast(self._here(rows) if self.reads_here else tf.identity(rows), shard.dtype)
+    def complete_lookups(self) -> None:
+        """Builds the exchange for the calls of `rows` so far. Must be called after the step."""
+        exchange, self._exchange = self._exchange, None
+        if exchange is not None:
+            with tf.control_dependencies(None), compat.no_recording():
+                self.row_bytes.append(exchange.build())
 
 
 class PulledScope(keras.StatelessScope):

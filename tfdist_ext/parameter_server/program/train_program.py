@@ -89,24 +89,13 @@ class TrainProgram(WorkerComputation):
             )
         return self._merge_functions[is_on_ps]
 
-    def bytes_pulled(self, counts, buckets) -> int:
+    def bytes_pulled(self, counts) -> int:
         """Returns the bytes of the variables that one compute pulled, row numbers included."""
         dense = 0 if self._caches else self.plan.packing.num_bytes
         dense += sum(
             v.shape.num_elements() * compat.stored(v).dtype.size for v in self.traced.pulled.large_read
         )
-        counted = sum(
-            count.shape[0] * (t.row_bytes + t.id_bytes)
-            for count, t in zip(counts[1:], self.traced.counted, strict=True)
-        )
-        seen = {id(t.variable) for t in self.traced.counted}
-        tables = {id(t.variable) for t in self.traced.pulled.touched} - seen
-        pushed = sum(
-            buckets[position].shape[0] * width
-            for variable, position, width in self.layout.row_widths
-            if id(variable) in tables
-        )
-        return dense + counted + pushed
+        return dense + sum(count.shape[1] for count in counts[1:])
 
     def times(self, outputs) -> logs_lib.WorkerTimes | None:
         """Returns how long the worker took for one compute, or one half of it, of which these are the outputs."""
@@ -119,8 +108,7 @@ class TrainProgram(WorkerComputation):
 
     def bytes_pushed(self, buckets) -> int:
         """Returns the bytes of a push on its way to the ps, row numbers included."""
-        rows = sum(buckets[position].shape[0] * width for _, position, width in self.layout.row_widths)
-        return self.layout.num_bytes + rows
+        return self.layout.num_bytes + self.layout.packing.varying_bytes(buckets)
 
     # --- send: from a worker to the ps -----------------------------------------------------------------------------
     @property

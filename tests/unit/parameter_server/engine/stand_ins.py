@@ -103,7 +103,7 @@ class CountingProgram:
     def merge(self, is_on_ps):
         return lambda first, second: [first + second]
 
-    def bytes_pulled(self, counts, buckets):
+    def bytes_pulled(self, counts):
         return 1
 
     def bytes_pushed(self, buckets):

@@ -90,7 +90,7 @@ def test_each_row_of_a_table_travels_once_to_the_shard_that_holds_it():
     # Row 3 is row 1 of the second shard: 1 + 4 of it.
     assert (second.indices.numpy().tolist(), second.values.numpy().tolist()) == ([1], [[5.0, 5.0]])
     # A row: two floats and its number, an int32.
-    assert [width for _, _, width in layout.row_widths] == [2 * 4 + 4] * 2
+    assert layout.packing.varying_bytes(layout.packing.pack(push.tensors)) == (2 * 4 + 4) * 2
 
 
 def test_gradients_may_be_shortened_and_nothing_else():
