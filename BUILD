@@ -108,6 +108,7 @@ py_library(
         ":cluster",
         ":compat",
         ":data",
+        ":sharding",
     ],
 )
 

@@ -40,7 +40,7 @@ class TrainingCheckpointManager:
         save: When to save: `EverySteps`, `EverySeconds`, `OverheadBudget`, joined by `|`.
         keep: What to keep: `LatestN`, `BestN`, joined by `|`.
         asynchronous: Whether to write in the background. Training then pays only for reading the variables and for
-            copying those that later steps overwrite.
+            copying those that later steps overwrite. Until the commit, a task may hold its variables twice.
         stop_on_sigterm: Whether SIGTERM at any worker makes all of them save at the same step and end with exit code
             143. Takes effect when training begins.
 
@@ -303,7 +303,7 @@ class TrainingCheckpointManager:
     def _save(self, metrics, *, waits: bool = False) -> None:
         started = time.monotonic()
         waited = self._writer.wait()
-        part, pieces, problem = self._part()
+        part, pieces, problem = self._part(blocks=waits or not self._asynchronous)
 
         def done(seconds: float) -> None:
             self._pace.persist_seconds = self.statistics["persist_seconds"] = seconds
@@ -325,7 +325,7 @@ class TrainingCheckpointManager:
         self.statistics["blocking_seconds"] += now - started
         self.statistics["waited_seconds"] += waited
 
-    def _part(self) -> tuple[save_part.Part, list[Piece], Exception | None]:
+    def _part(self, *, blocks: bool) -> tuple[save_part.Part, list[Piece], Exception | None]:
         """Returns what this worker brings, the completeness report, and what is wrong with either."""
         try:
             if self._participants.index == 0:
@@ -337,7 +337,7 @@ class TrainingCheckpointManager:
                 raise
             # The others are saving: they hear of it when all have written.
             pieces, part, problem = [], save_part.Part(python=b"", problem=save_part.text_of(error)), error
-        return save_part.with_variables(part, self.state, self._participants), pieces, problem
+        return save_part.with_variables(part, self.state, self._participants, blocks=blocks), pieces, problem
 
     def _job(self, part: save_part.Part, pieces: list[Piece], metrics, done) -> save_job.SaveJob:
         self._num_attempts += 1

@@ -22,6 +22,7 @@ from tfdist_ext.checkpoint.state.skipped_parts import UNBUILT_METRICS, skipped_p
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.stores.opening import AnyDirectory
 from tfdist_ext.checkpoint.tensors import object_graph, snapshot
+from tfdist_ext.checkpoint.workers import relay
 from tfdist_ext.checkpoint.workers.save_part import (
     SHARED,
     arrays_prefix,
@@ -31,8 +32,6 @@ from tfdist_ext.checkpoint.workers.save_part import (
     text_of,
 )
 from tfdist_ext.contracts import savable
-
-_CHUNK_BYTES = 64 << 20
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -201,21 +200,24 @@ class Restoring:
                 step=proposal["step"], path=os.path.join(self._directory.path, proposal["name"]), attempt="-"
             )
         folder = None if self._sees_directory[self._participants.index] else self._received_folder()
-        names = sorted(os.listdir(record.path)) if record is not None else None
-        for name in self._gather(names, "files")[0]:
-            source = None if record is None else os.path.join(record.path, name)
-            self._send_file(source, None if folder is None else os.path.join(folder, name))
-        path = folder or os.path.join(self._directory.path, proposal["name"])
+        path = record.path if record else folder or os.path.join(self._directory.path, proposal["name"])
+        sizes = self._gather(relay.file_sizes(path) if record else None, "files")[0]
+        targets = [worker for worker, sees in enumerate(self._sees_directory) if not sees]
+        problem = None
+        try:
+            relay.copy_files(self._participants, sizes, path, source=0, targets=targets, stream="restore")
+        except errors.CollectiveError:
+            raise
+        except OSError as error:
+            name = self._participants.task_names[self._participants.index]
+            problem = f"{name} could not copy the checkpoint of step {proposal['step']} ({path}): {error}"
+        if problem := next(filter(None, self._gather(problem, "files copied")), None):
+            raise errors.CheckpointError(problem, path=self._directory.path)
         return record or CheckpointRecord(step=proposal["step"], path=path, attempt="-")
 
     def _received_folder(self) -> str:
         received = self._received = tempfile.TemporaryDirectory(prefix="checkpoint-")
         return received.name
-
-    def _send_file(self, source: str | None, target: str | None) -> None:
-        with open(source or os.devnull, "rb") as read, open(target or os.devnull, "wb") as write:
-            while chunk := self._gather(read.read(_CHUNK_BYTES) if source else b"", "file")[0]:
-                write.write(chunk)
 
     def _try(self, record: CheckpointRecord) -> tuple[Restored | None, str | None, str | None]:
         """Restores; returns what was, what is wrong with the checkpoint, and what does not fit the program."""

@@ -10,6 +10,7 @@ import dataclasses
 import errno
 import os
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -19,12 +20,16 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import errors, events
+from tfdist_ext.checkpoint.format.bundle_index import stored_slices
+from tfdist_ext.checkpoint.format.draft import Draft
 from tfdist_ext.checkpoint.format.manifest import FileRecord, Manifest, Piece, TensorRecord
 from tfdist_ext.checkpoint.policies.keep_policies import KeepPolicy
 from tfdist_ext.checkpoint.stores.opening import AnyDirectory
+from tfdist_ext.checkpoint.tensors import server_tensors
 from tfdist_ext.checkpoint.tensors.snapshot import Snapshot
+from tfdist_ext.checkpoint.workers import relay
 from tfdist_ext.checkpoint.workers.participants import Participants
-from tfdist_ext.checkpoint.workers.save_part import SHARED, Part, python_file, text_of
+from tfdist_ext.checkpoint.workers.save_part import SHARED, Part, python_file, shards_prefix, text_of
 
 # How TensorFlow calls what the system says of a disk that is full, or may not be written to.
 _SYSTEM_ERRORS = {
@@ -66,9 +71,14 @@ class SaveJob:
             CheckpointError: Some worker could not; all raise it, and the draft is gone.
         """
         started = time.monotonic()
-        sealed, own_error = self._try(self._write) if self.part.problem is None else (None, self.part.problem)
-        reports = self._gather({"files": sealed, "error": own_error, "part": self._to_send()}, "written")
-        problem = _first_problem(self.participants.task_names, reports)
+        with contextlib.ExitStack() as cleanup:
+            written, error = None, self.part.problem
+            if error is None:
+                written, error = self._try(self._write if self._writes else lambda: self._stage(cleanup))
+            report = {"files": [], "staged": {}, "folder": "", **(written or {})}
+            folder = report.pop("folder")
+            reports = self._gather({**report, "error": error, "part": self._to_send()}, "written")
+            problem = _first_problem(self.participants.task_names, reports) or self._relay(reports, folder)
         path = None
         if self.participants.index == 0:
             if problem is None:
@@ -120,9 +130,30 @@ class SaveJob:
             "bundles": {prefix: snapshot.as_plain() for prefix, snapshot in bundles.items()},
         }
 
-    def _write(self) -> list[dict[str, Any]]:
-        if not self._writes:
-            return []
+    def _stage(self, cleanup: contextlib.ExitStack) -> dict[str, Any]:
+        """Writes this worker's shards to a temporary folder, from which they are relayed to the chief."""
+        if self.part.shared is None:
+            return {}
+        folder = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="checkpoint-"))
+        self.part.shared.write(os.path.join(folder, shards_prefix(self.participants.index)))
+        return {"folder": folder, "staged": relay.file_sizes(folder)}
+
+    def _relay(self, reports: Sequence[Mapping[str, Any]], folder: str) -> str | None:
+        """Copies the staged files into the chief's draft, and returns this worker's first problem."""
+        problem = None
+        for worker, report in enumerate(reports):
+            try:
+                relay.copy_files(
+                    self.participants, report["staged"], folder, source=worker, targets=[0], stream="commit"
+                )
+            except errors.CollectiveError:
+                raise
+            except OSError as error:
+                name = self.participants.task_names[worker]
+                problem = problem or f"The shards of {name} could not be copied to the chief: {error}"
+        return problem
+
+    def _write(self) -> dict[str, Any]:
         if self.is_first and self.participants.index == 0:
             # Not when restoring: an evaluator restores beside a job that is writing.
             self.directory.sweep(older_than_seconds=0.0, keep_attempts=[self.attempt])
@@ -130,8 +161,9 @@ class SaveJob:
             index = self.participants.index
             names = _write_part(draft, index, self.part.python, self.part.bundles(index))
             if self.part.shared is not None:
-                names += _write_bundle(draft, SHARED, self.part.shared)
-            return [dataclasses.asdict(record) for record in draft.seal(names)]
+                prefix = shards_prefix(index) if self.part.spans_workers else SHARED
+                names += _write_bundle(draft, prefix, self.part.shared)
+            return {"folder": draft.folder, "files": [dataclasses.asdict(one) for one in draft.seal(names)]}
 
     def _commit(self, reports: Sequence[Mapping[str, Any]]) -> str:
         with self.directory.begin(self.manifest.step, self.attempt) as draft:
@@ -140,7 +172,11 @@ class SaveJob:
                 sent = report["part"]
                 if sent is not None:
                     bundles = {prefix: Snapshot.of_arrays(plain) for prefix, plain in sent["bundles"].items()}
-                    files += draft.seal(_write_part(draft, worker, sent["python"], bundles))
+                    files += draft.seal(
+                        [*_write_part(draft, worker, sent["python"], bundles), *report["staged"]]
+                    )
+            if self.part.spans_workers:
+                files = _merge_shards(draft, files, len(reports))
             record = draft.commit(dataclasses.replace(self.manifest, files=tuple(files)))
         self._throw_away()
         return record.path
@@ -152,6 +188,17 @@ class SaveJob:
             if record.step not in kept:
                 with contextlib.suppress(errors.CheckpointError):  # A later save tries again.
                     self.directory.delete(record)
+
+
+def _merge_shards(draft: Draft, files: Sequence[FileRecord], num_workers: int) -> list[FileRecord]:
+    """Joins the workers' variables into one bundle, and returns the files that the draft then has."""
+    draft.require_files(files)
+    prefixes = tuple(map(shards_prefix, range(num_workers)))
+    names = [file.name for file in files if file.name.startswith(prefixes)]
+    parts = [draft.path(prefix) for prefix in prefixes if f"{prefix}.index" in names]
+    merged = server_tensors.merge(parts, draft.path(SHARED), len(names) - len(parts))
+    stored_slices(draft.path(SHARED))  # Raises if rows are missing.
+    return [*(file for file in files if file.name not in names), *draft.seal(merged)]
 
 
 def _write_part(draft, worker: int, python: bytes, bundles: Mapping[str, Snapshot]) -> list[str]:

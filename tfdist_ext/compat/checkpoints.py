@@ -6,7 +6,7 @@ from typing import Any
 
 import keras
 import tensorflow as tf
-from tensorflow.core.protobuf import trackable_object_graph_pb2
+from tensorflow.core.protobuf import tensor_bundle_pb2, trackable_object_graph_pb2
 from tensorflow.python.checkpoint import graph_view, save_util
 from tensorflow.python.eager import context as eager_context
 from tensorflow.python.ops import stateful_random_ops
@@ -17,6 +17,7 @@ from tensorflow.python.training.saving import saveable_object
 from tfdist_ext.compat.strategies import DistributedVariable, ShardedVariable, SyncOnReadVariable
 
 TrackableObjectGraph = trackable_object_graph_pb2.TrackableObjectGraph
+BundleEntry = tensor_bundle_pb2.BundleEntryProto
 OBJECT_GRAPH_KEY = trackable_base.OBJECT_GRAPH_PROTO_KEY
 Trackable = trackable_base.Trackable
 CONTAINER_PROXIES = data_structures._DictWrapper, data_structures._TupleWrapper
@@ -71,21 +72,12 @@ def holds_parts(trackable) -> bool:
     return isinstance(variable, SyncOnReadVariable) and bool(vars(variable).get("holds_parts", False))
 
 
-def stored_variables(trackable) -> dict[str, tf.Variable]:
-    """Returns the plain variables that hold the value of an object that `object_graph` listed, by slice specification.
-
-    Returns:
-        One of "" for a whole variable, the shards of a `ShardedVariable`, nothing for other objects.
-    """
-    owner = getattr(trackable, "obj", trackable)  # TensorFlow wraps what has a saver of the older kind.
-    value = getattr(owner, "_value", owner)
-    if isinstance(value, ShardedVariable):
-        shape, offset, parts = value.shape.as_list(), [0] * len(value.shape), {}
-        for shard in value.variables:
-            parts[tf.Variable.SaveSliceInfo("", shape, offset, shard.shape.as_list()).spec.strip()] = shard
-            offset = [offset[0] + shard.shape[0], *offset[1:]]
-        return parts
-    return {"": value} if isinstance(value, tf.Variable) else {}
+def stored_variable(trackable: object) -> tf.Variable | ShardedVariable | None:
+    """Returns the variable that holds the value of an object that `object_graph` listed; None for other objects."""
+    # TensorFlow wraps objects with a legacy saver. See `holds_parts` for why the class is asked.
+    owner = getattr(trackable, "obj", None) if hasattr(type(trackable), "obj") else trackable
+    value = owner._value if isinstance(owner, keras.Variable) else owner
+    return value if isinstance(value, (tf.Variable, ShardedVariable)) else None
 
 
 def restore_from_values(trackable, values: dict[str, tf.Tensor]) -> None:

@@ -152,5 +152,5 @@ def copied_while_training_goes_on(cluster):
         "restored": values_of(model),
         "changed": not np.array_equal(before[0][1], after[0][1]),
         "calls": calls,
-        "slices": sum(1 for entry in snapshot.entries if entry.slice_spec),
+        "slices": sum(1 for entry in snapshot.entries for part in entry.slices() if part.slice_spec),
     }

@@ -9,12 +9,14 @@ import os
 
 import tensorflow as tf
 
+from tfdist_ext.checkpoint.format.bundle_index import stored_slices
+
 # TensorFlow's reader gives a file that is too short as IndexError, a missing one as ValueError, other damage by name.
-_DAMAGE = (tf.errors.OpError, ValueError, IndexError, RuntimeError)
+_DAMAGE = (tf.errors.OpError, ValueError, IndexError, RuntimeError, OSError)
 
 
 def verify_bundle(prefix: str) -> str | None:
-    """Reads every tensor once; no more than one is in memory at a time.
+    """Reads every tensor once; no more than one slice is in memory at a time.
 
     Args:
         prefix: Of the bundle, whose files are `prefix.index` and `prefix.data-0000i-of-0000n`.
@@ -24,13 +26,13 @@ def verify_bundle(prefix: str) -> str | None:
     """
     name = os.path.basename(prefix)
     try:
-        reader = tf.train.load_checkpoint(prefix)
-        tensors = sorted(reader.get_variable_to_shape_map())
+        tensors = stored_slices(prefix)
     except _DAMAGE as error:
         return f"The index of {name} cannot be read: {_first_line(error)}"
-    for tensor in tensors:
+    for tensor in sorted(tensors):
         try:
-            reader.get_tensor(tensor)
+            for stored in tensors[tensor]:
+                stored.read()
         except _DAMAGE as error:
             return f"Tensor {tensor} of {name} is damaged: {_first_line(error)}"
     return None

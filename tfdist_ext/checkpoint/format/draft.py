@@ -124,7 +124,7 @@ class Draft:
         with self.explained():
             others = self._others()
             manifest = _dated_after(manifest, others)
-            self._require_files(manifest.files)
+            self.require_files(manifest.files)
             # This order is the protocol. The files of all tasks are durable since they were sealed; now the manifest,
             # then its name. Only then the folder gets the name by which readers know it, in one atomic act: the commit.
             self._file_system.write(self.path(FILE_NAME), manifest.to_json().encode())
@@ -168,8 +168,8 @@ class Draft:
         records = [read_record(self._file_system, self._directory, name) for name in names]
         return [record for record in records if record is not None and record.manifest is not None]
 
-    def _require_files(self, files: Sequence[FileRecord]) -> None:
-        """A task that wrote to a disk of its own, in the belief that all share it, is found here."""
+    def require_files(self, files: Sequence[FileRecord]) -> None:
+        """Raises `CheckpointError` if a sealed file is missing or incomplete, as when a task wrote to another disk."""
         for file in files:
             path = self.path(file.name)
             num_bytes = os.path.getsize(path) if os.path.exists(path) else None

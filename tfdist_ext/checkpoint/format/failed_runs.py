@@ -15,7 +15,11 @@ import numpy as np
 import tensorflow as tf
 from absl import logging
 
+from tfdist_ext import compat
+from tfdist_ext.checkpoint.format.bundle_index import stored_slices
 from tfdist_ext.checkpoint.stores.opening import AnyDirectory
+from tfdist_ext.checkpoint.tensors import shards
+from tfdist_ext.checkpoint.workers.participants import of_strategy
 from tfdist_ext.checkpoint.workers.save_part import SHARED
 
 # Other metrics may be what they like.
@@ -37,11 +41,24 @@ def why_failed(model, logs: Mapping[str, Any] | None) -> str | None:
 
 
 def weights_not_finite(model) -> str | None:
-    """Returns that a trained variable is not finite, with its path; None if all are."""
+    """Returns a message that names a non-finite trained variable, or None. Runs on every worker."""
+    reason, spans_workers = None, False
     for variable in model.trainable_variables:
-        if not _is_finite(variable.numpy()):
-            return f"{variable.path} is not finite"
-    return None
+        own = shards.addressable(variable)
+        spans_workers |= shards.spans_workers(own)
+        if reason is None and not (all(map(_is_finite_shard, own)) if own else _is_finite(variable.numpy())):
+            reason = f"{variable.path} is not finite"
+    if spans_workers:
+        reasons = of_strategy(compat.strategy_of(model)).gather(reason, "finite shards")
+        return next(filter(None, reasons), None)
+    return reason
+
+
+def _is_finite_shard(shard: shards.Shard) -> bool:
+    if not shard.variable.dtype.is_floating:
+        return True
+    with tf.device(shard.server or "/device:CPU:0"):
+        return all(tf.reduce_all(tf.math.is_finite(part.read())) for part in shard.entry("").slices())
 
 
 def set_aside(state, participants, directory: AnyDirectory) -> tuple[list[int], int | None]:
@@ -91,9 +108,8 @@ def warn(step: int, reason: str, moved: list[int], left: int | None, directory: 
 
 
 def _holds_finite(prefix: str, keys: list[str]) -> bool:
-    reader = tf.train.load_checkpoint(prefix)
-    there = reader.get_variable_to_shape_map()
-    return all(_is_finite(reader.get_tensor(key)) for key in keys if key in there)
+    slices = stored_slices(prefix)
+    return all(_is_finite(stored.read().numpy()) for key in keys for stored in slices.get(key, ()))
 
 
 def _is_finite(array: Any) -> bool:

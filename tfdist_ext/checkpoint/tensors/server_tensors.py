@@ -18,11 +18,14 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.tensors import shares
+from tfdist_ext.checkpoint.tensors.entries import SLICE_BYTES, Entry
 
 HERE = "/device:CPU:0"
 # What passes through the chief is never more than this, or one tensor that is larger.
-_AT_A_TIME_BYTES = 64 << 20
-_CANNOT_SEE = (
+_AT_A_TIME_BYTES = 32 << 20
+# A ps that gathers slices from its variables holds those of one file at a time.
+_FILES_PER_SERVER = 32
+CANNOT_SEE = (
     tf.errors.NotFoundError,
     tf.errors.PermissionDeniedError,
     tf.errors.FailedPreconditionError,
@@ -85,50 +88,62 @@ def _reader(server: str, variables: Sequence[tf.Variable]):
         return tf.function(read, autograph=False).get_concrete_function()
 
 
-def write(prefix: str, entries: Sequence[Any]) -> list[str]:
+def write(prefix: str, entries: Sequence[Entry]) -> list[str]:
     """Writes a bundle, and returns the names of its files.
 
     Runs on: any thread.
 
     Args:
         prefix: Where; the folder exists.
-        entries: Have `key`, `slice_spec`, `tensor` and `num_bytes`.
+        entries: Whole tensors and slices. Without any, no file is written.
 
     Raises:
         tf.errors.OpError: What the file system says, or a ps that is gone.
     """
-    by_server: dict[str, list[Any]] = {}
+    by_server: dict[str, list[Entry]] = {}
     for entry in entries:
         by_server.setdefault(server_of(entry.tensor.device) or HERE, []).append(entry)
     own = by_server.pop(HERE, [])
-    together = [
-        (HERE, share) for share in shares.deal(own, lambda entry: entry.num_bytes, shares.num_threads())
+    # Each lane is a thread that writes its files one after another.
+    lanes = [
+        (HERE, [share])
+        for share in shares.deal(own, lambda entry: entry.num_bytes, shares.num_threads())
+        if share
     ]
-    fetched: list[Any] = []
+    fetched: list[Entry] = []
     for server, some in sorted(by_server.items()):
-        if _writes_to(server, os.path.dirname(prefix)):
-            together.append((server, some))
-        else:
+        if not _writes_to(server, os.path.dirname(prefix)):
             fetched += some
-    pieces = [*together, *((HERE, some) for some in _bounded(fetched))]
-    pieces = [(device, some) for device, some in pieces if some]
-    if len(pieces) == 1:
-        _save(pieces[0][0], prefix, pieces[0][1])
+        elif any(isinstance(entry.tensor, tf.Variable) for entry in some):
+            limit = max(SLICE_BYTES, sum(entry.num_bytes for entry in some) // _FILES_PER_SERVER)
+            lanes.append((server, list(_bounded(some, limit))))
+        else:
+            lanes.append((server, [some]))
+    lanes.append((HERE, list(_bounded(fetched, _AT_A_TIME_BYTES))))
+    files = [(device, some) for device, lane in lanes for some in lane]
+    if not files:
+        return []
+    if len(files) == 1:
+        _save(files[0][0], prefix, files[0][1])
         return _file_names(prefix, 1)
-    parts = [f"{prefix}.part-{number}" for number in range(len(pieces))]
-    saves = [
-        functools.partial(_save, device, part, some)
-        for part, (device, some) in zip(parts, pieces, strict=True)
-    ]
-    num_together = sum(bool(some) for _, some in together)
-    with _AtTheSameTime(saves[:num_together]):
-        for save in saves[num_together:]:
-            save()
+    parts = {id(some): f"{prefix}.part-{number}" for number, (_, some) in enumerate(files)}
+
+    def save_lane(device: str, lane: list[list[Entry]]) -> None:
+        for some in lane:
+            _save(device, parts[id(some)], some)
+
+    with _AtTheSameTime([functools.partial(save_lane, *lane) for lane in lanes[:-1]]):
+        save_lane(*lanes[-1])
+    return merge(list(parts.values()), prefix, len(parts))
+
+
+def merge(parts: Sequence[str], prefix: str, num_data_files: int) -> list[str]:
+    """Joins non-empty bundles into one by renaming their data files, and returns the names of its files."""
     with compat.own_executor(), tf.device(HERE):
         tf.raw_ops.MergeV2Checkpoints(
             checkpoint_prefixes=parts, destination_prefix=prefix, delete_old_dirs=False
         )
-    return _file_names(prefix, len(parts))
+    return _file_names(prefix, num_data_files)
 
 
 def _file_names(prefix: str, number: int) -> list[str]:
@@ -136,22 +151,22 @@ def _file_names(prefix: str, number: int) -> list[str]:
     return [f"{name}.index", *(f"{name}.data-{index:05d}-of-{number:05d}" for index in range(number))]
 
 
-def _save(device: str, prefix: str, entries: Sequence[Any]) -> None:
+def _save(device: str, prefix: str, entries: Sequence[Entry]) -> None:
     with compat.own_executor(), tf.device(device):
         tf.raw_ops.SaveV2(
             prefix=prefix,
             tensor_names=[entry.key for entry in entries],
             shape_and_slices=[entry.slice_spec for entry in entries],
-            tensors=[tf.identity(entry.tensor) for entry in entries],
+            tensors=[tf.identity(entry.read()) for entry in entries],
         )
 
 
-def _bounded(entries: Sequence[Any]) -> Iterator[list[Any]]:
-    """Yields parts such that little passes through this process at a time."""
-    part: list[Any] = []
+def _bounded(entries: Sequence[Entry], max_bytes: int) -> Iterator[list[Entry]]:
+    """Yields groups of at most `max_bytes`, or of one larger entry."""
+    part: list[Entry] = []
     num_bytes = 0
     for entry in entries:
-        if part and num_bytes + entry.num_bytes > _AT_A_TIME_BYTES:
+        if part and num_bytes + entry.num_bytes > max_bytes:
             yield part
             part, num_bytes = [], 0
         part.append(entry)
@@ -175,7 +190,7 @@ def _writes_to(server: str, folder: str) -> bool:
             tf.raw_ops.WriteFile(filename=answer, contents=token)
         with open(answer) as file:
             return file.read() == token
-    except (*_CANNOT_SEE, FileNotFoundError):
+    except (*CANNOT_SEE, FileNotFoundError):
         return False
     finally:
         for path in (question, answer):
@@ -207,34 +222,34 @@ class _AtTheSameTime:
             self._errors.append(error)
 
 
-def read_into(prefix: str, targets: Sequence[tuple[str, str, tf.Variable]]) -> None:
-    """Gives variables on parameter servers the values of a bundle; each shard of a table reads its own slice.
+def read_into(prefix: str, targets: Sequence[tuple[str, tf.Variable]]) -> None:
+    """Gives unsharded variables on parameter servers the values of a bundle.
 
     Runs on: chief, while nothing is applied.
 
     Args:
         prefix: The bundle; a ps that does not see it gets the values from the chief.
-        targets: Key in the file, slice specification ("" for a whole tensor) and variable.
+        targets: Key in the file and variable.
 
     Raises:
         tf.errors.DataLossError: The file is damaged.
         tf.errors.NotFoundError: The file has no such tensor.
     """
-    by_server: dict[str, list[tuple[str, str, tf.Variable]]] = {}
+    by_server: dict[str, list[tuple[str, tf.Variable]]] = {}
     for target in targets:
-        by_server.setdefault(server_of(target[2].device) or HERE, []).append(target)
+        by_server.setdefault(server_of(target[1].device) or HERE, []).append(target)
     for server, some in by_server.items():
         try:
             _read_on(server, prefix, some)
-        except _CANNOT_SEE:
+        except CANNOT_SEE:
             _read_on(HERE, prefix, some)
 
 
-def _read_on(device: str, prefix: str, targets: Sequence[tuple[str, str, tf.Variable]]) -> None:
-    part: list[tuple[str, str, tf.Variable]] = []
+def _read_on(device: str, prefix: str, targets: Sequence[tuple[str, tf.Variable]]) -> None:
+    part: list[tuple[str, tf.Variable]] = []
     num_bytes = 0
     for target in targets:
-        more = target[2].shape.num_elements() * target[2].dtype.size
+        more = target[1].shape.num_elements() * target[1].dtype.size
         if part and num_bytes + more > _AT_A_TIME_BYTES:
             _read_part(device, prefix, part)
             part, num_bytes = [], 0
@@ -243,14 +258,14 @@ def _read_on(device: str, prefix: str, targets: Sequence[tuple[str, str, tf.Vari
     _read_part(device, prefix, part)
 
 
-def _read_part(device: str, prefix: str, targets: Sequence[tuple[str, str, tf.Variable]]) -> None:
+def _read_part(device: str, prefix: str, targets: Sequence[tuple[str, tf.Variable]]) -> None:
     with compat.own_executor():
         with tf.device(device):
             values = tf.raw_ops.RestoreV2(
                 prefix=prefix,
-                tensor_names=[key for key, _, _ in targets],
-                shape_and_slices=[slice_spec for _, slice_spec, _ in targets],
-                dtypes=[variable.dtype for _, _, variable in targets],
+                tensor_names=[key for key, _ in targets],
+                shape_and_slices=[""] * len(targets),
+                dtypes=[variable.dtype for _, variable in targets],
             )
-        for (_, _, variable), value in zip(targets, values, strict=True):
+        for (_, variable), value in zip(targets, values, strict=True):
             variable.assign(value)

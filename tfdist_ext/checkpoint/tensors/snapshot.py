@@ -7,7 +7,6 @@ holds it, so that the steps after a snapshot pay for what they overwrite, and no
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -15,35 +14,10 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat, errors
-from tfdist_ext.checkpoint.tensors import object_graph, server_tensors, shares
+from tfdist_ext.checkpoint.format.bundle_index import stored_slices
+from tfdist_ext.checkpoint.tensors import object_graph, server_tensors, shards, shares
 from tfdist_ext.checkpoint.tensors.early_flush import EarlyFlush
-
-
-@dataclasses.dataclass(frozen=True)
-class Entry:
-    """One tensor, or one slice of one, of a snapshot.
-
-    Attributes:
-        key: Name in the file.
-        slice_spec: Where it lies in the whole, in TensorFlow's notation; "" for a whole tensor.
-        tensor: The value, on the task that owns it.
-    """
-
-    key: str
-    slice_spec: str
-    tensor: tf.Tensor
-
-    @property
-    def whole_shape(self) -> tuple[int, ...]:
-        """Shape of the tensor that this is, or is a slice of."""
-        if not self.slice_spec:
-            return tuple(self.tensor.shape.as_list())
-        return tuple(int(size) for size in self.slice_spec.split()[:-1])
-
-    @property
-    def num_bytes(self) -> int:
-        """Bytes of the value; strings count as nothing."""
-        return self.tensor.shape.num_elements() * self.tensor.dtype.size
+from tfdist_ext.checkpoint.tensors.entries import JOINABLE_DTYPES, SLICE_BYTES, Entry
 
 
 class Snapshot:
@@ -88,7 +62,7 @@ class Snapshot:
             tf.errors.OpError: What the file system says.
             OSError: The same, to the thread that brings the file to the disk meanwhile.
         """
-        entries = list(self.entries)
+        entries = [part for entry in self.entries for part in entry.slices()]
         if self.graph is not None:
             entries.append(
                 Entry(compat.OBJECT_GRAPH_KEY, "", tf.constant(self.graph.SerializeToString(), tf.string))
@@ -107,18 +81,31 @@ class VariableList:
         root: The `tf.train.Checkpoint` that was listed.
         graph: `TrackableObjectGraph`.
         is_lasting: False where values were read when the list was made: make a new one for each save.
+        spans_workers: Whether a variable is sharded over workers.
     """
 
     def __init__(self, root):
         self.root = root
         self._values, self.graph = compat.object_graph(root)
         self.is_lasting = not any(isinstance(value, tf.Tensor) for _, value in self._values.values())
-        self._on_servers = server_tensors.ServerCopies(
-            {
-                (key, slice_spec): variable
-                for key, (trackable, _) in self._values.items()
-                for slice_spec, variable in compat.stored_variables(trackable).items()
-            }
+        self._shards: dict[str, list[shards.Shard]] = {}
+        self._stored: dict[tuple[str, int], tf.Variable] = {}
+        for key, (trackable, _) in self._values.items():
+            if found := shards.addressable(trackable):
+                self._shards[key] = found
+                self._stored |= {(key, shard.index): shard.copies[0] for shard in found}
+            elif (variable := compat.stored_variable(trackable)) is not None:
+                self._stored[key, 0] = variable
+        self.spans_workers = any(map(shards.spans_workers, self._shards.values()))
+        self._on_servers = server_tensors.ServerCopies(self._stored)
+        small = {
+            place: variable
+            for place, variable in self._stored.items()
+            if place[0] not in self._shards
+            or variable.shape.num_elements() * variable.dtype.size <= SLICE_BYTES
+        }
+        self._small_on_servers = (
+            self._on_servers if len(small) == len(self._stored) else server_tensors.ServerCopies(small)
         )
 
     def __contains__(self, variable) -> bool:
@@ -145,25 +132,32 @@ class VariableList:
         """Returns dtype and shape by key, None where nobody knows before reading."""
         return {key: _spec_of(trackable, value) for key, (trackable, value) in self._values.items()}
 
-    def take_part_in_snapshot(self) -> None:
-        """Does another worker's part of the chief's `snapshot`: what holds parts is summed over all workers."""
+    def take_part_in_snapshot(self) -> Snapshot:
+        """Takes part in the sums over workers of the chief's `snapshot`, and returns this worker's shards."""
         for trackable, value in self._values.values():
             if compat.holds_parts(trackable):
                 compat.read_for_saving(trackable, value)
+        own = {key: found for key, found in self._shards.items() if shards.spans_workers(found)}
+        return Snapshot([shard.entry(key) for key, found in own.items() for shard in found], None)
 
-    def snapshot(self) -> Snapshot:
-        """Reads all values.
+    def snapshot(self, *, outlives_step: bool = True) -> Snapshot:
+        """Reads all values, except the shards of other workers.
 
-        Runs on: whoever writes these variables, between two steps.
+        Runs on: the task that updates these variables, between two steps.
+
+        Args:
+            outlives_step: Whether the snapshot is used after the next update. If not, large shards on parameter
+                servers are read when they are written: while their buffer is held, even a lookup copies it.
         """
-        copies = self._on_servers.copies().items()
-        entries = [Entry(key, slice_spec, tensor) for (key, slice_spec), tensor in copies]
-        copied = {entry.key for entry in entries}
+        copies = (self._on_servers if outlives_step else self._small_on_servers).copies()
+        entries = []
         for key, (trackable, value) in self._values.items():
-            if key in copied:
-                continue
-            for slice_spec, tensor in compat.read_for_saving(trackable, value).items():
-                entries.append(Entry(key, slice_spec, tensor))
+            if key in self._shards:
+                entries += [shard.entry(key, copies.get((key, shard.index))) for shard in self._shards[key]]
+            elif (key, 0) in copies:
+                entries.append(Entry(key, "", copies[key, 0]))
+            else:
+                entries += [Entry(key, *part) for part in compat.read_for_saving(trackable, value).items()]
         return Snapshot(entries, self.graph)
 
     def put_back(self, snapshot: Snapshot) -> None:
@@ -174,9 +168,11 @@ class VariableList:
         others: dict[int, tuple[Any, dict[str, tf.Tensor]]] = {}
         for entry in snapshot.entries:
             trackable, _ = self._values[entry.key]
-            stored = compat.stored_variables(trackable)
-            if entry.slice_spec or (entry.key, entry.slice_spec) in self._on_servers.keys:
-                stored[entry.slice_spec].assign(entry.tensor)
+            if entry.key in self._shards:
+                (shard,) = (shard for shard in self._shards[entry.key] if shard.index == entry.shard)
+                shard.assign(entry.tensor)
+            elif (entry.key, 0) in self._on_servers.keys:
+                self._stored[entry.key, 0].assign(entry.tensor)
             else:
                 others.setdefault(id(trackable), (trackable, {}))[1][entry.key] = entry.tensor
         for trackable, values in others.values():
@@ -184,24 +180,31 @@ class VariableList:
 
     def read(self, prefix: str, skipped: Sequence[str] = ()) -> None:
         """Gives all variables that a file has their values; see `restore`."""
-        targets: list[tuple[str, str, tf.Variable]] = []
+        targets, sharded, joined = [], [], []
+        slices = stored_slices(prefix)
         others: dict[int, tuple[Any, dict[str, str]]] = {}
         matched = object_graph.matched(object_graph.without(saved_graph(prefix), skipped), self.graph)
         for key, saved_key in object_graph.with_parts(matched, self._values).items():
             trackable, _ = self._values[key]
-            stored = compat.stored_variables(trackable)
-            if any((key, slice_spec) in self._on_servers.keys for slice_spec in stored):
-                targets += [(saved_key, slice_spec, variable) for slice_spec, variable in stored.items()]
+            if key in self._shards:
+                sharded += [(shard, slices[saved_key]) for shard in self._shards[key]]
+            elif slices[saved_key][0].dtype not in JOINABLE_DTYPES and len(slices[saved_key]) > 1:
+                joined.append((trackable, {key: tf.concat([part.read() for part in slices[saved_key]], 0)}))
+            elif (key, 0) in self._on_servers.keys:
+                targets.append((saved_key, self._stored[key, 0]))
             else:
                 others.setdefault(id(trackable), (trackable, {}))[1][key] = saved_key
         specs = saved_specs(prefix)
-        # All are read before the first is assigned: a file that turns out to be damaged changes none.
+        # Local unsharded variables are assigned last, so that a damaged file changes none of them.
         read = shares.read_all(
             prefix, {key: specs[key] for _, saved_keys in others.values() for key in saved_keys.values()}
         )
+        shards.restore(sharded)
         server_tensors.read_into(prefix, targets)
         for trackable, saved_keys in others.values():
             compat.restore_from_values(trackable, {key: read[saved] for key, saved in saved_keys.items()})
+        for trackable, values in joined:
+            compat.restore_from_values(trackable, values)
 
 
 def read_arrays(prefix: str) -> dict[str, np.ndarray]:
@@ -239,7 +242,7 @@ def restore(
     allow_missing: Sequence[str] = (),
     skipped: Sequence[str] = (),
 ) -> list[str]:
-    """Gives variables the values of a file, or changes nothing.
+    """Gives variables the values of a file; changes nothing if it does not match them.
 
     Runs on: every task that holds the variables.
 

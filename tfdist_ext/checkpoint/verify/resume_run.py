@@ -16,6 +16,7 @@ from tfdist_ext import events
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.manager import TrainingCheckpointManager
 from tfdist_ext.checkpoint.policies.save_policies import EverySteps
+from tfdist_ext.checkpoint.tensors.entries import SLICE_BYTES
 
 _NEVER = EverySteps(2**31)
 
@@ -119,11 +120,14 @@ def _fit(state, checkpoints, records: _Records, arguments) -> None:
 
 
 def final_state(state) -> dict[str, Any]:
-    """Returns all state by name."""
-    final = {
-        f"{entry.key.removesuffix('/.ATTRIBUTES/VARIABLE_VALUE')} {entry.slice_spec}".strip(): entry.tensor.numpy()
-        for entry in state.variables().snapshot().entries
-    }
+    """Returns all state by name, with checksums in place of the slices of large tables."""
+    final = {}
+    for entry in state.variables().snapshot(outlives_step=False).entries:
+        for part in entry.slices():
+            name = f"{part.key.removesuffix('/.ATTRIBUTES/VARIABLE_VALUE')} {part.slice_spec}".strip()
+            value = part.read().numpy()
+            is_large = part.block is not None and entry.num_bytes > SLICE_BYTES
+            final[name] = f"sha256:{hashlib.sha256(value.tobytes()).hexdigest()}" if is_large else value
     python = state.python_state()
     position = python.pop("input") or {}
     if position and not state.position.is_between_passes:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import weakref
+from collections.abc import Collection
 from typing import Any, Protocol
 
 import numpy as np
@@ -37,6 +38,10 @@ class Participants(Protocol):
         """Gives `value`, plain data, and returns everybody's by index; waits for all, up to a deadline."""
         ...
 
+    def send(self, payload: bytes, source: int, targets: Collection[int], *, stream: str) -> bytes:
+        """Returns the `payload` of `source` on each of `targets`. All call it, the others with an empty payload."""
+        ...
+
 
 class Alone:
     """One process that trains, or the chief of parameter servers."""
@@ -51,12 +56,16 @@ class Alone:
         """Returns `[value]`."""
         return [value]
 
+    def send(self, payload: bytes, source: int, targets: Collection[int], *, stream: str) -> bytes:
+        """See `Participants.send`."""
+        return payload
+
 
 class Group:
     """The workers of a synchronous multi-worker strategy of this package.
 
     Args:
-        process_group: What links them: has `rank`, `task_names` and `all_gather_bytes`.
+        process_group: What links them: has `rank`, `task_names`, `all_gather_bytes` and `all_to_all`.
     """
 
     reads_together = False
@@ -78,6 +87,13 @@ class Group:
             plain_data.dumps(value, name), name=name, stream=f"checkpoint/{self._number}/{stream}"
         )
         return [plain_data.loads(answer) for answer in answers]
+
+    def send(self, payload: bytes, source: int, targets: Collection[int], *, stream: str) -> bytes:
+        """See `Participants.send`."""
+        data = np.frombuffer(payload, np.uint8)
+        parts = [data if rank in targets else data[:0] for rank in range(len(self.task_names))]
+        received = self._group.all_to_all(parts, name="file", stream=f"checkpoint/{self._number}/{stream}")
+        return received[source].tobytes()
 
 
 class StockGroup:
@@ -111,6 +127,10 @@ class StockGroup:
             plain_data.loads(everything[end - size : end].astype(np.uint8).tobytes())
             for end, size in zip(ends, sizes, strict=True)
         ]
+
+    def send(self, payload: bytes, source: int, targets: Collection[int], *, stream: str) -> bytes:
+        """See `Participants.send`."""
+        return self.gather(payload, "file", stream=stream)[source]
 
     def _gathered(self, array: np.ndarray) -> np.ndarray:
         """Returns the arrays of all workers one after another; only the first replica of each brings its own."""

@@ -26,6 +26,11 @@ def arrays_prefix(worker: int) -> str:
     return f"worker-{worker:05d}-arrays"
 
 
+def shards_prefix(worker: int) -> str:
+    """Returns the prefix of a worker's part of the `SHARED` bundle, until the chief merges the parts."""
+    return f"worker-{worker:05d}-shards"
+
+
 def iterator_prefix(worker: int) -> str:
     """Returns the prefix of the files with the state of a worker's iterator."""
     return f"worker-{worker:05d}-iterator"
@@ -39,7 +44,8 @@ class Part:
         python: Its Python state as text.
         own: Arrays that are its own, or None.
         iterator: State of its `tf.data` iterator, or None where the input is replayed.
-        shared: The variables; only the chief's part has them.
+        shared: Its part of the variables: its shards, and on the chief also all unsharded ones.
+        spans_workers: Whether a variable is sharded over workers.
         problem: What of it could not be read, or None.
     """
 
@@ -47,6 +53,7 @@ class Part:
     own: Snapshot | None = None
     iterator: Snapshot | None = None
     shared: Snapshot | None = None
+    spans_workers: bool = False
     problem: str | None = None
 
     @property
@@ -86,22 +93,25 @@ def own_part(state, index: int) -> Part:
     )
 
 
-def with_variables(part: Part, state, participants) -> Part:
-    """Returns the part with what the chief adds, in which all take part.
+def with_variables(part: Part, state, participants, *, blocks: bool) -> Part:
+    """Returns the part with the variables that this worker saves. Runs on every worker.
 
     Args:
         part: Of this worker.
         state: `TrainingState`.
         participants: Who saves together.
+        blocks: Whether training waits until the part is written.
     """
     variables = state.variables()
     try:
         if participants.index == 0 or participants.reads_together:
-            shared = variables.snapshot()
-            return dataclasses.replace(part, shared=shared if participants.index == 0 else None)
-        variables.take_part_in_snapshot()
+            shared = variables.snapshot(outlives_step=not blocks)
+        else:
+            shared = variables.take_part_in_snapshot()
     except Exception as error:  # noqa: BLE001 - told to all when they have written
         return dataclasses.replace(part, problem=text_of(error))
+    if participants.index == 0 or variables.spans_workers:
+        return dataclasses.replace(part, shared=shared, spans_workers=variables.spans_workers)
     return part
 
 

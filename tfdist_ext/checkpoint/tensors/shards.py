@@ -1,0 +1,124 @@
+"""Reads and restores the shards of a variable on the tasks that own them, one slice at a time."""
+
+from __future__ import annotations
+
+import collections
+import concurrent.futures
+import dataclasses
+from collections.abc import Sequence
+
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.checkpoint.format.bundle_index import StoredSlice
+from tfdist_ext.checkpoint.tensors import entries
+from tfdist_ext.checkpoint.tensors.server_tensors import CANNOT_SEE, HERE, server_of
+from tfdist_ext.sharding.layout import RowLayout
+from tfdist_ext.sharding.variable import RowShardedVariable
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Shard:
+    """Shard `index` of `layout`, held by `variable`, which may be mirrored over the devices of a worker."""
+
+    variable: tf.Variable
+    layout: RowLayout
+    index: int
+
+    @property
+    def copies(self) -> Sequence[tf.Variable]:
+        """The plain variable on each device."""
+        is_mirrored = isinstance(self.variable, compat.DistributedVariable)
+        return self.variable.values if is_mirrored else [self.variable]
+
+    @property
+    def server(self) -> str | None:
+        """The device of the parameter server that owns the shard, or None for this process."""
+        return server_of(self.copies[0].device)
+
+    def entry(self, key: str, value: tf.Tensor | None = None) -> entries.Entry:
+        """Returns the shard's entry. Without a `value`, one on a parameter server is valid until the next update."""
+        if value is None and self.server is None:
+            with tf.device(HERE):
+                value = tf.identity(compat.read_without_copy(self.copies[0]))
+        return entries.Entry(key, "", self.variable if value is None else value, self.layout, self.index)
+
+    def assign(self, value: tf.Tensor) -> None:
+        """Replaces the value without copying it."""
+        for copy in self.copies:
+            with tf.device(copy.device):
+                tf.raw_ops.DisableCopyOnRead(resource=copy.handle)
+                copy.assign(value, read_value=False)
+
+    def assign_rows(self, offset: int, rows: tf.Tensor) -> None:
+        """Overwrites consecutive rows in place."""
+        begin, end, strides = (tf.constant([n], tf.int64) for n in (offset, offset + rows.shape[0], 1))
+        for copy in self.copies:
+            with tf.device(copy.device):
+                tf.raw_ops.ResourceStridedSliceAssign(
+                    ref=copy.handle, begin=begin, end=end, strides=strides, value=rows
+                )
+                tf.raw_ops.DisableCopyOnRead(resource=copy.handle)
+
+
+def addressable(trackable: object) -> list[Shard]:
+    """Returns the shards that this process can address. A large matrix on one parameter server counts as a shard."""
+    value = compat.stored_variable(trackable)
+    if isinstance(value, RowShardedVariable):
+        pairs = zip(value.variables, value.shard_indices, strict=True)
+        return [Shard(variable, value.layout, index) for variable, index in pairs]
+    if isinstance(value, compat.ShardedVariable):
+        variables = value.variables
+    elif value is not None and server_of(value.device) and entries.is_large_matrix(value):
+        variables = [value]
+    else:
+        return []
+    layout = RowLayout.contiguous([variable.shape[0] for variable in variables])
+    return [Shard(variable, layout, index) for index, variable in enumerate(variables)]
+
+
+def spans_workers(shards: Sequence[Shard]) -> bool:
+    """Returns whether other workers hold further shards of the variable with these addressable shards."""
+    return bool(shards) and len(shards) < len(shards[0].layout.shard_sizes)
+
+
+_Target = tuple[Shard, Sequence[StoredSlice]]
+
+
+def restore(targets: Sequence[_Target]) -> None:
+    """Overwrites shards with their rows of the stored slices.
+
+    Parameter servers read in parallel. The chief reads for those that cannot see the files, one after another.
+
+    Raises:
+        tf.errors.OpError: A file is damaged or missing. Some rows may have been overwritten.
+    """
+    by_server: dict[str | None, list[_Target]] = collections.defaultdict(list)
+    for target in targets:
+        by_server[target[0].server].append(target)
+    with concurrent.futures.ThreadPoolExecutor(len(by_server) or 1, "checkpoint reader") as threads:
+        reads = {
+            server: threads.submit(_restore_on, server, by_server[server]) for server in by_server if server
+        }
+    for server, read in reads.items():
+        try:
+            read.result()
+        except CANNOT_SEE:
+            by_server[None] += by_server[server]
+    _restore_on(HERE, by_server[None])
+
+
+def _restore_on(device: str, targets: Sequence[_Target]) -> None:
+    with compat.own_executor():
+        for shard, slices in targets:
+            blocks = list(shard.layout.blocks_of(shard.index))
+            for stored in slices:
+                value = None
+                for block in blocks:
+                    start, stop = max(block.start, stored.start), min(block.start + block.size, stored.stop)
+                    if start < stop:
+                        value = stored.read(device) if value is None else value
+                        shard.assign_rows(
+                            block.offset + start - block.start,
+                            entries.rows_of(value, start - stored.start, stop - stored.start),
+                        )
