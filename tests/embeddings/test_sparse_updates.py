@@ -50,7 +50,7 @@ def test_no_operation_computes_a_table(name, replicas, caplog):
     assert large <= {"ReadVariableOp", "Identity"}
     addresses = {address(model.weights[0])}
     note = keras.callbacks.LambdaCallback(
-        on_train_batch_end=lambda *_: addresses.add(address(model.weights[0]))
+        on_train_batch_end=lambda batch, logs: addresses.add(address(model.weights[0]))
     )
     model.fit(data, verbose=0, shuffle=False, callbacks=[note])
     assert len(addresses) == 1

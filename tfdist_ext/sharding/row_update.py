@@ -45,7 +45,7 @@ def updating_shards_and_rows(optimizer, gradients_of):
                     _check_elementwise(optimizer, variable)
                 in_parts.append((gradient, variable, by_rows))
             else:
-                is_densified = optimizer.global_clipnorm or optimizer.clipvalue  # As Keras would have.
+                is_densified = bool(optimizer.global_clipnorm)  # As Keras would have.
                 usual.append((tf.convert_to_tensor(gradient) if is_densified else gradient, variable))
         # First, and if there are none too: here Nadam moves on what all of its update steps use.
         original([g for g, _ in usual], [v for _, v in usual], learning_rate)

@@ -70,13 +70,11 @@ def summed(gradient: Any) -> Any:
 def clipped(
     optimizer: keras.Optimizer, clip: Callable[[list[Any]], list[Any]], gradients: list[Any]
 ) -> list[Any]:
-    """Applies Keras' `clip` to the rows of sparse gradients, which it would make dense."""
-    if not (optimizer.global_clipnorm or optimizer.clipvalue):
+    """Applies Keras' `clip` without making sparse gradients dense, as its `global_clipnorm` would."""
+    if not optimizer.global_clipnorm:
         return clip(gradients)
-    # Keras sums repeated rows when it densifies: before clipping values, but after computing the global norm.
-    gradients = list(map(summed, gradients)) if optimizer.clipvalue else gradients
-    gradients = list(map(with_values, gradients, clip(list(map(values_of, gradients)))))
-    return gradients if optimizer.clipvalue else list(map(summed, gradients))
+    # Keras sums repeated rows when it densifies, which is after it has computed the norm.
+    return list(map(summed, map(with_values, gradients, clip(list(map(values_of, gradients))))))
 
 
 def report_dense_updates(
