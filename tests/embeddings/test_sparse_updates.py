@@ -38,6 +38,8 @@ def address(variable):
     ),
 )
 def test_no_operation_computes_a_table(name, replicas, caplog):
+    if name == "scaled":
+        keras.config.set_dtype_policy("mixed_float16")
     model = model_of(replicas, programs.OPTIMIZERS[name], name == "lazy")
     data = oracle.batched((IDS, LABELS), 4).repeat(3)
     model.fit(data, verbose=0, shuffle=False)

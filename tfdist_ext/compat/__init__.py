@@ -74,6 +74,11 @@ from tfdist_ext.compat.datasets import (
     unordered_steps,
     zips_batch_sizes,
 )
+from tfdist_ext.compat.deferred_variables import (
+    DeferredVariable,
+    can_read_in_python,
+    initialize_variables_within,
+)
 from tfdist_ext.compat.failures import (
     cause_in,
     first_line,
@@ -155,6 +160,7 @@ from tfdist_ext.compat.keras_models import (
     strategy_of,
     take_identity,
     weighting_logged_outputs,
+    without_autocast,
 )
 from tfdist_ext.compat.keras_optimizers import (
     apply_loss_scaled,

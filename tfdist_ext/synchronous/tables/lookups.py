@@ -138,7 +138,8 @@ def _fetch(lookup: _Lookup) -> tf.Tensor:
 
 
 def _sharded_rows(variable: keras.Variable, table: WorkerShardedVariable, ids: tf.Tensor) -> tf.Tensor:
-    variable.value  # noqa: B018 - a step's scope notices reads that follow the update
+    with compat.without_autocast():
+        variable.value  # noqa: B018 - a step's scope notices reads that follow the update
     if trace_lib.current() is not None:  # Never executed; the analysis only needs the structure of a lookup.
         return tf.gather(tf.convert_to_tensor(table.shard), ids)
     with compat.no_recording():
@@ -171,6 +172,7 @@ def look_up(original: Callable[[keras.Layer, Any], Any]) -> Callable[[keras.Laye
         is_strict = isinstance(self, ids_lib.StrictIds) or "CPU" in strategy.extended.worker_devices[0]
         if is_strict:
             inputs = ids_lib.checked(variable, ids_lib.as_ids(inputs))
-        return original(self, inputs)
+        with compat.without_autocast():
+            return original(self, inputs)
 
     return call
