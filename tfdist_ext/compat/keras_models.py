@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import keras
-from keras.src.backend import AutocastScope
 from keras.src.backend.common import global_state as keras_global_state
 from keras.src.backend.common import masking as keras_masking
+from keras.src.backend.common.variables import AutocastScope
 from keras.src.losses import loss as keras_loss_module
 from keras.src.losses.losses import LossFunctionWrapper
 from keras.src.optimizers.base_optimizer import BaseOptimizer
