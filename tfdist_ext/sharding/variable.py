@@ -78,7 +78,7 @@ def read_rows(value: tf.Variable | compat.ShardedVariable, ids: tf.Tensor) -> tf
     owners, rows = locate(layout_of(value), tf.reshape(ids, [-1]))
     order, wanted = (tf.dynamic_partition(x, owners, len(shards)) for x in (tf.range(tf.size(rows)), rows))
     found = tf.dynamic_stitch(order, [s.sparse_read(some) for s, some in zip(shards, wanted, strict=True)])
-    found = tf.reshape(found, tf.concat([tf.shape(ids), tf.constant(value.shape[1:], tf.int32)], 0))
+    found = tf.reshape(found, tf.concat([tf.shape(ids), tf.constant(value.shape.as_list()[1:], tf.int32)], 0))
     return tf.ensure_shape(found, ids.shape.concatenate(value.shape[1:]))
 
 

@@ -51,6 +51,7 @@ class PredictProgram:
         _ = self.compute_batch if fed_by_chief else self.compute_next
 
     def _compute(self, data):
+        compat.return_early()
         pulled = Pulled(self.plan, self.plan.read_on_ps(), tf.compat.v1.get_default_graph())
         recorder = StepRecorder()
         replica = replica_state.ReplicaState(None, 0, 1, recorder=recorder, pulled=pulled)
