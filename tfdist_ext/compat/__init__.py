@@ -205,6 +205,7 @@ from tfdist_ext.compat.sharded_variables import (
     describe_initial_values,
     let_keras_variables_be_sharded,
     no_recording,
+    reading_iterations_once,
     record_read,
     record_row_read,
     run_independently,

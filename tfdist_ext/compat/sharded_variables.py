@@ -196,6 +196,18 @@ def run_independently(op: tf.Operation) -> None:
     op.graph.experimental_acd_manager.run_independently(op)
 
 
+def reading_iterations_once(optimizer: keras.Optimizer) -> contextlib.AbstractContextManager[None]:
+    """Has a built-in optimizer read its step counter once, since each read is a transfer to the task of a shard."""
+    original = optimizer._backend_update_step
+
+    def update(*args: Any) -> None:
+        with replaced(optimizer, _iterations=tf.convert_to_tensor(optimizer._iterations)):
+            original(*args)
+
+    is_built_in = type(optimizer).__module__.startswith("keras.")
+    return replaced(optimizer, _backend_update_step=update if is_built_in else original)
+
+
 def no_recording():
     """Returns a context in which gradient tapes record nothing."""
     return tape_record.stop_recording()
