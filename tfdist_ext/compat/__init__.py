@@ -160,7 +160,6 @@ from tfdist_ext.compat.keras_models import (
     strategy_of,
     take_identity,
     weighting_logged_outputs,
-    without_autocast,
 )
 from tfdist_ext.compat.keras_optimizers import (
     apply_loss_scaled,
@@ -175,6 +174,7 @@ from tfdist_ext.compat.keras_optimizers import (
     updating_by,
     variables_of,
     warn_of_missing_gradients,
+    without_autocast,
 )
 from tfdist_ext.compat.keras_state import (
     LookupTable,

@@ -11,7 +11,6 @@ from typing import Any
 import keras
 from keras.src.backend.common import global_state as keras_global_state
 from keras.src.backend.common import masking as keras_masking
-from keras.src.backend.common.variables import AutocastScope
 from keras.src.losses import loss as keras_loss_module
 from keras.src.losses.losses import LossFunctionWrapper
 from keras.src.optimizers.base_optimizer import BaseOptimizer
@@ -68,11 +67,6 @@ def function_of_loss(loss: keras.Loss) -> Callable[..., Any]:
 def stored(variable):
     """Returns the `tf.Variable`, distributed or not, or `ShardedVariable` in which a Keras variable keeps its value."""
     return variable._value
-
-
-def without_autocast() -> AutocastScope:
-    """Returns a context in which reading a variable does not cast all of it to the compute dtype."""
-    return AutocastScope(None)
 
 
 def store_in(variable, value) -> None:

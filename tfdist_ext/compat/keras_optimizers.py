@@ -103,6 +103,11 @@ def is_updating_by(optimizer: keras.Optimizer) -> bool:
     return "_backend_update_step" in vars(optimizer)
 
 
+def without_autocast(variable: keras.Variable) -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which reading a variable does not cast all of it to the compute dtype."""
+    return replaced(variable, _autocast=False)
+
+
 def decays(optimizer, variable) -> bool:
     """Whether an optimizer decays the weights in a Keras variable."""
     return optimizer.weight_decay is not None and optimizer._use_weight_decay(variable)

@@ -138,7 +138,7 @@ def _fetch(lookup: _Lookup) -> tf.Tensor:
 
 
 def _sharded_rows(variable: keras.Variable, table: WorkerShardedVariable, ids: tf.Tensor) -> tf.Tensor:
-    with compat.without_autocast():
+    with compat.without_autocast(variable):
         variable.value  # noqa: B018 - a step's scope notices reads that follow the update
     if trace_lib.current() is not None:  # Never executed; the analysis only needs the structure of a lookup.
         return tf.gather(tf.convert_to_tensor(table.shard), ids)
@@ -172,7 +172,7 @@ def look_up(original: Callable[[keras.Layer, Any], Any]) -> Callable[[keras.Laye
         is_strict = isinstance(self, ids_lib.StrictIds) or "CPU" in strategy.extended.worker_devices[0]
         if is_strict:
             inputs = ids_lib.checked(variable, ids_lib.as_ids(inputs))
-        with compat.without_autocast():
+        with compat.without_autocast(variable):
             return original(self, inputs)
 
     return call
