@@ -73,6 +73,7 @@ py_library(
     name = "sharding",
     srcs = glob(["tfdist_ext/sharding/**/*.py"]),
     deps = [
+        ":cluster",
         ":collectives",
         ":compat",
         ":step_analysis",

@@ -30,6 +30,8 @@ def run(worker_pool):
     with WorkerPool() as chiefs:
 
         def run(program, **options):
+            if options.get("where") == "one device":
+                return [program(**options)]
             if options.get("where") == "ps":
                 return chiefs.run(program, num_workers=1, timeout_seconds=300, **options)
             return worker_pool.run(program, timeout_seconds=300, **options)
@@ -74,11 +76,7 @@ def test_checkpoints_move_between_jobs(run, trained, tmp_path, job):
     source, expected, _ = trained
     for number, options in enumerate([JOBS[job], {"where": "one device"}, JOBS[job], JOBS["2 workers"]]):
         target = f"{tmp_path}/{number}" + ("/{rank}" if number == 2 else "")
-        for values in (
-            run(programs.carry, source=source, target=target, **options)
-            if number != 1
-            else [programs.carry(source, target, **options)]
-        ):
+        for values in run(programs.carry, source=source, target=target, **options):
             np.testing.assert_equal(values, expected)
         directory = CheckpointDirectory(target.format(rank=0))
         (record,) = directory.records()

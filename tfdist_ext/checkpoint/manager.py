@@ -23,7 +23,7 @@ from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.stores.opening import lock_of, open_directory
 from tfdist_ext.checkpoint.workers import joining, preemption, save_part
 from tfdist_ext.checkpoint.workers.background import BackgroundWriter
-from tfdist_ext.checkpoint.workers.participants import evaluator_name
+from tfdist_ext.cluster.evaluator import evaluator_name
 from tfdist_ext.contracts import savable
 
 

@@ -11,8 +11,8 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.keras_seams.hooks import hooks_of
 from tfdist_ext.layers import pooling
-from tfdist_ext.sharding import ids, sparse_gradients
-from tfdist_ext.sharding.initial_values import TableInitializer
+from tfdist_ext.sharding import disk_table, ids, sparse_gradients
+from tfdist_ext.sharding.initial_values import InitialValue, TableInitializer
 from tfdist_ext.sharding.variable import is_sharded
 
 
@@ -23,7 +23,8 @@ class ShardedEmbedding(keras.layers.Embedding, ids.StrictIds):
     Only the unique rows that a batch looks up, and their summed gradients, are transferred. SGD and Adagrad update
     only those rows. As in Keras, Adam and momentum update every row in every step, unless `lazy` is set.
 
-    Without a strategy it holds the whole table, with the same initial values and the same checkpoints.
+    Without a strategy it holds the whole table, with the same initial values and the same checkpoints. An evaluator
+    task keeps a table of 16 MiB or more on its local disk.
 
     Args:
         input_dim: Number of rows.
@@ -90,6 +91,8 @@ class ShardedEmbedding(keras.layers.Embedding, ids.StrictIds):
     def build(self, input_shape=None):
         """See `keras.layers.Layer`."""
         initializer = TableInitializer(self.embeddings_initializer, self.num_shards, self.shard_over_workers)
+        shape = (self.input_dim, self.output_dim)
+        disk_table.expect_table(InitialValue(initializer, shape, self.variable_dtype, self.name))
         with compat.replaced(self, embeddings_initializer=initializer):
             super().build(input_shape)
         if self.shard_over_workers:
@@ -101,16 +104,17 @@ class ShardedEmbedding(keras.layers.Embedding, ids.StrictIds):
 
     def call(self, inputs: Any, weights: Any = None) -> tf.Tensor | tf.RaggedTensor:
         """Looks up the IDs, and pools their rows if there is a `combiner`."""
-        return self._pooled(super().call, inputs, weights)
+        return self._pooled(disk_table.lookup_of(self) or super().call, inputs, weights)
 
     def quantized_call(self, inputs: Any, weights: Any = None) -> tf.Tensor | tf.RaggedTensor:
         """Like `call`, after `quantize`."""
         return self._pooled(super().quantized_call, inputs, weights)
 
     def _pooled(self, rows_of: pooling.Lookup, inputs: Any, weights: Any) -> tf.Tensor | tf.RaggedTensor:
-        if not tf.distribute.has_strategy() and not is_sharded(
-            self._embeddings
-        ):  # Strategies check by themselves.
+        # The strategies of this package check IDs themselves, except on an evaluator.
+        strategy = tf.distribute.get_strategy()
+        is_alone = not tf.distribute.has_strategy() or isinstance(strategy.extended, compat.OneDeviceExtended)
+        if is_alone and not is_sharded(self._embeddings):
             inputs = ids.checked(self._embeddings, ids.as_ids(inputs))
         if self.combiner is not None:
             return pooling.pool(rows_of, ids.as_ids(inputs), weights, self.combiner, self.mask_zero)

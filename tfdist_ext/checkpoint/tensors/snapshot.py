@@ -12,12 +12,14 @@ from typing import Any
 
 import numpy as np
 import tensorflow as tf
+from absl import logging
 
 from tfdist_ext import compat, errors
-from tfdist_ext.checkpoint.format.bundle_index import stored_slices
+from tfdist_ext.checkpoint.format.bundle_index import StoredSlice, stored_slices
 from tfdist_ext.checkpoint.tensors import object_graph, server_tensors, shards, shares
 from tfdist_ext.checkpoint.tensors.early_flush import EarlyFlush
 from tfdist_ext.checkpoint.tensors.entries import JOINABLE_DTYPES, SLICE_BYTES, Entry
+from tfdist_ext.sharding.disk_table import RowFile, on_disk
 
 
 class Snapshot:
@@ -180,7 +182,7 @@ class VariableList:
 
     def read(self, prefix: str, skipped: Sequence[str] = ()) -> None:
         """Gives all variables that a file has their values; see `restore`."""
-        targets, sharded, joined = [], [], []
+        targets, sharded, joined, files = [], [], [], []
         slices = stored_slices(prefix)
         others: dict[int, tuple[Any, dict[str, str]]] = {}
         matched = object_graph.matched(object_graph.without(saved_graph(prefix), skipped), self.graph)
@@ -188,6 +190,8 @@ class VariableList:
             trackable, _ = self._values[key]
             if key in self._shards:
                 sharded += [(shard, slices[saved_key]) for shard in self._shards[key]]
+            elif (table := on_disk(trackable)) is not None and (file := _local_copy(slices[saved_key])):
+                files.append((table, file))
             elif slices[saved_key][0].dtype not in JOINABLE_DTYPES and len(slices[saved_key]) > 1:
                 joined.append((trackable, {key: tf.concat([part.read() for part in slices[saved_key]], 0)}))
             elif (key, 0) in self._on_servers.keys:
@@ -203,8 +207,22 @@ class VariableList:
         server_tensors.read_into(prefix, targets)
         for trackable, saved_keys in others.values():
             compat.restore_from_values(trackable, {key: read[saved] for key, saved in saved_keys.items()})
+        for table, file in files:
+            table.file = file
         for trackable, values in joined:
             compat.restore_from_values(trackable, values)
+
+
+def _local_copy(slices: Sequence[StoredSlice]) -> RowFile | None:
+    try:
+        return RowFile(part.read() for part in slices)
+    except OSError as error:
+        logging.warning(
+            "A table cannot be kept in the temporary directory, so it is restored into memory: %s. Set TMPDIR to a "
+            "local disk with more space.",
+            error,
+        )
+        return None
 
 
 def read_arrays(prefix: str) -> dict[str, np.ndarray]:

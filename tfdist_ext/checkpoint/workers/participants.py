@@ -13,8 +13,9 @@ from typing import Any, Protocol
 import numpy as np
 import tensorflow as tf
 
-from tfdist_ext import cluster, compat, errors
+from tfdist_ext import compat
 from tfdist_ext.checkpoint.format import plain_data
+from tfdist_ext.cluster.evaluator import evaluator_name
 from tfdist_ext.contracts import savable
 
 # Managers are made in the same order by all workers of a group, which may have seen different groups before.
@@ -160,18 +161,6 @@ def of_strategy(strategy) -> Participants:
         return StockGroup(strategy)
     evaluator = evaluator_name(strategy)
     return Alone() if evaluator is None else Alone(evaluator)
-
-
-def evaluator_name(strategy: tf.distribute.Strategy) -> str | None:
-    """Returns the name of this task if it is an evaluator, and None otherwise."""
-    resolver = strategy.cluster_resolver
-    if resolver is not None:
-        return f"evaluator:{resolver.task_id}" if resolver.task_type == "evaluator" else None
-    try:
-        task = cluster.resolve().task
-    except errors.ClusterSpecError:
-        return None  # A single-process program does not depend on a valid cluster.
-    return str(task) if task.type == "evaluator" else None
 
 
 def _is_stock_multi_worker(strategy) -> bool:

@@ -1,0 +1,23 @@
+"""Determines whether this process is an evaluator task."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tfdist_ext import errors
+from tfdist_ext.cluster.resolver import resolve
+
+if TYPE_CHECKING:
+    import tensorflow as tf
+
+
+def evaluator_name(strategy: tf.distribute.Strategy) -> str | None:
+    """Returns the name of this task if it is an evaluator, and None otherwise."""
+    resolver = strategy.cluster_resolver
+    if resolver is not None:
+        return f"evaluator:{resolver.task_id}" if resolver.task_type == "evaluator" else None
+    try:
+        task = resolve().task
+    except errors.ClusterSpecError:
+        return None  # A single-process program does not depend on a valid cluster.
+    return str(task) if task.type == "evaluator" else None
