@@ -222,6 +222,7 @@ class TrainProgram(WorkerComputation):
             for part in own_apply.parts_of(call.optimizer):
                 if by_parts:
                     stack.enter_context(row_update.updating_shards_and_rows(part, gradients_of))
+                    stack.enter_context(compat.reading_iterations_once(part))
                 elif self._strategy.num_workers > 1 and not self.is_sequential:
                     stack.enter_context(fused_updates.fusing(part, use_xla=False))
                 stack.enter_context(compat.scaled_learning_rate(part, factor))
