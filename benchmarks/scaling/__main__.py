@@ -1,7 +1,7 @@
 """Measures the throughput of two workers against plain Keras, with one core and a fixed batch size per worker.
 
-All runs of a workload stay alive and take turns, so that drift of the machine affects them alike. PyTorch takes part if
-it is installed.
+All runs of a workload stay alive and take turns, so that drift of the machine affects them alike. PyTorch and TorchRec
+take part if they are installed.
 """
 
 from __future__ import annotations
@@ -53,11 +53,13 @@ def _steps(name: str, kind: str) -> int:
 
 def _groups(names: Sequence[str], kinds: Sequence[str]) -> Iterator[list[tuple[str, str]]]:
     """Yields the runs that take turns: those of one workload, or one kind of run at both table sizes."""
-    has_torch = importlib.util.find_spec("torch") is not None
-    kinds = [kind for kind in dict.fromkeys(["plain", *kinds]) if has_torch or kind not in ("torch", "ddp")]
+    needs = {"torch": "torch", "ddp": "torch", "torchrec": "torchrec"}
+    kinds = [
+        k for k in dict.fromkeys(["plain", *kinds]) if k not in needs or importlib.util.find_spec(needs[k])
+    ]
     ranking = [name for name in names if WORKLOADS[name].table_rows]
     for name in names:
-        omitted = ("sharded",) if WORKLOADS[name].has_torch else ("sharded", "torch", "ddp")
+        omitted = ("sharded", "torchrec") if WORKLOADS[name].has_torch else ("sharded", *needs)
         if name not in ranking:
             yield [(name, kind) for kind in kinds if kind not in omitted]
     # All ranking runs together would need about 40 GB.

@@ -16,6 +16,7 @@ TITLES = {
     "stock": "Stock TensorFlow",
     "torch": "PyTorch, 1 core",
     "ddp": "PyTorch DDP",
+    "torchrec": "TorchRec",
     "limit": "2 independent Keras runs",
 }
 HEADER = (
@@ -69,6 +70,7 @@ def plot(rows: Sequence[dict[str, Any]], path: str) -> None:
         "servers": "#79b4ec",
         "stock": "#e8923a",
         "ddp": "#8c62aa",
+        "torchrec": "#d4a5d9",
         "limit": "#c4c4c4",
     }
     panels: dict[bool, dict[str, list[dict[str, Any]]]] = {}
@@ -92,5 +94,5 @@ def plot(rows: Sequence[dict[str, Any]], path: str) -> None:
             "Thousand examples per second" if is_ranking else "Throughput of 2 workers / plain Keras"
         )
         axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(list(legend.values()), list(legend), loc="outside upper center", ncols=3, frameon=False)
+    figure.legend(list(legend.values()), list(legend), loc="outside upper center", ncols=4, frameon=False)
     figure.savefig(path, dpi=100)

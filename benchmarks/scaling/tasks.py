@@ -24,7 +24,7 @@ def command(cores: Sequence[int], name: str, kind: str, *arguments: str) -> list
     """Returns the command of a task that is pinned to the first, the second or both available cores."""
     available = sorted(os.sched_getaffinity(0))
     pinned = ",".join(str(available[core % len(available)]) for core in cores)
-    module = "benchmarks.scaling." + ("torch_task" if kind in ("torch", "ddp") else "keras_task")
+    module = "benchmarks.scaling." + ("torch_task" if kind in ("torch", "ddp", "torchrec") else "keras_task")
     return ["taskset", "-c", pinned, sys.executable, "-m", module, name, kind, *arguments]
 
 

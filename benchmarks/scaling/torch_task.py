@@ -31,6 +31,11 @@ def _job(name: str) -> tuple[nn.Module, torch.Tensor]:
     return nn.Sequential(*stack, nn.Flatten(), nn.Linear(256, 10)), features
 
 
+def _top() -> nn.Module:
+    width = NUM_TABLES * TABLE_WIDTH + NUM_DENSE
+    return nn.Sequential(nn.Linear(width, 512), nn.ReLU(), nn.Linear(512, 256), nn.ReLU(), nn.Linear(256, 1))
+
+
 class Ranking(nn.Module):
     """Embedding tables with sparse gradients, followed by an MLP."""
 
@@ -39,10 +44,7 @@ class Ranking(nn.Module):
         self.tables = nn.ModuleList(
             nn.Embedding(table_rows, TABLE_WIDTH, sparse=True) for _ in range(NUM_TABLES)
         )
-        width = NUM_TABLES * TABLE_WIDTH + NUM_DENSE
-        self.top = nn.Sequential(
-            nn.Linear(width, 512), nn.ReLU(), nn.Linear(512, 256), nn.ReLU(), nn.Linear(256, 1)
-        )
+        self.top = _top()
 
     def forward(self, ids: torch.Tensor, dense: torch.Tensor) -> torch.Tensor:
         """Returns the logits."""
@@ -53,24 +55,30 @@ def main(name: str, kind: str, folder: str) -> None:
     """Trains with PyTorch's default Adam, or Adagrad for ranking, until the benchmark ends this process."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # As TensorFlow does.
-    workload, rank = WORKLOADS[name], 0
+    workload, rank, size = WORKLOADS[name], 0, 1 if kind == "torch" else 2
+    if size > 1:
+        rank = json.loads(os.environ["TF_CONFIG"])["task"]["index"]
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        torch.distributed.init_process_group("gloo", f"file://{folder}/{kind}", rank=rank, world_size=size)
     if workload.table_rows:
-        model, columns = Ranking(workload.table_rows), list(map(torch.tensor, clicks(workload.table_rows)))
+        model = _top() if kind == "torchrec" else Ranking(workload.table_rows)
+        columns = list(map(torch.tensor, clicks(workload.table_rows)))
         optimizer, loss = torch.optim.Adagrad(model.parameters(), 0.05), nn.BCEWithLogitsLoss()
     else:
         model, features = _job(name)
         columns = [features, torch.randint(10, (len(features),))]
         optimizer, loss = torch.optim.Adam(model.parameters()), nn.CrossEntropyLoss()
     if kind == "ddp":
-        rank = json.loads(os.environ["TF_CONFIG"])["task"]["index"]
-        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-        torch.distributed.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=2)
         model = nn.parallel.DistributedDataParallel(model)
+    elif kind == "torchrec":
+        from benchmarks.scaling import torchrec_model
+
+        model = torchrec_model.sharded(workload.table_rows, model, 0.05)
     batches, pacer = (
         list(zip(*(column.split(workload.batch_size) for column in columns), strict=True)),
         Pacer(),
     )
-    for *x, y in itertools.cycle(batches[rank :: 2 if kind == "ddp" else 1]):
+    for *x, y in itertools.cycle(batches[rank::size]):
         optimizer.zero_grad()
         loss(model(*x), y).backward()
         optimizer.step()

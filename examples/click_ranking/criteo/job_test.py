@@ -43,19 +43,19 @@ def test_all_formats_and_their_shards_hold_the_same_examples(tmp_path):
 
 @pytest.mark.parametrize(
     ("strategy", "file_format", "num_steps"),
-    [("workers", "tsv", 32), pytest.param("servers", "parquet", 64, marks=pytest.mark.full)],
+    [("workers", "tsv", 128), pytest.param("servers", "parquet", 256, marks=pytest.mark.full)],
 )
 def test_the_job_resumes_and_serves_what_the_evaluator_measured(strategy, file_format, num_steps, tmp_path):
     flags = (
-        f"--strategy {strategy} --format {file_format} --examples 16384 --table-rows 1000 --batch-size 256"
+        f"--strategy {strategy} --format {file_format} --examples 16384 --table-rows 1000 --batch-size 64"
     )
-    flags += f" --save-every 16 --kill-at-step 20 --directory {tmp_path}"
+    flags += f" --save-every 64 --kill-at-step 70 --directory {tmp_path}"
     command = [sys.executable, "-m", "examples.click_ranking.criteo", *flags.split()]
     done = subprocess.run(
         command, cwd=pathlib.Path(__file__).parents[3], capture_output=True, text=True, timeout=900
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "resumed from step 16" in done.stdout
+    assert "resumed from step 64" in done.stdout
     step, auc = re.findall(r"step (\d+): log-loss .*, AUC (.*)", done.stdout)[-1]
     assert int(step) == num_steps and float(auc) > 0.7
     files.generate(tmp_path / "test.tsv", 8192, seed=1)
