@@ -192,3 +192,15 @@ def dense_update_warnings(cluster):
     with mock.patch.object(sparse_gradients, "logging") as logging:
         _fit(model)
     return logging.warning.call_count
+
+
+@large_tables()
+def rows_are_applied_once(cluster, policy, **options):
+    """With a linear loss and a learning rate of 1, each lookup lowers its row by 1 at any staleness."""
+    models.in_double_precision()
+    with models.strategy(cluster, policy, **options).scope():
+        model = Summing(*(ShardedEmbedding(300, width, "zeros") for width in (1, 2)))
+        model.compile(keras.optimizers.SGD(1.0), keras.losses.MeanAbsoluteError("sum"))
+    model.fit(IDS, -1000 * TARGETS, batch_size=2, verbose=0)
+    for table in model.get_weights():
+        np.testing.assert_array_equal(table[:, -1], -np.bincount(IDS.ravel(), minlength=300))

@@ -83,3 +83,12 @@ def test_an_interleaved_variable_acts_as_a_plain_one(tmp_path):
             np.testing.assert_array_equal(run(table), run(plain))
     path = tf.train.Checkpoint(table=table).write(str(tmp_path / "sharded"))
     np.testing.assert_array_equal(tf.train.load_variable(path, "table/.ATTRIBUTES/VARIABLE_VALUE"), plain)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "options",
+    [{"policy": "merged 1"}, {"policy": "asynchronous", "push_every_steps": 2, "fetch_every_steps": 2}],
+)
+def test_combined_pushes_keep_their_rows(chief, options):
+    chief(server_programs.rows_are_applied_once, **options)

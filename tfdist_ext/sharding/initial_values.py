@@ -69,9 +69,12 @@ class InitialValue:
 
     def shard(self, layout: RowLayout, index: int) -> tf.Tensor | None:
         """Returns a shard on the current device, or None if the whole value must be created and split. Eager only."""
+        shape = [layout.shard_sizes[index], *self.shape[1:]]
+        if self.is_large and _is_scalar_constant(self._initializer):
+            return tf.fill(shape, self._initializer((), self.dtype.name))
         if not self.is_large or self._rows is None:
             return None
-        shard = tf.raw_ops.Empty(shape=[layout.shard_sizes[index], *self.shape[1:]], dtype=self.dtype)
+        shard = tf.raw_ops.Empty(shape=shape, dtype=self.dtype)
         for _, start, offset, size in layout.blocks_of(index, rows_per_chunk(self.shape, self.dtype)):
             rows = self._rows(start, size)
             shard = tf.raw_ops.InplaceUpdate(x=shard, i=tf.range(offset, offset + size), v=rows)
@@ -84,12 +87,7 @@ class InitialValue:
             if distribution := _distribution(initializer, self.shape):
                 seed = compat.stateless_seed(initializer.seed)
                 return functools.partial(_random_rows, *distribution, seed, rest, dtype)
-            kinds = keras.initializers
-            if type(initializer) in (kinds.Zeros, kinds.Ones):
-                return lambda start, size: initializer((size, *rest), dtype.name)
-            if type(initializer) is kinds.Constant and not np.ndim(initializer.value):
-                return lambda start, size: initializer((size, *rest), dtype.name)
-            if type(initializer) is kinds.Constant:
+            if type(initializer) is keras.initializers.Constant:
                 whole = np.broadcast_to(initializer.value, self.shape)
                 return lambda start, size: tf.cast(whole[start : start + size], dtype)
             if "partition_offset" in inspect.signature(initializer).parameters:
@@ -108,6 +106,11 @@ class InitialValue:
             self.shape, dtype=self.dtype.name, partition_shape=shape, partition_offset=offset
         )
         return tf.ensure_shape(tf.convert_to_tensor(rows, self.dtype), shape)
+
+
+def _is_scalar_constant(initializer: Any) -> bool:
+    kinds, kind = keras.initializers, type(initializer)
+    return kind in (kinds.Zeros, kinds.Ones) or (kind is kinds.Constant and not np.ndim(initializer.value))
 
 
 def _distribution(initializer: Any, shape: tuple[int, ...]) -> tuple[str, float, float] | None:
