@@ -9,6 +9,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.keras_seams.hooks import hooks_of
 from tfdist_ext.layers import pooling
 from tfdist_ext.sharding import disk_table, ids, sparse_gradients
@@ -114,7 +115,7 @@ class ShardedEmbedding(keras.layers.Embedding, ids.StrictIds):
         # The strategies of this package check IDs themselves, except on an evaluator.
         strategy = tf.distribute.get_strategy()
         is_alone = not tf.distribute.has_strategy() or isinstance(strategy.extended, compat.OneDeviceExtended)
-        if is_alone and not is_sharded(self._embeddings):
+        if is_alone and replica_state.current_replica() is None and not is_sharded(self._embeddings):
             inputs = ids.checked(self._embeddings, ids.as_ids(inputs))
         if self.combiner is not None:
             return pooling.pool(rows_of, ids.as_ids(inputs), weights, self.combiner, self.mask_zero)
