@@ -27,14 +27,16 @@ NOT_ELEMENTWISE = tuple(
 
 
 @contextlib.contextmanager
-def updating_shards_and_rows(optimizer, gradients_of):
+def updating_shards_and_rows(optimizer, gradients_of, has_distinct_rows: bool = False):
     """Lets `optimizer.apply` handle sharded variables and touched rows.
 
     Args:
         optimizer: Keras optimizer; of a `LossScaleOptimizer` the inner one.
         gradients_of: Function of a Keras variable and of the gradient that reached the update step; returns one
             gradient for each shard, with local rows.
+        has_distinct_rows: Whether no sparse gradient repeats a row, which allows faster writes.
     """
+    update_rows = functools.partial(_update_rows, has_distinct_rows)
 
     def update(original, gradients, variables, learning_rate):
         in_parts, usual = [], []
@@ -55,7 +57,7 @@ def updating_shards_and_rows(optimizer, gradients_of):
                 continue
             for index, part in enumerate(gradients_of(variable, gradient)):
                 with tf.device(_part_of(variable, index, variable)[0].device):
-                    (_update_rows if by_rows else _update_shard)(
+                    (update_rows if by_rows else _update_shard)(
                         optimizer, variable, index, part, learning_rate
                     )
 
@@ -121,10 +123,10 @@ class _RowScope(keras.StatelessScope):
     Writes are scattered at once, so that repeated rows have the effect that they have in Keras.
     """
 
-    def __init__(self, variable: keras.Variable, shard_index: int, rows: tf.Tensor):
+    def __init__(self, variable: keras.Variable, shard_index: int, rows: tf.Tensor, is_distinct: bool):
         super().__init__(initialize_variables=False)
         self._part_of = functools.partial(_part_of, variable, shard_index)
-        self._rows = rows
+        self._rows, self._is_distinct = rows, is_distinct
         self._values: dict[int, tf.Tensor] = {}
         self.accessed: dict[int, tf.Variable] = {}
 
@@ -150,6 +152,11 @@ class _RowScope(keras.StatelessScope):
             part.assign(value)
 
     def add(self, variable: keras.Variable, value: tf.Tensor) -> None:
+        if self._is_distinct:  # A gather and an overwrite take a third of the time of `ResourceScatterAdd`.
+            total = self.get_current_value(variable) + value
+            self.change(variable, total)
+            self._values[id(variable)] = total
+            return
         part, has_rows = self._access(variable)
         if has_rows:
             tf.raw_ops.ResourceScatterAdd(resource=part.handle, indices=self._rows, updates=value)
@@ -171,13 +178,16 @@ def _part_of(variable: keras.Variable, shard_index: int, kept: keras.Variable) -
 
 
 def _update_rows(
+    is_distinct: bool,
     optimizer: keras.Optimizer,
     variable: keras.Variable,
     index: int,
     gradient: tf.IndexedSlices,
     rate: tf.Tensor,
 ) -> None:
-    scope = _RowScope(variable, index, gradient.indices)
+    rows = gradient.indices
+    is_distinct |= tf.is_symbolic_tensor(rows) and rows.op.type == "Unique" and rows.value_index == 0
+    scope = _RowScope(variable, index, rows, is_distinct)
     with scope:
         _stand_in(optimizer, scope).update_step(gradient.values, variable, rate)
     is_compiled = tf.__internal__.get_enclosing_xla_context() is not None

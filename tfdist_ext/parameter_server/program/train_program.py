@@ -221,7 +221,9 @@ class TrainProgram(WorkerComputation):
         with contextlib.ExitStack() as stack:
             for part in own_apply.parts_of(call.optimizer):
                 if by_parts:
-                    stack.enter_context(row_update.updating_shards_and_rows(part, gradients_of))
+                    stack.enter_context(
+                        row_update.updating_shards_and_rows(part, gradients_of, not call.is_overridden)
+                    )
                     stack.enter_context(compat.reading_iterations_once(part))
                 elif self._strategy.num_workers > 1 and not self.is_sequential:
                     stack.enter_context(fused_updates.fusing(part, use_xla=False))
