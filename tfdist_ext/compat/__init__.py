@@ -264,6 +264,7 @@ from tfdist_ext.compat.versions import KERAS_LOGS_OUTPUTS_BY_ROWS, check_version
 from tfdist_ext.compat.worker_contexts import close_worker_context, is_context_aborted
 from tfdist_ext.compat.xla import (
     hiding_jit_compile,
+    is_compiling,
     mark_for_xla,
     operations_without_xla_kernel,
     without_strategy,

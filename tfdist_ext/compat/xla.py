@@ -57,3 +57,8 @@ def operations_without_xla_kernel(graph: tf.Graph) -> list[str]:
     if has_growing_lists and any(tf.get_static_value(loop.inputs[1]) == -1 for loop in loops):
         found.add("a loop without `maximum_iterations`")
     return sorted(found | {"string inputs" for tensor in graph.inputs if tensor.dtype == tf.string})
+
+
+def is_compiling() -> bool:
+    """Returns whether XLA will compile the function that is being traced."""
+    return tf.__internal__.get_enclosing_xla_context() is not None

@@ -8,6 +8,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
+from tfdist_ext import compat
 from tfdist_ext.step_analysis import trace
 
 
@@ -37,7 +38,7 @@ def checked(table: keras.Variable, ids: Any) -> Any:
     """Returns `ids` after an assertion that raises `tf.errors.InvalidArgumentError`. XLA has no assertions."""
     if isinstance(ids, (tf.RaggedTensor, tf.SparseTensor)):
         return ids.with_values(checked(table, ids.values))
-    if tf.__internal__.get_enclosing_xla_context() is not None or trace.current() is not None:
+    if compat.is_compiling() or trace.current() is not None:
         return ids
     # Raw operations, because the analysis of custom steps counts the calls of `tf.reduce_max`.
     flat = tf.cast(tf.reshape(ids, [-1]), tf.int64)

@@ -190,8 +190,7 @@ def _update_rows(
     scope = _RowScope(variable, index, rows, is_distinct)
     with scope:
         _stand_in(optimizer, scope).update_step(gradient.values, variable, rate)
-    is_compiled = tf.__internal__.get_enclosing_xla_context() is not None
-    if isinstance(compat.stored(variable), compat.DistributedVariable) and not is_compiled:
+    if isinstance(compat.stored(variable), compat.DistributedVariable) and not compat.is_compiling():
         # After a sparse access TensorFlow copies a variable on every read, including that of Keras' next lookup.
         for part in scope.accessed.values():
             tf.raw_ops.DisableCopyOnRead(resource=part.handle)

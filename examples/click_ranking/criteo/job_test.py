@@ -46,9 +46,7 @@ def test_all_formats_and_their_shards_hold_the_same_examples(tmp_path):
     [("workers", "tsv", 128), pytest.param("servers", "parquet", 256, marks=pytest.mark.full)],
 )
 def test_the_job_resumes_and_serves_what_the_evaluator_measured(strategy, file_format, num_steps, tmp_path):
-    flags = (
-        f"--strategy {strategy} --format {file_format} --examples 16384 --table-rows 1000 --batch-size 64"
-    )
+    flags = f"--strategy {strategy} --format {file_format} --examples 16384 --table-rows 1000 --batch-size 64"
     flags += f" --save-every 64 --kill-at-step 70 --directory {tmp_path}"
     command = [sys.executable, "-m", "examples.click_ranking.criteo", *flags.split()]
     done = subprocess.run(
