@@ -110,7 +110,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--runs", nargs="+", choices=report.TITLES, default=list(report.TITLES))
-    parser.add_argument("--rounds", type=int, default=3, help="turns of each run; the median counts")
+    parser.add_argument("--rounds", type=int, default=2, help="turns of each run; the median counts")
     parser.add_argument("--plot", default="scaling.png", help="file for the plot")
     parser.add_argument("--json", help="file for all measurements")
     options = parser.parse_args(arguments)
