@@ -12,6 +12,7 @@ TF_CONFIG = "TF_CONFIG"
 CLUSTER_SECRET = "TFDIST_EXT_CLUSTER_SECRET"
 # Characters; fewer can be found by trying.
 MIN_SECRET_LENGTH = 16
+TRUSTED_NETWORK = "TFDIST_EXT_TRUSTED_NETWORK"
 RESTART_COUNT = "TFDIST_RESTART_COUNT"
 # Who sets them: Google Kubernetes Engine, the user (TensorFlow reads it too), the older Colab.
 TPU_NAMES = ("KUBE_GOOGLE_CLOUD_TPU_ENDPOINTS", "TPU_NAME", "COLAB_TPU_ADDR")
@@ -54,6 +55,18 @@ def cluster_secret(environ: Mapping[str, str] | None = None) -> str | None:
         The secret, or None if it is unset or empty.
     """
     return variable(CLUSTER_SECRET, environ) or None
+
+
+def trusts_network(environ: Mapping[str, str] | None = None) -> bool:
+    """Returns whether TFDIST_EXT_TRUSTED_NETWORK allows unauthenticated traffic between hosts.
+
+    Raises:
+        ValueError: The value is not 1, true, 0, false or empty.
+    """
+    text = (variable(TRUSTED_NETWORK, environ) or "").strip().lower()
+    if text not in ("1", "true", "0", "false", ""):
+        raise ValueError(f"{TRUSTED_NETWORK} must be 1 or 0; it is {text!r}.")
+    return text in ("1", "true")
 
 
 def restart_count(environ: Mapping[str, str] | None = None) -> int:

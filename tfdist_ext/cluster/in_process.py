@@ -7,13 +7,11 @@ itself is the chief. They share its memory and its interpreter: good for learnin
 from __future__ import annotations
 
 import dataclasses
-import os
 import threading
 from typing import TYPE_CHECKING, Any
 
-from tfdist_ext.cluster.addresses import warn_that_servers_listen_everywhere
 from tfdist_ext.cluster.ports import ReservedPorts
-from tfdist_ext.cluster.server import start_server
+from tfdist_ext.cluster.server import num_cpus, start_server
 from tfdist_ext.cluster.specification import ClusterSpecification
 
 if TYPE_CHECKING:
@@ -103,7 +101,7 @@ def _shape(num_workers: int, num_ps: int, worker_threads: int | None, ps_threads
     asked = {"worker_threads": worker_threads, "ps_threads": ps_threads}
     given = {name: value for name, value in asked.items() if value is not None}
     _check_at_least(num_servers, **given)
-    num_threads = max(given.values(), default=max(os.cpu_count() or 1, num_servers + 1))
+    num_threads = max(given.values(), default=max(num_cpus(), num_servers + 1))
     return _Shape(num_workers=num_workers, num_ps=num_ps, num_threads=num_threads)
 
 
@@ -130,7 +128,6 @@ def _start(shape: _Shape) -> _Running:
     cluster = tf.train.ClusterSpec(
         {job: [f"{_HOST}:{next(ports)}" for _ in range(count)] for job, count in counts.items()}
     )
-    warn_that_servers_listen_everywhere()
     # The port of the chief stays free until the strategy connects.
     reserved.release()
     servers = tuple(

@@ -6,13 +6,14 @@ What to say and when to give up is decided in `ReadinessProbe`, which knows no s
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 import enum
 import os
 import socket
 import stat
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from tfdist_ext.cluster.addresses import split_address
 from tfdist_ext.cluster.specification import ClusterSpecification, Task
@@ -189,22 +190,28 @@ def hang_up(address: str) -> None:
     host, port = split_address(address)
     try:
         places = {info[4][0] for info in socket.getaddrinfo(host, port)}
-        numbers = [int(name) for name in os.listdir("/dev/fd")]
     except OSError:
         return
-    for number in numbers:
-        if not stat.S_ISSOCK(_mode_of(number)):
+    for connection in open_sockets():
+        with contextlib.suppress(OSError):  # Not connected.
+            peer = connection.getpeername()
+            if peer[1] == port and peer[0].removeprefix("::ffff:") in places:
+                connection.shutdown(socket.SHUT_RDWR)
+
+
+def open_sockets() -> Iterator[socket.socket]:
+    """Yields a temporary duplicate of each IP socket of this process, including those of TensorFlow."""
+    for name in os.listdir("/dev/fd") if os.path.isdir("/dev/fd") else ():
+        if not stat.S_ISSOCK(_mode_of(int(name))):
             continue
         try:
             # A number may be closed and used again meanwhile; the copy stays what it is.
-            with socket.socket(fileno=os.dup(number)) as connection:
-                if connection.family not in (socket.AF_INET, socket.AF_INET6):
-                    continue
-                peer = connection.getpeername()
-                if peer[1] == port and peer[0].removeprefix("::ffff:") in places:
-                    connection.shutdown(socket.SHUT_RDWR)
+            opened = socket.socket(fileno=os.dup(int(name)))
         except OSError:
-            continue  # Closed meanwhile, or not connected.
+            continue
+        with opened:
+            if opened.family in (socket.AF_INET, socket.AF_INET6):
+                yield opened
 
 
 def _mode_of(number: int) -> int:

@@ -12,7 +12,7 @@ import ctypes
 import os
 from typing import Any
 
-from tfdist_ext.cluster import environment
+from tfdist_ext.cluster import environment, gpus, listeners
 
 _MIN_THREADS = 2
 # Options of glibc's `mallopt`, from its header malloc.h.
@@ -61,13 +61,44 @@ def start_server(cluster: Any, job: str, index: int, protocol: str, num_threads:
         inter_op_parallelism_threads=between, intra_op_parallelism_threads=within
     )
     config.experimental.disable_thread_spinning = True
-    return tf.distribute.Server(
-        cluster, job_name=job, task_index=index, protocol=protocol, config=config, start=True
-    )
+    _configure_gpus(config, job)
+    with listeners.starting(addresses_of(cluster), [cluster.task_address(job, index)]):
+        return tf.distribute.Server(
+            cluster, job_name=job, task_index=index, protocol=protocol, config=config, start=True
+        )
+
+
+def addresses_of(cluster: Any) -> list[str]:
+    """Returns all addresses of a `tf.train.ClusterSpec`."""
+    return [cluster.task_address(job, index) for job in cluster.jobs for index in cluster.task_indices(job)]
+
+
+def _configure_gpus(config: Any, job: str) -> None:
+    """Fills in a server's `ConfigProto`, from which it creates its devices regardless of `tf.config`."""
+    import tensorflow as tf
+
+    if job != "ps":
+        gpus.take_own_gpus()
+    physical = tf.config.list_physical_devices("GPU")
+    visible = [] if job == "ps" else tf.config.get_visible_devices("GPU")
+    config.device_count["GPU"] = len(visible)
+    config.gpu_options.visible_device_list = ",".join(str(physical.index(gpu)) for gpu in visible)
+    config.gpu_options.allow_growth = not environment.forbids_memory_growth()
+
+
+def num_cpus() -> int:
+    """Counts the CPUs that this process may use, which in a container are fewer than the machine has.
+
+    Returns:
+        The count.
+    """
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
 
 
 def _num_threads(configured: int, variable: str) -> int:
     """Takes what was asked for, else one a core; with one thread a server that waits can do nothing else."""
     text = environment.variable(variable) or ""
     asked = configured or (int(text) if text.isdecimal() else 0)
-    return max(_MIN_THREADS, asked or os.cpu_count() or 1)
+    return max(_MIN_THREADS, asked or num_cpus())

@@ -26,6 +26,11 @@ _SUBCOMMANDS = (
     ("report", "tfdist_ext.launch.report", "report a run's time breakdown, stragglers and cost"),
     ("top", "tfdist_ext.launch.top", "monitor the throughput and status of a running job"),
     ("doctor", "tfdist_ext.launch.doctor", "validate TF_CONFIG and suggest fixes"),
+    (
+        "selftest",
+        "tfdist_ext.launch.selftest",
+        "check a cluster's devices, bandwidth, results and checkpoints",
+    ),
     ("inspect", "tfdist_ext.launch.inspect", "list the checkpoints in a directory; --verify reads them"),
 )
 

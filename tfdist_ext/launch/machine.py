@@ -10,6 +10,8 @@ import platform
 import sys
 from typing import Any
 
+from tfdist_ext.cluster.server import num_cpus
+
 _PACKAGES = ("tensorflow", "keras", "numpy", "pyzmq")
 
 
@@ -27,17 +29,6 @@ def describe_machine() -> dict[str, Any]:
         "python": platform.python_version(),
         **{package: _version(package) for package in _PACKAGES},
     }
-
-
-def num_cpus() -> int:
-    """Counts the CPUs that this process may use, which in a container are fewer than the machine has.
-
-    Returns:
-        The count.
-    """
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
 
 
 def pin_to_core(index: int) -> None:

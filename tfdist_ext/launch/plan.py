@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from tfdist_ext.cluster import ClusterSpecification, Task, to_tf_config
+from tfdist_ext.cluster import ClusterSpecification, Task, gpus, to_tf_config
 from tfdist_ext.cluster import environment as environment_lib
 
 HOST = "127.0.0.1"
@@ -100,6 +100,7 @@ def plan_environments(
         jobs.setdefault(task.type, []).append(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
     tasks = shape.tasks()
     threads = _thread_variables(max(1, num_threads // len(tasks)), {} if force else inherited)
+    trainers = [t for t in tasks if t.type == "worker" or (t.type == "chief" and not shape.num_ps)]
     environments = {}
     for task in tasks:
         cluster = ClusterSpecification.from_jobs(jobs, task=task)
@@ -109,6 +110,8 @@ def plan_environments(
             environment_lib.RESTART_COUNT: str(restart_count),
             "PYTHONUNBUFFERED": "1",
         }
+        if hosts is None and task in trainers:
+            own.update(gpus.share_variable(trainers.index(task), len(trainers), inherited))
         if secret is not None:
             # By environment, which only the same user can read; a command line can be read by everybody.
             own[environment_lib.CLUSTER_SECRET] = secret

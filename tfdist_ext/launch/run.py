@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from tfdist_ext.cluster import Task
 from tfdist_ext.cluster import environment as environment_lib
 from tfdist_ext.cluster.ports import ReservedPorts
+from tfdist_ext.cluster.server import num_cpus
 from tfdist_ext.diagnostics.recording.files import files_of
 from tfdist_ext.launch import report
-from tfdist_ext.launch.machine import num_cpus
 from tfdist_ext.launch.plan import HOST, JobShape, plan_environments, tasks_with_address
 from tfdist_ext.launch.supervision.decisions import Rules
 from tfdist_ext.launch.supervision.output import say

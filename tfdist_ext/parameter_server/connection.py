@@ -11,7 +11,7 @@ from typing import Any
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.cluster import ClusterSpecification, environment
+from tfdist_ext.cluster import ClusterSpecification, environment, listeners, server
 
 
 @dataclasses.dataclass(frozen=True)
@@ -64,6 +64,10 @@ def connect(specification: ClusterSpecification, cluster_spec, chief: str, proto
     if _connection is None:
         # The ps see each other as well, because an apply waits for what all of them have received.
         visible = {"worker": ["/job:ps", f"/job:{chief}"], "ps": ["/job:ps", "/job:worker", f"/job:{chief}"]}
-        compat.connect_to_cluster(cluster_spec, protocol, visible)
+        if not environment.forbids_memory_growth():
+            # Otherwise the chief takes the memory of GPUs that the workers of its host need.
+            environment.set_variable(environment.GPU_GROWTH, "true")
+        with listeners.starting(server.addresses_of(cluster_spec), [cluster_spec.task_address(chief, 0)]):
+            compat.connect_to_cluster(cluster_spec, protocol, visible)
         _connection = Connection(specification, compat.whole_server_def())
     return _connection

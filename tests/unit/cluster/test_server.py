@@ -52,7 +52,9 @@ def test_as_many_threads_as_asked_for_and_at_least_two(monkeypatch):
     assert server._num_threads(5, "TF_NUM_INTEROP_THREADS") == 5
     assert server._num_threads(1, "TF_NUM_INTEROP_THREADS") == 2
     monkeypatch.setenv("TF_NUM_INTEROP_THREADS", "many")
-    assert server._num_threads(0, "TF_NUM_INTEROP_THREADS") == max(2, os.cpu_count())
+    monkeypatch.setattr(os, "cpu_count", lambda: 128)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {4, 5, 6, 7})
+    assert server._num_threads(0, "TF_NUM_INTEROP_THREADS") == 4
 
 
 @pytest.mark.parametrize(("text", "number"), [("", None), ("0", 0), (" 4096 ", 4096)])

@@ -1,0 +1,77 @@
+"""Another host of the lab cannot connect to any port of a local cluster."""
+
+import re
+import socket
+import subprocess
+import sys
+import time
+
+import pytest
+
+from tests.processes.lab.test_hosts import on
+from tfdist_ext.testing import lab
+
+pytestmark = [pytest.mark.full, pytest.mark.skipif(lab.why_not() is not None, reason=f"{lab.why_not()}")]
+
+PROGRAM = """
+import pathlib, time, keras, numpy as np, tfdist_ext
+with tfdist_ext.{strategy}.scope():
+    model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+    model.compile("sgd", "mse")
+model.fit(np.ones((8, 1)), np.ones((8, 1)), verbose=0)
+pathlib.Path("{marker}").touch()
+time.sleep(300)
+"""
+
+
+def accepts(address, port):
+    try:
+        socket.create_connection((address, port), timeout=10).close()
+    except ConnectionRefusedError:
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("flags", "strategy", "num_ports"),
+    [
+        ("", "ParameterServerStrategy(tfdist_ext.cluster.in_process(2, 1))", 4),
+        ("--chief --workers 1 --ps 1", "ParameterServerStrategy()", 3),
+        ("--workers 2", "MultiWorkerMirroredStrategy(all_reduce='tensorflow')", 4),
+    ],
+)
+def test_ports_refuse_another_host(flags, strategy, num_ports, tmp_path):
+    marker, log = tmp_path / "trained", tmp_path / "log"
+    launcher = (
+        [sys.executable, "-m", "tfdist_ext.launch.command", "run", *flags.split(), "--"] if flags else []
+    )
+    unprivileged = ["setpriv", "--bounding-set=-net_raw,-net_admin"]
+    command = [
+        *unprivileged,
+        *launcher,
+        sys.executable,
+        "-c",
+        PROGRAM.format(strategy=strategy, marker=marker),
+    ]
+    with lab.Lab(2) as opened, log.open("w") as output:
+        host, other = opened.hosts
+        job = subprocess.Popen(host.command(command), stdout=output, stderr=output)
+        try:
+            deadline = time.monotonic() + 300
+            while not marker.exists():
+                assert job.poll() is None and time.monotonic() < deadline, log.read_text()
+                time.sleep(0.2)
+            listing = subprocess.check_output(host.command(["ss", "-Hltn"]), text=True)
+            ports = set(map(int, re.findall(r":(\d+) ", listing)))
+            assert len(ports) == num_ports, listing
+            control = on(
+                host, lambda: socket.create_server(("", 0), family=socket.AF_INET6, dualstack_ipv6=True)
+            )
+            with control:
+                for address in (host.address, host.address6):
+                    assert on(other, accepts, address, control.getsockname()[1])
+                    assert [port for port in ports if on(other, accepts, address, port)] == []
+        finally:
+            job.terminate()
+            job.wait(60)
+    assert "every interface" not in log.read_text()
