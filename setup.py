@@ -18,8 +18,9 @@ TPU = ["tensorflow-tpu>=2.20,<2.22", "libtpu>=0.0.14,<0.0.22"]
 PLACEMENT = ["scipy>=1.11"]
 # `tfdist-ext top`, and scalars for TensorBoard.
 REPORT = ["rich>=13.0", "tensorboard>=2.18"]
-# Checkpoints at URLs; other stores than S3 need what fsspec names for them.
-CLOUD = ["fsspec>=2024.10", "s3fs>=2024.10"]
+# Checkpoints at s3:// and gs:// URLs; fsspec's error names the package for any other store.
+S3 = ["fsspec>=2024.10", "s3fs>=2024.10"]
+CLOUD = [*S3, "gcsfs>=2024.10"]
 PARQUET = ["pyarrow>=14.0"]
 RAY = ["ray[train]>=2.40"]
 # TensorFlow Datasets imports importlib_resources for MovieLens without asking for it.
@@ -37,7 +38,8 @@ TEST_TOOLS = [
     *DOCS,
     *NOTEBOOKS,
     *REPORT,
-    *CLOUD,
+    # `.ci/full gcs` installs gcsfs and Google's client libraries for its own tests.
+    *S3,
     *RAY,
     *PARQUET,
     # What the tests hold against what this package writes: Kubernetes' schemas, a server of S3, Perfetto.

@@ -329,7 +329,9 @@ class TrainingCheckpointManager:
         """Returns what this worker brings, the completeness report, and what is wrong with either."""
         try:
             if self._participants.index == 0:
-                owner_lock.hold(self.directory.path, self._participants.task_names[0], self, lock_of)
+                # A store that has never worked is probably misconfigured; a later failure is an outage.
+                task, has_saved = self._participants.task_names[0], self.statistics["num_saves"] > 0
+                owner_lock.hold(self.directory.path, task, self, lock_of, may_defer=has_saved)
             pieces = self.state.require_complete()
             part, problem = save_part.own_part(self.state, self._participants.index), None
         except Exception as error:

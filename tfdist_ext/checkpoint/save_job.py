@@ -20,7 +20,9 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import errors, events
+from tfdist_ext.checkpoint.format import owner_lock
 from tfdist_ext.checkpoint.format.bundle_index import stored_slices
+from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
 from tfdist_ext.checkpoint.format.draft import Draft
 from tfdist_ext.checkpoint.format.manifest import FileRecord, Manifest, Piece, TensorRecord
 from tfdist_ext.checkpoint.policies.keep_policies import KeepPolicy
@@ -177,17 +179,11 @@ class SaveJob:
                     )
             if self.part.spans_workers:
                 files = _merge_shards(draft, files, len(reports))
+            if isinstance(self.directory, CheckpointDirectory):  # A store confirms the lock when it uploads.
+                owner_lock.confirm(self.directory.path)
             record = draft.commit(dataclasses.replace(self.manifest, files=tuple(files)))
-        self._throw_away()
+        self.directory.retain(self.keep.keeps)
         return record.path
-
-    def _throw_away(self) -> None:
-        records = [record for record in self.directory.records() if record.manifest is not None]
-        kept = self.keep.keeps(records)
-        for record in records:
-            if record.step not in kept:
-                with contextlib.suppress(errors.CheckpointError):  # A later save tries again.
-                    self.directory.delete(record)
 
 
 def _merge_shards(draft: Draft, files: Sequence[FileRecord], num_workers: int) -> list[FileRecord]:

@@ -11,6 +11,7 @@ import threading
 import pytest
 import tensorflow as tf
 
+from tests.fake_time import FakeTime
 from tests.unit.checkpoint import jobs
 from tfdist_ext.checkpoint import TrainingCheckpointManager, TrainingState
 from tfdist_ext.checkpoint.format import owner_lock
@@ -165,3 +166,22 @@ def test_h6_an_owner_whose_lock_was_taken_saves_nothing_more(tmp_path):
     lock.release()
     # It is the other's now.
     assert os.listdir(tmp_path) == [".owner"]
+
+
+def test_a_truncated_lock_expires_and_one_that_cannot_be_removed_is_an_error(tmp_path):
+    clock, lock = FakeTime(), OwnerLock(str(tmp_path), "chief:0")
+    (tmp_path / ".owner").touch()
+    lock.acquire(clock=clock.monotonic, sleep=clock.sleep)
+    lock.release()
+    (tmp_path / ".owner").mkdir()
+    with pytest.raises(CheckpointError, match="Cannot take over the stale lock"):
+        OwnerLock(str(tmp_path), "chief:0").acquire(clock=clock.monotonic, sleep=clock.sleep)
+
+
+def test_the_lock_is_read_again_before_a_commit(tmp_path):
+    manager = counting(tmp_path)
+    manager.save(1, wait=True)
+    (tmp_path / ".owner").write_text(json.dumps(dataclasses.asdict(owner_lock.this_process("chief:0"))))
+    with pytest.raises(CheckpointError, match="taken over by another job"):
+        manager.save(2, wait=True)
+    assert manager.steps() == [1]

@@ -209,3 +209,27 @@ def test_a_file_system_behind_a_url_gets_its_folders_and_a_missing_bucket_is_not
     with pytest.raises(FileNotFoundError):
         store.put("one", b"1")
     assert not (tmp_path / "no-such-bucket").exists()
+
+
+def test_an_unreadable_file_system_is_not_empty(tmp_path, monkeypatch):
+    def fail(*arguments, **keywords):
+        raise ConnectionError("no route to the store")
+
+    monkeypatch.setattr("fsspec.implementations.local.LocalFileSystem.ls", fail)
+    with pytest.raises(ConnectionError):
+        FsspecStore(f"file://{tmp_path}").sizes()
+
+
+def test_a_deleted_lock_is_recreated_unless_it_had_expired(monkeypatch):
+    objects, clock = {}, FakeTime()
+    monkeypatch.setattr("tfdist_ext.checkpoint.stores.store_lock.time", clock)
+    lock = StoreLock(URL, "worker:0", store=MemoryStore(objects), beat_seconds=1000)
+    lock.acquire()
+    objects.clear()
+    lock.confirm()
+    del objects[".owner"]
+    clock.sleep(4001)
+    with pytest.raises(CheckpointError, match="taken over by another job"):
+        lock.confirm()
+    lock.release()
+    assert objects == {}

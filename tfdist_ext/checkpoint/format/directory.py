@@ -7,9 +7,10 @@ changed in between.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 
 from absl import logging
 
@@ -172,6 +173,19 @@ class CheckpointDirectory:
             delete_folder(self._file_system, self.path, os.path.basename(record.path))
         except OSError as error:
             raise explain(error, self.path) from error
+
+    def retain(self, keeps: Callable[[Sequence[CheckpointRecord]], Collection[int]]) -> None:
+        """Deletes expired checkpoints. One that cannot be deleted is left for a later call.
+
+        Args:
+            keeps: Returns the steps to keep, given the readable checkpoints.
+        """
+        records = [record for record in self.records() if record.manifest is not None]
+        kept = keeps(records)
+        for record in records:
+            if record.step not in kept:
+                with contextlib.suppress(CheckpointError):
+                    self.delete(record)
 
     def set_aside(self, record: CheckpointRecord) -> None:
         """Gives a checkpoint a name that no reader takes for one.

@@ -33,11 +33,17 @@ FILE_NAME = ".owner"
 _NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK)
 BEAT_SECONDS = 5.0
 # So many touches of an owner on another machine are waited for.
-_PATIENCE_BEATS = 4
+PATIENCE_BEATS = 4
 # For one on this machine to end that is about to.
 PATIENCE_HERE_SECONDS = 5.0
 # A claim to a dead owner's lock is a matter of microseconds.
 _CLAIM_SECONDS = 10.0
+# Long enough for the claim of a process that died during a takeover to expire.
+_TAKEOVER_SECONDS = 2 * _CLAIM_SECONDS
+
+
+class LockUnavailableError(CheckpointError):
+    """The object store that holds a lock rejected a request or did not respond."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -111,6 +117,7 @@ class OwnerLock:
         self._beat_seconds = beat_seconds
         self._released = threading.Event()
         self._taken_by: str | None = None
+        self.is_acquired = False
 
     def acquire(
         self, *, patience_seconds: float | None = None, here_seconds: float = PATIENCE_HERE_SECONDS,
@@ -128,25 +135,33 @@ class OwnerLock:
             CheckpointError: Somebody else has it, who is named; or the directory cannot be written.
         """
         elsewhere_seconds = (
-            _PATIENCE_BEATS * self._beat_seconds if patience_seconds is None else patience_seconds
+            PATIENCE_BEATS * self._beat_seconds if patience_seconds is None else patience_seconds
         )
-        started, seen = clock(), None
+        started, seen, warned = clock(), None, None
         while not self._created():
             owner, touched = self._read()
             if owner is None:
+                if clock() - started > elsewhere_seconds + _TAKEOVER_SECONDS:
+                    raise self._not_removable("it can be neither created nor read")
+                sleep(min(0.05, self._beat_seconds / 4))
                 continue
             if seen is None or seen[0] != owner.token:
                 seen, started = (owner.token, touched), clock()
             dead, waited = is_dead(owner, self._me), clock() - started
             patience = here_seconds if dead is False else elsewhere_seconds
             if dead or (dead is None and touched == seen[1] and waited >= patience):
-                logging.warning(
-                    "%s was left by %s, which is gone. Taking over the lock; no action is needed.",
-                    self._path,
-                    owner,
-                )
-                if not self._remove(owner.token):
+                if warned != owner.token:
+                    warned = owner.token
+                    logging.warning(
+                        "%s was left by %s, which is gone. Taking over the lock; no action is needed.",
+                        self._path,
+                        owner,
+                    )
+                elif waited > patience + _TAKEOVER_SECONDS:
+                    raise self._not_removable("it still exists after being deleted")
+                else:
                     sleep(min(0.05, self._beat_seconds / 4))
+                self._remove(owner.token)
             elif waited >= patience or (dead is None and touched != seen[1]):
                 raise CheckpointError(
                     f"{self._directory} is being written by another job: {owner}. Wait for it to finish, or choose "
@@ -155,6 +170,7 @@ class OwnerLock:
                 )
             else:
                 sleep(min(0.2, self._beat_seconds / 4))
+        self.is_acquired = True
         threading.Thread(target=self._beat, name=f"owner of {self._directory}", daemon=True).start()
 
     @property
@@ -171,11 +187,27 @@ class OwnerLock:
                 path=self._directory,
             )
 
+    def confirm(self) -> None:
+        """Reads the lock again, and raises `CheckpointError` if another job has taken it."""
+        self._note_owner(self._read()[0])
+        self.require()
+
     def release(self) -> None:
         """Gives the lock back; does nothing in a forked child, or when it was taken."""
         if not self._released.is_set() and self.is_of_this_process:
             self._released.set()
             self._remove(self._me.token)
+
+    def _note_owner(self, owner: Owner | None) -> None:
+        if owner is not None and owner.token not in (self._me.token, "?"):
+            self._taken_by = str(owner)
+
+    def _not_removable(self, cause: str) -> CheckpointError:
+        return CheckpointError(
+            f"Cannot take over the stale lock {self._path}: {cause}. Remove it, or give this job permission to "
+            "delete there (s3:DeleteObject on S3, storage.objects.delete on Google Cloud Storage).",
+            path=self._directory,
+        )
 
     def _created(self) -> bool:
         # Whole from the start: written under another name, and linked, which fails where the name is taken.
@@ -198,6 +230,7 @@ class OwnerLock:
 
     def _read(self) -> tuple[Owner | None, int]:
         """Returns the owner and when it last touched the lock; None if it is gone."""
+        touched = 0
         try:
             touched = os.stat(self._path).st_mtime_ns
             with open(self._path) as file:
@@ -208,8 +241,8 @@ class OwnerLock:
             unknown = Owner(token="?", host="?", machine="?", pid=0, started="", task="somebody unknown")
             return unknown, touched
 
-    def _remove(self, token: str) -> bool:
-        """Removes the lock if it is still of that token; returns False where another is about to.
+    def _remove(self, token: str) -> None:
+        """Removes the lock if it still has that token, unless another process is about to.
 
         Only who has made the claim to a token may remove its lock: of many that found the same dead owner one does, and
         none removes the lock of a successor.
@@ -221,27 +254,26 @@ class OwnerLock:
             with contextlib.suppress(OSError):
                 if time.time() - os.stat(claim).st_mtime > _CLAIM_SECONDS:
                     os.unlink(claim)  # Left by one that died in between.
-            return False
+            return
         except OSError:
-            return True
+            return
         with contextlib.suppress(OSError):
-            if _token_of(self._path) == token:
+            owner, _ = self._read()
+            if owner is not None and owner.token == token:
                 os.unlink(self._path)
         with contextlib.suppress(OSError):
             os.unlink(claim)
-        return True
 
     def _beat(self) -> None:
-        while not self._released.wait(self._beat_seconds):
-            owner, _ = self._read()
-            if owner is not None and owner.token not in (self._me.token, "?"):
-                self._taken_by = str(owner)
-                return
-            self._touch()
+        while self._taken_by is None and not self._released.wait(self._beat_seconds):
+            try:
+                self._renew()
+            except Exception as error:  # noqa: BLE001 - the heartbeat must outlast any outage
+                logging.info("%s could not be renewed: %s", self._path, error)
 
-    def _touch(self) -> None:
-        with contextlib.suppress(OSError):
-            os.utime(self._path)
+    def _renew(self) -> None:
+        self.confirm()
+        os.utime(self._path)
 
 
 # The lock of each directory that this process has, and for whom.
@@ -249,7 +281,12 @@ _held: dict[str, tuple[OwnerLock, set[int]]] = {}
 
 
 def hold(
-    directory: str, task: str, holder: object, make_lock: Callable[[str, str], OwnerLock] = OwnerLock
+    directory: str,
+    task: str,
+    holder: object,
+    make_lock: Callable[[str, str], OwnerLock] = OwnerLock,
+    *,
+    may_defer: bool = False,
 ) -> None:
     """Takes the lock of a directory for this process, unless it has it already.
 
@@ -258,6 +295,7 @@ def hold(
         task: Name of this task in its job.
         holder: The lock is given back with the last object for which it is held.
         make_lock: Makes a lock of a directory and a task.
+        may_defer: Whether to leave the acquisition to `confirm` if the object store is unavailable.
 
     Raises:
         CheckpointError: Another job has it, or has taken it.
@@ -265,12 +303,30 @@ def hold(
     lock, holders = _held.get(directory, (None, set()))
     if lock is None or not lock.is_of_this_process:
         lock, holders = make_lock(directory, task), set()
-        lock.acquire()
+    if not lock.is_acquired:
+        try:
+            lock.acquire()
+        except LockUnavailableError:
+            if not may_defer:
+                raise
         _held[directory] = lock, holders
     lock.require()
     if id(holder) not in holders:
         holders.add(id(holder))
         weakref.finalize(holder, give_back, directory, id(holder))
+
+
+def confirm(directory: str) -> None:
+    """Verifies the lock that this process holds on a directory, if any, before a commit or a deletion.
+
+    Raises:
+        CheckpointError: Another job has taken the lock, or its object store is unavailable.
+    """
+    lock, _ = _held.get(directory, (None, None))
+    if lock is not None and lock.is_of_this_process:
+        if not lock.is_acquired:
+            lock.acquire()
+        lock.confirm()
 
 
 def give_back(directory: str, holder_id: int) -> None:
@@ -297,13 +353,6 @@ def _put_in_place(draft: str, path: str) -> None:
             raise
         with open(path, "x") as file:
             file.write(_read(draft))
-
-
-def _token_of(path: str) -> str | None:
-    try:
-        return json.loads(_read(path))["token"]
-    except (ValueError, KeyError, TypeError):
-        return None
 
 
 def _started(pid: int) -> str:

@@ -6,7 +6,7 @@ speaks with S3, Google Cloud Storage, Azure, HDFS and others.
 
 from __future__ import annotations
 
-import contextlib
+import errno
 from collections.abc import Callable
 from typing import Protocol
 
@@ -56,8 +56,10 @@ class FsspecStore:
             # What another process stored a moment ago counts: no listing may be remembered.
             self._system, root = fsspec.core.url_to_fs(url, use_listings_cache=False)
         except (ImportError, ValueError) as error:
-            # fsspec says itself what a kind of store needs.
+            # fsspec's error names the package for other stores.
             fix = " Install it: `pip install fsspec`." if isinstance(error, ModuleNotFoundError) else ""
+            if isinstance(error, ImportError) and url.startswith(("s3://", "gs://", "gcs://")):
+                fix = " Install tfdist_ext with the `cloud` extra."
             raise CheckpointError(f"Cannot reach {url}: {error}.{fix}", path=url) from error
         self._root = root.rstrip("/")
 
@@ -68,10 +70,15 @@ class FsspecStore:
     def put(self, name: str, data: bytes, *, is_new: bool = False) -> None:
         """See `ObjectStore`."""
         if is_new:
-            # Not every library can ask for that.
-            with contextlib.suppress(TypeError, NotImplementedError):
+            try:
                 self._write(name, lambda target: self._system.pipe_file(target, data, mode="create"))
                 return
+            except (TypeError, NotImplementedError):
+                pass  # The client has no conditional writes.
+            except OSError as error:
+                # s3fs reports HTTP 501, from a server without conditional writes, as ENOSYS.
+                if error.errno not in (errno.ENOSYS, errno.ENOTSUP):
+                    raise
         self._write(name, lambda target: self._system.pipe_file(target, data))
 
     def get_file(self, name: str, path: str) -> None:
@@ -90,6 +97,9 @@ class FsspecStore:
         self._system.invalidate_cache()
         try:
             found = self._system.find(self._root, detail=True)
+            if not found:
+                # fsspec's generic `find` reports an unreadable directory as empty; `ls` raises.
+                self._system.ls(self._root)
         except FileNotFoundError:
             return {}
         return {self._name(path): int(details["size"] or 0) for path, details in found.items()}

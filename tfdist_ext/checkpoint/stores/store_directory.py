@@ -5,23 +5,23 @@
 
 A checkpoint is written to a folder of this machine first, the spill, as one to a disk is. From there it is stored, and
 then the folder forgets it. What could not be stored waits there, and is tried again with the next save: a network
-that is down for a while costs training nothing.
+outage does not end training. Nothing is committed or deleted in the store without first confirming the lock.
 """
 
 from __future__ import annotations
 
 import concurrent.futures
 import contextlib
-import functools
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 from absl import logging
 
 from tfdist_ext import events
+from tfdist_ext.checkpoint.format import owner_lock
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory, age_order
 from tfdist_ext.checkpoint.format.draft import Draft
 from tfdist_ext.checkpoint.format.file_system import FileSystem, LocalFileSystem
@@ -66,6 +66,7 @@ class StoreDirectory:
         self._waiting = CheckpointDirectory(spill, file_system=self._file_system)
         self._fetched = fetched_folder(spill)
         self._manifests: dict[str, CheckpointRecord] = {}
+        self._needs_sweep = False
 
     # --- writing ---------------------------------------------------------------------------------------------------
     def begin(self, step: int, attempt: str | None = None) -> StoreDraft:
@@ -97,7 +98,8 @@ class StoreDirectory:
             try:
                 self._put(record)
             except Exception as error:  # noqa: BLE001 - every library has errors of its own
-                text = f"{type(error).__name__}: {error}"
+                self._needs_sweep = True
+                text = f"{type(error).__name__}: {error}".removesuffix(".")
                 logging.warning(
                     "Step %d is saved in %s, and could not be stored in %s yet: %s. The next save tries again.",
                     record.step, self._waiting.path, self.path, text,
@@ -117,11 +119,13 @@ class StoreDirectory:
 
         with concurrent.futures.ThreadPoolExecutor(_FILES_AT_ONCE) as pool:
             list(pool.map(put, files))
-        # The commit: only now somebody sees it.
+        owner_lock.confirm(self.path)
+        # The manifest commits the checkpoint.
         put(FILE_NAME)
-        for other in self._stored():
-            if other.step == record.step and os.path.basename(other.path) != name:
-                self._remove(os.path.basename(other.path))
+        with self._optional_cleanup():
+            for other in self._stored():
+                if other.step == record.step and os.path.basename(other.path) != name:
+                    self._remove(os.path.basename(other.path))
 
     # --- reading ---------------------------------------------------------------------------------------------------
     def records(self) -> list[CheckpointRecord]:
@@ -202,7 +206,10 @@ class StoreDirectory:
         found = []
         for name in self._folders(self._sizes(), FILE_NAME):
             if name not in self._manifests:
-                text = self._store.get(f"{name}/{FILE_NAME}")
+                try:
+                    text = self._store.get(f"{name}/{FILE_NAME}")
+                except Exception as error:
+                    raise self._unreadable(error) from error
                 if text is None:
                     continue  # Deleted meanwhile.
                 self._manifests[name] = self._record(name, text)
@@ -254,12 +261,35 @@ class StoreDirectory:
         self._waiting.delete(record)
         shutil.rmtree(os.path.join(self._fetched, name), ignore_errors=True)
 
+    def retain(self, keeps: Callable[[Sequence[CheckpointRecord]], Collection[int]]) -> None:
+        """Deletes expired checkpoints; see `CheckpointDirectory.retain`.
+
+        While uploads are pending, only staged checkpoints expire: they are lost with this machine, so they never
+        displace one in the store.
+        """
+        if any(record.manifest is not None for record in self._waiting.records()):
+            self._waiting.retain(keeps)
+            return
+        stored = []
+        with self._optional_cleanup():
+            stored = [record for record in self._stored() if record.manifest is not None]
+        if not stored:
+            return
+        kept = keeps(sorted(stored, key=age_order))
+        for record in stored:
+            if record.step not in kept:
+                with self._optional_cleanup():
+                    self.delete(record)
+        if self._needs_sweep:
+            self._sweep_store(())
+
     def set_aside(self, record: CheckpointRecord) -> None:
         """Has no reader take a checkpoint for one; its files stay. See `CheckpointDirectory.set_aside`."""
         name = os.path.basename(record.path)
         self.finish()
 
         def move() -> None:
+            owner_lock.confirm(self.path)
             text = self._store.get(f"{name}/{FILE_NAME}")
             if text is not None:
                 self._store.put(f"{name}/{SET_ASIDE}.json", text)
@@ -270,21 +300,41 @@ class StoreDirectory:
     def sweep(self, *, older_than_seconds: float = 3600.0, keep_attempts: Collection[str] = ()) -> list[str]:
         """Removes what dead attempts left, here and in the store; see `CheckpointDirectory.sweep`.
 
-        Runs on: chief
+        Runs on: chief. If the store is unavailable, `retain` sweeps it later.
         """
         forget_what_the_dead_fetched(self._waiting.path)
         removed = self._waiting.sweep(older_than_seconds=older_than_seconds, keep_attempts=keep_attempts)
-        sizes = self._sizes()
-        whole = {*self._folders(sizes, FILE_NAME), *self._folders(sizes, f"{SET_ASIDE}.json")}
-        ours = {name.partition("/")[0] for name in sizes}
-        for name in sorted(ours - whole):
-            kind, _, attempt = parse_name(name) or ("", 0, "")
-            if kind == COMMITTED and attempt not in keep_attempts:
-                self._explained(functools.partial(self._remove, name))
-                removed.append(name)
+        return [*removed, *self._sweep_store(keep_attempts)]
+
+    def _sweep_store(self, keep_attempts: Collection[str]) -> list[str]:
+        removed = []
+        with self._optional_cleanup():
+            sizes = self._sizes()
+            whole = {*self._folders(sizes, FILE_NAME), *self._folders(sizes, f"{SET_ASIDE}.json")}
+            for name in sorted({name.partition("/")[0] for name in sizes} - whole):
+                kind, _, attempt = parse_name(name) or ("", 0, "")
+                if kind == COMMITTED and attempt not in keep_attempts:
+                    self._remove(name)
+                    removed.append(name)
+            self._needs_sweep = False
         return removed
 
+    @contextlib.contextmanager
+    def _optional_cleanup(self) -> Iterator[None]:
+        """Postpones a failed cleanup to a later save, with one warning per outage."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - every library has errors of its own
+            log = logging.info if self._needs_sweep else logging.warning
+            log(
+                "Old checkpoints in %s could not be cleaned up; the next save tries again: %s",
+                self.path,
+                error,
+            )
+            self._needs_sweep = True
+
     def _remove(self, name: str) -> None:
+        owner_lock.confirm(self.path)
         # Without its manifest it is none: whoever looks meanwhile sees all of it, or nothing.
         self._store.remove(f"{name}/{FILE_NAME}")
         for one in self._store.sizes():
