@@ -15,12 +15,8 @@ import threading
 import time
 from typing import Any
 
-from tfdist_ext.cluster import environment
-from tfdist_ext.cluster.addresses import (
-    split_address,
-    warn_that_servers_listen_everywhere,
-    words_if_elsewhere,
-)
+from tfdist_ext.cluster import completion, environment
+from tfdist_ext.cluster.addresses import split_address, words_if_elsewhere
 from tfdist_ext.cluster.control import TOKEN, Control, ShutdownNotice
 from tfdist_ext.cluster.reachability import QUIET_SECONDS, Listening, how_it_listens, to_standard_error
 from tfdist_ext.cluster.server import keep_freed_memory, start_server
@@ -205,8 +201,7 @@ def serve_until_chief_ends(
 ) -> int:
     """Serves this task to the chief until the chief's process ends.
 
-    Runs on: ps and workers, in the main thread. The server listens on all interfaces of the machine, and has
-    neither passwords nor encryption: it belongs on a network that you trust.
+    Runs on: ps and workers, in the main thread.
 
     Args:
         specification: The cluster as this task sees it.
@@ -239,6 +234,7 @@ def serve_until_chief_ends(
         commands.put(_Word.HOLD)
         return note.is_asked
 
+    completion.register()
     _start_once(specification, Control(specification.task, commands.put, about_stop))
     watch = ChiefWatch(
         f"{chief} at {specification.address_of(chief)}",
@@ -273,6 +269,8 @@ def _follow(watch: ChiefWatch, address: str, commands: queue.SimpleQueue, note: 
     while True:
         found = how_it_listens(address, _PROBE_SECONDS)
         alive, is_silent = found is Listening.ACCEPTED, found is Listening.SILENT
+        if not alive and completion.is_finished():
+            watch.heard(ShutdownNotice(), time.monotonic())
         if (ending := watch.probed(alive, time.monotonic(), is_silent)) is not None:
             return ending
         if (words := watch.words(time.monotonic())) is not None:
@@ -314,7 +312,6 @@ def _start_once(specification: ClusterSpecification, control: Control) -> None:
         _check_free(task, specification.address_of(task))
         # Before the server listens: who finds it can already call.
         compat.register_python_function(TOKEN, control)
-        warn_that_servers_listen_everywhere()
         _held.extend([control, _start_server(specification)])
         _serves = task
 

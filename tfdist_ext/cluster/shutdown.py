@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from types import TracebackType
 
+from tfdist_ext.cluster import completion
 from tfdist_ext.cluster.control import ShutdownNotice, call, shutdown_text
 from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.cluster.reachability import listening, to_standard_error
@@ -127,6 +128,8 @@ class ShutdownTeller:
         # A forked child that ends is not the chief that ends.
         if os.getpid() != self._pid:
             return
+        if not (self.notice.failed or self.notice.stopped):
+            completion.mark_finished()
         deadline = time.monotonic() + deadline_seconds
         untold = dict(self._addresses)
         for task in untold:

@@ -273,3 +273,17 @@ def test_m14_a_supervised_job_with_an_evaluator_ends_with_0():
     assert "[chief:0] ends" in done.stdout and "[evaluator:0] evaluates alone" in done.stdout
     # Nobody had to be stopped, and nobody complained.
     assert "ends with exit code" not in done.stderr and "no notice" not in done.stderr
+
+
+def test_a_worker_waits_for_a_late_chief_but_not_for_one_that_has_finished(tmp_path, monkeypatch):
+    (tmp_path / "earlier").touch()
+    monkeypatch.setenv("TFDIST_EXT_COMPLETION_FILE", str(tmp_path / "current"))
+    with Job(chief=1, worker=1) as job:
+        worker = job.start("worker")
+        while "waiting for chief:0" not in worker.read(""):
+            pass
+        chief = job.start("chief")
+        chief.read("connected")
+        chief.tell("end")
+        assert (chief.wait(), worker.wait()) == (0, 0)
+        assert job.start("worker").wait() == 0
