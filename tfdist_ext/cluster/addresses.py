@@ -49,7 +49,7 @@ def split_address(address: str) -> tuple[str, int]:
         raise ClusterSpecError(
             f"Address {address!r} has no port. Write 'host:port', for instance '{address}:2222'."
         )
-    if not (port.isascii() and port.isdigit()) or not 1 <= int(port) <= 65535:
+    if not re.fullmatch(r"[0-9]{1,18}", port) or not 1 <= int(port) <= 65535:
         raise ClusterSpecError(
             f"Address {address!r} has the port {port!r}; a port is a number from 1 to 65535, the same "
             "that the other tasks will connect to."
@@ -123,6 +123,12 @@ def words_if_elsewhere(address: str) -> str:
 
 
 def _refuse_decoration(address: str) -> None:
+    for separator, name in ((",", "comma"), (";", "semicolon")):
+        if separator in address:
+            raise ClusterSpecError(
+                f"Address {address!r} contains a {name}. Write each address as a separate string, as in "
+                '["host0:2222", "host1:2222"].'
+            )
     scheme = _SCHEME.match(address)
     if scheme:
         raise ClusterSpecError(

@@ -9,11 +9,13 @@ from __future__ import annotations
 import difflib
 import functools
 import json
+import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from absl import logging
 
+from tfdist_ext.cluster import json_input
 from tfdist_ext.cluster.specification import JOBS, ClusterSpecification, Task, faults_of
 from tfdist_ext.errors import ClusterSpecError
 
@@ -53,7 +55,7 @@ def from_tf_config(config: str | Mapping[str, Any]) -> ClusterSpecification:
         >>> str(cluster.task), cluster.rank
         ('worker:1', 1)
     """
-    jobs, task, environment, rpc_layer = _read(config, _raise)
+    jobs, task, environment, rpc_layer = _read(config, _raise, _warn_once)
     return ClusterSpecification.from_jobs(
         jobs, task=task or Task("worker", 0), environment=environment, rpc_layer=rpc_layer
     )
@@ -73,7 +75,7 @@ def faults_in(config: str | Mapping[str, Any]) -> tuple[str, ...]:
         2
     """
     found: list[str] = []
-    jobs, task, _, _ = _read(config, found.append)
+    jobs, task, _, _ = _read(config, found.append, found.append)
     members = [(Task(job, index), address) for job in jobs for index, address in jobs[job].items()]
     members.sort(key=lambda member: (JOBS.index(member[0].type), member[0].index))
     # With a job that could not be read, a task that is not there may be one of that.
@@ -86,11 +88,11 @@ def faults_in(config: str | Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def _read(
-    config: str | Mapping[str, Any], fault: Fault
+    config: str | Mapping[str, Any], fault: Fault, warn: Fault
 ) -> tuple[dict[str, dict[int, str]], Task | None, str, str]:
     """Reads jobs, task, environment and rpc_layer; `fault` raises, or notes and lets the reading go on."""
     try:
-        decoded = _decode(config) if isinstance(config, str) else config
+        decoded = _decode(config, warn) if isinstance(config, str) else config
     except ClusterSpecError as error:
         fault(str(error))
         return {}, None, "", ""
@@ -112,6 +114,11 @@ def _read(
 
 def _raise(sentence: str) -> None:
     raise ClusterSpecError(sentence)
+
+
+@functools.cache
+def _warn_once(message: str) -> None:
+    logging.warning("%s", message)
 
 
 def to_tf_config(cluster: ClusterSpecification) -> str:
@@ -137,18 +144,17 @@ def to_tf_config(cluster: ClusterSpecification) -> str:
     return json.dumps(config)
 
 
-def _decode(text: str) -> Any:
+def _decode(text: str, warn: Fault) -> Any:
     if not text.strip():
         return {}
+
+    def on_duplicate(key: str) -> None:
+        warn(f"TF_CONFIG has the key {key!r} twice, and only its last value is used. Merge the two entries.")
+
     try:
-        return json.loads(text)
+        return json_input.parse(text, on_duplicate)
     except ValueError as error:
-        position = getattr(error, "pos", 0)
-        around = text[max(0, position - 20) : position + 20]
-        hint = " JSON requires double quotes, not single ones." if "'" in text else ""
-        raise ClusterSpecError(
-            f"TF_CONFIG is not JSON: {error}; there it reads {around!r}.{hint} An example: {EXAMPLE}"
-        ) from None
+        raise ClusterSpecError(f"TF_CONFIG {error}. An example: {EXAMPLE}") from None
 
 
 def _find_misplaced(decoded: Mapping[str, Any], fault: Fault) -> bool:
@@ -210,10 +216,9 @@ def _suggest_job(name: str) -> str | None:
 
 def _read_addresses(job: str, entries: Any, fault: Fault) -> dict[int, str]:
     if isinstance(entries, str):
-        fault(
-            f"The job {job!r} must be a list of addresses; received a string. Write [{json.dumps(entries)}]."
-        )
-        return {0: entries}
+        listed = [address.strip() for address in entries.split(",")]
+        fault(f"The job {job!r} must be a list of addresses; received a string. Write {json.dumps(listed)}.")
+        return dict(enumerate(listed))
     if isinstance(entries, Mapping):
         pairs = [
             (_read_index(index, f"an index of the job {job!r}", fault), entries[index]) for index in entries
@@ -259,16 +264,17 @@ def _read_task(task: Any, jobs: Mapping[str, Mapping[int, str]], fault: Fault) -
             "number in the job."
         )
         return None
-    index = _read_index(task.get("index") or 0, "the index of the task", fault)
+    index = 0 if task.get("index") is None else _read_index(task["index"], "the index of the task", fault)
     return None if job is None or index is None else Task(job, index)
 
 
 def _read_index(index: Any, what: str, fault: Fault) -> int | None:
     """Accepts 1 and "1"."""
-    if isinstance(index, str) and index.strip().isascii() and index.strip().isdigit():
+    if isinstance(index, str) and re.fullmatch(r"[0-9]{1,18}", index.strip()):
         return int(index)
     if not isinstance(index, int) or isinstance(index, bool) or index < 0:
-        fault(f"TF_CONFIG gives {index!r} as {what}; it must be a non-negative integer.")
+        hint = " Check that the variable it comes from is set." if index == "" else ""
+        fault(f"TF_CONFIG gives {index!r} as {what}; it must be a non-negative integer.{hint}")
         return None
     return index
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 
 import keras
 import tensorflow as tf
@@ -153,11 +153,20 @@ def _telling_epochs(original):
         if hooks is not None:
             hooks.epoch_ends(self.callbacks[0].model)
         original(self, epoch, logs)
-        numbers = {name: _number(value) for name, value in (logs or {}).items()}
+        numbers = {name: _number(value) for name, value in _flattened(logs or {})}
         told = {name: number for name, number in numbers.items() if number is not None}
         events.emit("epoch_ended", epoch=epoch, logs=told)
 
     return on_epoch_end
+
+
+def _flattened(logs: Mapping[str, object]) -> Iterator[tuple[str, object]]:
+    """Yields logs under the names that `History` uses: a dictionary result contributes its own keys."""
+    for name, value in logs.items():
+        if isinstance(value, Mapping):
+            yield from _flattened(value)
+        else:
+            yield name, value
 
 
 def _number(value) -> float | None:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import pathlib
 import sys
 from collections.abc import Sequence
 
 from tfdist_ext import builds
-from tfdist_ext.cluster import ClusterSpecification, environment, from_tf_config
+from tfdist_ext.cluster import ClusterSpecification, environment, from_tf_config, json_input, listeners
 from tfdist_ext.cluster.addresses import SERVERS_LISTEN_EVERYWHERE, is_loopback, split_address
 from tfdist_ext.cluster.engines import engines
 from tfdist_ext.cluster.resolver import from_environment
@@ -17,6 +16,9 @@ from tfdist_ext.cluster.tf_config import EXAMPLE, faults_in
 from tfdist_ext.errors import ClusterSpecError
 from tfdist_ext.launch import patches_report
 from tfdist_ext.launch.connection import ADVICE, ANSWERS, Probe, probe_all
+
+_MAX_LISTED = 20
+_MAX_LINE_LENGTH = 2000
 
 
 @dataclasses.dataclass(frozen=True)
@@ -47,9 +49,10 @@ def main(argv: Sequence[str]) -> int:
     about_builds = _problems_with_builds()
     try:
         text = _tf_config(arguments.tf_config)
-    except OSError as error:
+    except (OSError, ValueError) as error:
         return _tell(Diagnosis((), (str(error), *about_builds)))
-    faults = () if text is None else faults_in(text)
+    # A readiness probe accepts whatever the task accepts, including what it only warns about.
+    faults = () if text is None or arguments.ready else faults_in(text)
     around = engines()
     if faults:
         return _tell(Diagnosis(tuple(engine.fact for engine in around), (*faults, *about_builds)))
@@ -63,7 +66,7 @@ def main(argv: Sequence[str]) -> int:
     diagnosis = diagnose(cluster, has_secret=secret is not None)
     missing = (engine.problem for engine in around if engine.problem is not None)
     diagnosis = Diagnosis(
-        (*(engine.fact for engine in around), *diagnosis.facts),
+        (*(engine.fact for engine in around), *diagnosis.facts, *listeners.proxy_facts()),
         (*diagnosis.problems, *missing, *_problems_with_secret(secret), *about_builds),
     )
     if arguments.connect and cluster is not None:
@@ -71,7 +74,7 @@ def main(argv: Sequence[str]) -> int:
         probes = probe_all(others, timeout_seconds=arguments.timeout_seconds)
         diagnosis = dataclasses.replace(
             diagnosis,
-            facts=(*diagnosis.facts, *_table(probes)),
+            facts=(*diagnosis.facts, *_first(_table(probes))),
             problems=(*diagnosis.problems, *_problems_of(probes)),
         )
     return _tell(diagnosis)
@@ -111,7 +114,7 @@ def diagnose(cluster: ClusterSpecification | None, *, has_secret: bool) -> Diagn
     if not remote and not cluster.has_parameter_servers:
         facts.append(f"All addresses are loopback: no other machine can join. {_about_users(has_secret)}")
     elif cluster.has_parameter_servers and not remote:
-        facts.append(f"All addresses are loopback. {SERVERS_LISTEN_EVERYWHERE}")
+        facts.append(f"All addresses are loopback. {listeners.LOOPBACK_ONLY}")
     elif cluster.has_parameter_servers:
         facts.append(f"Addresses reach beyond this machine. {SERVERS_LISTEN_EVERYWHERE}")
     elif has_secret:
@@ -178,7 +181,12 @@ def _partners(cluster: ClusterSpecification) -> list[str]:
         for task, address in cluster.members
         if task != cluster.task and "evaluator" not in (task.type, cluster.task.type)
     ]
-    return [*facts, f"It will talk to {', '.join(others) or 'nobody'}."]
+    return [*facts, f"It will talk to {', '.join(_first(others)) or 'nobody'}."]
+
+
+def _first(items: Sequence[str]) -> list[str]:
+    num_omitted = len(items) - _MAX_LISTED
+    return [*items[:_MAX_LISTED], f"and {num_omitted:,} more"] if num_omitted > 0 else list(items)
 
 
 def _table(probes: Sequence[Probe]) -> list[str]:
@@ -202,16 +210,19 @@ def _tf_config(argument: str | None) -> str | None:
     """Takes the flag's text, or the file that it names, or the environment's."""
     if argument is None:
         return environment.tf_config()
-    if argument.lstrip().startswith("{"):
+    if argument.removeprefix("\ufeff").lstrip().startswith(("{", "[")):
         return argument
-    return pathlib.Path(argument).read_text(encoding="utf-8")
+    try:
+        return json_input.read_text(argument)
+    except ValueError as error:
+        raise ValueError(f"{argument} {error}.") from None
 
 
 def _tell(diagnosis: Diagnosis) -> int:
     for fact in diagnosis.facts:
         sys.stdout.write(f"{fact}\n")
-    for problem in diagnosis.problems:
-        sys.stdout.write(f"PROBLEM: {problem}\n")
+    for problem in _first(diagnosis.problems):
+        sys.stdout.write(f"PROBLEM: {json_input.shortened(problem, _MAX_LINE_LENGTH)}\n")
     if not diagnosis.problems:
         sys.stdout.write("All is well.\n")
     return 1 if diagnosis.problems else 0

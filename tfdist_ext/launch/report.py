@@ -47,7 +47,7 @@ def main(argv: Sequence[str]) -> int:
             sys.stdout.write(comparison.as_text(arguments.compare, summaries))
             return 0
         alone = arguments.one_device and OneDevice.of(Run.of(read_records(arguments.one_device)))
-        prices = arguments.prices and read_prices(arguments.prices)
+        prices = read_prices(arguments.prices) if arguments.prices else None
         sys.stdout.write(write(arguments.directory, alone, prices))
         return 0
     except (OSError, ValueError) as error:
@@ -79,11 +79,15 @@ def write(
     (folder / "report.json").write_text(_json(summary), encoding="utf-8")
     (folder / "trace.json").write_text(_json(trace(run)), encoding="utf-8")
     lines = [run_page.headline(summary), *(f"- {one['text']}" for one in summary["advice"])]
+    if summary["cost"] is not None:
+        lines.append(f"Cost: {run_page.cost_text(summary['cost'])}")
     return "\n".join([*lines, f"Report: {folder / 'report.html'}", ""])
 
 
 def _json(value: Any) -> str:
-    return json.dumps(value, default=str) + "\n"
+    # JSON has no NaN or infinity, which the logs of a diverged run contain.
+    finite = json.loads(json.dumps(value, default=str), parse_constant=lambda _: None)
+    return json.dumps(finite) + "\n"
 
 
 def _parser() -> argparse.ArgumentParser:

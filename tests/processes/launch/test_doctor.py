@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from tfdist_ext import builds
-from tfdist_ext.cluster import Task, addresses
+from tfdist_ext.cluster import Task, addresses, listeners
 from tfdist_ext.launch import connection, doctor
 
 LOCAL = {"worker": ["127.0.0.1:2222", "127.0.0.1:2223"], "chief": ["127.0.0.1:2221"]}
@@ -133,9 +133,11 @@ def test_h16_all_faults_are_named(visit):
         assert sum(part in problem for problem in problems) == 1, part
 
 
-def test_g8_a_ps_on_loopback_is_said_to_listen_everywhere_with_the_fix(visit):
+def test_servers_are_reported_as_exposed_only_beyond_loopback(visit):
     code, text = visit(config({**LOCAL, "ps": ["127.0.0.1:9"]}, "ps"))
-    assert code == 0 and "no other machine can join" not in text
+    assert code == 0 and listeners.LOOPBACK_ONLY in text and "every interface" not in text
+    code, text = visit(config({**REMOTE, "ps": ["10.0.0.3:9"]}, "ps"))
+    assert code == 0 and listeners.LOOPBACK_ONLY not in text
     assert "listen on every interface" in text and "firewall" in text
     assert "every interface" not in visit(config(LOCAL))[1]
 
@@ -207,3 +209,9 @@ def test_the_engine_is_named_with_what_is_missing(visit, monkeypatch):
     code, text = visit(None)
     assert code == 1 and "PROBLEM: The job has 4 tasks, and this process would train alone." in text
     assert "srun python train.py" in text
+
+
+def test_a_proxy_is_named(visit, monkeypatch):
+    monkeypatch.setenv("grpc_proxy", "http://127.0.0.1:9")
+    code, text = visit(config(LOCAL))
+    assert code == 0 and "grpc_proxy is set" in text

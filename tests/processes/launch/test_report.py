@@ -12,9 +12,16 @@ import keras, numpy as np, tfdist_ext
 strategy = tfdist_ext.MultiWorkerMirroredStrategy()
 with strategy.scope():
     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
-    model.compile("sgd", "mse")
+    class Nested(keras.metrics.MeanSquaredError):
+        def result(self):
+            return {"inner": super().result()}
+    model.compile("sgd", "mse", metrics=[Nested()])
 x = np.ones((64, 4), "float32")
 model.fit(x, x[:, :1], batch_size=8, epochs=2, verbose=0)
+import tensorflow as tf
+for save, url in ((model.save, "ram://run/model.keras"), (model.save_weights, "ram://run/model.weights.h5")):
+    save(url)
+    assert tf.io.gfile.stat(url).length
 """
 
 
@@ -59,6 +66,7 @@ def test_a_report_is_made_again_with_prices_and_another_run(run_directory, tmp_p
     summary = json.loads((run_directory / "report.json").read_text())
     # A unit a second for each of two workers.
     assert summary["cost"]["total"] == pytest.approx(2 * summary["seconds"])
+    assert f"Cost: {summary['cost']['total']:.4g} in total" in done.stdout
     assert summary["scaling"]["speed_up"] == pytest.approx(1.0)
 
 
@@ -87,3 +95,8 @@ def test_a_folder_without_records_is_one_sentence(arguments, tmp_path, monkeypat
 def test_report_wants_one_folder_or_two():
     done = command("report")
     assert done.returncode == 2 and "specify one run directory" in done.stderr
+
+
+def test_a_metric_with_a_dictionary_result_is_reported(run_directory):
+    logs = json.loads((run_directory / "report.json").read_text())["epochs"][0]["logs"]
+    assert logs["inner"] == pytest.approx(logs["loss"])

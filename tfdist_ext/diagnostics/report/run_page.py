@@ -204,12 +204,16 @@ def _scaling(summary: Mapping[str, Any]) -> str:
     )
 
 
+def cost_text(cost: Mapping[str, Any]) -> str:
+    """Returns the `cost` entry of a summary as a sentence."""
+    epoch = "" if cost["per_epoch"] is None else f", {cost['per_epoch']:.4g} per epoch"
+    return (
+        f"{cost['total']:.4g} in total{epoch}, {cost['per_million_rows']:.4g} per million examples applied."
+    )
+
+
 def _cost(summary: Mapping[str, Any]) -> str:
-    one = summary["cost"]
-    if one is None:
-        return ""
-    epoch = "" if one["per_epoch"] is None else f", {one['per_epoch']:.4g} per epoch"
-    return f"<p>{one['total']:.4g} in total{epoch}, {one['per_million_rows']:.4g} per million examples applied.</p>"
+    return "" if summary["cost"] is None else f"<p>{cost_text(summary['cost'])}</p>"
 
 
 def _epochs(summary: Mapping[str, Any]) -> str:
