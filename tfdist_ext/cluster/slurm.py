@@ -88,7 +88,8 @@ def is_several_tasks(environ: Mapping[str, str] | None = None) -> bool:
 def own_gpus(num_gpus: int, environ: Mapping[str, str] | None = None) -> range | None:
     """Finds which GPUs are this task's own, where all tasks of a host see all of them.
 
-    `srun --gpus-per-task` shows each task its own already; `--gpus-per-node` and `--gres` show all to each.
+    `srun --gpus-per-task` shows each task its own already; `--gpu-bind=none`, `--gpus-per-node` and `--gres` show
+    all to each.
 
     Args:
         num_gpus: How many this process sees.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from tfdist_ext.launch.manifests import kubernetes, slurm, tfjob
-from tfdist_ext.launch.manifests.request import Request
+from tfdist_ext.launch.manifests.request import MAX_REQUEUES, Request
 from tfdist_ext.launch.plan import JobShape
 from tfdist_ext.launch.run import secret_of_job
 
@@ -47,12 +47,35 @@ def main(argv: Sequence[str]) -> int:
             gpus=arguments.gpus,
             max_restarts=arguments.max_restarts,
             grace_seconds=arguments.grace_seconds,
+            max_requeues=arguments.max_requeues if arguments.engine == "slurm" else 0,
+            trusted_network=arguments.trusted_network,
         )
         text = slurm.script(request) if arguments.engine == "slurm" else _kubernetes(request, arguments)
     except ValueError as error:
         parser.error(str(error))
+    for note in _notes(request, arguments.engine):
+        sys.stderr.write(f"tfdist-ext manifest: {note}\n")
     sys.stdout.write(text)
     return 0
+
+
+def _notes(request: Request, engine: str) -> Iterator[str]:
+    shape = request.shape
+    if request.gpus and shape.num_ps and engine == "slurm":
+        yield (
+            f"Slurm gives every task the same resources, so {request.gpus * (shape.num_ps + 1)} GPUs are reserved "
+            "for the chief and the parameter servers, which do not need them."
+        )
+    if (
+        request.gpus
+        and not shape.num_ps
+        and shape.num_workers + shape.chief > 1
+        and not request.trusted_network
+    ):
+        yield (
+            "GPU workers use TensorFlow's unauthenticated collectives, which are disabled between hosts unless "
+            "the script allows them. Add --trusted-network if only trusted hosts can reach the tasks."
+        )
 
 
 def _kubernetes(request: Request, arguments: argparse.Namespace) -> str:
@@ -68,7 +91,11 @@ def as_yaml(documents: Sequence[dict[str, Any]]) -> str:
         documents: Plain data.
 
     Returns:
-        YAML, a document each.
+        YAML, a document each. String values are quoted, because Kubernetes reads `1e-3`, `0o17` and `y` as numbers
+        and booleans, although PyYAML does not.
+
+    Raises:
+        ValueError: A string is not valid Unicode.
     """
     import yaml
 
@@ -77,6 +104,21 @@ def as_yaml(documents: Sequence[dict[str, Any]]) -> str:
             """What is the same twice is written twice."""
             return True
 
+    def quoted(dumper: Dumper, value: str) -> yaml.Node:
+        try:
+            value.encode()
+        except UnicodeEncodeError:
+            raise ValueError("Kubernetes requires the command, flags and secret to be valid UTF-8") from None
+        return dumper.represent_scalar("tag:yaml.org,2002:str", value, style='"')
+
+    def with_plain_keys(dumper: Dumper, value: dict[str, Any]) -> yaml.Node:
+        node = dumper.represent_dict(value)
+        for key, _ in node.value:
+            key.style = None
+        return node
+
+    Dumper.add_representer(str, quoted)
+    Dumper.add_representer(dict, with_plain_keys)
     return yaml.dump_all(documents, Dumper=Dumper, sort_keys=False, width=2**20, explicit_start=True)
 
 
@@ -107,6 +149,13 @@ def _parser() -> argparse.ArgumentParser:
         help="shared writable volume claim for checkpoints, and its mount path",
     )
     of_slurm = engines.add_parser("slurm", help="a batch script for sbatch", allow_abbrev=False)
+    of_slurm.add_argument(
+        "--max-requeues",
+        type=int,
+        default=MAX_REQUEUES,
+        metavar="N",
+        help=f"requeues after a time limit or preemption (default {MAX_REQUEUES})",
+    )
     for engine in (of_kubernetes, of_slurm):
         _add_shape(engine)
     return parser
@@ -125,7 +174,18 @@ def _add_shape(parser: argparse.ArgumentParser) -> None:
     add("--name", default="train", help="name of the job (default train)")
     add("--cpus", type=int, default=1, metavar="N", help="CPUs of each task (default 1)")
     add("--memory", metavar="8Gi", help="memory of each task")
-    add("--gpus", type=int, default=0, metavar="N", help="GPUs of each task that trains (default 0)")
+    add(
+        "--gpus",
+        type=int,
+        default=0,
+        metavar="N",
+        help="GPUs per training task; on Slurm, per task (default 0)",
+    )
+    add(
+        "--trusted-network",
+        action="store_true",
+        help="allow TensorFlow's unauthenticated collectives between hosts, which GPU workers use",
+    )
     add(
         "--max-restarts",
         type=int,

@@ -58,7 +58,7 @@ def run(
         chief: Whether there is a chief, which trains.
         evaluator: Whether there is an evaluator.
         resources: Ray resources per task: `{"CPU": 4, "GPU": 1}`; or per task type, for instance
-            `{"worker": {"CPU": 4}, "ps": {"CPU": 1}}`. One CPU by default.
+            `{"worker": {"CPU": 4}, "ps": {"CPU": 1}}`. `"memory"` is in bytes. One CPU by default.
         max_restarts: Maximum restarts of all tasks after a failure.
         worker_restarts: Maximum restarts of each worker in a parameter server job.
         evaluator_timeout_seconds: How long the evaluator may run after training.
@@ -140,12 +140,12 @@ class _Places:
         self._kill_actors()
         strategies = ray.util.scheduling_strategies
         for bundle, (task, needs) in enumerate(self._needs.items()):
-            others = {name: amount for name, amount in needs.items() if name not in ("CPU", "GPU")}
+            others = {name: amount for name, amount in needs.items() if name not in ("CPU", "GPU", "memory")}
             self._actors[task] = (
                 ray.remote(Place)
                 .options(
                     num_cpus=needs.get("CPU", 0), num_gpus=needs.get("GPU", 0), resources=others,
-                    max_concurrency=_CALLS_AT_ONCE,
+                    memory=needs.get("memory"), max_concurrency=_CALLS_AT_ONCE,
                     scheduling_strategy=strategies.PlacementGroupSchedulingStrategy(
                         self._group, placement_group_bundle_index=bundle
                     ),

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import os
 import pathlib
+import re
 import signal
 import subprocess
 import sys
 import threading
 import time
+import uuid
 
 import yaml
 
@@ -36,7 +38,8 @@ class Pod:
     def __init__(self, name, job, index, secrets, places):
         self.name, self._job, self.lines, self.codes, self.is_failed = name, job, [], [], False
         (self._container,) = job["spec"]["template"]["spec"]["containers"]
-        self._variables = variables(self._container, index, secrets, places)
+        uid = job["metadata"].setdefault("uid", str(uuid.uuid4()))
+        self._variables = variables(self._container, index, secrets, places, uid)
         self._news, self._is_disrupted, self._is_wanted = threading.Condition(), False, True
         self._before_return = lambda: None
         job.setdefault("pods", []).append(self)
@@ -46,7 +49,7 @@ class Pod:
 
     def _start(self):
         return subprocess.Popen(
-            self._container["command"], env=self._variables,
+            [expand(word, self._variables) for word in self._container["command"]], env=self._variables,
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True,
         )  # fmt: skip
 
@@ -142,7 +145,23 @@ def action_after(job, code, is_disrupted):
     return "Count"
 
 
-def variables(container, index, secrets, places):
+def expand(text, values):
+    """Replaces `$$` and `$(NAME)` as the API reference specifies for `command` and `env`."""
+    return re.sub(
+        r"\$\$|\$\(([^)]*)\)", lambda found: "$" if found[0] == "$$" else values.get(found[1], found[0]), text
+    )
+
+
+def fields(index, uid="uid"):
+    """Returns the values of the downward API for a pod of a Job."""
+    return {
+        "metadata.annotations['batch.kubernetes.io/job-completion-index']": str(index),
+        "metadata.labels['batch.kubernetes.io/controller-uid']": uid,
+        "metadata.namespace": "default",
+    }
+
+
+def variables(container, index, secrets, places, uid):
     """Returns the environment of a container, as the kubelet expands it.
 
     Args:
@@ -150,17 +169,15 @@ def variables(container, index, secrets, places):
         index: Number of the pod in its Job.
         secrets: Values by key.
         places: What stands for each `host:port`.
+        uid: UID of the Job.
     """
     expanded = {"PATH": os.pathsep.join([str(pathlib.Path(sys.executable).parent), os.environ["PATH"]])}
     for entry in container["env"]:
         source = entry.get("valueFrom", {})
         if "fieldRef" in source:
-            assert source["fieldRef"]["fieldPath"].endswith("['batch.kubernetes.io/job-completion-index']")
-            text = str(index)
+            text = fields(index, uid)[source["fieldRef"]["fieldPath"]]
         else:
-            text = secrets[source["secretKeyRef"]["key"]] if source else entry["value"]
-        for name, value in expanded.items():
-            text = text.replace(f"$({name})", value)
+            text = secrets[source["secretKeyRef"]["key"]] if source else expand(entry["value"], expanded)
         for place, address in places.items():
             text = text.replace(place, address)
         expanded[entry["name"]] = text

@@ -100,3 +100,22 @@ def test_a_wrong_command_ends_the_job_and_a_saved_pod_is_no_failure(apply):
         assert pod.wait() == [1] * 4 and pod.is_failed
         assert action_after(pod._job, 127, False) == "FailJob"
         assert action_after(pod._job, 143, False) == action_after(pod._job, 1, True) == "Ignore"
+
+
+def test_the_only_worker_exits_when_it_restarts_after_the_end_of_the_job(apply, tmp_path):
+    (tmp_path / "short_job.py").write_text(
+        "import pathlib, time, tfdist_ext\n"
+        "tfdist_ext.ParameterServerStrategy()\n"
+        "print('trained')\n"
+        "while not pathlib.Path(__file__).with_name('end').exists(): time.sleep(0.05)\n"
+    )
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", f"{os.environ['PYTHONPATH']}{os.pathsep}{tmp_path}")
+        kubelet = apply("--workers", "1", "--ps", "1", "--volume", f"claim:{tmp_path}", command=["short_job"])
+    with kubelet:
+        chief, worker = kubelet.pods["train-chief-0"], kubelet.pods["train-worker-0"]
+        chief.wait_for("trained")
+        worker.disrupt(signal.SIGKILL, before_return=chief.wait)
+        (tmp_path / "end").touch()
+        assert chief.wait() == [0], chief.last_lines()
+        assert worker.wait(timeout_seconds=60) == [137, 0]

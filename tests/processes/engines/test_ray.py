@@ -111,3 +111,7 @@ def test_no_room_is_an_error_that_says_what_is_needed(ray):
     ) as raised:
         ray_launcher.run(fail, workers=2, resources={"CPU": 3}, start_timeout_seconds=2.0)
     assert raised.value.missing == ("worker:0", "worker:1")
+
+
+def test_memory_can_be_requested(ray):
+    assert ray_launcher.run(abs, [-1], workers=1, resources={"CPU": 1, "memory": 64 * 2**20}) == 1

@@ -8,6 +8,8 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from tests.processes.engines import kubelet
+from tests.processes.launch.arguments import ARGUMENTS
 from tfdist_ext.cluster import from_slurm, from_tf_config
 from tfdist_ext.launch import manifest
 
@@ -78,13 +80,9 @@ def values(container, index):
     for entry in container["env"]:
         source = entry.get("valueFrom", {})
         if "fieldRef" in source:
-            assert "job-completion-index" in source["fieldRef"]["fieldPath"]
-            expanded[entry["name"]] = str(index)
+            expanded[entry["name"]] = kubelet.fields(index)[source["fieldRef"]["fieldPath"]]
         elif "value" in entry:
-            text = entry["value"]
-            for name, value in expanded.items():
-                text = text.replace(f"$({name})", value)
-            expanded[entry["name"]] = text
+            expanded[entry["name"]] = kubelet.expand(entry["value"], expanded)
     return expanded
 
 
@@ -183,6 +181,8 @@ def test_each_job_has_a_secret_of_its_own(printed, monkeypatch):
         (["kubernetes", *SCRIPT], "--image"),
         ([*KUBERNETES, "--workers", "0", *SCRIPT], "worker"),
         (["slurm", "--image", "i", *SCRIPT], "--image"),
+        (["slurm", "--max-requeues", "-1", *SCRIPT], "--max-requeues must be at least 0"),
+        ([*KUBERNETES, *SCRIPT, os.fsdecode(b"\xff")], "valid UTF-8"),
         (["nomad", *SCRIPT], "invalid choice"),
     ],
 )
@@ -202,7 +202,7 @@ exit "${code:-0}"
 FAKE_SCONTROL = '#!/bin/bash\nprintf "%s\\n" "$*" >> "$FAKE/requeued"\n'
 
 
-def attempts(script, folder, codes):
+def attempts(script, folder, codes, **of_slurm):
     """Runs a batch script whose `srun` ends with these codes; returns its own, and what it asked for."""
     for name, text in (("srun", FAKE_SRUN), ("scontrol", FAKE_SCONTROL)):
         (folder / name).write_text(text)
@@ -212,6 +212,7 @@ def attempts(script, folder, codes):
         "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}",
         "FAKE": str(folder),
         "SLURM_JOB_ID": "7",
+        **of_slurm,
     }
     ended = subprocess.run(["bash", "-c", script], env=variables, capture_output=True, text=True, check=False)
     requeued = folder / "requeued"
@@ -277,3 +278,85 @@ def test_one_secret_for_all_tasks_and_none_in_the_script(printed):
     )  # fmt: skip
     assert len(told.stdout.strip()) == 64 and int(told.stdout, 16)
     assert told.stdout.strip() not in script
+
+
+def worker_container(text):
+    spec = list(yaml.safe_load_all(text))[-1]["spec"]
+    return spec.get("tfReplicaSpecs", {"Worker": spec})["Worker"]["template"]["spec"]["containers"][0]
+
+
+@pytest.mark.parametrize("kind", ["job", "tfjob"])
+def test_kubernetes_passes_arguments_unchanged(printed, kind):
+    text = printed(*KUBERNETES, "--kind", kind, "--name", "y", "--", *ARGUMENTS)
+    container = worker_container(text)
+    assert [kubelet.expand(word, values(container, 0)) for word in container["command"]] == ARGUMENTS
+    bare = {token.value for token in yaml.scan(text) if isinstance(token, yaml.ScalarToken) and token.plain}
+    assert "command" in bare and not bare & set(ARGUMENTS)
+
+
+def output_of_task(script, folder):
+    """Runs a batch script with an `srun` that starts one task, and returns the output."""
+    assert "\r" not in script
+    srun = """srun() {
+      while [[ $1 == --* ]]; do shift; done
+      for word; do if [[ $word == : ]]; then return 2; fi; done
+      env "$@"
+    }
+    """
+    variables = {"PATH": os.environ["PATH"], "SLURM_JOB_ID": "7", "SLURM_PROCID": "1"}
+    return subprocess.check_output(["bash", "-c", srun + script], env=variables, cwd=folder, timeout=60)
+
+
+@pytest.mark.parametrize("flags", [[], ["--ps", "1"]])
+@pytest.mark.parametrize("omitted", [":", None])
+def test_slurm_passes_arguments_unchanged(printed, tmp_path, flags, omitted):
+    arguments = [*(word for word in ARGUMENTS if word != omitted), os.fsdecode(b"\xff")]
+    output = output_of_task(printed("slurm", *flags, "--", "printf", r"%s\0", *arguments), tmp_path)
+    assert output.split(b"\0")[:-1] == list(map(os.fsencode, arguments))
+
+
+@pytest.mark.parametrize(("flags", "expected"), [([], ""), (["--trusted-network"], "1")])
+def test_trusted_network_reaches_the_tasks(printed, tmp_path, flags, expected):
+    name = "TFDIST_EXT_TRUSTED_NETWORK"
+    for kind in ("job", "tfjob"):
+        container = worker_container(printed(*KUBERNETES, "--kind", kind, *flags, *SCRIPT))
+        assert values(container, 0).get(name, "") == expected
+    script = printed("slurm", *flags, "--", "bash", "-c", f'printf %s "${name}"')
+    assert output_of_task(script, tmp_path).decode() == expected
+
+
+@pytest.mark.parametrize(
+    ("flags", "note"),
+    [([], "Add --trusted-network"), (["--ps", "2"], "3 GPUs are reserved"), (["--trusted-network"], "")],
+)
+def test_notes_about_gpus(capsys, flags, note):
+    assert manifest.main(["slurm", "--gpus", "1", *flags, *SCRIPT]) == 0
+    written = capsys.readouterr().err
+    assert note in written and bool(written) == bool(note)
+
+
+def test_srun_gets_the_cpus_and_does_not_bind_gpus(printed, tmp_path):
+    _, (asked,), _ = attempts(printed("slurm", "--cpus", "4", "--gpus", "1", *SCRIPT), tmp_path, [0])
+    assert {"--cpus-per-task=4", "--gpu-bind=none"} <= set(asked.split())
+
+
+@pytest.mark.parametrize(("count", "expected"), [("19", (0, "requeue 7\n")), ("20", (143, ""))])
+def test_slurm_limits_requeues(printed, tmp_path, count, expected):
+    code, asked, requeued = attempts(printed("slurm", *SCRIPT), tmp_path, [143], SLURM_RESTART_COUNT=count)
+    assert (code, requeued) == expected and len(asked) == 1
+
+
+def test_a_tfjob_allows_every_restart_and_has_no_readiness_probe(printed):
+    text = printed(*KUBERNETES, "--kind", "tfjob", "--workers", "2", "--max-restarts", "3", *SCRIPT)
+    assert list(yaml.safe_load_all(text))[-1]["spec"]["runPolicy"]["backoffLimit"] == 2 * 3 + 1
+    assert "readinessProbe" not in text
+
+
+def test_parameter_server_jobs_get_a_completion_file(printed, tmp_path):
+    name = "TFDIST_EXT_COMPLETION_FILE"
+    jobs = list(yaml.safe_load_all(printed(*KUBERNETES, *FULL, *SCRIPT)))[3:]
+    found = {values(container, 0)[name] for container in containers(jobs).values()}
+    assert found == {"/checkpoints/.tfdist-ext/default.train/uid"}
+    script = printed("slurm", "--ps", "1", "--", "bash", "-c", f'mkdir -p "${name}"; printf %s "${name}"')
+    assert output_of_task(script, tmp_path).decode() == f"{tmp_path}/.tfdist-ext-7/0-0"
+    assert not list(tmp_path.iterdir())

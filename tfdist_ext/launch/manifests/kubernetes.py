@@ -11,6 +11,7 @@ import json
 from typing import Any
 
 from tfdist_ext.cluster import environment as environment_lib
+from tfdist_ext.cluster.completion import COMPLETION_FILE
 from tfdist_ext.launch.manifests.request import Request
 
 PORT = 2222
@@ -19,6 +20,7 @@ _SECRET_KEY = "cluster-secret"
 _LABEL = "app.kubernetes.io/instance"
 _INDEX = "TASK_INDEX"
 _INDEX_FIELD = "metadata.annotations['batch.kubernetes.io/job-completion-index']"
+_JOB_UID_FIELD = "metadata.labels['batch.kubernetes.io/controller-uid']"
 # Images are pulled and nodes are added meanwhile, and pods that failed come back at different times.
 _START_SECONDS = 1800
 # A wrong use of the command, one that cannot be run, one that is not there: no restart mends that.
@@ -90,9 +92,16 @@ def _job(request: Request, pods: Pods, job: str, count: int) -> dict[str, Any]:
     pod = pod_spec(request, pods, job)
     pod |= {"restartPolicy": "Never", "subdomain": request.name}
     pod["containers"][0]["env"][:0] = [
-        {"name": _INDEX, "valueFrom": {"fieldRef": {"fieldPath": _INDEX_FIELD}}},
+        _from_field(_INDEX, _INDEX_FIELD),
         {"name": environment_lib.TF_CONFIG, "value": _tf_config(request, job)},
     ]
+    if "ps" in request.counts and pods.volume is not None:
+        directory = f"{_literal(pods.volume.partition(':')[2])}/.tfdist-ext/$(JOB_NAMESPACE).{request.name}"
+        pod["containers"][0]["env"] += [
+            _from_field("JOB_NAMESPACE", "metadata.namespace"),
+            _from_field("JOB_UID", _JOB_UID_FIELD),
+            {"name": COMPLETION_FILE, "value": f"{directory}/$(JOB_UID)"},
+        ]
     # These serve until the chief ends well. A pod that comes back only then would wait for it in vain.
     serves = "ps" in request.counts and job in ("worker", "ps")
     return {
@@ -114,6 +123,15 @@ def _job(request: Request, pods: Pods, job: str, count: int) -> dict[str, Any]:
             "template": {"metadata": {"labels": labels}, "spec": pod},
         },
     }  # fmt: skip
+
+
+def _from_field(name: str, field: str) -> dict[str, Any]:
+    return {"name": name, "valueFrom": {"fieldRef": {"fieldPath": field}}}
+
+
+def _literal(value: str) -> str:
+    """Escapes an argument or a variable's value, in which the kubelet expands `$(NAME)` and reduces `$$` to `$`."""
+    return value.replace("$", "$$")
 
 
 def _exit_codes(codes: list[int]) -> dict[str, Any]:
@@ -145,7 +163,7 @@ def pod_spec(request: Request, pods: Pods, job: str, *, container: str = _CONTAI
     gpus = {"nvidia.com/gpu": request.gpus_of(job)} if request.gpus_of(job) else {}
     limits = {key: value for key, value in {**amounts, **gpus}.items() if key != "cpu"}
     main: dict[str, Any] = {
-        "name": container, "image": pods.image, "command": list(request.command),
+        "name": container, "image": pods.image, "command": [_literal(word) for word in request.command],
         "env": [
             {"name": environment_lib.CLUSTER_SECRET, "valueFrom": secret},
             {"name": environment_lib.START_TIMEOUT, "value": str(_START_SECONDS)},
@@ -156,6 +174,8 @@ def pod_spec(request: Request, pods: Pods, job: str, *, container: str = _CONTAI
         "resources": {"requests": {**amounts, **gpus}, **({"limits": limits} if limits else {})},
         "securityContext": {"allowPrivilegeEscalation": False},
     }  # fmt: skip
+    if request.trusted_network:
+        main["env"].append({"name": environment_lib.TRUSTED_NETWORK, "value": "1"})
     if job != "evaluator":
         probe = {"command": ["tfdist-ext", "doctor", "--ready"]}
         main["readinessProbe"] = {"exec": probe, "periodSeconds": 30, "timeoutSeconds": 20}

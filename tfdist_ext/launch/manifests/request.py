@@ -9,7 +9,8 @@ from tfdist_ext.launch.plan import JobShape
 
 # A name that Kubernetes takes for a service, with room for "-evaluator-" and a number.
 _NAME = re.compile(r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?")
-_MEMORY = re.compile(r"(\d+)(Mi|Gi)")
+_MEMORY = re.compile(r"(\d+)(Mi|Gi)", re.ASCII)
+MAX_REQUEUES = 20
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -25,6 +26,8 @@ class Request:
         gpus: GPUs of each task that trains.
         max_restarts: How often all tasks are started again after a failure.
         grace_seconds: Time to save in after SIGTERM.
+        max_requeues: How often a Slurm job is requeued after SIGTERM.
+        trusted_network: Whether TensorFlow's unauthenticated collectives may run between hosts.
 
     Raises:
         ValueError: Something of it cannot be.
@@ -38,6 +41,8 @@ class Request:
     gpus: int = 0
     max_restarts: int = 3
     grace_seconds: int = 120
+    max_requeues: int = MAX_REQUEUES
+    trusted_network: bool = False
 
     def __post_init__(self) -> None:
         if self.shape.num_ps and not self.shape.chief:
@@ -48,6 +53,8 @@ class Request:
             raise ValueError(f"--name {self.name!r} must be lowercase letters, digits and dashes, 40 at most")
         if self.memory is not None and not _MEMORY.fullmatch(self.memory):
             raise ValueError(f"--memory {self.memory!r} must be a whole number of Mi or Gi, for instance 8Gi")
+        if self.max_requeues < 0:
+            raise ValueError("--max-requeues must be at least 0")
         if self.cpus < 1 or min(self.gpus, self.max_restarts, self.grace_seconds) < 0:
             raise ValueError(
                 "--cpus must be at least 1; --gpus, --max-restarts and --grace-seconds at least 0"

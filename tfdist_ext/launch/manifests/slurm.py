@@ -5,9 +5,12 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+from collections.abc import Sequence
 
 from tfdist_ext.cluster import environment as environment_lib
+from tfdist_ext.cluster.completion import COMPLETION_FILE
 from tfdist_ext.launch.manifests.request import Request
 
 _SCRIPT = """\
@@ -19,18 +22,24 @@ export {secret}="${{{secret}:-$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' 
 # What Slurm's tasks do, in the order of their numbers.
 export {jobs}={listed}
 export PYTHONUNBUFFERED=1
-{worker}
+{trusted_network}{worker}
 for ((attempt = 0; attempt <= {max_restarts}; attempt++)); do
-  export {restarts}=$((attempt + ${{SLURM_RESTART_COUNT:-0}}))
+  export {restarts}=$((attempt + ${{SLURM_RESTART_COUNT:-0}})){completion}
   # Who loses a partner ends by itself. Ended by srun instead, it would look as if it had been asked to save.
-  srun --distribution=block --kill-on-bad-exit=0 {command}
+  srun {step_options} {command}
   code=$?
   case $code in
     0) exit 0 ;;
     # The command itself is wrong.
     2 | 126 | 127) exit $code ;;
-    # All tasks have saved: the time is over, or somebody else needs the nodes. The job goes on when it has some again.
-    143) scontrol requeue "$SLURM_JOB_ID" && exit 0 ;;
+    # A time limit or preemption. Tasks without checkpoints exit with the same code, so requeues are limited.
+    143)
+      if ((${{SLURM_RESTART_COUNT:-0}} >= {max_requeues})); then
+        echo "tfdist-ext: reached --max-requeues {max_requeues}; submit the job again to resume it" >&2
+        exit $code
+      fi
+      scontrol requeue "$SLURM_JOB_ID" && exit 0
+      ;;
   esac
   echo "tfdist-ext: attempt $((attempt + 1)) of {attempts} ended with exit code $code" >&2
 done
@@ -49,7 +58,11 @@ task() {{
   done
 }}
 export -f task
+# A worker that restarts after the chief has finished finds that recorded here.
+completions="$PWD/.tfdist-ext-$SLURM_JOB_ID"
+trap 'rm -rf "$completions"' EXIT
 """
+_COMPLETION = f'\n  export {COMPLETION_FILE}="$completions/${{SLURM_RESTART_COUNT:-0}}-$attempt"'
 
 
 def script(request: Request) -> str:
@@ -59,7 +72,10 @@ def script(request: Request) -> str:
         request: The job.
     """
     has_ps = bool(request.shape.num_ps)
-    command = shlex.join(request.command)
+    command = _quoted(request.command)
+    if ":" in request.command:
+        # srun reads a lone colon as the separator of a heterogeneous step, even among the command's arguments.
+        command = _quoted(["bash", "-c", f"exec {command}"])
     return _SCRIPT.format(
         options="\n".join(f"#SBATCH --{option}" for option in _options(request)),
         secret=environment_lib.CLUSTER_SECRET,
@@ -72,7 +88,33 @@ def script(request: Request) -> str:
         command=f"bash -c 'task \"$@\"' task {command}" if has_ps else command,
         max_restarts=request.max_restarts,
         attempts=request.max_restarts + 1,
+        max_requeues=request.max_requeues,
+        step_options=" ".join(_step_options(request)),
+        completion=_COMPLETION if has_ps else "",
+        trusted_network=f"export {environment_lib.TRUSTED_NETWORK}=1\n" if request.trusted_network else "",
     )
+
+
+def _quoted(command: Sequence[str]) -> str:
+    """Quotes a command for bash. Unprintable arguments are escaped, because sbatch rejects scripts with CRLF."""
+
+    def escaped(word: str) -> str:
+        return "$'" + "".join(f"\\x{byte:02x}" for byte in os.fsencode(word)) + "'"
+
+    return " ".join(shlex.quote(word) if word.isprintable() else escaped(word) for word in command)
+
+
+def _step_options(request: Request) -> list[str]:
+    options = [
+        "--distribution=block",
+        "--kill-on-bad-exit=0",
+        # From Slurm 22.05 to 23.11, srun does not inherit this from sbatch.
+        f'--cpus-per-task="${{SLURM_CPUS_PER_TASK:-{request.cpus}}}"',
+    ]
+    if request.gpus and not request.shape.num_ps:
+        # NCCL fails between tasks of a node that cannot see each other's GPUs. `own_gpus` divides them instead.
+        options.append("--gpu-bind=none")
+    return options
 
 
 def _options(request: Request) -> list[str]:

@@ -32,6 +32,8 @@ def objects(request: Request, pods: kubernetes.Pods) -> list[dict[str, Any]]:
     for job, count in request.counts.items():
         spec = kubernetes.pod_spec(request, pods, job, container=_CONTAINER)
         spec["containers"][0]["ports"] = [{"name": "tfjob-port", "containerPort": kubernetes.PORT}]
+        # The operator's Services resolve only ready pods, and tasks need each other's names to become ready.
+        spec["containers"][0].pop("readinessProbe", None)
         replicas[_KINDS[job]] = {
             "replicas": count,
             # By "ExitCode" the operator would take the failure of a task whose partner was lost for final.
@@ -43,7 +45,8 @@ def objects(request: Request, pods: kubernetes.Pods) -> list[dict[str, Any]]:
         "spec": {
             "runPolicy": {
                 "cleanPodPolicy": "Running",
-                "backoffLimit": request.max_restarts * sum(request.counts.values()),
+                # The operator fails the job when restarts reach the limit, not when they exceed it.
+                "backoffLimit": request.max_restarts * sum(request.counts.values()) + 1,
             },
             "tfReplicaSpecs": replicas,
         },
