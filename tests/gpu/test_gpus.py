@@ -8,6 +8,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist_ext
+from tests import device_graphs
 from tests.single_host import oracle
 from tfdist_ext.checkpoint import TrainingCheckpointManager, TrainingState
 
@@ -61,6 +62,13 @@ def test_all_gpus_train_as_one_cpu_device():
     with tf.device("CPU:0"):
         expected = oracle.train(tfdist_ext.MirroredStrategy(["CPU:0"]), make_model, dataset)
     oracle.assert_same_run(oracle.train(strategy, make_model, dataset), expected, TOLERANCE)
+
+
+@pytest.mark.skipif(len(GPUS) < 2, reason="requires two GPUs")
+def test_a_float32_step_stays_on_the_gpus():
+    keras.config.set_floatx("float32")
+    keras.backend.clear_session()
+    device_graphs.check_training_step(tfdist_ext.MirroredStrategy())
 
 
 def test_the_state_of_gpus_is_restored_on_a_cpu(tmp_path):

@@ -1,5 +1,6 @@
 """`strategy_from_environment` makes what the environment asks for; memory of GPUs grows."""
 
+import json
 import pathlib
 import subprocess
 import sys
@@ -37,6 +38,18 @@ def test_the_logical_devices_of_this_process(monkeypatch):
     assert str(tfdist_ext.choice_from_environment()).startswith("MirroredStrategy on 4 logical CPUs:")
     strategy = tfdist_ext.strategy_from_environment()
     assert type(strategy) is tfdist_ext.MirroredStrategy and strategy.num_replicas_in_sync == 4
+
+
+def test_the_selected_strategy_receives_its_own_options(monkeypatch):
+    monkeypatch.delenv("TF_CONFIG", raising=False)
+    options = {"devices": ["CPU:1"], "all_reduce": "invalid", "fetch_every_steps": 2}
+    assert tfdist_ext.strategy_from_environment(**options).num_replicas_in_sync == 1
+    with pytest.raises(TypeError, match="'insecur'"):
+        tfdist_ext.strategy_from_environment(insecur=True)
+    cluster = {"worker": ["localhost:2222", "localhost:2223"]}
+    monkeypatch.setenv("TF_CONFIG", json.dumps({"cluster": cluster, "task": {"type": "worker", "index": 0}}))
+    with pytest.raises(ValueError, match="`all_reduce` must be"):
+        tfdist_ext.strategy_from_environment(**options)
 
 
 def test_a_broken_tf_config_is_an_error_and_not_one_device(monkeypatch):

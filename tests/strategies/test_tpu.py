@@ -152,7 +152,7 @@ def test_this_build_of_tensorflow_has_no_tpu_and_says_what_to_install():
     expected = "There is no TPU behind 'local'" if has_kernels else "has no kernels for TPUs"
     with pytest.raises(tfdist_ext.TPUUnavailableError, match=expected) as caught:
         tfdist_ext.strategy_from_environment(tpu="local")
-    assert caught.value.tpu == "local"
+    assert caught.value.tpu == "local" and caught.value.__cause__ is not None
     assert has_kernels or f"pip install tensorflow-tpu=={tf.__version__} " in str(caught.value)
 
 
@@ -185,6 +185,12 @@ def test_an_address_where_nothing_listens_is_named_with_the_wait():
             {"tensorflow": None, "tensorflow-tpu": "2.20.0"},
             "There is no TPU behind 'mine'",
         ),
+        (
+            "InternalError: TPU is in use [[ConfigureDistributedTPU]]",
+            {"tensorflow": None, "tensorflow-tpu": "2.20.0"},
+            "(InternalError: TPU is in use",
+        ),
+        ("UnavailableError: closed [[ConfigureDistributedTPU]]", VERSIONS, "(UnavailableError: closed"),
         ("URLError: <urlopen error [Errno -2] Name or service not known>", VERSIONS, "cannot be looked up from here"),
         ("RuntimeError: TPU is on fire\nand more", VERSIONS, "(RuntimeError: TPU is on fire). Check"),
     ],

@@ -81,11 +81,14 @@ def from_environment(environ: Mapping[str, str] | None = None) -> tuple[ClusterS
     return (slurm.from_slurm(environ=environ), "Slurm") if slurm.is_several_tasks(environ) else (None, "")
 
 
-def as_tf_resolver(cluster: ClusterSpecification) -> tf.distribute.cluster_resolver.ClusterResolver:
+def as_tf_resolver(
+    cluster: ClusterSpecification, *, num_gpus: int = 0
+) -> tf.distribute.cluster_resolver.ClusterResolver:
     """Converts a specification to a TensorFlow cluster resolver.
 
     Args:
         cluster: The specification.
+        num_gpus: GPUs per worker. TensorFlow's strategies use only as many as the resolver reports.
 
     Returns:
         A `tf.distribute.cluster_resolver.SimpleClusterResolver`.
@@ -97,6 +100,7 @@ def as_tf_resolver(cluster: ClusterSpecification) -> tf.distribute.cluster_resol
         task_type=cluster.task.type,
         task_id=cluster.task.index,
         environment=cluster.environment,
+        num_accelerators={"GPU": num_gpus} if num_gpus else None,
         rpc_layer=cluster.rpc_layer or "grpc",
     )
 

@@ -68,7 +68,7 @@ class RingAllReduce(tf.distribute.CrossDeviceOps):
         sums = self.sum_over_replicas(per_replica, name="reduce")
         if reduce_op == tf.distribute.ReduceOp.MEAN:
             num_values = len(per_replica[0]) * self.num_workers
-            sums = [_divided(value, num_values) for value in sums]
+            sums = [divided(value, num_values) for value in sums]
         return [
             compat.broadcast_to_devices(value, destinations, always_mirrored=True)
             for value, (_, destinations) in zip(sums, value_destination_pairs, strict=True)
@@ -102,9 +102,10 @@ class RingAllReduce(tf.distribute.CrossDeviceOps):
         return tf.transpose(tf.concat(by_replica, axis=0), tf.math.invert_permutation(order))
 
 
-def _divided(value, count: int):
+def divided(value, count: int):
+    """Divides a dense or sparse sum; integers are rounded down."""
     if isinstance(value, tf.IndexedSlices):
-        return tf.IndexedSlices(_divided(value.values, count), value.indices, value.dense_shape)
+        return tf.IndexedSlices(divided(value.values, count), value.indices, value.dense_shape)
     if value.dtype.is_integer:
         return value // count
     return value / tf.cast(count, value.dtype)

@@ -167,6 +167,11 @@ class ProcessGroup:
         return self._table.last_failure
 
     @property
+    def departed_tasks(self) -> list[str]:
+        """Names of the tasks that have left the group normally, in order of departure."""
+        return [self.task_names[rank] for rank in self._table.departed_ranks]
+
+    @property
     def arrivals(self) -> Arrivals:
         """What has come from the other tasks, by rank."""
         return self._mesh.arrivals

@@ -53,6 +53,11 @@ class StreamTable:
         self._closed: Exception | None = None
         self.last_failure: errors.CollectiveError | None = None
 
+    @property
+    def departed_ranks(self) -> list[int]:
+        """The tasks that have left the group normally, in order of departure. Any thread."""
+        return list(self._left)
+
     def attach(self, mesh: Any) -> None:
         """Tells where to send; before the first operation."""
         self._mesh = mesh

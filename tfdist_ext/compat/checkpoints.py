@@ -45,7 +45,7 @@ def object_graph(root) -> tuple[dict[str, tuple[Any, Any]], Any]:
 
 
 def read_for_saving(trackable, value) -> dict[str, tf.Tensor]:
-    """Reads one value that `object_graph` listed, copying none that is on a CPU.
+    """Reads one value that `object_graph` listed into host memory, copying none that is on a CPU.
 
     Returns:
         Dictionary from slice specification ("" for a whole tensor) to the tensor.
@@ -61,7 +61,16 @@ def _read_one(value) -> tf.Tensor:
         value = value()
     if value is None:
         raise ValueError("A variable is not initialized, so that it cannot be saved.")
-    return tf.convert_to_tensor(value)
+    return _on_host(tf.convert_to_tensor(value))
+
+
+def _on_host(tensor: tf.Tensor) -> tf.Tensor:
+    """Returns a tensor in the host memory of its task, so that holding it takes no accelerator memory."""
+    if tensor.device.endswith("CPU:0"):
+        return tensor
+    host = tf.DeviceSpec.from_string(tensor.device).replace(device_type="CPU", device_index=0)
+    with tf.device(host.to_string()):
+        return tf.identity(tensor)
 
 
 def holds_parts(trackable) -> bool:

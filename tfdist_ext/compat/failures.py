@@ -52,6 +52,11 @@ def is_of_input(error: tf.errors.OpError) -> bool:
     return _INPUT_OPERATION in error.message
 
 
+def is_of_collective(error: tf.errors.OpError) -> bool:
+    """Whether one of TensorFlow's collectives failed or was aborted."""
+    return bool(re.search(r"Collective ops is aborted|Collective(Reduce|Gather)V2", error.message))
+
+
 def first_line(error: BaseException) -> str:
     """Returns the beginning of what an error says."""
     return str(error).partition("\n")[0][:200]

@@ -131,6 +131,12 @@ class Epochs:
         return getattr(self.keras, "_distributed_dataset", None)
 
     @property
+    def may_save_iterator(self) -> bool:
+        """Whether checkpoints were asked to contain the state of the dataset's iterator."""
+        position = getattr(self.keras, "_tfdist_position", None)
+        return position is not None and position._requested_how == "iterator"
+
+    @property
     def steps_per_epoch(self) -> int | None:
         """Steps of an epoch, as the user gave them."""
         return self.keras.steps_per_epoch

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import tensorflow as tf
 from tensorflow.python.autograph.core import ag_ctx as autograph_ctx
 from tensorflow.python.autograph.impl import api as autograph
+from tensorflow.python.data.ops import multi_device_iterator_ops
 from tensorflow.python.distribute import (
     collective_all_reduce_strategy,
     collective_util,
     cross_device_ops,
     cross_device_utils,
+    device_util,
     distribute_lib,
     distribute_utils,
     mirrored_run,
@@ -24,7 +27,8 @@ from tensorflow.python.distribute import (
     values_util,
 )
 from tensorflow.python.eager import context as eager_context
-from tensorflow.python.framework import composite_tensor
+from tensorflow.python.framework import composite_tensor, indexed_slices
+from tensorflow.python.ops import control_flow_v2_func_graphs
 
 CollectiveAllReduceExtended = collective_all_reduce_strategy.CollectiveAllReduceExtended
 MirroredExtended = mirrored_strategy.MirroredExtended
@@ -47,6 +51,7 @@ in_saving_context = values_util.is_saving_non_distributed
 enter_or_assert_strategy = distribute_lib.enter_or_assert_strategy
 broadcast_to_devices = cross_device_ops.simple_broadcast
 copy_to_device = cross_device_utils.copy_tensor_or_indexed_slices_to_device
+as_tensor_or_slices = indexed_slices.convert_to_tensor_or_indexed_slices
 ParameterServerExtended = parameter_server_strategy_v2.ParameterServerStrategyV2Extended
 ShardedVariable = sharded_variable.ShardedVariable
 OneDeviceExtended = one_device_strategy.OneDeviceExtended
@@ -87,14 +92,67 @@ def clone_function(function, python_function):
     return function._clone(python_function=python_function)
 
 
-def publish(key: str, value: str) -> None:
-    """Stores a string in TensorFlow's coordination service."""
-    eager_context.context().set_config_key_value(key, value)
+def disable_coordination_service() -> None:
+    """Lets TensorFlow's collectives start without their coordination service, unless the program configured it."""
+    if eager_context.context().coordination_service is None:
+        eager_context.context().configure_coordination_service(service_type="")
 
 
-def read_published(key: str) -> str:
-    """Returns a string of TensorFlow's coordination service; waits until it is there, 60 s at most."""
-    return eager_context.context().get_config_key_value(key, timeout_in_ms=60_000)
+def abort_collectives(cause: Exception) -> None:
+    """Fails all pending and later TensorFlow collectives of this process."""
+    code = tf.errors.DEADLINE_EXCEEDED if isinstance(cause, TimeoutError) else tf.errors.UNAVAILABLE
+    eager_context.context().abort_collective_ops(code, f"{type(cause).__name__}: {cause}")
+
+
+def is_tracing_loop() -> bool:
+    """Returns whether the body of a `tf.while_loop`, or a function that it calls, is being traced."""
+    graph = None if tf.executing_eagerly() else tf.compat.v1.get_default_graph()
+    while graph is not None and not isinstance(graph, control_flow_v2_func_graphs.WhileBodyFuncGraph):
+        graph = graph.outer_graph if graph.building_function else None
+    return graph is not None
+
+
+def allow_calls_from_control_flow() -> None:
+    """Lets the function being traced, with the collectives that it has so far, be called in a loop or a branch.
+
+    Collectives get their instance keys at call time. TensorFlow forwards such captures to the calling graph even if
+    that is the body of a loop or a branch, where they are never fed. `steps_per_execution` calls the step there.
+    """
+    if tf.inside_function():
+        closures = _enclosing_function().function_captures.by_ref_external
+        for key, closure in list(closures.items()):
+            if not isinstance(closure, _CaptureInFunction):
+                closures[key] = _CaptureInFunction(closure)
+
+
+def _enclosing_function() -> Any:
+    graph = tf.compat.v1.get_default_graph()
+    while graph.is_control_flow_graph and graph.outer_graph.building_function:
+        graph = graph.outer_graph
+    return graph
+
+
+class _CaptureInFunction:
+    """A call-time capture that is forwarded past control flow, to the function that contains it."""
+
+    def __init__(self, closure: Any):
+        self._closure = closure
+        self.output_spec = getattr(closure, "output_spec", None)
+
+    def __call__(self) -> Any:
+        if tf.executing_eagerly() or not tf.inside_function():
+            return self._closure()
+        with _enclosing_function().as_default():
+            value = self._closure()
+        allow_calls_from_control_flow()
+        return value
+
+
+def iterate_on_devices(dataset: tf.data.Dataset, devices: Sequence[str]) -> Any:
+    """Returns an iterator that prefetches consecutive elements to consecutive local devices."""
+    host = device_util.get_host_for_device(devices[0])
+    with tf.device(host):
+        return multi_device_iterator_ops.OwnedMultiDeviceIterator(dataset, devices, source_device=host)
 
 
 def strategy_of_dataset(dataset):

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
+from collections.abc import Mapping
+from typing import Any
+
 import tensorflow as tf
 from absl import logging
 
@@ -11,6 +15,7 @@ from tfdist_ext.cluster.resolver import from_environment
 from tfdist_ext.parameter_server.strategy import ParameterServerStrategy
 from tfdist_ext.strategies import tpu_connection
 from tfdist_ext.synchronous.gpu_memory import let_memory_grow, take_own_gpus
+from tfdist_ext.synchronous.local_devices import num_logical
 from tfdist_ext.synchronous.mirrored import MirroredStrategy
 from tfdist_ext.synchronous.multi_worker import MultiWorkerMirroredStrategy
 
@@ -46,13 +51,15 @@ def choice_from_environment(*, tpu: str | None = None) -> cluster_lib.StrategyCh
             tpu_source=source,
             cluster=cluster,
             cluster_source=cluster_source,
-            num_gpus=_num_logical("GPU"),
-            num_cpus=max(1, _num_logical("CPU")),
+            num_gpus=num_logical("GPU"),
+            num_cpus=max(1, num_logical("CPU")),
         )
     )
 
 
-def strategy_from_environment(*, tpu: str | None = None, update_policy=None) -> tf.distribute.Strategy:
+def strategy_from_environment(
+    *, tpu: str | None = None, update_policy=None, **options: Any
+) -> tf.distribute.Strategy:
     """Creates the strategy that suits the environment, and logs the reason.
 
     In this order: a TPU, parameter servers (TF_CONFIG with a ps job), several workers (TF_CONFIG, or Slurm's variables
@@ -66,11 +73,14 @@ def strategy_from_environment(*, tpu: str | None = None, update_policy=None) -> 
         tpu: Name or address of a TPU, or `"local"`; by default what the environment names, or the chips that are
             in this machine.
         update_policy: The update policy, if the cluster has parameter servers; see `ParameterServerStrategy`.
+        **options: Constructor arguments, such as `all_reduce` or `insecure`. The selected strategy receives those
+            that it accepts; arguments of the other strategies are ignored.
 
     Returns:
         `tf.distribute.TPUStrategy`, `ParameterServerStrategy`, `MultiWorkerMirroredStrategy` or `MirroredStrategy`.
 
     Raises:
+        TypeError: No strategy accepts one of the `options`.
         TPUUnavailableError: A TPU is configured but unavailable.
         ClusterSpecError: TF_CONFIG describes no usable cluster.
 
@@ -79,21 +89,24 @@ def strategy_from_environment(*, tpu: str | None = None, update_policy=None) -> 
         >>> with strategy.scope():  # doctest: +SKIP
         ...     model = make_model()
     """
+    kinds = (MirroredStrategy, MultiWorkerMirroredStrategy, ParameterServerStrategy)
+    local, workers, servers = (_accepted_by(kind, options) for kind in kinds)
+    if unknown := sorted(options.keys() - {*local, *workers, *servers}):
+        raise TypeError(f"strategy_from_environment() got an unexpected keyword argument {unknown[0]!r}.")
     choice = choice_from_environment(tpu=tpu)
     logging.info("%s", choice)
     if choice.tpu is not None:
         return tf.distribute.TPUStrategy(tpu_connection.connect(choice.tpu))
     if choice.kind == choices.PARAMETER_SERVERS:
         given = {} if update_policy is None else {"update_policy": update_policy}
-        return ParameterServerStrategy(**given)
+        return ParameterServerStrategy(**given, **servers)
     if choice.kind == choices.MULTI_WORKER:
-        return MultiWorkerMirroredStrategy()
-    strategy = MirroredStrategy()
+        return MultiWorkerMirroredStrategy(**workers)
+    strategy = MirroredStrategy(**local)
     strategy.note_that_it_was_made_alone()
     return strategy
 
 
-def _num_logical(kind: str) -> int:
-    """Counts logical devices without making them: what connects to a cluster has to come before that."""
-    devices = tf.config.get_visible_devices(kind)
-    return sum(len(tf.config.get_logical_device_configuration(device) or [device]) for device in devices)
+def _accepted_by(strategy: type, options: Mapping[str, Any]) -> dict[str, Any]:
+    names = inspect.signature(strategy).parameters.keys() - {"cluster_resolver"}
+    return {name: value for name, value in options.items() if name in names}

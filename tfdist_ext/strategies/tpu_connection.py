@@ -48,7 +48,7 @@ def connect(
         initialize(resolver)
     except (tf.errors.OpError, ImportError, OSError, RuntimeError, TypeError, ValueError) as error:
         text = f"{type(error).__name__}: {error}"
-        raise TPUUnavailableError(explain(name, text, installed_versions()), tpu=name) from None
+        raise TPUUnavailableError(explain(name, text, installed_versions()), tpu=name) from error
     return resolver
 
 
@@ -77,7 +77,9 @@ def explain(name: str, failure: str, versions: dict[str, str | None]) -> str:
             "cannot be used. Keep the TPU build alone: `pip uninstall -y tensorflow tensorflow-tpu`, then `pip install "
             f"tensorflow-tpu=={build} --find-links {_BUILDS}`."
         )
-    if "ConfigureDistributedTPU" in failure:
+    lacks_kernel = "ConfigureDistributedTPU" in failure and "No OpKernel" in failure
+    if lacks_kernel and not build:
+        own = own or tf.__version__
         return (
             f"This build of TensorFlow ({own}) has no kernels for TPUs, so the TPU {name!r} cannot be used. "
             "Replace it with the TPU build: `pip uninstall -y tensorflow`, then `pip install "

@@ -10,6 +10,7 @@ import contextlib
 from typing import TYPE_CHECKING, Any
 
 import tensorflow as tf
+from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.collectives import StreamAbandoned
@@ -17,6 +18,7 @@ from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.rounded_sums import RoundedSums
 from tfdist_ext.data.replicas import datasets_of_functions, distributed_dataset
 from tfdist_ext.keras_seams import replica_state
+from tfdist_ext.synchronous import local_devices
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
 
@@ -48,6 +50,25 @@ class SynchronousExtended(_Extended):
     _updating_replica: int | None = None
     _creates_plain_variables = False
     process_group: Any = None
+    # A short description of the all-reduce implementation.
+    backend: str = "local sum"
+
+    @property
+    def prefetches_to_devices(self) -> bool:
+        """Whether input is worth copying to the replicas' devices ahead of the step."""
+        return local_devices.num_gpus_among(self.worker_devices) > 0
+
+    def log_placement(self) -> None:
+        """Logs the devices and the all-reduce implementation."""
+        logging.info(
+            "%s is worker %d of %d, with replicas on %s; all-reduce: %s.",
+            self.task_name, self.worker_index, self.num_workers,
+            ", ".join(local_devices.short_names(self.worker_devices)), self.backend,
+        )  # fmt: skip
+
+    def backend_failure(self, error: tf.errors.OpError | None = None) -> errors.CollectiveError | None:
+        """Returns why TensorFlow's collectives failed, if they did and, given an `error`, caused it."""
+        return None
 
     # --- Who am I among the replicas? ---------------------------------------------------------------------
     @property
@@ -260,6 +281,7 @@ class SynchronousExtended(_Extended):
         _refuse_per_replica_pipelines(options)
         distributed = distributed_dataset.from_global_dataset(dataset, self._container_strategy())
         distributed.source_datasets = [dataset]
+        distributed.fetch_to_device = options is not None and options.experimental_fetch_to_device
         return distributed
 
     def _distribute_datasets_from_function(self, dataset_fn, options):
@@ -274,6 +296,7 @@ class SynchronousExtended(_Extended):
         else:
             distributed = datasets_of_functions.from_function(create, self._container_strategy())
         distributed.source_datasets = sources
+        distributed.fetch_to_device = options is not None and options.experimental_fetch_to_device
         return distributed
 
 

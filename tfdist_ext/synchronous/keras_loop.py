@@ -15,6 +15,7 @@ from absl import logging
 
 from tfdist_ext import compat, events
 from tfdist_ext.cluster import environment
+from tfdist_ext.contracts import position_of
 from tfdist_ext.data.replicas import sharded_py_dataset, sharding_policy
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
 from tfdist_ext.keras_seams import batching, building, loops, patches, row_states
@@ -40,7 +41,7 @@ def install() -> None:
     for name in ("on_train_begin", "on_test_begin", "on_predict_begin"):
         compat.replace(keras.callbacks.CallbackList, name, _synchronizing)
     compat.replace(compat.KerasEpochIterator, "_enumerate_iterator", _reading_whole_epochs)
-    compat.replace(compat.KerasEpochIterator, "__init__", _sharding_py_datasets)
+    compat.replace(compat.KerasEpochIterator, "__init__", _distributing_input)
     saving.install()
     compat.replace(keras.layers.Embedding, "call", lookups.look_up)
     agreement.install()
@@ -192,7 +193,7 @@ def _reading_whole_epochs(original: Callable[..., Iterator[Any]]) -> Callable[..
     return enumerate_steps
 
 
-def _sharding_py_datasets(original: Callable[..., None]) -> Callable[..., None]:
+def _distributing_input(original: Callable[..., None]) -> Callable[..., None]:
     def initialize(self: Any, *args: Any, **kwargs: Any) -> None:
         hooks, adapter = loops.innermost(), None
         if (
@@ -206,11 +207,23 @@ def _sharding_py_datasets(original: Callable[..., None]) -> Callable[..., None]:
                 kwargs["x"], hooks.strategy, kwargs.get("class_weight"), kwargs.get("shuffle", False)
             )
         original(self, *args, **kwargs)
+        _choose_prefetching(compat.Epochs(self), kwargs.get("x"))
         if adapter is not None and self.steps_per_epoch and self.steps_per_epoch > 0:
             num_executions = math.ceil(self.steps_per_epoch / self.steps_per_execution)
             adapter.batches_per_epoch = num_executions * self.steps_per_execution
 
     return initialize
+
+
+def _choose_prefetching(epochs: compat.Epochs, given: object) -> None:
+    """Prefetches to devices if Keras distributed the input itself, unless the iterator is checkpointed."""
+    if not isinstance(epochs.dataset, DistributedDataset):
+        return
+    position = position_of(given)
+    if epochs.may_save_iterator:
+        epochs.dataset.fetch_to_device = False
+    elif epochs.dataset is not (given if position is None else position.plain):
+        epochs.dataset.fetch_to_device = True
 
 
 def _function_of_steps(model: keras.Model, *arguments: Any) -> Callable[..., Any]:

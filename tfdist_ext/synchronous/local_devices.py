@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import tensorflow as tf
 
 from tfdist_ext import compat
@@ -41,6 +43,32 @@ def checked(devices) -> list[str]:
         if short.count(device) > 1:
             raise ValueError(f"Argument `devices` names {name!r} twice; each device holds one replica.")
     return names
+
+
+def num_logical(kind: str) -> int:
+    """Counts the logical devices of a type without initializing TensorFlow."""
+    devices = tf.config.get_visible_devices(kind)
+    return sum(len(tf.config.get_logical_device_configuration(device) or [device]) for device in devices)
+
+
+def short_names(devices: Sequence[str]) -> list[str]:
+    """Returns names of the form "GPU:0"."""
+    return [_short(device) or device for device in devices]
+
+
+def num_gpus_among(devices: Sequence[str]) -> int:
+    """Counts the GPUs in a list of device names."""
+    return sum(name.startswith("GPU") for name in short_names(devices))
+
+
+def require_all_gpus(devices: Sequence[str]) -> None:
+    """Raises `RuntimeError` if automatically selected devices leave a visible GPU unused."""
+    if num_gpus_among(devices) < num_logical("GPU"):
+        raise RuntimeError(
+            f"{num_logical('GPU')} GPU(s) are visible, but the replicas were placed on "
+            f"{', '.join(short_names(devices))}. Create the strategy before running any TensorFlow operation. To "
+            "leave GPUs unused, hide them with CUDA_VISIBLE_DEVICES or `tf.config.set_visible_devices`."
+        )
 
 
 def _short(name) -> str | None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import inspect
 import itertools
+from collections.abc import Sequence
 
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.collectives import local
+from tfdist_ext.collectives import device_sums
 from tfdist_ext.collectives.cross_device import RingAllReduce
 from tfdist_ext.synchronous import local_devices
 from tfdist_ext.synchronous.extended import SynchronousExtended
@@ -59,6 +60,10 @@ class MirroredExtended(SynchronousExtended, compat.MirroredExtended):
             cross_device_ops = self._own_sum
         super().__init__(container_strategy, devices=devices, cross_device_ops=cross_device_ops)
         self._sums_itself = self._cross_device_ops is self._own_sum
+        if len(devices) > 1 and isinstance(self._cross_device_ops, compat.TensorFlowCollectives):
+            self.backend = describe_collectives(self._communication_options, devices)
+        elif len(devices) > 1 and not self._sums_itself:
+            self.backend = type(self._cross_device_ops).__name__
 
     def sum_over_replicas(self, per_replica, name="sum", counts_step=False):
         """See `SynchronousExtended.sum_over_replicas`."""
@@ -67,7 +72,13 @@ class MirroredExtended(SynchronousExtended, compat.MirroredExtended):
             return [
                 copies(total, self.worker_devices) for total in self._own_sum.sum_over_replicas(per_replica)
             ]
-        return sum_by(self._cross_device_ops, self._communication_options, per_replica, self._own_sum)
+        return device_sums.sum_on_devices(
+            self._cross_device_ops,
+            self._communication_options,
+            per_replica,
+            self.worker_devices,
+            self._own_sum,
+        )
 
     def gather_replicas(self, per_replica):
         """Concatenates outputs of all replicas in the order of the replicas, for each value."""
@@ -76,35 +87,12 @@ class MirroredExtended(SynchronousExtended, compat.MirroredExtended):
         ]
 
 
-def sum_by(cross_device_ops, options, per_replica, own_sum) -> list:
-    """Sums floats by given `CrossDeviceOps` and the rest, which those do not all take, by our own.
-
-    Args:
-        cross_device_ops: A `tf.distribute.CrossDeviceOps`.
-        options: `tf.distribute.experimental.CommunicationOptions`.
-        per_replica: For each value the list of the local replicas' tensors.
-        own_sum: Our `RingAllReduce`.
-
-    Returns:
-        For each value the list of the sum's copies on the local replicas.
-    """
-    results: list = [None] * len(per_replica)
-    floats = [i for i, values in enumerate(per_replica) if values[0].dtype.is_floating]
-    if floats:
-        pairs = [(compat.PerReplica(per_replica[i]),) * 2 for i in floats]
-        reduced = cross_device_ops.batch_reduce(tf.distribute.ReduceOp.SUM, pairs, options)
-        for i, mirrored in zip(floats, reduced, strict=True):
-            copied = mirrored.values if isinstance(mirrored, compat.DistributedValues) else [mirrored]
-            results[i] = [_unique_rows(value) for value in copied]
-    others = [i for i in range(len(per_replica)) if results[i] is None]
-    sums = own_sum.sum_over_replicas([per_replica[i] for i in others]) if others else []
-    for i, total in zip(others, sums, strict=True):
-        results[i] = copies(total, [value.device for value in per_replica[i]])
-    return results
-
-
-def _unique_rows(value):
-    return local.sum_duplicate_rows(value) if isinstance(value, tf.IndexedSlices) else value
+def describe_collectives(options: compat.CommunicationOptions, devices: Sequence[str]) -> str:
+    """Names the implementation that TensorFlow's collectives use with these options and devices."""
+    is_nccl = options.implementation == tf.distribute.experimental.CommunicationImplementation.NCCL
+    return (
+        f"TensorFlow collectives ({'NCCL' if is_nccl and local_devices.num_gpus_among(devices) else 'ring'})"
+    )
 
 
 def copies(value, devices) -> list:
@@ -127,6 +115,7 @@ class MirroredStrategy(SynchronousStrategy, tf.distribute.MirroredStrategy):
     Raises:
         TypeError: `cross_device_ops` is not a CrossDeviceOps instance.
         ValueError: A device does not exist or is listed twice.
+        RuntimeError: `devices` is not given and a visible GPU cannot be used.
 
     Example:
         >>> strategy = MirroredStrategy(["CPU:0"])
@@ -144,4 +133,7 @@ class MirroredStrategy(SynchronousStrategy, tf.distribute.MirroredStrategy):
         let_memory_grow()
         self._collective_key_base = next_collective_key_base()
         tf.distribute.Strategy.__init__(self, MirroredExtended(self, devices, cross_device_ops))
+        if not devices:
+            local_devices.require_all_gpus(self.extended.worker_devices)
+        self.extended.log_placement()
         self.tell_that_it_was_made("worker:0", {"worker": 1}, num_replicas=self.num_replicas_in_sync)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import tensorflow as tf
-from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat
@@ -14,8 +13,6 @@ from tfdist_ext.synchronous.gpu_memory import let_memory_grow, take_own_gpus
 from tfdist_ext.synchronous.mirrored import next_collective_key_base
 from tfdist_ext.synchronous.multi_worker_extended import MultiWorkerExtended
 from tfdist_ext.synchronous.strategy import SynchronousStrategy
-
-_DEFAULT_TIMEOUT_SECONDS = 600.0
 
 
 class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorkerMirroredStrategy):
@@ -29,7 +26,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             ClusterSpecification`. By default TF_CONFIG, and without it one task.
         communication_options: `tf.distribute.experimental.CommunicationOptions`. `bytes_per_pack` is the size of a
             message (4 MiB by default), `timeout_seconds` the deadline of a collective (600 by default);
-            `implementation=NCCL` chooses `all_reduce="tensorflow"`.
+            `implementation=NCCL` chooses `all_reduce="tensorflow"`, where `AUTO` means NCCL on physical GPUs.
         all_reduce: The all-reduce implementation: "ring" (this package's) or "tensorflow" (TensorFlow's collectives,
             configured by `communication_options`). None selects "tensorflow" on GPUs and "ring" otherwise.
         compression: `tfdist_ext.TopK` sends the largest entries of each gradient and carries the rest over to later
@@ -39,7 +36,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         cluster_secret: String shared by all tasks that enables encryption and authentication. Required if any
             address is not loopback. Defaults to TFDIST_EXT_CLUSTER_SECRET.
         insecure: Whether to allow connections to other hosts without a secret. A secret in the environment is still
-            used.
+            used. TFDIST_EXT_TRUSTED_NETWORK=1 has the same effect.
         on_mismatch: "error", or "warn" to continue when tasks have different versions, scripts or seeds.
         start_timeout_seconds: How long to wait for all tasks at the start; by default
             TFDIST_EXT_START_TIMEOUT_SECONDS, else 120.
@@ -54,6 +51,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         ConfigurationMismatchError: Two tasks differ in a setting that affects the result.
         AuthenticationError: The cluster spans hosts and has no secret or uses TensorFlow's collectives, and
             `insecure` is not set.
+        RuntimeError: A visible GPU cannot be used, or TensorFlow's collectives cannot start in this process.
 
     Example:
         >>> strategy = MultiWorkerMirroredStrategy()      # Without TF_CONFIG: one task.
@@ -95,38 +93,41 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         uses_tensorflow = (
             tensorflow_collectives.are_wanted(all_reduce, communication_options) and cluster.world_size > 1
         )
+        is_trusted = insecure or environment.trusts_network()
         if uses_tensorflow:
-            tensorflow_collectives.check_open(cluster, cluster_secret, insecure)
+            tensorflow_collectives.check_open(cluster, cluster_secret, is_trusted)
+        if uses_tensorflow or not insecure:
             # What our own links carry keeps the secret.
-            insecure = insecure and not cluster_secret
+            insecure = is_trusted and not cluster_secret
 
         def join(cluster):
             return process_groups.join(
                 cluster,
-                addresses=(lambda: process_groups.published_addresses(cluster)) if uses_tensorflow else None,
+                all_reduce="tensorflow" if uses_tensorflow else "ring",
                 secret=cluster_secret,
                 insecure=insecure,
                 on_mismatch=on_mismatch,
                 start_timeout_seconds=start_timeout_seconds,
                 peer_timeout_seconds=peer_timeout_seconds,
-                timeout_seconds=communication_options.timeout_seconds or _DEFAULT_TIMEOUT_SECONDS,
+                timeout_seconds=communication_options.timeout_seconds
+                or process_groups.DEFAULT_TIMEOUT_SECONDS,
             )
 
         self._collective_key_base = next_collective_key_base()
-        kind = (
-            tensorflow_collectives.TensorFlowCollectivesExtended if uses_tensorflow else MultiWorkerExtended
+        extended = (
+            tensorflow_collectives.TensorFlowCollectivesExtended(self, cluster, communication_options, join)
+            if uses_tensorflow
+            else MultiWorkerExtended(
+                self, cluster, communication_options, join, compression, self.transfer_dtype
+            )
         )
-        extended = kind(self, cluster, communication_options, join, compression, self.transfer_dtype)
         tf.distribute.Strategy.__init__(self, extended)
         if cluster_resolver is None:
             self.note_that_it_was_made_alone()
         self.tell_that_it_was_made(
             extended.task_name, {"worker": extended.num_workers}, num_replicas=self.num_replicas_in_sync
         )
-        logging.info(
-            "%s is worker %d of %d, %d replica(s) each.",
-            cluster.task, extended.worker_index, extended.num_workers, len(extended.worker_devices),
-        )  # fmt: skip
+        extended.log_placement()
 
     def next_input_number(self) -> int:
         """Returns the number of the next iterator; the same on all workers."""

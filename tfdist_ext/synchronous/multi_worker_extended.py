@@ -16,7 +16,7 @@ from tfdist_ext import compat, errors
 from tfdist_ext.collectives.cross_device import RingAllReduce
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.rounded_sums import RoundedSums
-from tfdist_ext.synchronous import texts
+from tfdist_ext.synchronous import local_devices, texts
 from tfdist_ext.synchronous.compressed_sums import CompressedSums
 from tfdist_ext.synchronous.consistency import values as variable_values
 from tfdist_ext.synchronous.extended import SynchronousExtended
@@ -53,15 +53,18 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         self._collective_key_base = container_strategy._collective_key_base
         self.experimental_enable_get_next_as_optional = True
         self._use_var_policy = False
-        self._initialize_devices(cluster)
-        self._cluster_resolver = cluster_lib.as_tf_resolver(cluster)
         self.membership = join(cluster) if cluster.world_size > 1 else None
         self.process_group = group = self.membership.group if self.membership else None
+        self._initialize_devices(cluster)
+        local_devices.require_all_gpus(self.worker_devices)
+        num_gpus = local_devices.num_gpus_among(self.worker_devices)
+        self._cluster_resolver = cluster_lib.as_tf_resolver(cluster, num_gpus=num_gpus)
         self._num_workers = group.size if group else 1
         self._id_in_cluster = group.rank if group else 0
         self._is_chief = cluster.is_chief
         self._host = None
         if group is not None:
+            self.backend = "tfdist_ext ring"
             bytes_per_pack = communication_options.bytes_per_pack or _DEFAULT_BYTES_PER_PACK
             self._host = HostCollectives(group, bytes_per_pack, container_strategy.note_failure)
         self._ring = RingAllReduce(self._host, num_local=len(self.worker_devices))

@@ -13,8 +13,9 @@ from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat, errors
-from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.collectives import ProcessGroup
+
+DEFAULT_TIMEOUT_SECONDS = 600.0
 
 # Held until a group is connected: two strategies made at once must come to share one.
 _lock = threading.Lock()
@@ -54,35 +55,10 @@ class GroupMembership:
         return next(self._inputs)
 
 
-# Names under which addresses are published cannot be used twice.
-_formations = itertools.count()
-
-
-def published_addresses(cluster) -> list[str]:
-    """Returns an address for our links on every training task, beside the one TensorFlow's server took.
-
-    Runs on: every training task, after TensorFlow's coordination service has started.
-
-    Args:
-        cluster: `ClusterSpecification`.
-
-    Returns:
-        `host:port` by rank.
-    """
-    host = cluster.address_of(cluster.task).rsplit(":", 1)[0]
-    reserved = ReservedPorts(1)
-    own = f"{host}:{reserved.ports[0]}"
-    formation = next(_formations)
-    compat.publish(f"tfdist_ext/link/{formation}/{cluster.rank}", own)
-    ranks = range(len(cluster.training_tasks))
-    reserved.release()
-    return [compat.read_published(f"tfdist_ext/link/{formation}/{rank}") for rank in ranks]
-
-
 def join(
     cluster,
     *,
-    addresses,
+    all_reduce,
     secret,
     insecure,
     on_mismatch,
@@ -96,8 +72,7 @@ def join(
 
     Args:
         cluster: `ClusterSpecification`.
-        addresses: Function that returns `host:port` of our links by rank, called where a group is formed; or None
-            for the addresses of the cluster.
+        all_reduce: "ring" or "tensorflow"; compared between the tasks when the group is formed.
         secret: Cluster secret, or None for that of the environment.
         insecure: True to talk beyond loopback without a secret. A secret of the environment is used all the same.
         on_mismatch: "error" or "warn", for tasks that were started with different settings.
@@ -137,10 +112,13 @@ def join(
             existing.group.close()
             del _groups[key]
         group = ProcessGroup.connect(
-            addresses() if addresses else [cluster.address_of(task) for task in tasks],
+            [cluster.address_of(task) for task in tasks],
             cluster.rank,
             task_names=[str(task) for task in tasks],
-            hello=cluster_lib.describe_this_task(cluster, seed=compat.global_seed()),
+            hello={
+                **cluster_lib.describe_this_task(cluster, seed=compat.global_seed()),
+                "all_reduce": all_reduce,
+            },
             secret=secret,
             insecure=insecure,
             start_timeout_seconds=start_timeout_seconds,

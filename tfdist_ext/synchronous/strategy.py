@@ -202,7 +202,11 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
     def last_failure(self) -> errors.TfdistError | None:
         """The typed error behind the latest `tf.errors.UnknownError` of a tf.function, or None."""
         group = self.process_group
-        return self._noted_failure or (group.last_failure if group is not None else None)
+        return (
+            self._noted_failure
+            or self.extended.backend_failure()
+            or (group.last_failure if group is not None else None)
+        )
 
     def note_failure(self, error: BaseException) -> None:
         """Keeps a typed error that is about to pass through a TensorFlow runtime, which forgets the type."""
@@ -221,6 +225,8 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
         except tf.errors.OpError as error:
             if isinstance(error, tf.errors.OutOfRangeError):
                 raise
+            if cause := self.extended.backend_failure(error):
+                raise cause from error
             for failure in self._known_failures():
                 told = type(failure).__name__ in error.message and str(failure)[:200] in error.message
                 if told or (isinstance(error, tf.errors.UnknownError) and failure not in before):

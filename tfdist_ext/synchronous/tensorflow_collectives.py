@@ -1,49 +1,157 @@
-"""How do TensorFlow's own collectives sum the gradients, and who may hear them?"""
+"""Selects and starts TensorFlow's collectives (NCCL on GPUs) as the all-reduce of a multi-worker strategy."""
 
 from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar
 
 import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
-from tfdist_ext import errors
+from tfdist_ext import compat, errors
+from tfdist_ext.cluster import ClusterSpecification, listeners
 from tfdist_ext.cluster.addresses import is_loopback
-from tfdist_ext.synchronous.mirrored import sum_by
+from tfdist_ext.cluster.ports import ReservedPorts
+from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.collectives.device_sums import Value
+from tfdist_ext.collectives.tensorflow_all_reduce import TensorFlowAllReduce
+from tfdist_ext.collectives.watchdog import Watchdog
+from tfdist_ext.synchronous import local_devices, process_groups
+from tfdist_ext.synchronous.mirrored import describe_collectives
 from tfdist_ext.synchronous.multi_worker_extended import MultiWorkerExtended
+
+_Implementation = tf.distribute.experimental.CommunicationImplementation
+
+
+@dataclasses.dataclass(frozen=True)
+class _Runtime:
+    """TensorFlow's collective runtime, which a process starts once and all its strategies share."""
+
+    cluster: ClusterSpecification
+    servers: ClusterSpecification
+    watchdog: Watchdog
 
 
 class TensorFlowCollectivesExtended(MultiWorkerExtended):
-    """The same with floats summed by TensorFlow's own collectives (NCCL on GPUs); the rest stays on our links.
+    """Reduces with TensorFlow's collectives; all other communication uses the process group.
 
-    TensorFlow's server listens at the task's address in the cluster, so our links get a port of their own, which
-    the tasks tell each other through TensorFlow's coordination service.
+    The workers first connect at their cluster addresses, then start TensorFlow's servers on additional ports. The
+    process group replaces TensorFlow's health check and its coordination service, whose startup cannot be interrupted.
     """
 
-    def _initialize_devices(self, cluster):
-        try:
-            self._initialize_multi_worker(cluster_lib.as_tf_resolver(_training_part(cluster)))
-        except RuntimeError as error:
+    shared_runtime: ClassVar[_Runtime | None] = None
+    _enable_check_health = False
+
+    def __init__(
+        self,
+        container_strategy: tf.distribute.Strategy,
+        cluster: ClusterSpecification,
+        options: compat.CommunicationOptions,
+        join: Callable[[ClusterSpecification], process_groups.GroupMembership],
+    ):
+        runtime = self.shared_runtime
+        if runtime is not None and (runtime.cluster != cluster or runtime.watchdog.failure):
             raise RuntimeError(
-                "TensorFlow's collectives must be set up before TensorFlow runs anything. Create the strategy "
-                'first, before any tensor, variable or dataset; or use `all_reduce="ring"`, which has no such '
-                "restriction."
-            ) from error
-        self._tensorflow_ops = self._cross_device_ops
+                "TensorFlow's collectives cannot be restarted after a failure or for another cluster. Restart the "
+                'process, or use `all_reduce="ring"`.'
+            )
+        self._timeout_seconds = options.timeout_seconds or process_groups.DEFAULT_TIMEOUT_SECONDS
+        options = compat.CommunicationOptions(options.bytes_per_pack, None, select_implementation(options))
+        super().__init__(container_strategy, cluster, options, join)
+        self._all_reduce = TensorFlowAllReduce(
+            self._host, self.worker_devices, self._operations, self._watchdog
+        )
+        self._cross_device_ops = self._host_cross_device_ops = self._all_reduce
+        self.backend = describe_collectives(options, self.worker_devices)
+
+    def _initialize_devices(self, cluster: ClusterSpecification) -> None:
+        runtime = self.shared_runtime
+        if runtime is None:
+            runtime = TensorFlowCollectivesExtended.shared_runtime = self._start_runtime(cluster)
+        else:
+            self._std_server_started = True
+            self._initialize_multi_worker(cluster_lib.as_tf_resolver(runtime.servers))
+        self._watchdog: Watchdog = runtime.watchdog
+        self._operations: tf.distribute.CrossDeviceOps = self._cross_device_ops
+
+    def _start_runtime(self, cluster: ClusterSpecification) -> _Runtime:
+        servers = _agree_on_servers(cluster, self.process_group)
+        addresses = [servers.address_of(task) for task in servers.training_tasks]
+        compat.disable_coordination_service()
+        with listeners.starting(addresses, [addresses[servers.rank]]):
+            try:
+                self._initialize_multi_worker(cluster_lib.as_tf_resolver(servers))
+            except RuntimeError as error:
+                raise RuntimeError(
+                    "TensorFlow's collectives must be set up before TensorFlow runs anything. Create the strategy "
+                    'first, before any tensor, variable or dataset; or use `all_reduce="ring"`, which has no such '
+                    "restriction."
+                ) from error
+        self.process_group.barrier("tensorflow/started")
+        return _Runtime(cluster, servers, Watchdog(self.process_group, self._timeout_seconds))
+
+    def _initialize_local_devices(
+        self, cluster_resolver: Any, worker_device: str
+    ) -> tuple[tuple[str, ...], str]:
+        # TensorFlow would take the number of GPUs from the resolver, and never use more than one CPU.
+        kind, count = _replica_devices()
+        return tuple(f"{worker_device}/device:{kind}:{index}" for index in range(count)), kind
 
     @property
     def overlapping_collectives(self) -> None:
         """None, because TensorFlow schedules its own collectives."""
         return None
 
-    def sum_over_replicas(self, per_replica, name="sum", counts_step=False):
+    @property
+    def prefetches_to_devices(self) -> bool:
+        """True unless the only replica is on the host."""
+        return len(self.worker_devices) > 1 or super().prefetches_to_devices
+
+    def backend_failure(self, error: tf.errors.OpError | None = None) -> errors.CollectiveError | None:
+        """See `SynchronousExtended.backend_failure`."""
+        return self._watchdog.failure if error is None else self._watchdog.find_cause(error)
+
+    def sum_over_replicas(
+        self, per_replica: Sequence[Sequence[Value]], name: str = "sum", counts_step: bool = False
+    ) -> list[list[Value]]:
         """See `SynchronousExtended.sum_over_replicas`."""
         del name, counts_step
-        return sum_by(self._tensorflow_ops, self._communication_options, per_replica, self._ring)
+        return self._all_reduce.sum_on_devices(per_replica, self._communication_options)
 
 
-def _training_part(cluster):
-    jobs = {job: addresses for job, addresses in cluster.jobs.items() if job in ("chief", "worker")}
-    return cluster_lib.ClusterSpecification.from_jobs(
+def select_implementation(
+    options: compat.CommunicationOptions,
+) -> tf.distribute.experimental.CommunicationImplementation:
+    """Resolves `AUTO`, for which TensorFlow never selects NCCL. NCCL does not support GPUs that are split."""
+    has_whole_gpus = 0 < len(tf.config.get_visible_devices("GPU")) == local_devices.num_logical("GPU")
+    if options.implementation == _Implementation.AUTO and has_whole_gpus:
+        return _Implementation.NCCL
+    return options.implementation
+
+
+def _replica_devices() -> tuple[str, int]:
+    kind = "GPU" if local_devices.num_logical("GPU") else "CPU"
+    return kind, local_devices.num_logical(kind)
+
+
+def _agree_on_servers(cluster: ClusterSpecification, group: ProcessGroup) -> ClusterSpecification:
+    """Checks that all workers have the same devices, and returns the cluster with a new port for each worker."""
+    reserved = ReservedPorts(1)
+    reserved.release()
+    kind, count = _replica_devices()
+    own = {"task": str(cluster.task), "devices": f"{count} {kind}", "port": reserved.ports[0]}
+    records = list(
+        map(json.loads, group.all_gather_bytes(json.dumps(own).encode(), name="tensorflow/servers"))
+    )
+    jobs: dict[str, list[str]] = {}
+    for task, record in zip(cluster.training_tasks, records, strict=True):
+        host = cluster.address_of(task).rpartition(":")[0]
+        jobs.setdefault(task.type, []).append(f"{host}:{record.pop('port')}")
+    cluster_lib.check_records(records)
+    return ClusterSpecification.from_jobs(
         jobs, task=cluster.task, environment=cluster.environment, rpc_layer=cluster.rpc_layer
     )
 
@@ -56,8 +164,9 @@ def check_open(cluster, secret, insecure: bool) -> None:
     if exposed and not insecure:
         raise errors.AuthenticationError(
             "TensorFlow's collectives, which sum gradients here, neither encrypt nor authenticate traffic with "
-            f"{exposed[0]}, and a cluster secret does not protect them. Pass `insecure=True` on a network that you "
-            'trust, or `all_reduce="ring"`, which uses the secret.'
+            f"{exposed[0]}, and a cluster secret does not protect them. On a network that you trust, set "
+            f"{cluster_lib.environment.TRUSTED_NETWORK}=1 or pass `insecure=True`. Otherwise pass "
+            '`all_reduce="ring"`, which uses the secret.'
         )
     if secret or cluster_lib.environment.cluster_secret():
         logging.warning(
@@ -84,4 +193,4 @@ def are_wanted(all_reduce, options) -> bool:
 
 def asks_for_nccl(options) -> bool:
     """Returns True where the communication options name NCCL."""
-    return options.implementation == tf.distribute.experimental.CommunicationImplementation.NCCL
+    return options.implementation == _Implementation.NCCL

@@ -15,6 +15,7 @@ from tests.single_host import programs_of_a_kind as custom
 EXAMPLES, BATCH_SIZE = 12, 4
 MIRRORED, WORKERS, ROUNDS, SEQUENTIAL = "mirrored 2", "workers", "rounds", "one at a time"
 SEQUENTIAL = "one at a time"
+COLLECTIVES = "tensorflow 2x2"
 SERVERS = (ROUNDS, SEQUENTIAL)
 
 
@@ -115,7 +116,7 @@ OPTIMIZERS = {
     "Adam with global_clipnorm": Case(
         partial(models.dense_model, lambda: keras.optimizers.Adam(0.01, global_clipnorm=0.05)),
         ci=("workers 2x2",),
-        full=("workers 3",),
+        full=("workers 3", COLLECTIVES),
     ),
     **variants(
         "optimizer",
@@ -138,6 +139,7 @@ OPTIMIZERS = {
         floatx="float32",
         tolerance=8 * 0.1 * 2**-11,
         ci=(WORKERS,),
+        full=(COLLECTIVES,),
     ),
 }
 
@@ -167,7 +169,9 @@ REDUCTIONS = {
 
 BATCH_WIDE_LOSSES = {
     "weighted Dice": Case(
-        lambda: custom.compiled(keras.losses.Dice()), weighted(fractions), full=("mirrored 3", "workers 2x2")
+        lambda: custom.compiled(keras.losses.Dice()),
+        weighted(fractions),
+        full=("mirrored 3", "workers 2x2", COLLECTIVES),
     ),
     "weighted custom __call__": Case(lambda: custom.compiled(custom.RatioOfSums()), weighted(fractions)),
     "weighted in-batch negatives": Case(
@@ -201,7 +205,7 @@ CUSTOM_STEPS = {
     "custom compute_loss": Case(
         partial(models.built, custom.OwnComputeLoss, loss=None), ci=(MIRRORED, ROUNDS)
     ),
-    "GAN": Case(models.gan, train=fit, serial=SERVERS, ci=(MIRRORED,), full=("mirrored 3",)),
+    "GAN": Case(models.gan, train=fit, serial=SERVERS, ci=(MIRRORED,), full=("mirrored 3", COLLECTIVES)),
     **variants(
         "step",
         partial(custom.by_hand, counts=True),
@@ -260,7 +264,7 @@ CUSTOM_STEPS = {
             size, drop_remainder=True
         ),
         train=fit,
-        full=("mirrored 3",),
+        full=("mirrored 3", COLLECTIVES),
         serial=(ROUNDS,),
     ),
     "mean over gathered examples": Case(
@@ -273,7 +277,7 @@ CUSTOM_STEPS = {
 
 DIVIDING = (MIRRORED, WORKERS, ROUNDS)
 ANALYZED_STEPS = {
-    "gathered compute_loss": Case(analyzed.towers, full=("mirrored 3", "workers 2x2")),
+    "gathered compute_loss": Case(analyzed.towers, full=("mirrored 3", "workers 2x2", COLLECTIVES)),
     **variants(
         "analyzed",
         analyzed.step,
@@ -346,7 +350,31 @@ LAYERS = {
         models.sequence_data,
         reference=partial(models.with_table, models.DenseEmbedding),
         ci=("workers 3",),
+        full=(COLLECTIVES,),
     ),
+    "sparse gradients with steps_per_execution": Case(
+        partial(models.in_executions, partial(models.with_table, keras.layers.Embedding)),
+        models.sequence_data,
+        reference=partial(models.with_table, models.DenseEmbedding),
+        full=(COLLECTIVES,),
+    ),
+    # Values are of order 1, and an epsilon of 1 amplifies nothing. Each of 8 steps moves them by 0.1 times one
+    # 16-bit rounding per replica, or by a few float32 roundings.
+    **{
+        f"BatchNormalization in {policy}": Case(
+            partial(models.normalized, policy),
+            lambda: tuple(array.astype("float32") for array in regression()),
+            train=fit,
+            floatx="float32",
+            tolerance=tolerance,
+            ci=(COLLECTIVES,),
+            serial=(ROUNDS,),
+        )
+        for policy, tolerance in {
+            "float32": 8 * 4 * 2**-24,
+            "mixed_float16": 8 * 0.1 * 4 * 2**-11,
+        }.items()
+    },
     "SpectralNormalization": Case(
         partial(models.around, lambda: keras.layers.SpectralNormalization(keras.layers.Dense(3))),
         ci=(MIRRORED,),
@@ -375,12 +403,17 @@ INPUT_AND_LOOPS = {
         plain,
         partial(oracle.regression_data, 13),
         lambda arrays, size: tf.data.Dataset.from_tensor_slices(arrays).shuffle(13, seed=5).batch(size),
+        full=(COLLECTIVES,),
     ),
     "shuffled arrays": Case(
         plain, partial(oracle.regression_data, 11), train=fit_shuffled_arrays, ci=(MIRRORED,)
     ),
     "PyDataset with named inputs": Case(
-        models.named_inputs, partial(oracle.regression_data, 11), models.Batches, ci=(WORKERS,)
+        models.named_inputs,
+        partial(oracle.regression_data, 11),
+        models.Batches,
+        ci=(WORKERS,),
+        full=(COLLECTIVES,),
     ),
     # A pass has four batches, so epochs begin in the middle of one.
     "steps_per_epoch": Case(
@@ -393,7 +426,7 @@ INPUT_AND_LOOPS = {
     "class_weight and validation": Case(
         partial(models.classifier, 2), two_classes, train=fit_with_class_weight, ci=(MIRRORED,)
     ),
-    "train_on_batch": Case(plain, train=on_batches, ci=("workers 2x2",)),
+    "train_on_batch": Case(plain, train=on_batches, ci=("workers 2x2",), full=(COLLECTIVES,)),
     **variants(
         "compile",
         lambda options: plain(**options),
@@ -402,6 +435,7 @@ INPUT_AND_LOOPS = {
         },
         {"steps_per_execution": (MIRRORED, WORKERS)},
         reference=plain,
+        full=(COLLECTIVES,),
     ),
     **variants(
         "compile",
@@ -412,6 +446,7 @@ INPUT_AND_LOOPS = {
         },
         {"run_eagerly": (MIRRORED,)},
         reference=plain,
+        full=(COLLECTIVES,),
         serial=SERVERS,
     ),
 }

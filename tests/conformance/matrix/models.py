@@ -81,6 +81,24 @@ def with_batch_wide_metrics(loss):
     return custom.compiled(loss, metrics=[*metrics, mean_error, "mae"])
 
 
+def normalized(policy):
+    keras.mixed_precision.set_global_policy(policy)
+    layers = [keras.layers.Dense(4, "tanh"), keras.layers.BatchNormalization(synchronized=True, epsilon=1.0)]
+    model = keras.Sequential([keras.Input((3,)), *layers, keras.layers.Dense(1, dtype="float32")])
+    # The default loss scale overflows at a step that depends on the division of the batch.
+    optimizer = keras.optimizers.SGD(0.1)
+    if policy == "mixed_float16":
+        optimizer = keras.optimizers.LossScaleOptimizer(optimizer, initial_scale=128.0)
+    model.compile(optimizer, "mse")
+    return model
+
+
+def in_executions(build):
+    model = build()
+    model.steps_per_execution = 3
+    return model
+
+
 def mixed_precision():
     keras.mixed_precision.set_global_policy("mixed_float16")
     model = keras.Sequential(

@@ -2,19 +2,32 @@
 
 import contextlib
 import dataclasses
+import functools
 
 import keras
 import numpy as np
 
+import tfdist_ext
 from tests.conformance import places
-from tests.conformance.matrix.cases import BATCH_SIZE, CASES
+from tests.conformance.matrix.cases import BATCH_SIZE, CASES, COLLECTIVES
 from tests.one_device import in_written_order
 from tfdist_ext import events
+
+# A process keeps TensorFlow's collectives, and with them the cluster of its first case.
+first_cluster = functools.cache(tfdist_ext.cluster.resolve)
+
+
+def over_tensorflow_collectives():
+    strategy = tfdist_ext.MultiWorkerMirroredStrategy(first_cluster(), all_reduce="tensorflow")
+    assert strategy.num_replicas_in_sync == 4
+    return strategy
+
 
 LAYOUTS = {
     **places.PLACES,
     "workers 3": dataclasses.replace(places.PLACES["workers"], num_workers=3),
     "workers 2x2": dataclasses.replace(places.PLACES["workers"], devices=2),
+    COLLECTIVES: dataclasses.replace(places.PLACES["workers"], devices=2, make=over_tensorflow_collectives),
 }
 
 

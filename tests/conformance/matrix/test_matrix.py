@@ -8,7 +8,7 @@ import functools
 
 import pytest
 
-from tests.conformance.matrix.cases import CASES, GROUPS
+from tests.conformance.matrix.cases import CASES, COLLECTIVES, GROUPS
 from tests.conformance.matrix.running import LAYOUTS, run_case
 from tests.processes.multi_worker.agreement import assert_identical
 from tests.single_host import oracle
@@ -34,13 +34,14 @@ def cells():
 @pytest.fixture(scope="module")
 def run():
     """Returns each worker's result for a case and layout. Results are cached, so a reference is trained once."""
-    # A process that has started an in-process cluster keeps it.
-    with WorkerPool() as replicas, WorkerPool() as servers:
+    # A process that has started an in-process cluster or TensorFlow's collectives keeps them.
+    with WorkerPool() as replicas, WorkerPool() as servers, WorkerPool() as collectives:
 
         @functools.cache
         def results(name, layout):
             place = LAYOUTS[layout]
-            return (servers if "ParameterServer" in place.title else replicas).run(
+            pool = servers if "ParameterServer" in place.title else replicas
+            return (collectives if layout == COLLECTIVES else pool).run(
                 run_case,
                 num_workers=place.num_workers,
                 devices=place.devices,

@@ -1,20 +1,29 @@
 """The second implementation: floats summed by TensorFlow's own collectives. The values are those of the ring."""
 
 import json
+import socket
+from unittest import mock
 
+import keras
 import numpy as np
 import pytest
 import tensorflow as tf
 
 import tfdist_ext
-from tests.processes.multi_worker.agreement import assert_identical, linear_model, make_strategy, pairs
-from tfdist_ext.synchronous import tensorflow_collectives
+from tests import device_graphs
+from tests.processes.multi_worker.agreement import (
+    assert_identical,
+    linear_model,
+    logged,
+    make_strategy,
+    pairs,
+)
+from tfdist_ext.cluster.reachability import open_sockets
+from tfdist_ext.synchronous import process_groups, tensorflow_collectives
 
 
 def embedding_step(strategy):
     """Two workers touch rows 3, 3, 5 and 3, 5, 7 of a table of zeros; the loss is a sum."""
-    import keras
-
     with strategy.scope():
         embedding = keras.layers.Embedding(10, 4, embeddings_initializer="zeros")
         model = keras.Sequential([keras.Input((3,), dtype="int32"), embedding])
@@ -50,6 +59,67 @@ def test_g5_ragged_batches_sparse_gradients_and_two_strategies_over_tensorflow_c
     np.testing.assert_array_equal(table, expected)
 
 
+def check_graphs_of_two_devices():
+    # TensorFlow ignores the hint on CPUs.
+    options = tf.distribute.experimental.CommunicationOptions(implementation="NCCL", timeout_seconds=300)
+    with logged() as lines:
+        strategy = make_strategy(communication_options=options)
+    assert sum("on CPU:0, CPU:1; all-reduce: TensorFlow collectives (ring)" in line for line in lines) == 1
+    operations = device_graphs.check_training_step(strategy)
+    collectives = [op for op in operations if op.type.startswith("Collective")]
+    assert {op.get_attr("communication_hint") for op in collectives} == {b"nccl"}
+    assert {int(tf.get_static_value(op.inputs[1])) for op in collectives} == {4}
+    # With a timeout, each run of a collective leaves threads asleep until it expires.
+    assert {op.get_attr("timeout_seconds") for op in collectives} == {0}
+
+    def replica_step():
+        context = tf.distribute.get_replica_context()
+        return context.all_reduce("MEAN", tf.cast(context.replica_id_in_sync_group, tf.float32))
+
+    loop = tf.function(lambda: strategy.reduce("SUM", strategy.run(replica_step), axis=None))
+    assert float(loop()) == 4 * 1.5
+    assert not [op for op in device_graphs.operations_of(loop) if "PyFunc" in op.type]
+    return [
+        one.getsockname()[0] == "127.0.0.1"
+        or one.getsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, 16) == b"lo\0"
+        for one in open_sockets()
+        if one.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+    ]
+
+
+def test_steps_stay_on_their_devices_and_listeners_on_loopback(worker_pool):
+    for on_loopback in worker_pool.run(
+        check_graphs_of_two_devices, devices=2, fresh=True, timeout_seconds=180
+    ):
+        assert len(on_loopback) >= 2 and all(on_loopback)
+
+
+def create_with_mocked_gpus(num_gpus):
+    cpus = tf.config.get_visible_devices("CPU")
+    with mock.patch.object(
+        tf.config, "get_visible_devices", lambda kind: cpus * num_gpus if kind == "GPU" else cpus
+    ):
+        try:
+            strategy = tfdist_ext.strategy_from_environment()
+        except tfdist_ext.ConfigurationMismatchError as error:
+            return error.field
+    devices = [device[-5:] for device in strategy.extended.worker_devices]
+    return [devices, strategy.extended.backend, strategy.cluster_resolver.num_accelerators()]
+
+
+@pytest.mark.parametrize(
+    ("counts", "expected"),
+    [
+        ((2, 2), [["GPU:0", "GPU:1"], "TensorFlow collectives (NCCL)", {"GPU": 2}]),
+        ((2, 1), "devices"),
+        ((2, 0), "all_reduce"),
+    ],
+)
+def test_visible_gpus_get_the_replicas_and_nccl_if_all_workers_have_as_many(worker_pool, counts, expected):
+    per_worker = [{"num_gpus": count} for count in counts]
+    assert worker_pool.run(create_with_mocked_gpus, per_worker=per_worker, fresh=True) == [expected] * 2
+
+
 REMOTE = {"worker": ["192.0.2.1:2222", "192.0.2.2:2222"]}
 
 
@@ -61,6 +131,17 @@ def test_g6_gradients_leave_the_machine_in_clear_only_if_asked_to(monkeypatch, s
         tfdist_ext.AuthenticationError, match='neither encrypt.*`insecure=True`.*all_reduce="ring"'
     ):
         make_strategy(all_reduce="tensorflow", cluster_secret=secret)
+
+
+@pytest.mark.parametrize("all_reduce", ["ring", "tensorflow"])
+@pytest.mark.parametrize("secret", [None, "correct horse battery"])
+def test_a_trusted_network_needs_no_argument_and_keeps_the_secret(monkeypatch, all_reduce, secret):
+    monkeypatch.setenv("TF_CONFIG", json.dumps({"cluster": REMOTE, "task": {"type": "worker", "index": 0}}))
+    monkeypatch.setenv("TFDIST_EXT_TRUSTED_NETWORK", "1")
+    monkeypatch.setattr(process_groups, "join", join := mock.Mock(side_effect=InterruptedError))
+    with pytest.raises(InterruptedError):
+        tfdist_ext.strategy_from_environment(all_reduce=all_reduce, cluster_secret=secret)
+    assert (join.call_args.kwargs["secret"], join.call_args.kwargs["insecure"]) == (secret, not secret)
 
 
 def test_g6_on_this_machine_the_secret_is_said_to_protect_links_alone(caplog):

@@ -22,6 +22,7 @@ from tfdist_ext.contracts import BatchedDataset
 from tfdist_ext.data import batches, seeding
 from tfdist_ext.data.preprocessing import batch_maps, deferral, skipping
 from tfdist_ext.data.replicas import early_split, file_lists, sharding_policy
+from tfdist_ext.data.replicas.device_prefetch import open_iterator
 from tfdist_ext.data.replicas.distributed_iterator import DistributedIterator
 from tfdist_ext.data.replicas.exchanging_pipeline import (
     ExchangingPipeline,
@@ -64,6 +65,7 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
 
     Attributes:
         sharding: `sharding_policy.Sharding`, how rows are divided over workers.
+        fetch_to_device: Whether new iterators prefetch to GPUs, in which case they cannot be saved.
         batches_a_pass: How many batches hold all rows once, where the dataset repeats them and that is known; else
             None.
     """
@@ -81,6 +83,7 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         self._pipelines: list[ExchangingPipeline] = []
         self._resumed: ExchangingPipeline | None = None
         self.sharding = sharding
+        self.fetch_to_device = False
         self.batches_a_pass: float | None = batches_a_pass
 
     @property
@@ -123,6 +126,8 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
 
     def restore_input_layout(self, layout: Mapping[str, Any], restores_iterator: bool) -> None:
         """See `SourcedDataset`."""
+        if restores_iterator:
+            self.fetch_to_device = False
         may_slice = layout.get("slices_file_list", False)
         # An early split yields the same examples, but its iterator has another state.
         may_split = layout.get("splits_early", False) or not restores_iterator
@@ -150,8 +155,8 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
             return None
         if self._open_local.exchanges:
             self._resumed = ExchangingPipeline(endless(local, extended), extended)
-            return self._resumed.open(self._strategy.next_input_number(), self._wrap)
-        iterator = self._wrap(iter(prefetched(local)))
+            return self._resumed.open(self._strategy.next_input_number(), self._open)
+        iterator = self._open(prefetched(local))
         iterator.close_when_garbage()
         return iterator
 
@@ -164,10 +169,10 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         if self._plain is not None:
             return iter(self._plain)
         if not self._open_local.exchanges:
-            iterator = self._wrap(iter(self._local_pipeline()))
+            iterator = self._open(self._local_pipeline())
             iterator.close_when_garbage()
             return iterator
-        return self._pipeline().open(self._strategy.next_input_number(), self._wrap)
+        return self._pipeline().open(self._strategy.next_input_number(), self._open)
 
     def reduce(self, initial_state, reduce_func):
         """Walks one pass of the dataset inside a tf.function: what AutoGraph makes of `for batch in dataset`.
@@ -193,7 +198,7 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
             )
         else:
             iterator = iter(self._local_pipeline())
-            batch_of = self._wrap(iterator).packed
+            batch_of = DistributedIterator(self._strategy, iterator).packed
 
         def has_value(optional, state):
             return optional.has_value()
@@ -205,8 +210,11 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         loop_variables = (iterator.get_next_as_optional(), initial_state)
         return tf.while_loop(has_value, advance, loop_variables, parallel_iterations=1)[1]
 
-    def _wrap(self, iterator):
-        return DistributedIterator(self._strategy, iterator)
+    def _open(self, local: tf.data.Dataset) -> DistributedIterator:
+        extended = self._strategy.extended
+        if self.fetch_to_device and extended.prefetches_to_devices:
+            return DistributedIterator(self._strategy, open_iterator(local, extended.worker_devices))
+        return DistributedIterator(self._strategy, iter(local))
 
     def _local_pipeline(self) -> tf.data.Dataset:
         if not self._open_local.same_each_pass:

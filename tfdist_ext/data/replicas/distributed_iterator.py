@@ -6,6 +6,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data.held_iterator import HeldIterator
+from tfdist_ext.data.replicas.device_prefetch import DeviceIterator
 from tfdist_ext.data.replicas.replica_values import PerReplicaBatch, PerReplicaBatchSpec
 
 
@@ -40,6 +41,11 @@ class DistributedIterator(tf.distribute.DistributedIterator, compat.CompositeTen
         return tf.nest.map_structure(lambda *specs: PerReplicaBatchSpec(specs, replica_ids), *parts)
 
     def _trackable_children(self, save_type="checkpoint", **kwargs):
+        if isinstance(self._iterator, DeviceIterator):
+            raise ValueError(
+                "An iterator that prefetches to devices cannot be checkpointed. Distribute the dataset with "
+                "`tf.distribute.InputOptions(experimental_fetch_to_device=False)`."
+            )
         return {"iterator": self._iterator}
 
     def _lookup_dependency(self, name, cached_dependencies=None):

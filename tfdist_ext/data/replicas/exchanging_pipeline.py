@@ -42,13 +42,13 @@ class ExchangingPipeline:
 
         Args:
             number: Number of the iterator, the same on all workers.
-            wrap: Makes the `DistributedIterator` of a `tf.data.Iterator`.
+            wrap: Opens a `DistributedIterator` on a `tf.data.Dataset`.
 
         Returns:
             What `wrap` returned; once it is garbage, the workers stop exchanging for it.
         """
         self._next_number = number
-        iterator = wrap(iter(self._dataset))
+        iterator = wrap(self._dataset)
         self._read = iterator.close_when_garbage()
         # What was asked for last comes first: a pipeline that is closed must not wait for the other workers.
         weakref.finalize(iterator, self._extended.process_group.abandon, _stream(number))

@@ -154,7 +154,8 @@ def in_this_name_scope(function):
 
 def is_first_with_rows(rows, replica_id: int):
     """Returns whether a replica is the first that has rows, as a scalar bool tensor."""
-    first = tf.argmax(tf.cast(rows > 0, tf.int32), output_type=tf.int64)
+    # ArgMax has no GPU kernel for integers.
+    first = tf.argmax(tf.cast(rows > 0, tf.float32), output_type=tf.int64)
     return tf.equal(first, tf.constant(replica_id, tf.int64))
 
 

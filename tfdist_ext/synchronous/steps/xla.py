@@ -11,6 +11,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.collectives import watchdog
 from tfdist_ext.keras_seams.hooks import is_synchronous
 
 _Compute = Callable[[], list[Any]]
@@ -79,6 +80,8 @@ def clustered(model: keras.Model, compute: _Compute) -> list[Any]:
     first = len(graph.get_operations())
     results = compute()
     for op in graph.get_operations()[first:]:
+        if watchdog.NAME_SCOPE in op.name:
+            continue  # In one cluster, a collective would count as started only once it has finished.
         has_lists = any(tensor.dtype == tf.variant for tensor in (*op.inputs, *op.outputs))
         if not has_lists and not op.type.startswith(("Collective", "Nccl", "PyFunc", "Placeholder")):
             compat.mark_for_xla(op)
