@@ -254,6 +254,7 @@ py_library(
         ":compat",
         ":data",
         ":diagnostics",
+        ":keras_seams",
         ":tfdist_ext",
     ],
 )

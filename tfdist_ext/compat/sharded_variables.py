@@ -43,7 +43,7 @@ class _CustomSpec(sharded_variable.ShardedVariableSpec):
     def _from_components(self, variables: list[tf.Variable]) -> CustomShardedVariable:
         original = _by_key[self._key]
         rebuilt = copy.copy(original)
-        vars(rebuilt).update(_variables=list(variables), _original=original)
+        rebuilt.__dict__.update(_variables=list(variables), _original=original)
         return rebuilt
 
 

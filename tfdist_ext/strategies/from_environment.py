@@ -11,10 +11,11 @@ from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext.cluster import choice as choices
+from tfdist_ext.cluster.gpus import take_own_gpus
 from tfdist_ext.cluster.resolver import from_environment
 from tfdist_ext.parameter_server.strategy import ParameterServerStrategy
 from tfdist_ext.strategies import tpu_connection
-from tfdist_ext.synchronous.gpu_memory import let_memory_grow, take_own_gpus
+from tfdist_ext.synchronous.gpu_memory import let_memory_grow
 from tfdist_ext.synchronous.local_devices import num_logical
 from tfdist_ext.synchronous.mirrored import MirroredStrategy
 from tfdist_ext.synchronous.multi_worker import MultiWorkerMirroredStrategy

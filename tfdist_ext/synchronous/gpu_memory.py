@@ -1,4 +1,4 @@
-"""Which GPUs are this process' own, and may TensorFlow take all of their memory at once?"""
+"""Keeps TensorFlow from taking all GPU memory at once."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext.cluster import environment
-from tfdist_ext.cluster.slurm import own_gpus
 
 
 def let_memory_grow() -> int:
@@ -35,21 +34,3 @@ def let_memory_grow() -> int:
             # RuntimeError: devices are started. ValueError: the GPU is not among the visible ones.
             logging.info("Could not enable memory growth for %s: %s", gpu.name, error)
     return growing
-
-
-def take_own_gpus() -> None:
-    """Leaves GPUs to the other tasks that Slurm has started on this host, where each task sees all.
-
-    Runs on: every task of a cluster, before TensorFlow starts its devices.
-    """
-    gpus = tf.config.get_visible_devices("GPU")
-    own = own_gpus(len(gpus)) if gpus else None
-    if own is None:
-        return
-    try:
-        tf.config.set_visible_devices([gpus[number] for number in own], "GPU")
-        logging.info(
-            "Slurm shows %d GPUs to each task of this host; this one takes %s.", len(gpus), list(own)
-        )
-    except RuntimeError as error:
-        logging.warning("This task shares its GPUs with the others of this host: %s", error)

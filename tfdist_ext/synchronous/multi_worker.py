@@ -7,9 +7,10 @@ import tensorflow as tf
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat
 from tfdist_ext.cluster import environment
+from tfdist_ext.cluster.gpus import take_own_gpus
 from tfdist_ext.collectives import TopK
 from tfdist_ext.synchronous import process_groups, tensorflow_collectives
-from tfdist_ext.synchronous.gpu_memory import let_memory_grow, take_own_gpus
+from tfdist_ext.synchronous.gpu_memory import let_memory_grow
 from tfdist_ext.synchronous.mirrored import next_collective_key_base
 from tfdist_ext.synchronous.multi_worker_extended import MultiWorkerExtended
 from tfdist_ext.synchronous.strategy import SynchronousStrategy
