@@ -137,7 +137,7 @@ def equality(strategy: tf.distribute.Strategy) -> str:
     )
     if not report:
         raise CheckFailedError(str(report))
-    return f"{report.num_steps} steps equal one device. {report.input_summary}"
+    return f"{report.num_steps} steps equal one device; {report.input_summary}"
 
 
 def _train(strategy: tf.distribute.Strategy, path: str, from_step: int | None) -> tuple[np.ndarray, int]:
