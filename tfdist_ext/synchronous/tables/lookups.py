@@ -159,7 +159,6 @@ def _sharded_rows(variable: keras.Variable, table: WorkerShardedVariable, ids: t
 def look_up(original: Callable[[keras.Layer, Any], Any]) -> Callable[[keras.Layer, Any], Any]:
     """Returns the replacement of `keras.layers.Embedding.call`."""
 
-    @tf.autograph.experimental.do_not_convert
     def call(self: keras.layers.Embedding, inputs: Any) -> Any:
         variable = compat.table_of(self)
         if (table := over_workers(variable)) is not None:
