@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 
 from tests.unit.diagnostics import recorded
 from tfdist_ext.diagnostics import find_stragglers
+from tfdist_ext.diagnostics.analysis.advice import advice
+from tfdist_ext.diagnostics.analysis.split import split_of
 from tfdist_ext.diagnostics.analysis.stragglers import stragglers
 from tfdist_ext.diagnostics.recording.listener import LISTENER
 from tfdist_ext.diagnostics.report.summary import summary_of
@@ -123,3 +125,24 @@ def test_slow_updates_are_not_blamed_on_a_worker(monkeypatch):
     assert [one["seconds"]["apply"] for one in summary["split"].values()] == pytest.approx([0.1] * 3)
     assert summary["stragglers"] == []
     assert "Updates are applied" in summary["advice"][0]["text"]
+
+
+def test_a_slow_callback_is_not_mistaken_for_the_network():
+    """worker:1 spends 0.1 s in a callback before each step of 5 ms, and worker:0 waits for it in the all-reduce."""
+    run = recorded.steps(num_workers=2, noise=0.0)
+    template = run.windows["worker:0"][0]
+
+    def record(step, waited):
+        seconds = {**dict.fromkeys(template["seconds"], 0.0), "compute": 0.005, "communication": waited}
+        ended = run.began + 0.105 * step
+        return {**template, "count": 1, "began": ended - 0.005 - waited, "ended": ended, "seconds": seconds}
+
+    windows = {
+        f"worker:{i}": [record(step, waited) for step in range(60)] for i, waited in enumerate((0.1, 0.0))
+    }
+    (found,) = stragglers(delayed := dataclasses.replace(run, windows=windows))
+    assert (found.task, found.phase) == ("worker:1", "between")
+    split = split_of("steps", windows)
+    assert split.tasks["worker:1"].between_seconds == pytest.approx(0.1 * 59 / 60, rel=1e-3)
+    (only,) = advice(delayed, split, [found])
+    assert only.text.startswith("worker:1 ran callbacks")

@@ -58,6 +58,7 @@ def _for_straggler(run: Run, one: Straggler) -> Advice:
         "input": "waited for its data",
         "compute": "computed",
         "apply": "applied updates",
+        "between": "ran callbacks between steps",
         "network": "transferred data",
     }[one.phase]
     # A phase that takes the others no time at all has no factor worth a number.
@@ -81,6 +82,8 @@ def _clock(seconds: float) -> str:
 def _remedy(run: Run, one: Straggler) -> str:
     if one.phase == "input":
         return "Move its input files to faster storage, and use `Dataset.cache` and `prefetch`."
+    if one.phase == "between":
+        return "Move its logging and other work from batch callbacks to the end of the epoch."
     if one.phase == "network":
         return "Check for other traffic on its network link, or replace the machine."
     if run.kind == "steps":
@@ -164,7 +167,7 @@ def _for_all(run: Run, split: TimeSplit, named: set[str]) -> list[Advice]:
         one.between_seconds / (sum(one.seconds.values()) + one.between_seconds)
         for one in split.tasks.values()
     )
-    if between >= _WORTH_A_WORD:
+    if between >= _WORTH_A_WORD and "between" not in named:
         found.append(
             Advice(
                 f"{between:.0%} of the time is spent between steps, in callbacks. "

@@ -148,6 +148,8 @@ def busy_seconds(records: Sequence[Record]) -> float:
         max(0.0, b["began"] - startup_seconds(b) - a["ended"])
         for a, b in zip(records, records[1:], strict=False)
     ]
+    if len(gaps) >= 10:  # A pause after most steps is a slow callback, and part of training.
+        longest = max(longest, 2 * sorted(gaps)[len(gaps) // 4])
     return sum(lengths) + sum(gap for gap in gaps if gap <= longest)
 
 

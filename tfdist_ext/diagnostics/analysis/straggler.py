@@ -11,7 +11,7 @@ class Straggler:
 
     Attributes:
         task: The worker's name, such as "worker:1".
-        phase: The phase with the largest delay: "input", "compute", "apply" or "network".
+        phase: The phase with the largest delay: "input", "compute", "apply", "network", or "between" for callbacks.
         factor: Duration of that phase relative to the median of the other workers.
         since: Start of the slow period, in Unix seconds.
         until: End of the slow period, in Unix seconds.

@@ -8,6 +8,7 @@ long as the others; it is a straggler if there is a time in which it was late ne
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 import statistics
 from collections.abc import Iterator, Sequence
@@ -22,6 +23,8 @@ _MOST_STRETCHES = 40
 _FEWEST_STRETCHES = 6
 # Of a step; less is not worth a word.
 _LEAST_COST = 0.05
+# Higher, because the chief usually has a few more callbacks than the others.
+_LEAST_CALLBACK_COST = 0.2
 # So much of its time must a straggler have been late, and so long of the run that time must be.
 _LATE_SHARE = 0.8
 _SHORTEST = 0.2
@@ -36,8 +39,26 @@ def stragglers(run: Run) -> list[Straggler]:
     stretches = _stretches(run)
     found = [one for task in run.windows if (one := _straggler(run, task, stretches)) is not None]
     if not found and run.kind == "steps":
-        found = slow_links.slow_senders(run)
+        found = _slow_between_steps(run) or slow_links.slow_senders(run)
     return sorted(found, key=lambda one: -one.lost_seconds)
+
+
+def _slow_between_steps(run: Run) -> list[Straggler]:
+    """Returns the workers whose callbacks delay the others, who see that time as communication."""
+    windows = {
+        task: [
+            {
+                **record,
+                "between": max(0.0, record["ended"] - before["ended"] - sum(record["seconds"].values())),
+            }
+            for before, record in itertools.pairwise(records)
+        ]
+        for task, records in run.windows.items()
+    }
+    run = dataclasses.replace(run, windows=windows)
+    stretches = _stretches(run)
+    found = (_straggler(run, task, stretches) for task in windows)
+    return [one for one in found if one and one.phase == "between" and one.lost_share >= _LEAST_CALLBACK_COST]
 
 
 @dataclasses.dataclass
@@ -90,6 +111,8 @@ def _own_step(kind: str, record: Record) -> dict[str, float]:
     update: it is the network's too.
     """
     seconds = {phase: record["seconds"][phase] for phase in OWN_PHASES[kind]}
+    if "between" in record:
+        seconds["between"] = record["between"]
     if kind == "pushes":
         seconds["network"] = seconds.pop("pull") + seconds.pop("push") + record["hidden_seconds"]
     return {phase: value / record["count"] for phase, value in seconds.items()}
