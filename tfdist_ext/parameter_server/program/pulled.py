@@ -87,7 +87,7 @@ class Pulled:
         self._plan = plan
         self._graph = graph
         self.arrivals: list[tf.Tensor] = []
-        values = plan.packing.unpack([self._here(bucket) for bucket in buckets])
+        values = plan.packing.unpack([self._here(bucket, in_order=True) for bucket in buckets])
         self._values = {id(v): value for v, value in zip(plan.variables, values, strict=True)}
         self.large_read: list = []
         self.touched: list[keras.Variable] = []
@@ -130,14 +130,15 @@ class Pulled:
         parts = [tf.cast(self._here(part), compat.stored(variable).dtype) for part in parts]
         return parts[0] if len(parts) == 1 else join_shards(parts, layout_of(compat.stored(variable)))
 
-    def _here(self, value: tf.Tensor) -> tf.Tensor:
+    def _here(self, value: tf.Tensor, in_order: bool = False) -> tf.Tensor:
         """Returns on the worker what a ps has sent, once the time was taken at which it came."""
         value = tf.identity(value)
         if not IS_TIMED:
             return value
         self.arrivals.append(graph_times.time_after(value))
         # An exchange of rows is built after the operations that use it, so program order could form a cycle.
-        compat.run_independently(self.arrivals[-1].op)
+        if not in_order:
+            compat.run_independently(self.arrivals[-1].op)
         return graph_times.begun_after(self.arrivals[-1], value)
 
     def _shortened(self, value):
