@@ -9,6 +9,8 @@ import subprocess
 import sys
 import warnings
 
+import keras
+
 import tfdist_ext
 from examples.click_ranking.criteo import files, tasks
 
@@ -45,6 +47,7 @@ def _generate(options: argparse.Namespace) -> None:
 
 
 def _run(options: argparse.Namespace) -> None:
+    keras.utils.set_random_seed(1)
     cluster = tfdist_ext.cluster.resolve()
     if options.export_only:
         tasks.export(options)

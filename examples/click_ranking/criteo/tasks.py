@@ -23,7 +23,6 @@ def train(options: argparse.Namespace) -> None:
         strategy = tfdist_ext.ParameterServerStrategy(update_policy=tfdist_ext.BoundedStaleness(8))
     else:
         strategy = tfdist_ext.MultiWorkerMirroredStrategy()
-    keras.utils.set_random_seed(1)
     with strategy.scope():
         model = build_model(options.table_rows)
         # Adagrad updates only the rows of a batch. Its default accumulator of 0.1 would dwarf their gradients.
