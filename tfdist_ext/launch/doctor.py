@@ -181,7 +181,7 @@ def _partners(cluster: ClusterSpecification) -> list[str]:
         for task, address in cluster.members
         if task != cluster.task and "evaluator" not in (task.type, cluster.task.type)
     ]
-    return [*facts, f"It will talk to {', '.join(_first(others)) or 'nobody'}."]
+    return [*facts, f"It will talk to {', '.join(_first(others)) or 'no other task'}."]
 
 
 def _first(items: Sequence[str]) -> list[str]:
