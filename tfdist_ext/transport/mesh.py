@@ -331,6 +331,8 @@ class Mesh:
             return
         self._states[rank] = _State.LOST
         self._close_link(rank)
+        if self._closing_until is not None:
+            return  # A peer does not announce its own departure to a task that has already left.
         # Every task should see it on its own link. The notice covers a failure between two tasks only, of
         # which the others would otherwise learn from a collective that times out.
         notice = memoryview(framing.pack_json({"rank": rank, "reason": reason}))

@@ -283,3 +283,11 @@ def test_submit_never_blocks():
             )
             assert late.result(DEADLINE_SECONDS) == [2.0] * 20
         assert [future.result(DEADLINE_SECONDS)[0] for future in futures] == [2.0] * 20
+
+
+def test_tasks_that_leave_at_the_same_time_do_not_report_each_other_as_lost():
+    # The race needs a task that hears of a departure just before its own: about one round in six.
+    for _ in range(30):
+        with connected(4) as groups:
+            each(groups, lambda group: group.barrier("end"))
+        assert not any(group.last_failure for group in groups)
