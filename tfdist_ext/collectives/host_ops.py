@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import copy
 import itertools
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import tensorflow as tf
@@ -20,10 +21,24 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.collectives import buckets, bundles
 from tfdist_ext.collectives.buffer_pool import BufferPool
+from tfdist_ext.collectives.future import Future
+from tfdist_ext.collectives.subgroup import Subgroup
 
 _HOST = "/device:CPU:0"
 
 HostCall = Callable[[Callable[..., Any], Sequence[tf.Tensor], Sequence[Any]], list[tf.Tensor]]
+# An operation in flight, and the arrays that it fills.
+Started = tuple[Future, Sequence[np.ndarray]]
+
+
+class DeviceCollectives(Protocol):
+    """Collectives over one device of each worker that do not pass through host memory."""
+
+    def sum(self, tensor: tf.Tensor) -> tf.Tensor:
+        """Returns the sum over the workers."""
+
+    def gather(self, tensor: tf.Tensor) -> tf.Tensor:
+        """Concatenates the workers' vectors."""
 
 
 class HostCollectives:
@@ -35,7 +50,12 @@ class HostCollectives:
         group: The `ProcessGroup`.
         bytes_per_pack: See `buckets.plan_buckets`.
         note_failure: Called with a typed error before TensorFlow turns it into `UnknownError`.
+
+    Attributes:
+        on_devices: TensorFlow's collectives over the same workers, if a sharded model uses them.
     """
+
+    on_devices: DeviceCollectives | None = None
 
     def __init__(self, group, bytes_per_pack: int, note_failure):
         self.num_workers = group.size
@@ -46,10 +66,18 @@ class HostCollectives:
         self._last: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self._waiting: dict[int, Any] = {}
         self._numbers = itertools.count()
-        self._buffers = BufferPool(max_buffers_of_a_size=128)
+        self.buffers = BufferPool(max_buffers_of_a_size=128)
         self._is_step_counted = False
         self._waits: collections.deque[tuple[float, float]] = collections.deque(maxlen=4096)
         self._transfers: collections.deque[tuple[float, float]] = collections.deque(maxlen=4096)
+
+    def among(self, ranks: Sequence[int]) -> HostCollectives:
+        """Returns the collectives of some workers, which share the order, buffers and timings of these."""
+        if len(ranks) == self.num_workers:
+            return self
+        host = copy.copy(self)
+        host.group, host.num_workers, host.on_devices = Subgroup(self.group, ranks), len(ranks), None
+        return host
 
     def take_times(self) -> tuple[list[tuple[float, float]], list[tuple[float, float]]]:
         """Returns begins and ends, in Unix seconds, since the last call, of two things.
@@ -85,11 +113,10 @@ class HostCollectives:
                     results[index] = output
             return results
         handles = [
-            self.call(
+            self.begin(
                 self._submit_sum(f"{name}/{number}", counts_step and number == 0),
                 [tensors[i] for i in bucket],
-                [_HANDLE],
-            )[0]
+            )
             for number, bucket in enumerate(plan)
         ]
         for bucket, handle in zip(plan, handles, strict=True):
@@ -105,14 +132,21 @@ class HostCollectives:
 
     def begin_sum(self, tensors: Sequence[tf.Tensor], name: str, begins_step: bool) -> tf.Tensor:
         """Starts the sum of one bucket ahead of the `sum` that counts the step, and returns its handle."""
-        submit = self._submit_sum(name, counts_step=False)
+        return self.begin(self._submit_sum(name, counts_step=False), tensors, begins_step)
+
+    def begin(
+        self, submit: Callable[..., Started], tensors: Sequence[tf.Tensor], begins_step: bool = False
+    ) -> tf.Tensor:
+        """Starts an operation on the values of tensors, and returns a handle for `finish_sum`."""
 
         def begin(*arrays: np.ndarray) -> tuple[np.int64]:
             if begins_step:
                 self._waiting.clear()  # Left by a step that failed.
                 self._count_step()
                 self._is_step_counted = True
-            return submit(*arrays)
+            number = next(self._numbers)
+            self._waiting[number] = (*submit(*arrays), time.time())
+            return (np.int64(number),)
 
         return self.call(begin, list(tensors), [_HANDLE])[0]
 
@@ -161,7 +195,7 @@ class HostCollectives:
     def _pack(self, arrays):
         lengths = [array.size for array in arrays]
         starts, total = buckets.segment_starts(lengths, arrays[0].itemsize)
-        buffer = self._buffers.take(total, arrays[0].dtype)
+        buffer = self.buffers.take(total, arrays[0].dtype)
         for array, start, following in zip(arrays, starts, [*starts[1:], total], strict=True):
             # The input may alias a TensorFlow buffer: it is copied, never reduced in place.
             buffer[start : start + array.size] = array.reshape(-1)
@@ -193,19 +227,15 @@ class HostCollectives:
             if counts_step:
                 self._count_step()
             buffer, layout = self._pack(arrays)
-            number = next(self._numbers)
-            began = time.time()
-            future = self.group.submit_all_reduce(buffer, name=name)
-            self._waiting[number] = (future, layout, began)
-            return (np.int64(number),)
+            return self.group.submit_all_reduce(buffer, name=name), _unpack(buffer, layout)
 
         return submit
 
     def _await(self, number):
-        future, layout, began = self._waiting.pop(int(number))
-        values = future.result()
-        self._transfers.append((began, future.finished_at))
-        return _unpack(values, layout)
+        future, arrays, began = self._waiting.pop(int(number))
+        future.result()
+        self._transfers.append((min(began, future.finished_at), future.finished_at))
+        return tuple(arrays)
 
     # --- from Python into the graph ------------------------------------------------------------------------------
     def after_earlier_collectives(self) -> contextlib.AbstractContextManager[None]:

@@ -18,7 +18,7 @@ from tfdist_ext.collectives.exchange import AllGather, AllToAll, Barrier, Broadc
 from tfdist_ext.collectives.future import Future
 from tfdist_ext.collectives.message import Collective
 from tfdist_ext.collectives.operation import Operation
-from tfdist_ext.collectives.ring import RingAllReduce
+from tfdist_ext.collectives.ring import RingAllReduce, RingHalf
 from tfdist_ext.collectives.streams import StreamTable
 from tfdist_ext.transport import MAX_PAYLOAD_BYTES, Identity, Mesh
 from tfdist_ext.transport.alone import Alone
@@ -210,6 +210,34 @@ class ProcessGroup:
             .result()
             .reshape(array.shape)
         )
+
+    def submit_reduce_scatter(self, buffer: np.ndarray, bounds: Sequence[int], *, name: str) -> Future:
+        """Sums `buffer[bounds[r]:bounds[r + 1]]` on rank r, in place.
+
+        Args:
+            buffer: See `submit_all_reduce`. Parts may still be in flight afterwards, so it must not be modified.
+            bounds: `size + 1` ascending offsets, the same on all tasks.
+            name: Name of the operation.
+
+        Returns:
+            Future of `buffer`, of which only this task's segment is defined.
+        """
+        arithmetic.check_reduction(buffer.dtype, "sum")
+        return self._submit_half("reduce_scatter", buffer, bounds, name)
+
+    def submit_gather_segments(self, buffer: np.ndarray, bounds: Sequence[int], *, name: str) -> Future:
+        """Copies each rank's segment to all tasks, in place; see `submit_reduce_scatter`."""
+        return self._submit_half("all_gather", buffer, bounds, name)
+
+    def _submit_half(self, kind: str, buffer: np.ndarray, bounds: Sequence[int], name: str) -> Future:
+        if len(bounds) != self.size + 1 or buffer.shape != (bounds[-1],):
+            raise ValueError(
+                f"Argument `bounds` must divide {_describe(buffer)} among {self.size} tasks; received {bounds}."
+            )
+        machine = RingHalf(
+            self.rank, buffer, bounds, gathers=kind == "all_gather", chunk_bytes=self._chunk_bytes
+        )
+        return self._submit(kind, name, "step", _describe(buffer), machine)
 
     def submit_all_gather(self, array: Any, *, name: str, stream: str = "step") -> Future:
         """Collects the arrays of all tasks.

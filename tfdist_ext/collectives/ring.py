@@ -12,6 +12,8 @@ References:
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 
 from tfdist_ext.collectives.arithmetic import accumulator_dtype, quietly
@@ -134,3 +136,34 @@ def _values(payload, dtype: np.dtype, length: int) -> np.ndarray:
     if memoryview(payload).nbytes != length * dtype.itemsize:
         raise ProtocolViolation(f"a chunk of {memoryview(payload).nbytes} bytes in place of {length} {dtype}")
     return np.frombuffer(payload, dtype, length)
+
+
+class RingHalf(RingAllReduce):
+    """The reduce-scatter or the all-gather of a ring all-reduce, where rank r owns `bounds[r]` to `bounds[r + 1]`."""
+
+    def __init__(
+        self, rank: int, buffer: np.ndarray, bounds: Sequence[int], *, gathers: bool, chunk_bytes: int
+    ):
+        size = len(bounds) - 1
+        self._owned = bounds
+        self._hops = range(size - 1, 2 * size - 2) if gathers else range(size - 1)
+        super().__init__(rank, size, buffer, chunk_bytes=chunk_bytes)
+
+    def start(self) -> list[Message]:
+        """Sends the segment whose first hop starts here."""
+        segment = (self._rank - self._hops.start) % self._size
+        pieces = range(self._num_chunks(segment) if self._hops else 0)
+        return [Message(self._next, self._chunk(segment, piece), self._hops.start, piece) for piece in pieces]
+
+    def receive(self, message: Message) -> list[Message]:
+        """See `RingAllReduce.receive`."""
+        if message.hop not in self._hops:
+            raise ProtocolViolation(f"a ring message out of place (hop {message.hop})")
+        return [reply for reply in super().receive(message) if reply.hop in self._hops]
+
+    def _expected_hops(self, segment: int) -> list[int]:
+        return [hop for hop in super()._expected_hops(segment) if hop in self._hops]
+
+    def _bounds(self, segment: int) -> tuple[int, int]:
+        owner = (segment - 1) % self._size
+        return self._owned[owner], self._owned[owner + 1]

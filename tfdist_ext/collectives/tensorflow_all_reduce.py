@@ -75,3 +75,40 @@ class TensorFlowAllReduce(RingAllReduce):
         if isinstance(destinations, compat.DistributedValues) and len(destinations.values) == len(results):
             return compat.regroup(results, wrap_class=compat.Mirrored)
         return compat.broadcast_to_devices(results[0], destinations, always_mirrored=True)
+
+
+class FirstDeviceCollectives:
+    """TensorFlow's collectives over the first device of some workers; see `DeviceCollectives`.
+
+    They run in the order of `host`'s collectives, because NCCL requires one order across communicators.
+    """
+
+    def __init__(
+        self,
+        host: HostCollectives,
+        device: str,
+        operations: tf.distribute.CrossDeviceOps,
+        watchdog: Watchdog,
+        options: compat.CommunicationOptions,
+    ):
+        self._host, self._operations, self._watchdog, self._options = host, operations, watchdog, options
+        self._all_reduce = TensorFlowAllReduce(host, [device], operations, watchdog)
+
+    def sum(self, tensor: tf.Tensor) -> tf.Tensor:
+        """Returns the sum over the workers."""
+        ((total,),) = self._all_reduce.sum_on_devices([[self._in_order(tensor)]], self._options)
+        self._host.continue_after(total)
+        return total
+
+    def gather(self, tensor: tf.Tensor) -> tf.Tensor:
+        """Concatenates the workers' vectors."""
+        own = self._in_order(tf.cast(tensor, tf.float32) if tensor.dtype == tf.bfloat16 else tensor)
+        whole = self._watchdog.watch(
+            own, lambda: compat.collective_gather(self._operations, own, self._options)
+        )
+        self._host.continue_after(whole)
+        return tf.cast(whole, tensor.dtype)
+
+    def _in_order(self, tensor: tf.Tensor) -> tf.Tensor:
+        with self._host.after_earlier_collectives():
+            return tf.identity(tensor)
