@@ -194,6 +194,7 @@ py_library(
         ":compat",
         ":keras_seams",
         ":sharding",
+        ":synchronous",
     ],
 )
 
@@ -237,6 +238,7 @@ py_library(
         ":experimental",
         ":layers",
         ":placement",
+        ":sharding",
         ":strategies",
         ":testing",
         ":transport",

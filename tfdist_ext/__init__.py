@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from tfdist_ext.errors import TPUUnavailableError as TPUUnavailableError
     from tfdist_ext.errors import UnsupportedReleaseError as UnsupportedReleaseError
     from tfdist_ext.errors import WorkersLostError as WorkersLostError
+    from tfdist_ext.sharding.worker_layout import Layout as Layout
     from tfdist_ext.strategies import ClusterCoordinator as ClusterCoordinator
     from tfdist_ext.strategies import DelayCompensation as DelayCompensation
     from tfdist_ext.strategies import MirroredStrategy as MirroredStrategy
@@ -93,6 +94,7 @@ _HOMES = {
     **dict.fromkeys(_ERRORS.split(), "errors"),
     **dict.fromkeys(_STRATEGIES.split(), "strategies"),
     **dict.fromkeys(_POLICIES.split(), "update_policies"),
+    "Layout": "sharding.worker_layout",
     "TopK": "collectives",
 }
 __all__ = sorted(_HOMES)

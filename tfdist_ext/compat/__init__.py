@@ -188,6 +188,21 @@ from tfdist_ext.compat.keras_state import (
     read_without_copy,
     saved_model_saving,
 )
+from tfdist_ext.compat.model_parallel import (
+    collective_gather,
+    factored_slots,
+    has_stock_attention,
+    innermost_optimizers,
+    move_attention_mask,
+    overrides_update_loop,
+    reading_as,
+    record_gradient,
+    temporary_variable,
+    variable_key,
+    without_constraint,
+    wrap_initializer,
+    wrapping_attention_dropout,
+)
 from tfdist_ext.compat.patches import TensorFlowTrainer, replace, replace_property
 from tfdist_ext.compat.remote import (
     connect_to_cluster,

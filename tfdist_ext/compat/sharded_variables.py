@@ -48,11 +48,13 @@ class _CustomSpec(sharded_variable.ShardedVariableSpec):
 
 
 class CustomShardedVariable(ShardedVariable):
-    """A `ShardedVariable` of `num_rows` rows whose subclass decides which rows are in which of `variables`."""
+    """A `ShardedVariable` whose subclass decides which part of the whole `shape` is in which of `variables`."""
 
-    def __init__(self, variables: list[tf.Variable], num_rows: int, name: str):
+    spans_workers = False
+
+    def __init__(self, variables: list[tf.Variable], shape: tuple[int, ...], name: str):
         super().__init__(variables, name=name)
-        self._shape = tf.TensorShape([num_rows, *variables[0].shape[1:]])
+        self._shape = tf.TensorShape(shape)
         self._saving_variable = resource_variable_ops.UninitializedVariable(
             shape=self._shape, dtype=self.dtype, name=name, trainable=variables[0].trainable
         )
@@ -261,7 +263,9 @@ def _averaged(original):
             return
         for variable in trainable_variables:
             average = average_of[id(variable)]
-            if isinstance(variable._value, ShardedVariable):
+            if isinstance(variable._value, CustomShardedVariable) and variable._value.spans_workers:
+                variable._value.assign(average._value)
+            elif isinstance(variable._value, ShardedVariable):
                 for shard, source in zip(variable._value.variables, average._value.variables, strict=True):
                     with tf.device(shard.device):
                         shard.assign(source.read_value())

@@ -25,9 +25,8 @@ def without_strategy(model: keras.Model, function: Callable[[], _Result]) -> _Re
 
 
 def hiding_jit_compile(model: keras.Model) -> contextlib.AbstractContextManager[None]:
-    """Keeps Keras from compiling a whole step, collectives included, if the model has several replicas."""
-    is_distributed = model.distribute_strategy.num_replicas_in_sync > 1
-    return replaced(model, _jit_compile=False) if is_distributed else contextlib.nullcontext()
+    """Keeps Keras from compiling a whole step, which may include collectives."""
+    return replaced(model, _jit_compile=False)
 
 
 def mark_for_xla(op: tf.Operation) -> None:

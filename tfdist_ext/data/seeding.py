@@ -58,7 +58,7 @@ def agreed_order(dataset, extended):
     if graph is None:
         return (lambda _: dataset), True
     keep_order(graph)
-    _give_own_files(graph, extended.worker_index)
+    _give_own_files(graph, extended.process_group.rank)
     if not unseeded and not has_hidden:
         variant = compat.dataset_from_graph(graph.SerializeToString())
         ordered = compat.VariantDataset(variant, dataset.element_spec)

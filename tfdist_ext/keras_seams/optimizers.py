@@ -29,7 +29,7 @@ def apply(optimizer, gradients, variables, method: str = "apply") -> None:
         method: The method of the optimizer that the step called.
     """
     # One replica keeps the exact bits of plain Keras.
-    is_distributed = tf.distribute.get_strategy().num_replicas_in_sync > 1
+    is_distributed = _communicates(tf.distribute.get_strategy())
     with after(gradients), fused_updates.fusing(optimizer) if is_distributed else contextlib.nullcontext():
         with _by_rows(optimizer, gradients, variables) as gradients:
             apply_at_once(optimizer, gradients, variables, method)
@@ -155,7 +155,7 @@ def dispatch_pairs(original):
     def apply_or_record_pairs(self, grads_and_vars, **kwargs):
         replica = replica_state.current_replica()
         hooks = hooks_outside_of_replicas()
-        if hooks is None and (replica is None or (replica.num_replicas == 1 and replica.recorder is None)):
+        if hooks is None and (replica is None or _applies_alone(replica)):
             return original(self, grads_and_vars, **kwargs)
         gradients, variables = zip(*grads_and_vars, strict=True)
         if hooks is not None:
@@ -184,12 +184,20 @@ def dispatch(original):
         if replica is None:
             with counting_atomically(self), _by_rows(self, grads, trainable_variables) as grads:
                 return original(self, grads, trainable_variables)
-        if replica.num_replicas == 1 and replica.recorder is None:
+        if _applies_alone(replica):
             with after(grads), _by_rows(self, grads, trainable_variables) as grads:
                 return original(self, grads, trainable_variables)
         return _apply_in_step(replica, self, grads, trainable_variables, "apply")
 
     return apply_or_record
+
+
+def _communicates(strategy: tf.distribute.Strategy) -> bool:
+    return is_synchronous(strategy) and strategy.extended.communicates
+
+
+def _applies_alone(replica: replica_state.ReplicaState) -> bool:
+    return replica.num_replicas == 1 and replica.recorder is None and not _communicates(replica.strategy)
 
 
 def _apply_in_step(replica, optimizer, gradients, variables, method: str):

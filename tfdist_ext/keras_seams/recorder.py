@@ -14,6 +14,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import adjustments, replica_collectives, replica_state
 from tfdist_ext.keras_seams.missing_gradients import warn_once
+from tfdist_ext.sharding.variable import own_gradient
 
 
 class NeedsInPlace(Exception):  # noqa: N818 - a signal between two traces, not an error
@@ -92,8 +93,8 @@ class Recorder(ResultNotes):
         warn_once(optimizer, [v for g, v in zip(gradients, variables, strict=True) if g is None])
         self.applied, self.method = True, method
         self.variables = [variable for _, variable in pairs]
-        weighted = replica_state.gradients_of_application(replica, [gradient for gradient, _ in pairs])
-        self.gradients = [_shaped(g, v) for g, v in zip(weighted, self.variables, strict=True)]
+        own = [own_gradient(variable, _shaped(gradient, variable)) for gradient, variable in pairs]
+        self.gradients = replica_state.gradients_of_application(replica, own)
 
 
 def _shaped(gradient, variable):

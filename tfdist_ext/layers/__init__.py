@@ -1,5 +1,17 @@
 """Keras layers whose variables are sharded across tasks."""
 
 from tfdist_ext.layers.sharded_embedding import ShardedEmbedding
+from tfdist_ext.layers.tensor_parallel import (
+    ColumnParallelDense,
+    HeadParallelAttention,
+    RowParallelDense,
+    VocabularyParallelEmbedding,
+)
 
-__all__ = ["ShardedEmbedding"]
+__all__ = [
+    "ColumnParallelDense",
+    "HeadParallelAttention",
+    "RowParallelDense",
+    "ShardedEmbedding",
+    "VocabularyParallelEmbedding",
+]

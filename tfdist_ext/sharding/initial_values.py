@@ -20,7 +20,8 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.sharding.layout import RowLayout
-from tfdist_ext.sharding.variable import rows_per_chunk
+from tfdist_ext.sharding.partition import PartitionedInitializer
+from tfdist_ext.sharding.variable import resized, rows_of_shard, rows_per_chunk
 
 # Smaller tables are initialized whole and then split.
 LARGE_TABLE_BYTES = 16 << 20
@@ -51,9 +52,12 @@ class InitialValue:
         shape: Its whole shape.
         dtype: Its dtype.
         table: The options of its `ShardedEmbedding`, or None.
+        partitioned: How it is divided over workers if it is a model-parallel weight or a sharded slot, or None.
     """
 
     def __init__(self, initializer: Callable[..., Any], shape: tuple[int, ...], dtype: str, path: str):
+        self.partitioned = initializer if isinstance(initializer, PartitionedInitializer) else None
+        initializer = initializer if self.partitioned is None else self.partitioned.initializer
         self.table = initializer if isinstance(initializer, TableInitializer) else None
         self._initializer: Any = initializer if self.table is None else self.table.initializer
         self.shape, self.dtype, self.path = shape, tf.as_dtype(dtype), path
@@ -67,16 +71,23 @@ class InitialValue:
         """Whether no task should create the whole value if the variable is sharded."""
         return math.prod(self.shape) * self.dtype.size >= LARGE_TABLE_BYTES
 
-    def shard(self, layout: RowLayout, index: int) -> tf.Tensor | None:
+    @property
+    def is_constant(self) -> bool:
+        """Whether all elements have one value that does not depend on a seed."""
+        return _is_scalar_constant(self._initializer)
+
+    def shard(self, layout: RowLayout, index: int, axis: int = 0) -> tf.Tensor | None:
         """Returns a shard on the current device, or None if the whole value must be created and split. Eager only."""
-        shape = [layout.shard_sizes[index], *self.shape[1:]]
-        if self.is_large and _is_scalar_constant(self._initializer):
+        shape = resized(self.shape, axis, layout.shard_sizes[index])
+        if self.is_constant and (self.is_large or self.partitioned):
             return tf.fill(shape, self._initializer((), self.dtype.name))
-        if not self.is_large or self._rows is None:
+        if not self.is_large or (self.partitioned and len(self.shape) != 2) or self._rows is None:
             return None
         shard = tf.raw_ops.Empty(shape=shape, dtype=self.dtype)
-        for _, start, offset, size in layout.blocks_of(index, rows_per_chunk(self.shape, self.dtype)):
+        of_rows, own = (RowLayout.contiguous(shape[:1]), 0) if axis else (layout, index)
+        for _, start, offset, size in of_rows.blocks_of(own, rows_per_chunk(self.shape, self.dtype)):
             rows = self._rows(start, size)
+            rows = rows_of_shard(rows, layout, index, axis) if axis else rows
             shard = tf.raw_ops.InplaceUpdate(x=shard, i=tf.range(offset, offset + size), v=rows)
         return shard
 

@@ -22,7 +22,13 @@ class RowShardedVariable(compat.CustomShardedVariable):
         layout: The shard of each row.
         name: Name for messages.
         shard_indices: The index of each of `variables` in the layout; all in order by default.
+        axis: The axis whose indices are the layout's rows. It is 0 on parameter servers.
+
+    Attributes:
+        is_duplicate: Whether a worker with a lower rank holds the same shard, and saves it.
     """
+
+    is_duplicate = False
 
     def __init__(
         self,
@@ -30,9 +36,10 @@ class RowShardedVariable(compat.CustomShardedVariable):
         layout: RowLayout,
         name: str,
         shard_indices: Sequence[int] | None = None,
+        axis: int = 0,
     ):
-        super().__init__(list(variables), layout.num_rows, name)
-        self.layout = layout
+        super().__init__(list(variables), resized(variables[0].shape, axis, layout.num_rows), name)
+        self.layout, self.axis = layout, axis
         self.shard_indices = list(range(len(variables)) if shard_indices is None else shard_indices)
 
     def read_value(self) -> tf.Tensor:
@@ -59,7 +66,29 @@ class RowShardedVariable(compat.CustomShardedVariable):
     def split(self, value: Any) -> list[tf.Tensor]:
         """Returns the part of a value of the whole table that belongs to each of `variables`."""
         value = tf.ensure_shape(tf.convert_to_tensor(value, self.dtype), self.shape)
-        return [rows_of_shard(value, self.layout, shard) for shard in self.shard_indices]
+        return [rows_of_shard(value, self.layout, shard, self.axis) for shard in self.shard_indices]
+
+    def own_gradient(self, gradient: Any) -> Any:
+        """Returns the part of a replica's gradient that this process contributes to the sum over replicas."""
+        return gradient
+
+
+def own_gradient(variable: keras.Variable | tf.Variable, gradient: Any) -> Any:
+    """Like `RowShardedVariable.own_gradient`, for any variable."""
+    value = compat.stored(variable) if isinstance(variable, keras.Variable) else variable
+    return value.own_gradient(gradient) if isinstance(value, RowShardedVariable) else gradient
+
+
+def resized(shape: Sequence[Any], axis: int, size: int) -> tuple[Any, ...]:
+    """Returns a shape with another size along one axis."""
+    sizes = list(shape)
+    sizes[axis] = size
+    return tuple(sizes)
+
+
+def along(axis: int, start: int, size: int) -> tuple[slice, ...]:
+    """Returns the index of consecutive entries of a non-negative axis."""
+    return *[slice(None)] * axis, slice(start, start + size)
 
 
 def layout_of(value: tf.Variable | compat.ShardedVariable) -> RowLayout:
@@ -89,9 +118,11 @@ def join_shards(shards: Sequence[tf.Tensor], layout: RowLayout) -> tf.Tensor:
     return tf.concat([shards[b.shard][b.offset : b.offset + b.size] for b in layout.blocks], 0)
 
 
-def rows_of_shard(whole: tf.Tensor, layout: RowLayout, shard: int) -> tf.Tensor:
+def rows_of_shard(whole: tf.Tensor, layout: RowLayout, shard: int, axis: int = 0) -> tf.Tensor:
     """Returns the rows of a whole table that belong to a shard."""
-    return tf.concat([whole[:0], *(whole[b.start : b.start + b.size] for b in layout.blocks_of(shard))], 0)
+    blocks = [whole[along(axis, block.start, block.size)] for block in layout.blocks_of(shard)]
+    # The empty part forces a copy. A view would keep the whole value in memory.
+    return tf.concat([whole[along(axis, 0, 0)], *blocks], axis)
 
 
 def rows_per_chunk(shape: Sequence[int], dtype: tf.DType) -> int:

@@ -21,6 +21,7 @@ from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.synchronous import local_devices
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
+from tfdist_ext.synchronous.worker_groups import WorkerGroups
 
 
 class MirroredVariable(compat.MirroredVariable):
@@ -50,6 +51,8 @@ class SynchronousExtended(_Extended):
     _updating_replica: int | None = None
     _creates_plain_variables = False
     process_group: Any = None
+    groups = WorkerGroups()
+    shards_optimizer = False
     # A short description of the all-reduce implementation.
     backend: str = "local sum"
 
@@ -65,6 +68,12 @@ class SynchronousExtended(_Extended):
             self.task_name, self.worker_index, self.num_workers,
             ", ".join(local_devices.short_names(self.worker_devices)), self.backend,
         )  # fmt: skip
+        if (model := self.groups.model) is not None:
+            logging.info(
+                "Under %s, %s hold one copy of the model.",
+                self.groups.layout,
+                ", ".join(model.group.task_names),
+            )
 
     def backend_failure(self, error: tf.errors.OpError | None = None) -> errors.CollectiveError | None:
         """Returns why TensorFlow's collectives failed, if they did and, given an `error`, caused it."""
@@ -72,14 +81,24 @@ class SynchronousExtended(_Extended):
 
     # --- Who am I among the replicas? ---------------------------------------------------------------------
     @property
+    def data_group(self) -> Any:
+        """The `ProcessGroup` of the workers that divide each global batch, or None if there is only one."""
+        return self.groups.data and self.groups.data.group
+
+    @property
     def num_workers(self) -> int:
-        """Number of worker processes that compute together."""
-        return self.process_group.size if self.process_group else 1
+        """Number of worker processes that divide each global batch."""
+        return self.data_group.size if self.data_group else 1
 
     @property
     def worker_index(self) -> int:
-        """Rank of this process among the workers."""
-        return self.process_group.rank if self.process_group else 0
+        """Rank of this process among the workers that divide each global batch."""
+        return self.data_group.rank if self.data_group else 0
+
+    @property
+    def communicates(self) -> bool:
+        """Whether a step involves other replicas or other parts of the model."""
+        return self._num_replicas_in_sync > 1 or self.groups.model is not None
 
     def replica_id_of(self, local_replica: int) -> int:
         """Returns the sub-batch of the global batch that a local replica computes."""
@@ -108,7 +127,7 @@ class SynchronousExtended(_Extended):
         Raises:
             PeerInputError: Another worker's input failed, or it left the loop.
         """
-        group = self.process_group
+        group = self.data_group
         try:
             return group.all_gather(record, name=stream, stream=stream)
         except StreamAbandoned as abandoned:
@@ -155,7 +174,7 @@ class SynchronousExtended(_Extended):
         """The collectives through which a replica can send gradients during backpropagation, if any."""
         return None
 
-    def sum_step(self, per_replica, name: str, variables=(), loss_scale=lambda: None) -> list:
+    def sum_step(self, per_replica, name: str, variables=(), loss_scale=lambda: None, partitions=()) -> list:
         """Sums what one step computed: gradients, and whatever else the replicas hand over.
 
         Runs on: every worker, in cross-replica context.
@@ -165,11 +184,12 @@ class SynchronousExtended(_Extended):
             name: Name for messages.
             variables: The variable of each gradient; none where the call is no training step.
             loss_scale: Returns by how much the gradients are too large, or None; for those who keep some of them.
+            partitions: A `Partition` or None for each gradient. With one, only this worker's part may be returned.
 
         Returns:
             See `sum_over_replicas`.
         """
-        del loss_scale
+        del loss_scale, partitions
         return self.sum_over_replicas(per_replica, name, counts_step=bool(variables))
 
     # --- Running a function on every local replica ---------------------------------------------------------
@@ -215,9 +235,9 @@ class SynchronousExtended(_Extended):
 
     def _update(self, var, fn, args, kwargs, group):
         local = self._updating_replica
-        if local is None or not isinstance(var, compat.DistributedVariable):
+        if local is None:
             return super()._update(var, fn, args, kwargs, group)
-        component = var.values[local]
+        component = var.values[local] if isinstance(var, compat.DistributedVariable) else var
         with tf.device(component.device):
             return fn(component, *compat.select_replica(local, args), **compat.select_replica(local, kwargs))
 

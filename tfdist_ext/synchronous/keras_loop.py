@@ -19,7 +19,7 @@ from tfdist_ext.contracts import position_of
 from tfdist_ext.data.replicas import sharded_py_dataset, sharding_policy
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
 from tfdist_ext.keras_seams import batching, building, loops, patches, row_states
-from tfdist_ext.synchronous import agreement, process_groups, saving
+from tfdist_ext.synchronous import agreement, process_groups, saving, sharded_optimizer
 from tfdist_ext.synchronous.consistency import checks
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.steps import applying, xla
@@ -27,6 +27,7 @@ from tfdist_ext.synchronous.steps.predict_step import PredictStep
 from tfdist_ext.synchronous.steps.step import TestStep, TrainStep
 from tfdist_ext.synchronous.steps.step_clock import StepClock
 from tfdist_ext.synchronous.tables import lookups
+from tfdist_ext.synchronous.tensor_parallel import variable as tensor_parallel
 
 # How many times the data an epoch may cover before somebody should hear of it.
 _LONG_EPOCH = 1.5
@@ -43,6 +44,7 @@ def install() -> None:
     compat.replace(compat.KerasEpochIterator, "_enumerate_iterator", _reading_whole_epochs)
     compat.replace(compat.KerasEpochIterator, "__init__", _distributing_input)
     saving.install()
+    sharded_optimizer.install()
     compat.replace(keras.layers.Embedding, "call", lookups.look_up)
     agreement.install()
     patches.check_lone_models(_warn_of_lone_model)
@@ -111,6 +113,7 @@ class SynchronousHooks:
             batching.check_batched(model, data_batch)
             _warn_of_long_epochs(compat.Epochs(iterator))
         building.build(model, self.strategy, data_batch)
+        tensor_parallel.check_model(model, self.strategy.extended.groups.layout)
 
     def check_compiled(self, model) -> None:
         """See `KerasHooks`."""
@@ -227,7 +230,8 @@ def _choose_prefetching(epochs: compat.Epochs, given: object) -> None:
 
 
 def _function_of_steps(model: keras.Model, *arguments: Any) -> Callable[..., Any]:
-    with compat.hiding_jit_compile(model):
+    communicates = model.distribute_strategy.extended.communicates
+    with compat.hiding_jit_compile(model) if communicates else contextlib.nullcontext():
         return compat.function_of_steps(model, *arguments)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import tensorflow as tf
 
 from tfdist_ext import cluster as cluster_lib
@@ -9,6 +11,7 @@ from tfdist_ext import compat
 from tfdist_ext.cluster import environment
 from tfdist_ext.cluster.gpus import take_own_gpus
 from tfdist_ext.collectives import TopK
+from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.synchronous import process_groups, tensorflow_collectives
 from tfdist_ext.synchronous.gpu_memory import let_memory_grow
 from tfdist_ext.synchronous.mirrored import next_collective_key_base
@@ -34,6 +37,9 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             steps, which changes the results. Requires the ring, and has no effect with one task. None disables it.
         transfer_dtype: "bfloat16" or "float16" rounds gradients for transfer and adds them in float32, which changes
             the results. Must be the same on all tasks. Requires the ring, and has no effect with one task.
+        shard_optimizer: Whether each data-parallel worker holds and updates only its part of the optimizer's state
+            (ZeRO stage 1). Results are unchanged.
+        layout: A `tfdist_ext.Layout` that splits the model over workers. By default, each worker holds all of it.
         cluster_secret: String shared by all tasks that enables encryption and authentication. Required if any
             address is not loopback. Defaults to TFDIST_EXT_CLUSTER_SECRET.
         insecure: Whether to allow connections to other hosts without a secret. A secret in the environment is still
@@ -71,6 +77,8 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         all_reduce: str | None = None,
         compression: TopK | None = None,
         transfer_dtype: str | None = None,
+        shard_optimizer: bool = False,
+        layout: Layout | None = None,
         cluster_secret: str | None = None,
         insecure: bool = False,
         on_mismatch: str = "error",
@@ -81,6 +89,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         self.train_keras_models()
         communication_options = _checked_options(communication_options)
         cluster = cluster_lib.resolve(cluster_resolver)
+        layout = _checked_layout(layout, shard_optimizer, cluster.world_size, compression or transfer_dtype)
         take_own_gpus()
         let_memory_grow()
         if start_timeout_seconds is None:
@@ -102,7 +111,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             insecure = is_trusted and not cluster_secret
 
         def join(cluster):
-            return process_groups.join(
+            membership = process_groups.join(
                 cluster,
                 all_reduce="tensorflow" if uses_tensorflow else "ring",
                 secret=cluster_secret,
@@ -113,20 +122,31 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
                 timeout_seconds=communication_options.timeout_seconds
                 or process_groups.DEFAULT_TIMEOUT_SECONDS,
             )
+            membership.require_equal(layout=str(layout), shard_optimizer=bool(shard_optimizer))
+            return membership
 
         self._collective_key_base = next_collective_key_base()
         extended = (
-            tensorflow_collectives.TensorFlowCollectivesExtended(self, cluster, communication_options, join)
+            tensorflow_collectives.TensorFlowCollectivesExtended(
+                self, cluster, communication_options, join, layout, shard_optimizer
+            )
             if uses_tensorflow
             else MultiWorkerExtended(
-                self, cluster, communication_options, join, compression, self.transfer_dtype
+                self,
+                cluster,
+                communication_options,
+                join,
+                compression,
+                self.transfer_dtype,
+                layout,
+                shard_optimizer,
             )
         )
         tf.distribute.Strategy.__init__(self, extended)
         if cluster_resolver is None:
             self.note_that_it_was_made_alone()
         self.tell_that_it_was_made(
-            extended.task_name, {"worker": extended.num_workers}, num_replicas=self.num_replicas_in_sync
+            extended.task_name, {"worker": cluster.world_size}, num_replicas=self.num_replicas_in_sync
         )
         extended.log_placement()
 
@@ -142,6 +162,18 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
     def restore_own_arrays(self, values) -> None:
         """See `SavableStrategy`."""
         self.extended.restore_compression_residuals(values)
+
+
+def _checked_layout(layout: Layout | None, shard_optimizer: bool, num_workers: int, lossy: object) -> Layout:
+    if not isinstance(layout, Layout | None):
+        raise ValueError(f"Argument `layout` must be a `tfdist_ext.Layout` or None; received {layout!r}.")
+    layout = layout or Layout()
+    if lossy and (shard_optimizer or layout.workers_per_copy > 1):
+        raise ValueError(
+            "Arguments `compression` and `transfer_dtype` are unsupported with `shard_optimizer` and with tensor or "
+            "pipeline parallelism. Remove them."
+        )
+    return dataclasses.replace(layout, data=layout.num_copies(num_workers))
 
 
 def _check_compression(compression, all_reduce, options) -> None:

@@ -8,14 +8,19 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import keras
 import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat, errors
+from tfdist_ext.collectives import local
 from tfdist_ext.collectives.cross_device import RingAllReduce
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.rounded_sums import RoundedSums
+from tfdist_ext.sharding import exchange
+from tfdist_ext.sharding.partition import Partition
+from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.synchronous import local_devices, texts
 from tfdist_ext.synchronous.compressed_sums import CompressedSums
 from tfdist_ext.synchronous.consistency import values as variable_values
@@ -24,6 +29,7 @@ from tfdist_ext.synchronous.mirrored import copies
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
 from tfdist_ext.synchronous.tables import updates as table_updates
 from tfdist_ext.synchronous.tables import variable as tables
+from tfdist_ext.synchronous.worker_groups import WorkerGroups
 
 # Large enough that the number of messages costs little, small enough that a large model's first message leaves while
 # the rest of the backward pass runs. On 2 processes of one host, 2, 4 and 8 MiB could not be told apart.
@@ -45,7 +51,15 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
     """
 
     def __init__(
-        self, container_strategy, cluster, communication_options, join, compression=None, transfer_dtype=None
+        self,
+        container_strategy,
+        cluster,
+        communication_options,
+        join,
+        compression=None,
+        transfer_dtype=None,
+        layout: Layout | None = None,
+        shard_optimizer: bool = False,
     ):
         # Not CollectiveAllReduceExtended.__init__: it would start TensorFlow's server.
         tf.distribute.StrategyExtended.__init__(self, container_strategy)
@@ -59,14 +73,20 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         local_devices.require_all_gpus(self.worker_devices)
         num_gpus = local_devices.num_gpus_among(self.worker_devices)
         self._cluster_resolver = cluster_lib.as_tf_resolver(cluster, num_gpus=num_gpus)
-        self._num_workers = group.size if group else 1
-        self._id_in_cluster = group.rank if group else 0
         self._is_chief = cluster.is_chief
-        self._host = None
         if group is not None:
             self.backend = "tfdist_ext ring"
             bytes_per_pack = communication_options.bytes_per_pack or _DEFAULT_BYTES_PER_PACK
-            self._host = HostCollectives(group, bytes_per_pack, container_strategy.note_failure)
+            world = HostCollectives(group, bytes_per_pack, container_strategy.note_failure)
+            self.groups = WorkerGroups.of(world, layout or Layout())
+        if self.groups.model is not None and len(self.worker_devices) > 1:
+            raise ValueError(
+                f"{layout} requires one device per worker; {self.task_name} has {len(self.worker_devices)}. Start a "
+                "worker for each GPU, as `tfdist-ext run` does."
+            )
+        self._host = self.groups.data
+        self._num_workers, self._id_in_cluster = self.num_workers, self.worker_index
+        self.shards_optimizer = shard_optimizer and self._host is not None
         self._ring = RingAllReduce(self._host, num_local=len(self.worker_devices))
         self._cross_device_ops = self._host_cross_device_ops = self._ring
         self._compressed = None
@@ -110,16 +130,17 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         initial, beside = kwargs.get("initial_value"), kwargs.get("colocate_with")
         create = super()._create_variable
         kwargs["colocate_with"] = tables.local_part(beside)
-        if self._host is not None and tables.is_requested(initial, beside):
+        if self.groups.world is not None and tables.is_requested(initial, beside):
             del kwargs["initial_value"], kwargs["shape"]
             return tables.create(
                 initial,
-                self._host,
+                beside,
+                self.groups,
                 lambda value: create(next_creator, initial_value=_OwnValue(value), **kwargs),
             )
         variable = create(next_creator, **kwargs)
         if (
-            self._host is not None
+            self.groups.world is not None
             and tf.executing_eagerly()
             and isinstance(variable, compat.MirroredVariable)
         ):
@@ -134,9 +155,24 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
     def _update(
         self, var: tf.Variable, fn: Callable[..., Any], args: Sequence[Any], kwargs: Any, group: bool
     ) -> Any:
-        if tables.over_workers(var) is not None:  # `SwapEMAWeights` updates a table from its slot.
-            var, args = tables.local_part(var), [tables.local_part(argument) for argument in args]
-        return super()._update(var, fn, args, kwargs, group)
+        # Moving averages are swapped with their variables, or copied to them, through this method.
+        given = [var, *args]
+        variables = [
+            value
+            for value in given
+            if isinstance(value, (keras.Variable, tf.Variable, compat.ShardedVariable))
+        ]
+        partitions = {
+            None if (stored := tables.over_workers(v)) is None else stored.partition for v in variables
+        }
+        if len(partitions) <= 1:
+            var, *args = map(tables.local_part, given)
+            return super()._update(var, fn, args, kwargs, group)
+        whole = {id(v): self.make_own_variable(v.numpy(), "whole", "/device:CPU:0") for v in variables}
+        fn(*(whole.get(id(value), value) for value in given), **kwargs)
+        for variable in variables:
+            variable.assign(whole[id(variable)].read_value())
+        return var
 
     def _get_variable_creator_initial_value(self, replica_id, device, primary_var, **kwargs):
         if replica_id > 0:
@@ -152,13 +188,13 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
             value = value() if callable(value) else value
             value = getattr(value, "wrapped_value", value)
             value = tf.convert_to_tensor(value, dtype=kwargs.get("dtype"))
-            if self._host is None:
+            if self.groups.world is None:
                 return value
             # Names of optimizer variables contain layer names, which Keras numbers per process.
             name = re.sub(r"_\d+", "", str(kwargs.get("name")))
             # The chief's value, so that unseeded workers start from the same weights.
             try:
-                return self._host.broadcast(value, f"variable/{name}")
+                return self.groups.world.broadcast(value, f"variable/{name}")
             except errors.SignatureMismatchError as error:
                 raise self._models_differ(error) from None
 
@@ -202,19 +238,18 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
             return self._rounded if self._rounded.can_overlap else None
         return self._host
 
-    def sum_step(self, per_replica, name, variables=(), loss_scale=lambda: None):
+    def sum_step(self, per_replica, name, variables=(), loss_scale=lambda: None, partitions=()):
         """See `SynchronousExtended.sum_step`. For a sharded table, returns the gradient of this worker's shard."""
-        sharded = {i: table for i, v in enumerate(variables) if (table := tables.over_workers(v)) is not None}
-        if sharded:
-            own = iter(table_updates.sum_on_owners(list(sharded.values()), [per_replica[i] for i in sharded]))
+        if own := self._sum_on_owners(per_replica, variables, partitions):
             values, others = (
-                [x for i, x in enumerate(xs) if i not in sharded] for xs in (per_replica, variables)
+                [x for i, x in enumerate(xs) if i not in own] for xs in (per_replica, variables)
             )
-            rest = iter(self.sum_step(values, name, others, loss_scale))
+            if others:
+                rest = iter(self.sum_step(values, name, others, loss_scale))
+            else:
+                rest = iter(self.sum_over_replicas(values, name, counts_step=True))
             devices = self.worker_devices
-            return [
-                copies(next(own), devices) if i in sharded else next(rest) for i in range(len(per_replica))
-            ]
+            return [copies(own[i], devices) if i in own else next(rest) for i in range(len(per_replica))]
         if variables and self._rounded is not None:
             sums = self._rounded.sum_step(per_replica, name, len(variables))
         elif variables and self._compressed is not None:
@@ -223,12 +258,36 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
             return super().sum_step(per_replica, name, variables, loss_scale)
         return [copies(total, self.worker_devices) for total in sums]
 
+    def _sum_on_owners(
+        self, per_replica: Sequence[Any], variables: Sequence[Any], partitions: Sequence[Partition | None]
+    ) -> dict[int, Any]:
+        """Returns this worker's parts of the gradients that no worker needs whole, by position."""
+        own: dict[int, Any] = {}
+        if sharded := {
+            i: t for i, v in enumerate(variables) if (t := tables.table_over_workers(v)) is not None
+        }:
+            sums = table_updates.sum_on_owners(list(sharded.values()), [per_replica[i] for i in sharded])
+            own.update(zip(sharded, sums, strict=True))
+        # TensorFlow's collectives have no reduce-scatter for CPUs or for unequal parts.
+        dense = {
+            i: p
+            for i, p in enumerate(partitions)
+            if p and p.host.on_devices is None and isinstance(per_replica[i][0], tf.Tensor)
+        }
+        sums = [
+            tf.ensure_shape(local.sum_replicas(per_replica[i]), tables.local_part(variables[i]).shape)
+            for i in dense
+        ]
+        return own | dict(
+            zip(dense, exchange.reduce_scatter(sums, list(dense.values()), "gradients"), strict=True)
+        )
+
     def _make_residual(self, value, name):
         return self.make_own_variable(value, name, self.worker_devices[0])
 
     def take_link_times(self):
         """See `SynchronousExtended.take_link_times`."""
-        return LinkTimes() if self._host is None else LinkTimes(*self._host.take_times())
+        return LinkTimes() if self.groups.world is None else LinkTimes(*self.groups.world.take_times())
 
     @property
     def compression_residuals(self) -> dict[str, tf.Variable]:

@@ -7,6 +7,7 @@ that lost a peer is left, and the next strategy forms it anew.
 from __future__ import annotations
 
 import itertools
+import json
 import threading
 
 from absl import logging
@@ -49,6 +50,13 @@ class GroupMembership:
                 f"Another strategy of this process shares the connections to these tasks: `{name}` {shown}. Use "
                 "the same value for all strategies in a process."
             )
+
+    def require_equal(self, **arguments: object) -> None:
+        """Raises `ConfigurationMismatchError` if the workers pass different arguments to a strategy."""
+        own = json.dumps({"task": self.group.task_names[self.group.rank], **arguments}).encode()
+        cluster_lib.check_records(
+            list(map(json.loads, self.group.all_gather_bytes(own, name="strategy/arguments")))
+        )
 
     def next_input_number(self) -> int:
         """Returns a number for a new iterator; the same on all workers, which open the same iterators."""

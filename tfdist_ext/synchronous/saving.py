@@ -88,9 +88,10 @@ def _on_chief_only(original: _Function) -> _Function:
 
 def _rejecting_shards(original: _Function) -> _Function:
     def on_train_begin(self: keras.callbacks.Callback, logs: Any = None) -> None:
-        if any(tables.over_workers(variable) is not None for variable in self.model.variables):
+        variables = [*self.model.variables, *(self.model.optimizer.variables if self.model.optimizer else ())]
+        if any(tables.over_workers(variable) is not None for variable in variables):
             raise NotImplementedError(
-                "`BackupAndRestore` saves on the chief only, which is unsupported for tables that are sharded over "
+                "`BackupAndRestore` saves on the chief only, which is unsupported for state that is sharded over "
                 "workers. Use `tfdist_ext.checkpoint.TrainingCheckpointManager`."
             )
         original(self, logs)

@@ -20,6 +20,7 @@ from tfdist_ext.synchronous import keras_loop
 from tfdist_ext.synchronous.consistency import model_state
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
 from tfdist_ext.synchronous.tables import lookups
+from tfdist_ext.synchronous.tensor_parallel import split_tensors
 
 # A type checker sees the mixin on top of what it is mixed into.
 _Strategy: Any = tf.distribute.Strategy if TYPE_CHECKING else object
@@ -73,15 +74,18 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
         self._check_batches(args, kwargs)
         self._warn_of_a_late_tf_config()
         with self.translating_failures():
-            if isinstance(fn, DistributedStep):
-                with self.scope():
-                    return fn.run_distributed(self, args)
-            if self.num_replicas_in_sync == 1:
-                return self._run_plain(fn, args, kwargs, options)
-            if isinstance(fn, tf.types.experimental.PolymorphicFunction):
+            if self.extended.communicates and isinstance(fn, tf.types.experimental.PolymorphicFunction):
                 return self._traced(fn)(*args, **(kwargs or {}))
-            rows = replica_values.rows_of(args, kwargs)
-            return self._run_plain(self._with_state(fn, rows), args, kwargs, options)
+            args, kwargs = self.extended.groups.share((args, kwargs))
+            return split_tensors.deferring_gathers(lambda: self._run(fn, args, kwargs, options))
+
+    def _run(self, fn: Any, args: Any, kwargs: Any, options: tf.distribute.RunOptions | None) -> Any:
+        if isinstance(fn, DistributedStep):
+            with self.scope():
+                return fn.run_distributed(self, args)
+        if self.extended.communicates:
+            fn = self._with_state(fn, replica_values.rows_of(args, kwargs))
+        return self._run_plain(fn, args, kwargs, options)
 
     _made_without_tf_config: datetime.datetime | None = None
 

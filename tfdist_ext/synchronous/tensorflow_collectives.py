@@ -17,8 +17,10 @@ from tfdist_ext.cluster.addresses import is_loopback
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.collectives.device_sums import Value
-from tfdist_ext.collectives.tensorflow_all_reduce import TensorFlowAllReduce
+from tfdist_ext.collectives.host_ops import HostCollectives
+from tfdist_ext.collectives.tensorflow_all_reduce import FirstDeviceCollectives, TensorFlowAllReduce
 from tfdist_ext.collectives.watchdog import Watchdog
+from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.synchronous import local_devices, process_groups
 from tfdist_ext.synchronous.mirrored import describe_collectives
 from tfdist_ext.synchronous.multi_worker_extended import MultiWorkerExtended
@@ -51,6 +53,8 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
         cluster: ClusterSpecification,
         options: compat.CommunicationOptions,
         join: Callable[[ClusterSpecification], process_groups.GroupMembership],
+        layout: Layout | None = None,
+        shard_optimizer: bool = False,
     ):
         runtime = self.shared_runtime
         if runtime is not None and (runtime.cluster != cluster or runtime.watchdog.failure):
@@ -60,12 +64,31 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
             )
         self._timeout_seconds = options.timeout_seconds or process_groups.DEFAULT_TIMEOUT_SECONDS
         options = compat.CommunicationOptions(options.bytes_per_pack, None, select_implementation(options))
-        super().__init__(container_strategy, cluster, options, join)
+        super().__init__(
+            container_strategy, cluster, options, join, layout=layout, shard_optimizer=shard_optimizer
+        )
+        for number, host in enumerate((self.groups.data, self.groups.model)):
+            if host is not None and (self.groups.model or shard_optimizer):
+                operations = self._operations_among(host, number)
+                host.on_devices = FirstDeviceCollectives(
+                    host, self.worker_devices[0], operations, self._watchdog, options
+                )
+                if self.groups.model and host is self.groups.data:
+                    self._operations = operations
         self._all_reduce = TensorFlowAllReduce(
             self._host, self.worker_devices, self._operations, self._watchdog
         )
-        self._cross_device_ops = self._host_cross_device_ops = self._all_reduce
+        if self._host is not None:
+            self._cross_device_ops = self._host_cross_device_ops = self._all_reduce
         self.backend = describe_collectives(options, self.worker_devices)
+
+    def _operations_among(self, host: HostCollectives, number: int) -> tf.distribute.CrossDeviceOps:
+        """Returns collectives over the first device of each worker of a group, under a key of that group alone."""
+        first = self.process_group.task_names.index(host.group.task_names[0])
+        keys = compat.CollectiveKeys(group_key_start=self._collective_key_base + 100 + 2 * first + number)
+        return compat.TensorFlowCollectives(
+            self.worker_devices[:1], host.num_workers, self._communication_options, keys
+        )
 
     def _initialize_devices(self, cluster: ClusterSpecification) -> None:
         runtime = self.shared_runtime
@@ -118,7 +141,8 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
         self, per_replica: Sequence[Sequence[Value]], name: str = "sum", counts_step: bool = False
     ) -> list[list[Value]]:
         """See `SynchronousExtended.sum_over_replicas`."""
-        del name, counts_step
+        if self._host is None:
+            return super().sum_over_replicas(per_replica, name, counts_step)
         return self._all_reduce.sum_on_devices(per_replica, self._communication_options)
 
 

@@ -8,6 +8,7 @@ import math
 import tensorflow as tf
 
 from tfdist_ext.sharding.layout import Block, RowLayout
+from tfdist_ext.sharding.variable import resized
 
 SLICE_BYTES = 4 << 20
 # Larger matrices are sliced even if they are not sharded, because a later job may restore them into shards.
@@ -30,6 +31,7 @@ class Entry:
         layout: The layout of the table if `tensor` is a shard.
         shard: The index of the shard.
         block: The rows of `tensor` that the entry stands for; None for all.
+        axis: The axis that `layout` divides. Other than along axis 0, a shard is one block.
     """
 
     key: str
@@ -38,6 +40,7 @@ class Entry:
     layout: RowLayout | None = None
     shard: int = 0
     block: Block | None = None
+    axis: int = 0
 
     @property
     def whole_shape(self) -> tuple[int, ...]:
@@ -45,7 +48,7 @@ class Entry:
         if self.slice_spec:
             return tuple(int(size) for size in self.slice_spec.split()[:-1])
         shape = tuple(self.tensor.shape)
-        return shape if self.layout is None else (self.layout.num_rows, *shape[1:])
+        return shape if self.layout is None else resized(shape, self.axis, self.layout.num_rows)
 
     @property
     def num_bytes(self) -> int:
@@ -60,11 +63,15 @@ class Entry:
             if self.slice_spec or not is_large_matrix(self.tensor):
                 return [self]
             layout = RowLayout.contiguous(shape[:1])
+        if self.axis:
+            return [
+                Entry(self.key, _slice_spec(shape, self.axis, block), self.tensor)
+                for block in layout.blocks_of(self.shard)
+            ]
         rows = SLICE_BYTES // max(1, math.prod(shape[1:]) * self.tensor.dtype.size)
         rows = min(max(rows, shape[0] // _NUM_SLICES), rows * _MAX_GROWTH)
-        whole, rest = " ".join(map(str, shape)), "".join(f":0,{size}" for size in shape[1:])
         return [
-            Entry(self.key, f"{whole} {block.start},{block.size}{rest}", self.tensor, block=block)
+            Entry(self.key, _slice_spec(shape, 0, block), self.tensor, block=block)
             for block in layout.blocks_of(self.shard, max(1, rows // _ALIGNMENT) * _ALIGNMENT)
         ]
 
@@ -79,6 +86,12 @@ class Entry:
             rows = self.tensor.sparse_read(tf.range(start, stop, dtype=tf.int64))
             tf.raw_ops.DisableCopyOnRead(resource=self.tensor.handle)
         return rows
+
+
+def _slice_spec(shape: tuple[int, ...], axis: int, block: Block) -> str:
+    extents = [f"0,{size}" for size in shape]
+    extents[axis] = f"{block.start},{block.size}"
+    return " ".join([*map(str, shape), ":".join(extents)])
 
 
 def is_large_matrix(value: tf.Tensor | tf.Variable) -> bool:

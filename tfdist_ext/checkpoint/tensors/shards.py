@@ -14,7 +14,7 @@ from tfdist_ext.checkpoint.format.bundle_index import StoredSlice
 from tfdist_ext.checkpoint.tensors import entries
 from tfdist_ext.checkpoint.tensors.server_tensors import CANNOT_SEE, HERE, server_of
 from tfdist_ext.sharding.layout import RowLayout
-from tfdist_ext.sharding.variable import RowShardedVariable
+from tfdist_ext.sharding.variable import RowShardedVariable, rows_of_shard
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -24,6 +24,8 @@ class Shard:
     variable: tf.Variable
     layout: RowLayout
     index: int
+    axis: int = 0
+    is_duplicate: bool = False
 
     @property
     def copies(self) -> Sequence[tf.Variable]:
@@ -41,7 +43,9 @@ class Shard:
         if value is None and self.server is None:
             with tf.device(HERE):
                 value = tf.identity(compat.read_without_copy(self.copies[0]))
-        return entries.Entry(key, "", self.variable if value is None else value, self.layout, self.index)
+        return entries.Entry(
+            key, "", self.variable if value is None else value, self.layout, self.index, axis=self.axis
+        )
 
     def assign(self, value: tf.Tensor) -> None:
         """Replaces the value without copying it."""
@@ -66,7 +70,9 @@ def addressable(trackable: object) -> list[Shard]:
     value = compat.stored_variable(trackable)
     if isinstance(value, RowShardedVariable):
         pairs = zip(value.variables, value.shard_indices, strict=True)
-        return [Shard(variable, value.layout, index) for variable, index in pairs]
+        return [
+            Shard(variable, value.layout, index, value.axis, value.is_duplicate) for variable, index in pairs
+        ]
     if isinstance(value, compat.ShardedVariable):
         variables = value.variables
     elif value is not None and server_of(value.device) and entries.is_large_matrix(value):
@@ -113,6 +119,12 @@ def _restore_on(device: str, targets: Sequence[_Target]) -> None:
         for shard, slices in targets:
             blocks = list(shard.layout.blocks_of(shard.index))
             for stored in slices:
+                if shard.axis and blocks:
+                    shard.assign_rows(
+                        stored.start,
+                        rows_of_shard(stored.read(device), shard.layout, shard.index, shard.axis),
+                    )
+                    continue
                 value = None
                 for block in blocks:
                     start, stop = max(block.start, stored.start), min(block.start + block.size, stored.stop)

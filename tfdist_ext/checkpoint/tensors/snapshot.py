@@ -140,7 +140,10 @@ class VariableList:
             if compat.holds_parts(trackable):
                 compat.read_for_saving(trackable, value)
         own = {key: found for key, found in self._shards.items() if shards.spans_workers(found)}
-        return Snapshot([shard.entry(key) for key, found in own.items() for shard in found], None)
+        return Snapshot(
+            [shard.entry(key) for key, found in own.items() for shard in found if not shard.is_duplicate],
+            None,
+        )
 
     def snapshot(self, *, outlives_step: bool = True) -> Snapshot:
         """Reads all values, except the shards of other workers.

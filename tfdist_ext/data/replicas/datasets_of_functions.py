@@ -43,7 +43,7 @@ def from_function(dataset_fn, strategy) -> DistributedDataset:
             int(dataset.cardinality()),
             plain=dataset,
         )
-    _check_sources(dataset, extended.num_workers, extended.process_group)
+    _check_sources(dataset, extended.num_workers, extended.data_group)
     num_local = len(extended.local_replica_ids)
     spec = batches.with_unknown_rows(dataset.element_spec)
 
@@ -95,7 +95,7 @@ def from_function_of_replicas(dataset_fn, strategy) -> DistributedDataset:
         _made_by(dataset_fn, compat.InputContext(num_replicas, replica_id, num_replicas))
         for replica_id in extended.local_replica_ids
     ]
-    _check_sources(datasets[0], num_replicas, extended.process_group)
+    _check_sources(datasets[0], num_replicas, extended.data_group)
     spec = batches.with_unknown_rows(datasets[0].element_spec)
     for replica_id, dataset in zip(extended.local_replica_ids, datasets, strict=True):
         if batches.with_unknown_rows(dataset.element_spec) != spec:

@@ -51,7 +51,7 @@ class ExchangingPipeline:
         iterator = wrap(self._dataset)
         self._read = iterator.close_when_garbage()
         # What was asked for last comes first: a pipeline that is closed must not wait for the other workers.
-        weakref.finalize(iterator, self._extended.process_group.abandon, _stream(number))
+        weakref.finalize(iterator, self._extended.data_group.abandon, _stream(number))
         return iterator
 
     def _exchange(self, number, index, count, has_data, rows):

@@ -145,7 +145,7 @@ def _packed(own: dict[str, list[np.ndarray]]) -> bytes:
 
 
 def _gathered(strategy, payload: bytes) -> list[bytes]:
-    group = strategy.process_group
+    group = strategy.extended.data_group
     return (
         [payload]
         if group is None

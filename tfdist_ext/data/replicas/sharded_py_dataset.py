@@ -59,7 +59,7 @@ class ShardedPyDataset(compat.PyDatasetAdapter):
         super().__init__(dataset, class_weight, shuffle)
         self.batches_per_epoch: int | None = None
         self._strategy = strategy
-        self._group = strategy.process_group
+        self._group = strategy.extended.data_group
         self._number = strategy.next_input_number()
         self._passes = itertools.count()
         self._num_yielded = 0

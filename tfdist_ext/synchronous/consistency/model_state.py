@@ -105,7 +105,9 @@ class ModelState:
         """Returns the settings, adapted state and lookup tables."""
         items = {}
         for index, table in enumerate(self._sharded):
-            label = f"the value last assigned to sharded table `{table.name}` (load weights on every worker)"
+            label = (
+                f"the value last assigned to sharded variable `{table.name}` (load weights on every worker)"
+            )
             items[f"sharded {index}"] = Item(label, table.assigned)
         for index, (label, owner) in enumerate(self.owners):
             if fingerprints.is_excluded(owner):

@@ -11,6 +11,8 @@ from tfdist_ext import compat
 from tfdist_ext.keras_seams import recorder, replica_collectives, replica_state
 from tfdist_ext.keras_seams.missing_gradients import warn_once
 from tfdist_ext.keras_seams.optimizers import build_if_needed, loss_scale_of
+from tfdist_ext.sharding.variable import own_gradient
+from tfdist_ext.synchronous import sharded_optimizer
 from tfdist_ext.synchronous.tables.updates import apply, own_part
 
 
@@ -34,18 +36,17 @@ def apply_in_place(replica, optimizer, gradients, variables, method: str = "appl
         raise ValueError("No gradients provided for any variable.")
     warn_once(optimizer, [v for g, v in zip(gradients, variables, strict=True) if g is None])
     given, variables = variables, [variable for _, variable in pairs]
-    own = [
-        replica.mask(g)
-        for g in replica_state.gradients_of_application(replica, [gradient for gradient, _ in pairs])
-    ]
+    gradients = [own_gradient(variable, gradient) for gradient, variable in pairs]
+    own = [replica.mask(g) for g in replica_state.gradients_of_application(replica, gradients)]
 
     def merge(strategy, *distributed):
         extended = strategy.extended
         num_local = len(extended.worker_devices)
         per_replica = [[value] if num_local == 1 else list(value.values) for value in distributed]
         loss_scale = functools.partial(loss_scale_of, optimizer)
-        summed = extended.sum_step(per_replica, "gradients", variables, loss_scale)
         build_if_needed(optimizer, given)
+        partitions = sharded_optimizer.partitions_of(optimizer, variables)
+        summed = extended.sum_step(per_replica, "gradients", variables, loss_scale, partitions)
         extended.update_each_local_replica(
             lambda local: apply(optimizer, [values[local] for values in summed], variables, method)
         )

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import functools
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import tensorflow as tf
@@ -10,6 +11,8 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.rounded_sums import RoundedSums
+from tfdist_ext.sharding import exchange
+from tfdist_ext.sharding.partition import Partition
 
 _EXPENSIVE = ("MatMul", "BatchMatMul", "Einsum", "Conv", "DepthwiseConv")
 
@@ -27,6 +30,7 @@ class EarlyBuckets:
         self._host = host
         self._buckets: list[list[int]] = []
         self._specs: list[tf.TypeSpec] = []
+        self._finish: list[Callable[[tf.Tensor], list[tf.Tensor]]] = []
 
     def without_sent(self, values: Sequence[Any]) -> list[Any]:
         """Returns the entries that belong to no early bucket."""
@@ -40,11 +44,18 @@ class EarlyBuckets:
         with self._host.after_earlier_collectives():
             return tf.identity(predicate)
 
-    def send(self, tensors: Sequence[Any], num_gradients: int) -> list[Any]:
-        """Starts the early buckets; returns their handles, followed by the tensors that they do not hold."""
+    def send(self, tensors: Sequence[Any], partitions: Sequence[Partition | None]) -> list[Any]:
+        """Starts the early buckets; returns their handles, followed by the tensors that they do not hold.
+
+        Args:
+            tensors: The replica's contribution, gradients first.
+            partitions: For each gradient, see `SynchronousExtended.sum_step`.
+        """
         if self._host is None:
             return list(tensors)
-        dense = [index for index in range(num_gradients) if isinstance(tensors[index], tf.Tensor)]
+        dense = [index for index in range(len(partitions)) if isinstance(tensors[index], tf.Tensor)]
+        scattered = {index: partition for index in dense if (partition := partitions[index])}
+        dense = list(scattered) or dense
         plan = self._host.plan([tensors[index] for index in dense])
         self._buckets = [[dense[position] for position in bucket] for bucket in plan[:-1]]
         self._specs = [tf.type_spec_from_value(tensor) for tensor in tensors]
@@ -56,14 +67,24 @@ class EarlyBuckets:
             scheduled, [op for op in tensors[dense[0]].graph.get_operations() if op.op_def.is_stateful]
         )
         handles: list[tf.Tensor] = []
+        self._finish = []
         for number, bucket in enumerate(plan):
             gradients = [tensors[dense[position]] for position in bucket]
             # Left to itself, the executor computes all input gradients before any weight gradient.
             for op in _add_ancestors(scheduled, [gradient.op for gradient in gradients]):
                 if handles and op.type.startswith(_EXPENSIVE):
                     compat.run_after(op, handles[-1].op)
-            if number < len(self._buckets):
-                handles.append(self._host.begin_sum(gradients, f"gradients/early {number}", number == 0))
+            if number == len(self._buckets):
+                break
+            indices, name = self._buckets[number], f"gradients/early {number}"
+            specs = [self._specs[index] for index in indices]
+            if scattered:
+                parts = exchange.Bucket(specs, [scattered[index] for index in indices])
+                handles.append(parts.begin_scatter(gradients, name, number == 0))
+                self._finish.append(parts.finish_scatter)
+            else:
+                handles.append(self._host.begin_sum(gradients, name, number == 0))
+                self._finish.append(functools.partial(self._host.finish_sum, specs=specs))
         return [*handles, *self.without_sent(tensors)]
 
     def split(self, per_replica: Sequence[Any]) -> tuple[list[tf.Tensor], list[Any]]:
@@ -76,8 +97,8 @@ class EarlyBuckets:
         if self._host is None or not handles:
             return list(summed)
         totals = dict(zip(self.without_sent(range(len(self._specs))), summed, strict=True))
-        for handle, bucket in zip(handles, self._buckets, strict=True):
-            sums = self._host.finish_sum(handle, [self._specs[index] for index in bucket])
+        for handle, bucket, finish in zip(handles, self._buckets, self._finish, strict=True):
+            sums = finish(handle)
             totals.update((index, [total]) for index, total in zip(bucket, sums, strict=True))
         return [totals[index] for index in range(len(totals))]
 

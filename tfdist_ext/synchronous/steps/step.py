@@ -19,6 +19,7 @@ from tfdist_ext.keras_seams import analyzed_steps, gathered_calls, optimizers, r
 from tfdist_ext.keras_seams.recorder import NeedsInPlace, Recorder, RecordingScope, watching_results
 from tfdist_ext.step_analysis import call_sites
 from tfdist_ext.step_analysis.verdict import Verdict
+from tfdist_ext.synchronous import sharded_optimizer
 from tfdist_ext.synchronous.steps import contribution, overlap, step_batches, step_clock, xla
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
 from tfdist_ext.synchronous.tables import lookups
@@ -88,8 +89,9 @@ class _Step(DistributedStep):
         loss_scale = functools.partial(optimizers.loss_scale_of, self._optimizer)
         handles, per_replica = self._early.split(per_replica)
         variables = self._early.without_sent(plan.gradient_variables)
+        partitions = sharded_optimizer.partitions_of(self._optimizer, variables)
         with tf.control_dependencies(handles):
-            summed = strategy.extended.sum_step(per_replica, self._name, variables, loss_scale)
+            summed = strategy.extended.sum_step(per_replica, self._name, variables, loss_scale, partitions)
         summed = self._early.receive(handles, summed)
         marks.after(summed)
         checks = []
@@ -105,13 +107,15 @@ class _Step(DistributedStep):
     def _new_marks(self) -> step_clock.StepMarks:
         # XLA cannot tell the time.
         if self._clock is None or (
-            self.model.jit_compile and self.model.distribute_strategy.num_replicas_in_sync == 1
+            self.model.jit_compile and not self.model.distribute_strategy.extended.communicates
         ):
             return step_clock.StepMarks()
         return self._clock.new_step(self.model.steps_per_execution > 1 or self.model.run_eagerly)
 
     def _run_alone(self, strategy, data):
         with replica_state.entered(strategy.state_of_this_replica(None)):
+            if strategy.extended.communicates:
+                return xla.clustered(self.model, lambda: self.python_step(data))
             return self.python_step(data)
 
     def _plan_and_compute(
@@ -194,7 +198,8 @@ class _Step(DistributedStep):
 
         def send(tensors: list[Any]) -> list[Any]:
             is_abandoned = len(self.model.metrics) != num_metrics  # See `MetricsWereMade`.
-            return tensors if is_abandoned else self._early.send(tensors, plans[local].num_gradients)
+            partitions = sharded_optimizer.partitions_of(self._optimizer, plans[local].gradient_variables)
+            return tensors if is_abandoned else self._early.send(tensors, partitions)
 
         def run(batch, guarded):
             if self._masked:

@@ -23,15 +23,17 @@ def install() -> None:
     compat.replace(compat.TensorFlowTrainer, "_resolve_auto_jit_compile", _auto_as_without_strategy)
 
 
-def _num_replicas(model: keras.Model) -> int:
-    """Returns the number of replicas of a model under one of our synchronous strategies, else 0."""
+def _num_devices(model: keras.Model) -> int:
+    """Returns the number of devices of a model under one of our synchronous strategies, else 0."""
     strategy = compat.strategy_of(model)
-    return strategy.num_replicas_in_sync if is_synchronous(strategy) else 0
+    if not is_synchronous(strategy):
+        return 0
+    return strategy.num_replicas_in_sync * strategy.extended.groups.layout.workers_per_copy
 
 
 def _allowing_replicas(original: property) -> property:
     def assign(model: keras.Model, value: bool) -> None:
-        if _num_replicas(model) > 1:
+        if _num_devices(model) > 1:
             compat.without_strategy(model, functools.partial(original.__set__, model, value))
         else:
             original.__set__(model, value)
@@ -43,7 +45,7 @@ def _auto_as_without_strategy(original: Callable[[keras.Model], bool]) -> Callab
     def resolve(self: keras.Model) -> bool:
         return (
             compat.without_strategy(self, lambda: original(self))
-            if _num_replicas(self) == 1
+            if _num_devices(self) == 1
             else original(self)
         )
 

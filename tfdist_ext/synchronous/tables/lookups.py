@@ -21,7 +21,7 @@ from tfdist_ext.sharding import fusion
 from tfdist_ext.sharding import ids as ids_lib
 from tfdist_ext.step_analysis import trace as trace_lib
 from tfdist_ext.synchronous.tables import routing
-from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, over_workers
+from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, table_over_workers
 
 
 @dataclasses.dataclass
@@ -161,7 +161,7 @@ def look_up(original: Callable[[keras.Layer, Any], Any]) -> Callable[[keras.Laye
 
     def call(self: keras.layers.Embedding, inputs: Any) -> Any:
         variable = compat.table_of(self)
-        if (table := over_workers(variable)) is not None:
+        if (table := table_over_workers(variable)) is not None:
             rows = ids_lib.look_up(functools.partial(_sharded_rows, variable, table), inputs)
             return keras.ops.cast(rows, self.compute_dtype)
         strategy = tf.distribute.get_strategy()

@@ -1,4 +1,4 @@
-"""Applies gradients when some tables are sharded over workers.
+"""Applies gradients when some variables or optimizer slots are sharded over workers.
 
 The optimizer sees each worker's shards as ordinary variables. Only gradient norms and the finiteness check of loss
 scaling need the other workers.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import keras
@@ -18,11 +18,12 @@ from tfdist_ext import compat
 from tfdist_ext.collectives import local
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.keras_seams import known_code, optimizers
-from tfdist_ext.sharding import row_update, sparse_gradients
+from tfdist_ext.sharding import exchange, row_update, sparse_gradients
+from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.sparse_gradients import values_of, with_values
-from tfdist_ext.sharding.variable import locate, rows_of_shard
+from tfdist_ext.synchronous import sharded_optimizer
 from tfdist_ext.synchronous.tables import routing
-from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, over_workers
+from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, over_workers, table_over_workers
 
 
 def sum_on_owners(
@@ -44,11 +45,7 @@ def own_part(variable: keras.Variable, gradient: Any) -> Any:
     """Returns this worker's part of a gradient that is the same on all workers."""
     if (table := over_workers(variable)) is None:
         return sparse_gradients.summed(gradient) if sparse_gradients.is_summed(variable) else gradient
-    if not isinstance(gradient, tf.IndexedSlices):
-        return rows_of_shard(gradient, table.layout, table.host.group.rank)
-    owners, rows = locate(table.layout, gradient.indices)
-    is_own = owners == table.host.group.rank
-    return _of_shard(table, gradient.values[is_own], rows[is_own])
+    return sparse_gradients.summed(table.partition.take(gradient))
 
 
 def _of_shard(table: WorkerShardedVariable, values: tf.Tensor, rows: tf.Tensor) -> tf.IndexedSlices:
@@ -60,62 +57,135 @@ def _of_shard(table: WorkerShardedVariable, values: tf.Tensor, rows: tf.Tensor) 
 def apply(
     optimizer: keras.Optimizer, gradients: Sequence[Any], variables: Sequence[Any], method: str
 ) -> None:
-    """Like `optimizers.apply`, where the gradient of a sharded table is that of this worker's shard."""
-    is_scaled = isinstance(optimizer, keras.optimizers.LossScaleOptimizer)
-    inner = optimizer.inner_optimizer if is_scaled else optimizer
-    state = [*variables, *compat.variables_of(inner), *optimizer.variables]
-    sharded = {id(v): (v, table) for v in state if (table := over_workers(v)) is not None}
-    if not sharded:
+    """Like `optimizers.apply`, where the gradient of a sharded variable is that of this worker's shard."""
+    inners, plan = compat.innermost_optimizers(optimizer), sharded_optimizer.plan_of(optimizer)
+    state = [*variables, *(v for inner in inners for v in (*compat.variables_of(inner), *inner.variables))]
+    sharded = {id(v): (v, stored) for v in state if (stored := over_workers(v)) is not None}
+    if not sharded and not plan:
         return optimizers.apply(optimizer, gradients, variables, method)
-    _, first = next(iter(sharded.values()))
-    host = first.host
-    _check_optimizer(inner, [variable for variable in variables if id(variable) in sharded])
-    sparse_gradients.report_dense_updates(inner, gradients, variables)
-    clipped = [v for v in variables if not (isinstance(v, keras.Variable) and v.overwrite_with_gradient)]
-    positions = [index for index, variable in enumerate(clipped) if id(variable) in sharded]
+    partitions = {key: stored.partition for key, (_, stored) in sharded.items()}
+    partitions |= {key: assignment.slots for key, assignment in plan.items()}
+    world = tf.distribute.get_strategy().extended.groups.world
+    updated = {inner: _updated_by(inner, variables) for inner in inners}
+    for inner in inners:
+        _check_optimizer(inner, updated[inner], partitions)
+    sparse_gradients.report_dense_updates(optimizer, gradients, variables)
+    parts = sharded_optimizer.partitions_of(optimizer, variables)
+    gradients = list(map(sharded_optimizer.own_gradient, gradients, parts))
+    # Moving averages also cover the variables without a gradient.
+    keys = plan if any(inner.use_ema for inner in inners) else [id(v) for v in variables if id(v) in plan]
     with contextlib.ExitStack() as stack:
-        for variable, table in sharded.values():
-            stack.enter_context(compat.stored_in(variable, table.shard))
-        if positions and (inner.clipnorm or inner.global_clipnorm):
-            stack.enter_context(compat.clipping_by(inner, functools.partial(_clip_by_norm, host, positions)))
-        if is_scaled:
-            check = functools.partial(_is_finite_everywhere, host, optimizer.check_finite)
+        for variable, stored in sharded.values():
+            stack.enter_context(compat.stored_in(variable, stored.shard))
+        stack.enter_context(sharded_optimizer.updating_parts([plan[key] for key in keys]))
+        for inner in inners:
+            _adapt(stack, inner, updated[inner], partitions)
+        if isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
+            check = functools.partial(_is_finite_everywhere, world, optimizer.check_finite)
             stack.enter_context(compat.replaced(optimizer, check_finite=check))
-        stack.enter_context(host.after_earlier_collectives())
-        optimizers.apply(optimizer, gradients, variables, method)
-    # Collectives in the optimizer's branches are ordered by the variables that those branches write.
-    host.continue_after(tf.reduce_sum(first.shard.read_value()[:1]))
+        with world.after_earlier_collectives():
+            optimizers.apply(optimizer, gradients, variables, method)
+        # Collectives in the optimizer's branches are ordered by the variables that those branches write.
+        for first in (own[0] for own in updated.values() if own):
+            world.continue_after(tf.reduce_sum(tf.reshape(first, [-1])[:1]))
+    for inner in inners:
+        _share_factored_slots(inner, updated[inner], partitions)
 
 
-def _check_optimizer(optimizer: keras.Optimizer, tables: Sequence[keras.Variable]) -> None:
+def _updated_by(optimizer: keras.Optimizer, variables: Sequence[Any]) -> list[Any]:
+    """Returns the variables whose gradients reach an innermost optimizer's clipping and update rule."""
+    known = {compat.variable_key(optimizer, variable) for variable in compat.variables_of(optimizer)}
+    own = [variable for variable in variables if compat.variable_key(optimizer, variable) in known]
+    return [v for v in own if not (isinstance(v, keras.Variable) and v.overwrite_with_gradient)]
+
+
+def _adapt(
+    stack: contextlib.ExitStack,
+    optimizer: keras.Optimizer,
+    variables: Sequence[Any],
+    partitions: Mapping[int, Partition],
+) -> None:
+    """Makes an optimizer clip by whole norms, and skip the variables of which this worker has nothing."""
+    hosts = {index: partitions[id(v)].host for index, v in enumerate(variables) if id(v) in partitions}
+    if hosts and (optimizer.clipnorm or optimizer.global_clipnorm):
+        stack.enter_context(compat.clipping_by(optimizer, functools.partial(_clip_by_norm, hosts)))
+    for index in hosts:
+        if not all(variables[index].shape):
+            stack.enter_context(compat.without_constraint(variables[index]))
+    if not sharded_optimizer.is_elementwise(optimizer):
+        rule = optimizer.update_step
+        stack.enter_context(
+            compat.replaced(
+                optimizer, update_step=lambda g, v, rate: rule(g, v, rate) if all(v.shape) else None
+            )
+        )
+
+
+def _share_factored_slots(
+    optimizer: keras.Optimizer, variables: Sequence[Any], partitions: Mapping[int, Partition]
+) -> None:
+    """Copies the small unsharded slots of each variable from the worker that has updated them."""
+    owned = [
+        (slot, Partition.owned_by(partition.host, partition.owner, slot.shape[0]))
+        for variable in variables
+        if (partition := partitions.get(id(variable))) and partition.owner is not None
+        for slot in compat.factored_slots(optimizer, variable)
+    ]
+    for host in dict.fromkeys(partition.host for _, partition in owned):
+        slots, parts = zip(*(pair for pair in owned if pair[1].host is host), strict=True)
+        own = list(map(Partition.take, parts, map(tf.convert_to_tensor, slots)))
+        for slot, value in zip(slots, exchange.all_gather(own, parts, "optimizer/factors"), strict=True):
+            slot.assign(value)
+
+
+def _check_optimizer(
+    optimizer: keras.Optimizer, variables: Sequence[Any], partitions: Mapping[int, Partition]
+) -> None:
     kind = type(optimizer)
-    for table in tables:
-        has_known_rule = known_code.is_known(kind.update_step) or sparse_gradients.is_lazy(table)
-        has_known_steps = known_code.is_known(kind.apply) and known_code.is_known(kind.apply_gradients)
-        if isinstance(optimizer, row_update.NOT_ELEMENTWISE) or not (has_known_rule and has_known_steps):
+    has_known_steps = known_code.is_known(kind.apply) and known_code.is_known(kind.apply_gradients)
+    has_known_steps &= not compat.overrides_update_loop(optimizer)
+    for variable in (variable for variable in variables if id(variable) in partitions):
+        is_by_rows = sparse_gradients.is_lazy(variable) and not isinstance(
+            optimizer, row_update.NOT_ELEMENTWISE
+        )
+        is_whole = partitions[id(variable)].owner is not None
+        if not (has_known_steps and (is_whole or is_by_rows or sharded_optimizer.is_elementwise(optimizer))):
+            lazy = (
+                " For a custom `update_step` that treats rows independently, pass `lazy=True` to the layer."
+            )
             raise NotImplementedError(
-                f"`{kind.__name__}` may use norms of whole variables, so it cannot update `{table.path}`, which is "
-                "sharded over workers. Use an elementwise Keras optimizer such as Adagrad or Adam. For a custom "
-                "`update_step` that treats rows independently, pass `lazy=True` to the layer."
+                f"`{kind.__name__}` may use norms of whole variables, so it cannot update `{variable.path}`, whose "
+                "update is sharded over workers. Use an elementwise Keras optimizer such as Adagrad or Adam."
+                + ("" if table_over_workers(variable) is None else lazy)
+            )
+    if not known_code.is_known(kind.update_step) and any(p.owner is not None for p in partitions.values()):
+        paths = [v.path for v in compat.variables_of(optimizer) if isinstance(v, keras.Variable)]
+        known = ("iteration", "learning_rate", *(f"{path.replace('/', '_')}_" for path in paths))
+        if other := [v.path for v in optimizer.variables if not v.name.startswith(known)]:
+            raise NotImplementedError(
+                f"`{kind.__name__}` cannot be sharded over workers, because its state `{other[0]}` belongs to no "
+                "variable. Create all of its state with `add_variable_from_reference`."
             )
 
 
 def _is_finite_everywhere(
     host: HostCollectives, check: Callable[[Any], tf.Tensor], gradients: Sequence[Any]
 ) -> tf.Tensor:
-    (count,) = host.sum([tf.cast(~check(list(map(values_of, gradients))), tf.int32)], "embeddings/overflow")
+    (count,) = host.sum([tf.cast(~check(list(map(values_of, gradients))), tf.int32)], "optimizer/overflow")
     return count == 0
 
 
 def _clip_by_norm(
-    host: HostCollectives,
-    positions: Sequence[int],
+    hosts: Mapping[int, HostCollectives],
     clip: Callable[[list[Any]], list[Any]],
     gradients: Sequence[Any],
 ) -> list[Any]:
     """Lets the norm of each sharded gradient stand in for it, and scales the gradient as `clip` scales the norm."""
-    squares = [tf.reduce_sum(tf.square(values_of(gradients[index])))[None] for index in positions]
-    norms = dict(zip(positions, map(tf.sqrt, host.sum(squares, "embeddings/norms")), strict=True))
+    norms: dict[int, tf.Tensor] = {}
+    for host in dict.fromkeys(hosts.values()):
+        positions = [index for index in hosts if hosts[index] is host]
+        squares = [tf.reduce_sum(tf.square(values_of(gradients[index])))[None] for index in positions]
+        norms.update(zip(positions, map(tf.sqrt, host.sum(squares, "optimizer/norms")), strict=True))
     results = clip([norms.get(index, gradient) for index, gradient in enumerate(gradients)])
     for index, norm in norms.items():
         factor = tf.math.divide_no_nan(results[index], norm)

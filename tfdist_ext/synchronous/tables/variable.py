@@ -1,4 +1,4 @@
-"""Creates and reads a table of which each worker holds one shard."""
+"""Creates and reads a variable of which each worker holds one shard."""
 
 from __future__ import annotations
 
@@ -11,29 +11,37 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.data import fingerprints
 from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.sharding.initial_values import InitialValue
 from tfdist_ext.sharding.layout import RowLayout
-from tfdist_ext.sharding.variable import RowShardedVariable, rows_of_shard, rows_per_chunk
+from tfdist_ext.sharding.partition import Partition
+from tfdist_ext.sharding.variable import RowShardedVariable, along, resized, rows_per_chunk
+from tfdist_ext.synchronous.worker_groups import WorkerGroups
 
 
 class WorkerShardedVariable(RowShardedVariable):
-    """A table or optimizer slot that is sharded over workers.
+    """A table, model-parallel weight or optimizer slot that is sharded over workers.
 
     Attributes:
         shard: This worker's rows, mirrored over its devices.
-        host: The collectives of the workers.
+        partition: How the variable is divided.
+        host: The collectives of the workers that it is divided over.
+        is_table: Whether workers with different examples look up rows on each other.
         assigned: Fingerprint of the last whole value that was assigned, which workers compare.
     """
 
-    def __init__(self, shard: tf.Variable, layout: RowLayout, name: str, host: HostCollectives):
-        super().__init__([shard], layout, name, [host.group.rank])
-        self.shard, self.host, self.assigned = shard, host, "nothing"
+    spans_workers = True
+    is_table = False
+
+    def __init__(self, shard: tf.Variable, partition: Partition, name: str):
+        super().__init__([shard], partition.layout, name, [partition.rank], partition.axis)
+        self.shard, self.partition, self.host, self.assigned = shard, partition, partition.host, "nothing"
 
     def split(self, value: Any) -> list[tf.Tensor]:
         """See `RowShardedVariable.split`."""
+        if isinstance(value, WorkerShardedVariable) and value.partition is self.partition:
+            return [value.shard.read_value()]
         value = tf.convert_to_tensor(value, self.dtype)
         if tf.executing_eagerly():
             self.assigned = fingerprints.of_tensor(value)
@@ -42,9 +50,14 @@ class WorkerShardedVariable(RowShardedVariable):
     def read_value(self) -> tf.Tensor:
         """Gathers the whole table. Runs on every worker, outside of steps."""
         if not tf.executing_eagerly() or replica_state.current_replica() is not None:
+            remedy = "Read it in a callback on every worker."
+            if self.is_table:
+                remedy = (
+                    "Tied weights are unsupported: call the layer with the IDs that you need, or pass "
+                    "`shard_over_workers=False`."
+                )
             raise NotImplementedError(
-                f"`{self.name}` is sharded over workers, so a step or `tf.function` cannot read all of it, as tied "
-                "weights do. Call the layer with the IDs that you need, or pass `shard_over_workers=False`."
+                f"`{self.name}` is sharded over workers, so a step or `tf.function` cannot read all of it. {remedy}"
             )
         return tf.convert_to_tensor(self.numpy())
 
@@ -52,11 +65,13 @@ class WorkerShardedVariable(RowShardedVariable):
         """Gathers the whole table. Runs on every worker."""
         group, own = self.host.group, compat.read_without_copy(self.shard.values[0])
         whole = np.empty(self.shape, self.dtype.as_numpy_dtype)
-        name = "read of a sharded table (call `get_weights`, `save` and `export` on every worker)"
+        name = "read of a sharded variable (call `get_weights`, `save` and `export` on every worker)"
+        chunk = rows_per_chunk((1, *resized(self.shape, self.axis, 1)), self.dtype)
         for rank in range(group.size):
-            for _, start, offset, size in self.layout.blocks_of(rank, rows_per_chunk(self.shape, self.dtype)):
-                rows = own[offset : offset + size] if rank == group.rank else whole[start : start + size]
-                whole[start : start + size] = group.broadcast(rows, root=rank, name=name)
+            for _, start, offset, size in self.layout.blocks_of(rank, chunk):
+                target = whole[along(self.axis, start, size)]
+                rows = own[along(self.axis, offset, size)] if rank == group.rank else target
+                target[...] = group.broadcast(rows, root=rank, name=name)
         return whole
 
     def check_exportable(self) -> None:
@@ -73,6 +88,12 @@ def over_workers(variable: object) -> WorkerShardedVariable | None:
     return value if isinstance(value, WorkerShardedVariable) else None
 
 
+def table_over_workers(variable: object) -> WorkerShardedVariable | None:
+    """Like `over_workers`, for the tables of `ShardedEmbedding` only."""
+    value = over_workers(variable)
+    return value if value is not None and value.is_table else None
+
+
 def local_part(value: Any) -> Any:
     """Returns this worker's shard of a sharded variable, and any other value unchanged."""
     table = over_workers(value)
@@ -80,31 +101,63 @@ def local_part(value: Any) -> Any:
 
 
 def is_requested(initial: object, beside: object) -> TypeGuard[InitialValue]:
-    """Returns whether a new variable is a table to be sharded, or a slot of the shape of such a table."""
+    """Returns whether a new variable is to be sharded, or is a slot of the shape of a sharded one."""
     if not isinstance(initial, InitialValue):
         return False
+    if initial.partitioned is not None:
+        return True
     if isinstance(beside, WorkerShardedVariable):
         return beside.shape == initial.shape
     return initial.table is not None and initial.table.over_workers
 
 
 def create(
-    initial: InitialValue, host: HostCollectives, create_shard: Callable[[tf.Tensor], tf.Variable]
+    initial: InitialValue,
+    beside: object,
+    groups: WorkerGroups,
+    create_shard: Callable[[tf.Tensor], tf.Variable],
 ) -> WorkerShardedVariable:
-    """Creates a sharded variable. Runs on every worker."""
-    layout = RowLayout.interleaved(initial.shape[0], host.num_workers)
+    """Creates a variable for which `is_requested` is true. Runs on every worker."""
+    kind, is_table = WorkerShardedVariable, initial.table is not None and initial.table.over_workers
+    if is_table and groups.model is not None:
+        raise ValueError(
+            f"`{initial.path}` has `shard_over_workers=True`, which is unsupported with {groups.layout}. Remove the "
+            "argument; under tensor parallelism, use `VocabularyParallelEmbedding`."
+        )
+    if initial.partitioned is not None:
+        partition, kind = initial.partitioned.partition, initial.partitioned.variable_class or kind
+    elif isinstance(beside, WorkerShardedVariable):
+        partition = beside.partition
+    else:
+        assert groups.world is not None
+        partition = Partition(groups.world, RowLayout.interleaved(initial.shape[0], groups.world.num_workers))
+    duplicates = groups.holding_same_shard(partition.host)
     with tf.init_scope():
         with tf.device("/device:CPU:0"):
-            value = initial.shard(layout, host.group.rank)
-            if value is None:
-                whole = host.broadcast(tf.convert_to_tensor(initial(), initial.dtype), "variable/table")
-                value = rows_of_shard(whole, layout, host.group.rank)
-        return WorkerShardedVariable(create_shard(value), layout, initial.path, host)
+            value = _initial_shard(initial, partition)
+            if duplicates is not None and not initial.is_constant:
+                value = duplicates.broadcast(value, "variable/shard")
+        variable = kind(create_shard(value), partition, initial.path)
+    variable.is_table, variable.is_duplicate = is_table, duplicates is not None and duplicates.group.rank > 0
+    return variable
+
+
+def _initial_shard(initial: InitialValue, partition: Partition) -> tf.Tensor:
+    if partition.owner == partition.rank:
+        return tf.convert_to_tensor(initial(), initial.dtype)
+    if partition.owner is not None:
+        return tf.zeros(partition.shape_of(initial.shape), initial.dtype)
+    value = initial.shard(partition.layout, partition.rank, partition.axis)
+    if value is not None:
+        return value
+    return partition.take(
+        partition.host.broadcast(tf.convert_to_tensor(initial(), initial.dtype), "variable/table")
+    )
 
 
 @contextlib.contextmanager
 def gathered(model: keras.Model) -> Iterator[None]:
-    """Temporarily gives a model whole copies of its sharded tables. Runs on every worker."""
+    """Temporarily gives a model whole copies of its sharded variables. Runs on every worker."""
     with contextlib.ExitStack() as stack:
         for variable in model.variables:
             if (table := over_workers(variable)) is not None:

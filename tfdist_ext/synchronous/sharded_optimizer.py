@@ -1,0 +1,166 @@
+"""Shards optimizer state and updates over the data-parallel workers (ZeRO stage 1).
+
+Gradients are summed on the worker that owns a part of a variable. The optimizer updates a temporary variable with that
+part, and all workers then gather the new values.
+
+References:
+    Rajbhandari, Rasley, Ruwase and He, "ZeRO: Memory Optimizations Toward Training Trillion Parameter Models", SC 2020.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.keras_seams import known_code
+from tfdist_ext.keras_seams.hooks import is_synchronous
+from tfdist_ext.sharding import exchange, optimizer_plan, row_update, sparse_gradients
+from tfdist_ext.sharding.layout import RowLayout
+from tfdist_ext.sharding.partition import Partition, PartitionedInitializer
+from tfdist_ext.synchronous.tables.variable import over_workers, table_over_workers
+from tfdist_ext.synchronous.worker_groups import WorkerGroups
+
+
+class Assignment(NamedTuple):
+    """The workers that update a variable.
+
+    Attributes:
+        variable: The variable.
+        local: Divides what this worker holds of it over the data-parallel workers.
+        slots: Divides its whole slots. Differs from `local` if the variable itself is sharded.
+    """
+
+    variable: keras.Variable
+    local: Partition
+    slots: Partition
+
+
+_plans: weakref.WeakKeyDictionary[keras.Optimizer, dict[int, Assignment]] = weakref.WeakKeyDictionary()
+
+
+def install() -> None:
+    """Has optimizers that are built under `shard_optimizer=True` create sharded slots."""
+    compat.replace(compat.KerasBaseOptimizer, "build", _planning)
+    compat.replace(compat.KerasBaseOptimizer, "add_variable_from_reference", _sharding_slots)
+
+
+def plan_of(optimizer: keras.Optimizer | None) -> dict[int, Assignment]:
+    """Returns the assignments of a built optimizer by `id` of the variable; none unless it is sharded."""
+    inner = [] if optimizer is None else compat.innermost_optimizers(optimizer)
+    return {key: assignment for one in inner for key, assignment in _plans.get(one, {}).items()}
+
+
+def partitions_of(optimizer: keras.Optimizer | None, variables: Sequence[Any]) -> list[Partition | None]:
+    """Returns, for each variable, which workers need which part of its gradient; None if all need all of it."""
+    plan = plan_of(optimizer)
+    return [plan[id(variable)].local if id(variable) in plan else None for variable in variables]
+
+
+def is_elementwise(optimizer: keras.Optimizer) -> bool:
+    """Returns whether the update of an element is known not to depend on other elements."""
+    is_known = known_code.is_known(type(optimizer).update_step)
+    return is_known and not isinstance(optimizer, row_update.NOT_ELEMENTWISE)
+
+
+def is_shardable(variable: object) -> bool:
+    """Returns whether a variable's update is divided. Gathering a lazy table would cost more than updating it."""
+    if not isinstance(variable, keras.Variable) or variable.overwrite_with_gradient:
+        return False
+    is_table = sparse_gradients.is_summed(variable) or table_over_workers(variable) is not None
+    return (
+        variable.ndim > 0 and all(variable.shape) and tf.as_dtype(variable.dtype).is_floating and not is_table
+    )
+
+
+def request_for(
+    optimizer: keras.Optimizer, variable: keras.Variable, num_workers: int
+) -> optimizer_plan.Request:
+    """Returns how a variable that every worker holds may be divided."""
+    shape, is_whole = tuple(variable.shape), variable.constraint is not None or not is_elementwise(optimizer)
+    # TensorFlow cannot read float16 from a checkpoint if it is sliced along another axis.
+    axis = 0 if is_whole or variable.dtype == "float16" else optimizer_plan.choose_axis(shape, num_workers)
+    return optimizer_plan.Request(shape, axis, is_whole)
+
+
+def _planning(original: Callable[..., None]) -> Callable[..., None]:
+    def build(self: keras.Optimizer, variables: Sequence[Any]) -> None:
+        strategy, *_ = *compat.strategies_of_optimizer(self), None
+        if is_synchronous(strategy) and strategy.extended.shards_optimizer:
+            assignments = _assign(self, list(filter(is_shardable, variables)), strategy.extended.groups)
+            _plans[self] = {id(assignment.variable): assignment for assignment in assignments}
+        original(self, variables)
+
+    return build
+
+
+def _assign(
+    optimizer: keras.Optimizer, variables: Sequence[keras.Variable], groups: WorkerGroups
+) -> Iterator[Assignment]:
+    assert groups.data is not None and groups.world is not None
+    size, num_parts = groups.data.num_workers, groups.layout.workers_per_copy
+    whole = [(v, request_for(optimizer, v, size)) for v in variables if over_workers(v) is None]
+    plan = optimizer_plan.divide([request for _, request in whole], size)
+    for (variable, request), sizes in zip(whole, plan, strict=True):
+        partition = Partition(groups.data, RowLayout.contiguous(sizes), request.axis)
+        yield Assignment(variable, partition, partition)
+    # The shard of each model-parallel worker is divided further along the same axis.
+    sharded = [(v, stored.partition) for v in variables if (stored := over_workers(v)) is not None]
+    requests = [(request_for(optimizer, v, size)._replace(axis=p.axis), p) for v, p in sharded]
+    plans = [
+        optimizer_plan.divide([one._replace(shape=p.shape_of(one.shape, part)) for one, p in requests], size)
+        for part in range(num_parts)
+    ]
+    for (variable, partition), by_part in zip(sharded, zip(*plans, strict=True), strict=True):
+        runs = [(copy * num_parts + i, by_part[i][copy]) for i in range(num_parts) for copy in range(size)]
+        yield Assignment(
+            variable,
+            Partition(groups.data, RowLayout.contiguous(by_part[partition.rank]), partition.axis),
+            Partition(groups.world, RowLayout(groups.world.num_workers, runs), partition.axis),
+        )
+
+
+def _sharding_slots(original: Callable[..., keras.Variable]) -> Callable[..., keras.Variable]:
+    def add_slot(
+        self: keras.Optimizer, reference_variable: Any, name: str | None = None, initializer: Any = "zeros"
+    ) -> keras.Variable:
+        if assignment := _plans.get(self, {}).get(id(reference_variable)):
+            initializer = PartitionedInitializer(keras.initializers.get(initializer), assignment.slots)
+        return original(self, reference_variable, name, initializer)
+
+    return add_slot
+
+
+def own_gradient(gradient: Any, partition: Partition | None) -> Any:
+    """Returns this worker's part of a summed gradient, unless a reduce-scatter has already selected it."""
+    if partition is None or not partition.layout.num_rows:
+        return gradient
+    if isinstance(gradient, tf.IndexedSlices):
+        return partition.take(gradient)
+    is_part = gradient.shape[partition.axis] == partition.layout.shard_sizes[partition.rank]
+    return gradient if is_part else partition.take(gradient)
+
+
+@contextlib.contextmanager
+def updating_parts(assignments: Sequence[Assignment]) -> Iterator[None]:
+    """Shows the optimizer this worker's parts of variables, and gathers the results. Runs once per local replica."""
+    assignments = [one for one in assignments if one.local.layout.num_rows]
+    mirrored = [compat.stored(one.variable) for one in assignments]
+    copies, parts = list(map(compat.current_component, mirrored)), []
+    with contextlib.ExitStack() as stack:
+        for (variable, partition, _), whole, copy in zip(assignments, mirrored, copies, strict=True):
+            parts.append(compat.temporary_variable(partition.take(copy.read_value()), stands_for=whole))
+            stack.enter_context(compat.stored_in(variable, parts[-1]))
+        yield
+    if copies and copies[0] is mirrored[0].values[0]:
+        updated = [part.read_value() for part in parts]
+        values = exchange.all_gather(updated, [one.local for one in assignments], "weights")
+    else:
+        values = [whole.values[0].read_value() for whole in mirrored]
+    for copy, value in zip(copies, values, strict=True):
+        copy.assign(value, read_value=False)

@@ -1,0 +1,1 @@
+"""Tensors and variables that are split over the workers of one model copy."""

@@ -1,0 +1,130 @@
+"""Creates and reads the weights of tensor-parallel layers."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.keras_seams.hooks import is_synchronous
+from tfdist_ext.sharding.layout import RowLayout
+from tfdist_ext.sharding.optimizer_plan import even_sizes
+from tfdist_ext.sharding.partition import Partition, PartitionedInitializer
+from tfdist_ext.sharding.worker_layout import Layout
+from tfdist_ext.step_analysis import trace as trace_lib
+from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable
+from tfdist_ext.synchronous.tensor_parallel import split_tensors
+from tfdist_ext.synchronous.tensor_parallel.split_tensors import Split
+
+SplitAxes = Iterable[tuple[keras.Variable, int]]
+
+
+class TensorParallelVariable(WorkerShardedVariable):
+    """A weight that is split over the workers of one model copy. Steps see its value and its gradient whole."""
+
+    def split_along(self, axis: int | None = None) -> Split:
+        """Returns the split of the variable, or of a tensor whose `axis` corresponds to the variable's."""
+        axis = self.axis - self.shape.rank if axis is None else axis
+        return Split(self.host, axis, tuple(self.layout.shard_sizes))
+
+    def read_part(self) -> tf.Tensor:
+        """Returns this worker's shard."""
+        with compat.no_recording():
+            value = compat.current_component(self.shard).read_value()
+            value = tf.raw_ops.PreventGradient(input=value, message=split_tensors.NESTED_MESSAGE)
+        if self.shard.trainable and not tf.distribute.in_cross_replica_context():
+            compat.record_row_read(
+                self, value, lambda dy: split_tensors.joined(tf.convert_to_tensor(dy), self.split_along())
+            )
+        return value
+
+    def read_value(self) -> tf.Tensor:
+        """Gathers the whole value. Runs on every worker."""
+        if trace_lib.current() is None:
+            return split_tensors.joined(self.read_part(), self.split_along())
+        with compat.no_recording():  # Never executed; the analysis only needs a weight of this shape.
+            value = tf.broadcast_to(tf.reduce_sum(self.shard), self.shape)
+        compat.record_read(self, value)
+        return value
+
+    def own_gradient(self, gradient: Any) -> tf.Tensor:
+        """See `RowShardedVariable.own_gradient`."""
+        gradient = tf.convert_to_tensor(gradient)
+        if gradient.shape == self.shard.shape:  # The zeros that a tape returns for an unconnected variable.
+            return gradient
+        return split_tensors.part_of(gradient, self.split_along())
+
+
+@contextlib.contextmanager
+def splitting(layer: keras.Layer, split_axes: Callable[[], SplitAxes]) -> Iterator[None]:
+    """Shards weights that are built in this context if the strategy is tensor-parallel.
+
+    Args:
+        layer: The layer that is being built.
+        split_axes: Returns the weights to shard, each with its axis.
+    """
+    strategy = tf.distribute.get_strategy()
+    if layer.built or not is_synchronous(strategy) or strategy.extended.groups.layout.tensor == 1:
+        yield
+        return
+    host = strategy.extended.groups.model
+    with keras.StatelessScope():  # Defers the creation of values.
+        yield
+        for variable, axis in split_axes():
+            check_splittable(variable, axis, host.num_workers)
+            sizes = even_sizes(variable.shape[axis], host.num_workers)
+            wrap = functools.partial(
+                PartitionedInitializer,
+                partition=Partition(host, RowLayout.contiguous(sizes), axis),
+                variable_class=TensorParallelVariable,
+            )
+            compat.wrap_initializer(variable, wrap)
+
+
+def check_splittable(variable: keras.Variable, axis: int, num_workers: int) -> None:
+    """Raises `ValueError` if a weight cannot be split over so many workers."""
+    if variable.shape[axis] < num_workers:
+        problem = f"it has only {variable.shape[axis]} units, heads or rows"
+    elif variable.constraint is not None:
+        problem = "its constraint needs the whole value"
+    elif variable.dtype not in ("bfloat16", "float32", "float64"):
+        problem = f"weights of dtype {variable.dtype} are unsupported"
+    else:
+        return
+    raise ValueError(
+        f"`{variable.path}` cannot be split over {num_workers} tensor-parallel workers: {problem}. Use the ordinary "
+        "Keras layer here."
+    )
+
+
+def check_model(model: keras.Model, layout: Layout) -> None:
+    """Raises `ValueError` if the workers of a tensor-parallel layout would all compute the whole model."""
+    if layout.tensor > 1 and not any(
+        isinstance(compat.stored(w), TensorParallelVariable) for w in model.weights
+    ):
+        raise ValueError(
+            f"Model `{model.name}` has no tensor-parallel weights for {layout} to split. Build it inside "
+            "`strategy.scope()` from `tfdist_ext.layers.ColumnParallelDense` and related layers, or remove `tensor`."
+        )
+
+
+def split_of(variable: keras.Variable, axis: int | None = None) -> Split | None:
+    """Like `TensorParallelVariable.split_along`; None if the layer must compute with the whole weight."""
+    stored = compat.stored(variable)
+    if not isinstance(stored, TensorParallelVariable) or trace_lib.current() is not None:
+        return None
+    return stored.split_along(axis)
+
+
+def read_part(variable: keras.Variable) -> tf.Tensor:
+    """Returns this worker's shard of a tensor-parallel weight, in the compute dtype."""
+    stored = compat.stored(variable)
+    with compat.without_autocast(variable):
+        value = variable.value  # A stateless scope may substitute a tensor.
+    part = stored.read_part() if value is stored else split_tensors.part_of(value, stored.split_along())
+    return tf.cast(part, variable.dtype)
