@@ -97,7 +97,7 @@ OPTIMIZERS = {
     ),
     "lamb": lambda: optimizers.Lamb(**ADAM, global_clipnorm=0.1),
     "adafactor": lambda: optimizers.Adafactor(0.01, epsilon_1=1e-6),
-    "muon": lambda: optimizers.Muon(**ADAM),
+    "muon": lambda: optimizers.Muon(**ADAM, exclude_layers=["key/bias"]),
     "custom": lambda: Normalized(0.1, momentum=0.5),
 }
 
@@ -105,7 +105,9 @@ OPTIMIZERS = {
 def compiled(model="transformer", optimizer="adam", **options):
     built = MODELS[model]()
     loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
-    built.compile(OPTIMIZERS[optimizer](), loss, metrics=["accuracy"], **options)
+    built.compile(
+        OPTIMIZERS[optimizer](), loss, metrics=None if model == "penalty" else ["accuracy"], **options
+    )
     return built
 
 
@@ -140,12 +142,10 @@ def resume(strategy, folder, step=None, epochs=2, **options):
     with oracle.scope_of(strategy):
         model = compiled(**options)
     state = TrainingState(model, dataset())
-    with TrainingCheckpointManager(state, folder, save=EverySteps(2), keep=LatestN(20)) as manager:
-        manager.restore_or_initialize(step)
-        first = int(model.optimizer.iterations.numpy())
-        model.fit(
-            state.dataset, epochs=epochs, callbacks=[manager.keras_callback()], verbose=0, shuffle=False
-        )
+    manager = TrainingCheckpointManager(state, folder, save=EverySteps(2), keep=LatestN(20))
+    manager.restore_or_initialize(step)
+    first = int(model.optimizer.iterations.numpy())
+    model.fit(state.dataset, epochs=epochs, callbacks=[manager.keras_callback()], verbose=0, shuffle=False)
     return {
         "first": first,
         "weights": model.get_weights(),

@@ -106,6 +106,7 @@ class FirstDeviceCollectives:
         whole = self._watchdog.watch(
             own, lambda: compat.collective_gather(self._operations, own, self._options)
         )
+        compat.allow_calls_from_control_flow()
         self._host.continue_after(whole)
         return tf.cast(whole, tensor.dtype)
 

@@ -30,7 +30,7 @@ def temporary_variable(value: tf.Tensor, stands_for: tf.Variable) -> tf.Variable
         dtype=value.dtype, shape=value.shape, shared_name=context.anonymous_name()
     )
     tf.raw_ops.AssignVariableOp(resource=handle, value=value)
-    return resource_variable_ops.BaseResourceVariable(
+    variable = resource_variable_ops.BaseResourceVariable(
         trainable=False,
         shape=value.shape,
         dtype=value.dtype,
@@ -38,6 +38,9 @@ def temporary_variable(value: tf.Tensor, stands_for: tf.Variable) -> tf.Variable
         unique_id=stands_for._unique_id,
         handle_name=stands_for.name.partition(":")[0],
     )
+    if not tf.executing_eagerly():  # A function holds its variables weakly, and fails once one is deleted.
+        handle.op.tfdist_ext_variable = variable
+    return variable
 
 
 @contextlib.contextmanager
@@ -105,7 +108,7 @@ def wrapping_attention_dropout(
 
 
 def move_attention_mask(inputs: Sequence[tf.Tensor], outputs: tf.Tensor) -> None:
-    """Moves the query's mask to the output and clears those of the inputs, as Keras' attention does."""
+    """Moves the first input's mask to the output and clears those of the inputs, as Keras' attention does."""
     masking.set_keras_mask(outputs, masking.get_keras_mask(inputs[0]))
     for tensor in inputs:
         masking.set_keras_mask(tensor, None)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from typing import Any
+from typing import Any, TypeVar
 
 import keras
 import tensorflow as tf
@@ -21,6 +21,14 @@ from tfdist_ext.synchronous.tensor_parallel.split_tensors import Split, joined, 
 from tfdist_ext.synchronous.tensor_parallel.variable import SplitAxes, read_part, split_of, splitting
 
 _Shape = tuple[int | None, ...]
+_Class = TypeVar("_Class", bound=type)
+
+
+def _interchangeable(layer_class: _Class) -> _Class:
+    """Registers a layer, and gives it the `__name__` of its base, under which Keras' files store its weights."""
+    keras.saving.register_keras_serializable("tfdist_ext")(layer_class)
+    layer_class.__name__ = layer_class.__bases__[0].__name__
+    return layer_class
 
 
 def split_axes(layer: keras.Layer) -> SplitAxes:
@@ -42,7 +50,7 @@ def _projections(attention: keras.Layer) -> list[keras.layers.EinsumDense]:
     return [layer for layer in compat.layers_of(attention) if isinstance(layer, keras.layers.EinsumDense)]
 
 
-@keras.saving.register_keras_serializable("tfdist_ext")
+@_interchangeable
 class ColumnParallelDense(keras.layers.Dense):
     """A `keras.layers.Dense` of which each tensor-parallel worker holds and computes some units.
 
@@ -72,7 +80,7 @@ class ColumnParallelDense(keras.layers.Dense):
         return self.activation(joined(outputs, split))
 
 
-@keras.saving.register_keras_serializable("tfdist_ext")
+@_interchangeable
 class RowParallelDense(keras.layers.Dense):
     """A `keras.layers.Dense` of which each tensor-parallel worker holds the weights of some input features.
 
@@ -96,7 +104,7 @@ class RowParallelDense(keras.layers.Dense):
         return self.activation(outputs if self.bias is None else keras.ops.add(outputs, self.bias))
 
 
-@keras.saving.register_keras_serializable("tfdist_ext")
+@_interchangeable
 class HeadParallelAttention(keras.layers.MultiHeadAttention):
     """A `keras.layers.MultiHeadAttention` of which each tensor-parallel worker holds and computes some heads.
 
@@ -131,19 +139,19 @@ class HeadParallelAttention(keras.layers.MultiHeadAttention):
         options = return_attention_scores, training, use_causal_mask
         if (heads := self._split_of_scores()) is None:
             return super().call(*inputs, *masks, attention_mask, *options)
-        copies = {key: replicated(x, heads.host) for key, x in {id(x): x for x in inputs}.items()}
-        if (
-            attention_mask is not None
-            and len(attention_mask.shape) > len(query.shape) + len(self.attention_axes) - 1
-        ):
+        copies = {id(x): replicated(x, heads.host) for x in inputs}
+        compat.move_attention_mask(inputs, copies[id(query)])
+        rank_of_scores = len(query.shape) + len(self.attention_axes)
+        if attention_mask is not None and len(attention_mask.shape) == rank_of_scores:
             own = tf.range(heads.start, heads.start + heads.size) % tf.shape(attention_mask)[heads.axis]
             attention_mask = tf.gather(attention_mask, own, axis=heads.axis)
         with self._on_own_heads(heads):
             results = super().call(*[copies[id(x)] for x in inputs], *masks, attention_mask, *options)
-        outputs = summed(results[0] if return_attention_scores else results, heads.host)
+        partial = results[0] if return_attention_scores else results
+        outputs = summed(partial, heads.host)
         if self.use_bias:
             outputs = keras.ops.add(outputs, self.output_dense.bias)
-        compat.move_attention_mask(inputs, outputs)
+        compat.move_attention_mask([partial], outputs)
         return (outputs, joined(results[1], heads)) if return_attention_scores else outputs
 
     def _split_of_scores(self) -> Split | None:
@@ -169,7 +177,7 @@ def _dropout(heads: Split, layer: keras.Layer, scores: tf.Tensor, training: bool
     return part_of(layer(joined(scores, heads), training=training), heads)
 
 
-@keras.saving.register_keras_serializable("tfdist_ext")
+@_interchangeable
 class VocabularyParallelEmbedding(keras.layers.Embedding):
     """A `keras.layers.Embedding` of which each tensor-parallel worker holds a range of the vocabulary.
 
