@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import math
 from collections.abc import Sequence
 
@@ -12,6 +14,9 @@ from tfdist_ext.collectives import buckets
 from tfdist_ext.collectives.host_ops import Started
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.variable import along, resized
+
+# Smaller gathers leave too little unused memory to be worth releasing.
+_MIN_RELEASE_BYTES = 64 << 20
 
 
 class Bucket:
@@ -107,7 +112,18 @@ def all_gather(parts: Sequence[tf.Tensor], partitions: Sequence[Partition], name
     found = dict(
         zip((index for indices, _ in plan for index in indices), tf.nest.flatten(wholes), strict=True)
     )
+    num_bytes = sum(math.prod(shape) * part.dtype.size for shape, part in zip(shapes, parts, strict=True))
+    if num_bytes >= _MIN_RELEASE_BYTES and partitions[0].host.on_devices is None:
+        with tf.control_dependencies(list(found.values())):
+            partitions[0].host.call(_release_freed_memory, [], [tf.TensorSpec([], tf.bool)])
     return [found[index] for index in range(len(parts))]
+
+
+def _release_freed_memory() -> list[np.bool_]:
+    """Gathered weights move in every step. The gaps that they leave in glibc's heaps would undo the memory saving."""
+    with contextlib.suppress(AttributeError):  # Neither macOS nor musl has it.
+        ctypes.CDLL(None).malloc_trim(0)
+    return [np.True_]
 
 
 def _plan(specs: Sequence[tf.TensorSpec], partitions: Sequence[Partition]) -> list[tuple[list[int], Bucket]]:
