@@ -1,0 +1,171 @@
+"""Counts the bytes on each worker under a layout, by the planning functions that training uses."""
+
+from __future__ import annotations
+
+import collections
+import itertools
+import math
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.layers.sharded_embedding import ShardedEmbedding
+from tfdist_ext.layers.tensor_parallel import split_axes
+from tfdist_ext.memory.activations import Activations
+from tfdist_ext.memory.unallocated import Unallocated
+from tfdist_ext.sharding import optimizer_plan
+from tfdist_ext.sharding.layout import RowLayout
+from tfdist_ext.sharding.variable import resized
+from tfdist_ext.sharding.worker_layout import Layout
+from tfdist_ext.synchronous import sharded_optimizer
+from tfdist_ext.synchronous.pipeline import schedule, support
+from tfdist_ext.synchronous.pipeline.model import PipelineModel
+from tfdist_ext.synchronous.tensor_parallel.variable import check_splittable
+
+
+class _Split(NamedTuple):
+    """The length along an axis of a weight on each worker of a model copy."""
+
+    axis: int
+    sizes: list[int]
+
+
+class WorkerBytes:
+    """The memory of the workers of a layout whose `data` is set. All arrays broadcast to `[data, workers per copy]`.
+
+    Raises:
+        ValueError: The layout does not apply to the model.
+    """
+
+    def __init__(self, built: Unallocated, layout: Layout):
+        assert layout.data is not None
+        self._model, self._slots, self._layout = built.model, built.slots, layout
+        self._num_copies, self._num_parts = layout.data, layout.workers_per_copy
+        self._tables = {
+            id(weight): weight
+            for layer in compat.layers_of(self._model)
+            if isinstance(layer, ShardedEmbedding) and layer.shard_over_workers
+            for weight in layer.weights
+        }
+        if self._tables and self._num_parts > 1:
+            raise ValueError(f"`shard_over_workers=True` is unsupported with {layout}.")
+        self._stages = _stages(self._model, layout) if layout.pipeline > 1 else {}
+        self._splits = _tensor_splits(self._model, layout) if layout.tensor > 1 else {}
+        for weight in self._model.weights:
+            if id(weight) in self._stages and weight.ndim:
+                is_owner = [stage == self._stages[id(weight)] for stage in range(layout.pipeline)]
+                self._splits[id(weight)] = _Split(0, [weight.shape[0] * one for one in is_owner])
+        self._held = {id(weight): self._held_elements(weight) for weight in self._model.weights}
+
+    def _held_elements(self, weight: keras.Variable) -> np.ndarray:
+        if id(weight) in self._tables:
+            rows = RowLayout.interleaved(weight.shape[0], self._num_copies).shard_sizes
+            return np.array(rows)[:, None] * math.prod(weight.shape[1:])
+        return np.array([math.prod(self._shape_on(weight, part)) for part in range(self._num_parts)])
+
+    def _shape_on(self, weight: keras.Variable, part: int) -> tuple[int, ...]:
+        split = self._splits.get(id(weight))
+        return tuple(weight.shape) if split is None else resized(weight.shape, split.axis, split.sizes[part])
+
+    def weights(self) -> np.ndarray:
+        """Returns the bytes of weights."""
+        return _total(self._model.weights, self._held)
+
+    def gradients(self, activations: Activations) -> np.ndarray:
+        """Returns the bytes of gradients. A sparse one has the rows of the global batch."""
+        sparse = activations.sparse_bytes
+        dense = _total(
+            (weight for weight in self._model.trainable_weights if id(weight) not in sparse), self._held
+        )
+        return dense + sum(size * (self._held[key] > 0) for key, size in sparse.items())
+
+    def optimizer(self, is_sharded: bool) -> np.ndarray:
+        """Returns the bytes of optimizer state."""
+        updated = self._held | (self._sharded_elements() if is_sharded else {})
+        of_slots = {
+            id(slot): updated[key] for key, slots in self._slots.items() if key in updated for slot in slots
+        }
+        return _total(self._model.optimizer.variables, of_slots)
+
+    def _sharded_elements(self) -> dict[int, np.ndarray]:
+        shape = self._num_copies, self._num_parts
+        elements: dict[int, np.ndarray] = collections.defaultdict(lambda: np.zeros(shape, np.int64))
+        for optimizer in compat.innermost_optimizers(self._model.optimizer):
+            weights = list(filter(sharded_optimizer.is_shardable, compat.variables_of(optimizer)))
+            whole = {id(w): sharded_optimizer.request_for(optimizer, w, self._num_copies) for w in weights}
+            split = [
+                (w, whole.pop(id(w)), self._splits[id(w)].axis) for w in weights if id(w) in self._splits
+            ]
+            for part in range(self._num_parts):
+                own = {
+                    id(w): one._replace(shape=self._shape_on(w, part), axis=axis) for w, one, axis in split
+                }
+                for requests in (whole, own):
+                    plan = optimizer_plan.divide(list(requests.values()), self._num_copies)
+                    for (key, one), sizes in zip(requests.items(), plan, strict=True):
+                        elements[key][:, part] = np.array(sizes) * math.prod(resized(one.shape, one.axis, 1))
+        return elements
+
+    def activations(self, traced: Activations, batch_size: int) -> np.ndarray:
+        """Returns the bytes that are kept for the backward pass."""
+        num_stages, examples = self._layout.pipeline, math.ceil(batch_size / self._num_copies)
+        per_example = np.array(traced.bytes_by_stage(self._stages, num_stages)) / batch_size
+        if num_stages > 1:
+            return per_example * _examples_in_flight(self._model, num_stages, examples)
+        kernels = [id(w) for w in self._model.weights if id(w) in self._splits and w.name == "kernel"]
+        split = traced.split_bytes({key: self._splits[key].axis for key in kernels}) / batch_size
+        return (per_example - split * (1 - 1 / self._layout.tensor)) * examples
+
+
+def _total(variables: Iterable[keras.Variable], elements: Mapping[int, np.ndarray]) -> np.ndarray:
+    sizes = (elements.get(id(v), math.prod(v.shape)) * tf.as_dtype(v.dtype).size for v in variables)
+    return np.asarray(sum(sizes))
+
+
+def _tensor_splits(model: keras.Model, layout: Layout) -> dict[int, _Split]:
+    splits = {}
+    for layer in compat.layers_of(model):
+        for weight, axis in split_axes(layer):
+            check_splittable(weight, axis, layout.tensor)
+            splits[id(weight)] = _Split(axis, optimizer_plan.even_sizes(weight.shape[axis], layout.tensor))
+    if not splits:
+        raise ValueError(
+            f"Model `{model.name}` has no tensor-parallel weights for {layout} to split. Build it from "
+            "`tfdist_ext.layers.ColumnParallelDense` and related layers."
+        )
+    for optimizer in compat.innermost_optimizers(model.optimizer):
+        is_affected = any(id(weight) in splits for weight in compat.variables_of(optimizer))
+        if is_affected and not sharded_optimizer.is_elementwise(optimizer):
+            raise ValueError(
+                f"{layout} requires an elementwise optimizer; received `{type(optimizer).__name__}`."
+            )
+    return splits
+
+
+def _stages(model: keras.Model, layout: Layout) -> dict[int, int]:
+    """Returns the stage of each weight by its `id`, except for those that several stages share."""
+    if not isinstance(model, PipelineModel):
+        raise ValueError(
+            f"{layout} requires a `tfdist_ext.PipelineModel`; received `{type(model).__name__}`."
+        )
+    try:
+        support.check_model(model)
+    except NotImplementedError as error:
+        raise ValueError(str(error)) from None
+    blocks, users = iter(model.blocks), collections.defaultdict(set)
+    for stage, size in enumerate(model.plan_stages(layout.pipeline)):
+        for block in itertools.islice(blocks, size):
+            for weight in block.weights:
+                users[id(weight)].add(stage)
+    return {key: min(stages) for key, stages in users.items() if len(stages) == 1}
+
+
+def _examples_in_flight(model: keras.Model, num_stages: int, num_examples: int) -> np.ndarray:
+    count = model.num_micro_batches or 4 * num_stages
+    sizes = optimizer_plan.even_sizes(num_examples, count)
+    lags = [schedule.num_warmup(model.schedule, stage, num_stages, count) for stage in range(num_stages)]
+    return np.array([sum(sizes[: lag + 1]) for lag in lags])
