@@ -1,0 +1,1 @@
+"""Compares the memory and throughput of the methods for large models."""

@@ -1,0 +1,78 @@
+"""One process of a run: `python -m benchmarks.model_parallel.task RUN WIDTH BLOCKS BATCH_SIZE MICRO_BATCHES`."""
+
+from __future__ import annotations
+
+import json
+import pathlib
+import sys
+import time
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+import tfdist_ext
+from benchmarks.model_parallel.runs import RUNS
+from benchmarks.scaling.workloads import PREFIX
+from examples.large_model.model import build_model, load_text
+from tfdist_ext import compat
+from tfdist_ext.synchronous.tables.variable import local_part
+
+
+def held_bytes(variables: Iterable[keras.Variable]) -> int:
+    """Returns the size of this worker's parts of variables."""
+    parts = [local_part(compat.stored(variable)) for variable in variables]
+    return sum(part.shape.num_elements() * part.dtype.size for part in parts)
+
+
+def _resident_bytes(field: str) -> int:
+    return 1024 * int(pathlib.Path("/proc/self/status").read_text().split(f"{field}:")[1].split()[0])
+
+
+class Reporter(keras.callbacks.Callback):
+    """Reports each step, and pauses until the benchmark requests the next one."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._idle_bytes, self._started = _resident_bytes("VmRSS"), time.perf_counter()
+        self._stage: dict[str, float] = {}
+        tfdist_ext.events.subscribe(self._record_stage)
+
+    def _record_stage(self, event: str, fields: Mapping[str, Any]) -> None:
+        if event == "pipeline_timed":
+            spans = fields["spans"]
+            busy = sum(span["ended"] - span["began"] for span in spans)
+            self._stage = {"began": spans[0]["began"], "ended": spans[-1]["ended"], "busy_seconds": busy}
+
+    def on_train_batch_end(self, batch: int, logs: Mapping[str, float]) -> None:
+        """See `keras.callbacks.Callback`."""
+        result = {
+            "seconds": time.perf_counter() - self._started,
+            "loss": float(logs["loss"]),
+            "weight_bytes": held_bytes(self.model.weights),
+            "optimizer_bytes": held_bytes(self.model.optimizer.variables),
+            "peak_bytes": _resident_bytes("VmHWM") - self._idle_bytes,
+        }
+        print(PREFIX + json.dumps(result | self._stage), flush=True)
+        if not sys.stdin.readline():
+            sys.exit()
+        self._started = time.perf_counter()
+
+
+def main(name: str, width: int, num_blocks: int, batch_size: int, num_micro_batches: int) -> None:
+    """Trains until the benchmark ends this process."""
+    run, strategy = RUNS[name], tf.distribute.get_strategy()
+    if name != "keras":
+        strategy = tfdist_ext.MultiWorkerMirroredStrategy(
+            layout=run.layout, shard_optimizer=run.shard_optimizer
+        )
+    data, reporter = load_text(batch_size)[0].repeat(), Reporter()
+    keras.utils.set_random_seed(1)
+    with strategy.scope():
+        model = build_model(width, num_blocks, num_micro_batches if run.layout.pipeline > 1 else None)
+    model.fit(data, steps_per_epoch=10**6, verbose=0, shuffle=False, callbacks=[reporter])
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], *map(int, sys.argv[2:]))
