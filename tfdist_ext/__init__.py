@@ -52,6 +52,8 @@ if TYPE_CHECKING:
     from tfdist_ext.errors import TPUUnavailableError as TPUUnavailableError
     from tfdist_ext.errors import UnsupportedReleaseError as UnsupportedReleaseError
     from tfdist_ext.errors import WorkersLostError as WorkersLostError
+    from tfdist_ext.memory.estimate import MemoryEstimate as MemoryEstimate
+    from tfdist_ext.memory.estimate import estimate_memory as estimate_memory
     from tfdist_ext.sharding.worker_layout import Layout as Layout
     from tfdist_ext.strategies import ClusterCoordinator as ClusterCoordinator
     from tfdist_ext.strategies import DelayCompensation as DelayCompensation
@@ -62,6 +64,7 @@ if TYPE_CHECKING:
     from tfdist_ext.strategies import UpdateLogs as UpdateLogs
     from tfdist_ext.strategies import choice_from_environment as choice_from_environment
     from tfdist_ext.strategies import strategy_from_environment as strategy_from_environment
+    from tfdist_ext.synchronous.pipeline.model import PipelineModel as PipelineModel
     from tfdist_ext.update_policies import Asynchronous as Asynchronous
     from tfdist_ext.update_policies import BoundedStaleness as BoundedStaleness
     from tfdist_ext.update_policies import ExponentialStaleness as ExponentialStaleness
@@ -94,7 +97,9 @@ _HOMES = {
     **dict.fromkeys(_ERRORS.split(), "errors"),
     **dict.fromkeys(_STRATEGIES.split(), "strategies"),
     **dict.fromkeys(_POLICIES.split(), "update_policies"),
+    **dict.fromkeys(["MemoryEstimate", "estimate_memory"], "memory.estimate"),
     "Layout": "sharding.worker_layout",
+    "PipelineModel": "synchronous.pipeline.model",
     "TopK": "collectives",
 }
 __all__ = sorted(_HOMES)

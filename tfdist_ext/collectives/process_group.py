@@ -276,12 +276,16 @@ class ProcessGroup:
         Returns:
             The vector that each rank sent to this task.
         """
+        return self.submit_all_to_all(arrays, name=name, stream=stream).result()
+
+    def submit_all_to_all(self, arrays: Sequence[np.ndarray], *, name: str, stream: str = "step") -> Future:
+        """Starts `all_to_all`, and returns the future of its result."""
         if len(arrays) != self.size or any(a.ndim != 1 or a.dtype != arrays[0].dtype for a in arrays):
             found = ", ".join(map(_describe, arrays))
             raise ValueError(f"Argument `arrays` must be {self.size} vectors of one dtype; received {found}.")
         machine = AllToAll(self.rank, arrays, chunk_bytes=self._chunk_bytes)
         largest = max(array.nbytes for array in arrays)
-        return self._submit("all_to_all", name, stream, arrays[0].dtype.name, machine, largest).result()
+        return self._submit("all_to_all", name, stream, arrays[0].dtype.name, machine, largest)
 
     def submit_all_gather_bytes(self, payload: bytes, *, name: str, stream: str = "step") -> Future:
         """Collects a byte string of every task; returns the future of their list, by rank."""

@@ -204,6 +204,14 @@ from tfdist_ext.compat.model_parallel import (
     wrapping_attention_dropout,
 )
 from tfdist_ext.compat.patches import TensorFlowTrainer, replace, replace_property
+from tfdist_ext.compat.pipelines import (
+    SplitFunction,
+    aggregate_added_loss,
+    compiled_loss_of,
+    loss_tracker_of,
+    recreate_variable,
+    unallocated_like,
+)
 from tfdist_ext.compat.remote import (
     connect_to_cluster,
     executing_on,
@@ -280,6 +288,7 @@ from tfdist_ext.compat.strategies import (
     variable_class_mapping,
     variable_policy_mapping,
 )
+from tfdist_ext.compat.unallocated_models import UnallocatedVariable, isolated_keras_state
 from tfdist_ext.compat.versions import KERAS_LOGS_OUTPUTS_BY_ROWS, check_versions
 from tfdist_ext.compat.worker_contexts import close_worker_context, is_context_aborted
 from tfdist_ext.compat.xla import (

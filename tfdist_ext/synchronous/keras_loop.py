@@ -22,6 +22,8 @@ from tfdist_ext.keras_seams import batching, building, loops, patches, row_state
 from tfdist_ext.synchronous import agreement, process_groups, saving, sharded_optimizer
 from tfdist_ext.synchronous.consistency import checks
 from tfdist_ext.synchronous.metric_variable import MetricVariable
+from tfdist_ext.synchronous.pipeline import support as pipeline
+from tfdist_ext.synchronous.pipeline.step import PipelineStep
 from tfdist_ext.synchronous.steps import applying, xla
 from tfdist_ext.synchronous.steps.predict_step import PredictStep
 from tfdist_ext.synchronous.steps.step import TestStep, TrainStep
@@ -68,6 +70,10 @@ class SynchronousHooks:
         return StepClock(self.strategy.extended)
 
     @property
+    def _is_pipelined(self) -> bool:
+        return self.strategy.extended.groups.layout.pipeline > 1
+
+    @property
     def process_group(self):
         """See `KerasHooks`."""
         return self.strategy.process_group
@@ -76,22 +82,24 @@ class SynchronousHooks:
     def train_function(self, model):
         """See `KerasHooks`."""
         self._synchronize_first_batch()
-        if environment.switches_diagnostics_off():
-            return _function_of_steps(model, TrainStep(model))
-        step = TrainStep(model, self._clock)
+        clock = None if environment.switches_diagnostics_off() else self._clock
+        step = PipelineStep(model, "train_step", clock) if self._is_pipelined else TrainStep(model, clock)
+        if clock is None:
+            return _function_of_steps(model, step)
         function = _function_of_steps(model, step, lambda: step.marks.fetched, self._clock.note)
         return self._clock.timed(function, model)
 
     def test_function(self, model):
         """See `KerasHooks`."""
         self._synchronize_first_batch()
-        return _function_of_steps(model, TestStep(model))
+        step = PipelineStep(model, "test_step") if self._is_pipelined else TestStep(model)
+        return _function_of_steps(model, step)
 
     def predict_function(self, model):
         """See `KerasHooks`."""
         row_states.check(model, self.strategy)
         self._synchronize_first_batch()
-        step = PredictStep(model)
+        step = PipelineStep(model, "predict_step") if self._is_pipelined else PredictStep(model)
         predict_one = compat.without_optionals(model, lambda data: self.strategy.run(step, args=(data,)))
 
         @tf.autograph.experimental.do_not_convert
@@ -112,7 +120,10 @@ class SynchronousHooks:
             data_batch = compat.specs_of_batches(iterator)
             batching.check_batched(model, data_batch)
             _warn_of_long_epochs(compat.Epochs(iterator))
-        building.build(model, self.strategy, data_batch)
+        if self._is_pipelined:
+            pipeline.build(model, data_batch)
+        else:
+            building.build(model, self.strategy, data_batch)
         tensor_parallel.check_model(model, self.strategy.extended.groups.layout)
 
     def check_compiled(self, model) -> None:

@@ -145,7 +145,13 @@ def _for_all(run: Run, split: TimeSplit, named: set[str]) -> list[Advice]:
         )
         found.append(Advice(text, waits))
     network = share("communication") if run.kind == "steps" else share("pull", "push")
-    if network >= _WORTH_A_WORD and not named:
+    if network >= _WORTH_A_WORD and run.of_kind("pipeline_timed"):
+        text = (
+            f"Pipeline stages wait for each other {network:.0%} of the time. Increase `num_micro_batches`, or pass "
+            "`stages` to move blocks off the stage with the longest passes in the trace."
+        )
+        found.append(Advice(text, network))
+    elif network >= _WORTH_A_WORD and not named:
         text = (
             f"Steps wait for the network {network:.0%} of the time. Larger batches need less communication per "
             "example; "

@@ -34,7 +34,7 @@ _STANDARD_ERRORS = 5.0
 
 def stragglers(run: Run) -> list[Straggler]:
     """Returns the slow workers of a run, those first that cost most."""
-    if len(run.windows) < 2:
+    if len(run.windows) < 2 or run.of_kind("pipeline_timed"):  # Stages do different work.
         return []
     stretches = _stretches(run)
     found = [one for task in run.windows if (one := _straggler(run, task, stretches)) is not None]

@@ -35,6 +35,7 @@ def trace(run: Run) -> dict[str, Any]:
         events.append({"ph": "M", "pid": 1, "tid": lane, "name": "thread_name", "args": {"name": about}})
         for record in run.windows[task]:
             events += _slices(record, lane, origin, run.kind)
+    events += _schedules(run, len(run.windows) + 2, origin)
     for name in MARKS:
         for record in run.others.get(name, []):
             details = {key: str(value) for key, value in record.items() if key not in ("kind", "at")}
@@ -43,6 +44,28 @@ def trace(run: Run) -> dict[str, Any]:
                 {"ph": "i", "s": "g", "pid": 1, "tid": 0, "name": name, "ts": when, "args": details}
             )
     return {"traceEvents": events, "displayTimeUnit": "ms"}
+
+
+def _schedules(run: Run, first_lane: int, origin: float) -> Iterator[dict[str, Any]]:
+    """Yields a lane for each pipeline stage, with its forward and backward passes."""
+    records = run.of_kind("pipeline_timed")
+    for lane, (task, stage) in enumerate(sorted({(r["task"], r["stage"]) for r in records}), first_lane):
+        common, zero = (
+            {"pid": 1, "tid": lane},
+            origin + (run.clocks[task].seconds if task in run.clocks else 0.0),
+        )
+        yield {**common, "ph": "M", "name": "thread_name", "args": {"name": f"stage {stage} on {task}"}}
+        for span in (
+            span for r in records if (r["task"], r["stage"]) == (task, stage) for span in r["spans"]
+        ):
+            begin, end = (_microseconds(span[edge] - zero) for edge in ("began", "ended"))
+            yield {
+                **common,
+                "ph": "X",
+                "name": f"{span['name']} {span['micro_batch']}",
+                "ts": begin,
+                "dur": end - begin,
+            }
 
 
 def _slices(record: dict[str, Any], lane: int, origin: float, kind: str) -> Iterator[dict[str, Any]]:

@@ -17,12 +17,14 @@ from tfdist_ext import deprecated, events
 from tfdist_ext.diagnostics.recording.windows import Record, Windows
 
 _MOST_KEPT = 5_000
+# The schedule of a pipeline is recorded for the first steps, and then for one in so many.
+_FIRST_SCHEDULES, _STEPS_PER_SCHEDULE = 10, 100
 SUMMED = ("steps_timed", "push_computed", "push_sent", "push_completed", "step_applied", "push_dropped")
 # Other events that a report tells of.
 TOLD = (
     "checkpoint_begun checkpoint_committed checkpoint_failed checkpoint_not_stored checkpoint_passed_over "
     "checkpoint_restored epoch_covers_more epoch_ended link_timed rows_overlap strategy_made worker_lost "
-    "step_planned worker_overdue worker_returned"
+    "step_planned worker_overdue worker_returned pipeline_timed"
 ).split()
 
 
@@ -48,6 +50,12 @@ class Listener:
                 records = self._windows.heard(name, fields)
                 self._hand_on(records)
         elif name in TOLD:
+            if (
+                name == "pipeline_timed"
+                and fields["step"] > _FIRST_SCHEDULES
+                and fields["step"] % _STEPS_PER_SCHEDULE
+            ):
+                return
             fields = deprecated.without_old_fields(name, fields)
             if name == "strategy_made":
                 self.about = dict(fields)

@@ -1,0 +1,1 @@
+"""Pipeline parallelism: consecutive blocks of a model run as stages on different workers."""
