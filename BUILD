@@ -169,6 +169,7 @@ py_library(
         ":compat",
         ":data",
         ":keras_seams",
+        ":placement",
         ":sharding",
         ":step_analysis",
     ],
@@ -193,6 +194,17 @@ py_library(
     deps = [
         ":compat",
         ":keras_seams",
+        ":sharding",
+        ":synchronous",
+    ],
+)
+
+py_library(
+    name = "memory",
+    srcs = glob(["tfdist_ext/memory/**/*.py"]),
+    deps = [
+        ":compat",
+        ":layers",
         ":sharding",
         ":synchronous",
     ],
@@ -237,9 +249,11 @@ py_library(
         ":diagnostics",
         ":experimental",
         ":layers",
+        ":memory",
         ":placement",
         ":sharding",
         ":strategies",
+        ":synchronous",
         ":testing",
         ":transport",
         ":update_policies",

@@ -27,7 +27,6 @@ class Run(NamedTuple):
 
 RUNS = {
     "keras": Run("Plain Keras", 1),
-    "single": Run("One worker", 1),
     "data": Run("Data parallel", 2),
     "sharded": Run("Sharded optimizer", 2, shard_optimizer=True),
     "tensor": Run("Tensor parallel", 2, Layout(tensor=2)),

@@ -81,10 +81,10 @@ class _Renumbered:
     def receive(self, message: Message) -> list[Message]:
         if message.peer not in self._ranks:
             raise ProtocolViolation("a message for a subgroup that it is not in")
-        return self._outgoing(self._machine.receive(message._replace(peer=self._ranks.index(message.peer))))
+        return self._outgoing(self._machine.receive(Message(self._ranks.index(message.peer), *message[1:])))
 
     def result(self) -> Any:
         return self._machine.result()
 
     def _outgoing(self, messages: list[Message]) -> list[Message]:
-        return [message._replace(peer=self._ranks[message.peer]) for message in messages]
+        return [Message(self._ranks[message.peer], *message[1:]) for message in messages]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, cast
 
 import keras
 import tensorflow as tf
@@ -71,7 +71,7 @@ def innermost_optimizers(optimizer: keras.Optimizer) -> list[keras.Optimizer]:
     if isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
         return innermost_optimizers(optimizer.inner_optimizer)
     if isinstance(optimizer, getattr(keras.optimizers, "MultiOptimizer", ())):
-        return [inner for one in optimizer.optimizers for inner in innermost_optimizers(one)]
+        return [inner for one in cast(Any, optimizer).optimizers for inner in innermost_optimizers(one)]
     return [optimizer]
 
 

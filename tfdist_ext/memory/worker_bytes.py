@@ -23,6 +23,7 @@ from tfdist_ext.sharding.variable import resized
 from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.synchronous import sharded_optimizer
 from tfdist_ext.synchronous.pipeline import schedule, support
+from tfdist_ext.synchronous.pipeline.micro_batches import MICRO_BATCHES_PER_STAGE
 from tfdist_ext.synchronous.pipeline.model import PipelineModel
 from tfdist_ext.synchronous.tensor_parallel.variable import check_splittable
 
@@ -102,7 +103,8 @@ class WorkerBytes:
             ]
             for part in range(self._num_parts):
                 own = {
-                    id(w): one._replace(shape=self._shape_on(w, part), axis=axis) for w, one, axis in split
+                    id(w): optimizer_plan.Request(self._shape_on(w, part), axis, one.is_whole)
+                    for w, one, axis in split
                 }
                 for requests in (whole, own):
                     plan = optimizer_plan.divide(list(requests.values()), self._num_copies)
@@ -165,7 +167,7 @@ def _stages(model: keras.Model, layout: Layout) -> dict[int, int]:
 
 
 def _examples_in_flight(model: keras.Model, num_stages: int, num_examples: int) -> np.ndarray:
-    count = model.num_micro_batches or 4 * num_stages
+    count = model.num_micro_batches or MICRO_BATCHES_PER_STAGE * num_stages
     sizes = optimizer_plan.even_sizes(num_examples, count)
     lags = [schedule.num_warmup(model.schedule, stage, num_stages, count) for stage in range(num_stages)]
     return np.array([sum(sizes[: lag + 1]) for lag in lags])

@@ -66,7 +66,7 @@ class PartitionedInitializer:
 
     initializer: Callable[..., Any]
     partition: Partition
-    variable_class: type | None = None
+    variable_class: type[Any] | None = None
 
     def __call__(self, shape: tuple[int, ...], dtype: str | None = None) -> Any:
         """Returns the whole initial value."""

@@ -111,9 +111,15 @@ def _assign(
         yield Assignment(variable, partition, partition)
     # The shard of each model-parallel worker is divided further along the same axis.
     sharded = [(v, stored.partition) for v in variables if (stored := over_workers(v)) is not None]
-    requests = [(request_for(optimizer, v, size)._replace(axis=p.axis), p) for v, p in sharded]
+    requests = [(request_for(optimizer, v, size), p) for v, p in sharded]
     plans = [
-        optimizer_plan.divide([one._replace(shape=p.shape_of(one.shape, part)) for one, p in requests], size)
+        optimizer_plan.divide(
+            [
+                optimizer_plan.Request(p.shape_of(one.shape, part), p.axis, one.is_whole)
+                for one, p in requests
+            ],
+            size,
+        )
         for part in range(num_parts)
     ]
     for (variable, partition), by_part in zip(sharded, zip(*plans, strict=True), strict=True):

@@ -98,7 +98,7 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
             self._std_server_started = True
             self._initialize_multi_worker(cluster_lib.as_tf_resolver(runtime.servers))
         self._watchdog: Watchdog = runtime.watchdog
-        self._operations: tf.distribute.CrossDeviceOps = self._cross_device_ops
+        self._operations = self._cross_device_ops
 
     def _start_runtime(self, cluster: ClusterSpecification) -> _Runtime:
         servers = _agree_on_servers(cluster, self.process_group)

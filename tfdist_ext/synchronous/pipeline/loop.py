@@ -38,6 +38,10 @@ class State(NamedTuple):
     gradients: list[tf.Tensor]
     predictions: list[tf.Tensor]
 
+    def replace(self, **fields: Any) -> State:
+        """Returns a copy with other values for some fields."""
+        return self._replace(**fields)
+
 
 class StageLoop:
     """The passes of one stage over one batch, in the order of `schedule.passes`.
@@ -101,7 +105,7 @@ class StageLoop:
                     )
         else:
             lag = tf.minimum(self._num_slots, count) - 1
-            shapes = tf.nest.map_structure(lambda x: x.shape, (count, state._replace(predictions=outputs)))
+            shapes = tf.nest.map_structure(lambda x: x.shape, (count, state.replace(predictions=outputs)))
             _, state = tf.while_loop(
                 lambda tick, _: tick < count + lag,
                 lambda tick, state: (tick + 1, self._tick(tick, lag, state)),
@@ -130,13 +134,13 @@ class StageLoop:
         else:
             (outputs, sums, divisors), activations = self._split.forward(index, state.divisors, inputs)
             state = self._store(state, index, activations)
-        state = state._replace(sums=tf.nest.map_structure(tf.add, state.sums, sums), divisors=divisors)
+        state = state.replace(sums=tf.nest.map_structure(tf.add, state.sums, sums), divisors=divisors)
         if state.predictions:
             pairs = list(zip(state.predictions, outputs, strict=True))
             joined = tf.cond(index > 0, lambda: [tf.concat(pair, 0) for pair in pairs], lambda: outputs)
-            state = state._replace(predictions=tf.nest.flatten(joined))
+            state = state.replace(predictions=tf.nest.flatten(joined))
         with tf.control_dependencies(tf.nest.flatten((state.activations, state.sums))):
-            return state._replace(
+            return state.replace(
                 token=self._links.send(token, "forward", index, [] if self._is_last else outputs)
             )
 
@@ -158,7 +162,7 @@ class StageLoop:
                 of_inputs, of_variables = self._split.backward(activations, upstream)
         gradients = [add(total, of_variables.get(position)) for position, total in enumerate(state.gradients)]
         with tf.control_dependencies(gradients):
-            return state._replace(
+            return state.replace(
                 token=self._links.send(token, "backward", index, of_inputs), gradients=gradients
             )
 
@@ -166,7 +170,7 @@ class StageLoop:
         slots = tf.raw_ops.TensorListSetItem(
             input_handle=state.activations, index=index % self._num_slots, item=item
         )
-        return state._replace(activations=slots)
+        return state.replace(activations=slots)
 
     def _compute(
         self, index: tf.Tensor, divisors: tf.Tensor, inputs: list[tf.Tensor]

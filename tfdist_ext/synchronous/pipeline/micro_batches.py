@@ -20,7 +20,7 @@ from tfdist_ext.synchronous.pipeline import support
 from tfdist_ext.synchronous.pipeline.model import PipelineModel, call_stage, num_stages_of
 from tfdist_ext.synchronous.steps import contribution, step_batches
 
-_MICRO_BATCHES_PER_STAGE = 4
+MICRO_BATCHES_PER_STAGE = 4
 
 
 class Sums(NamedTuple):
@@ -76,7 +76,7 @@ class MicroBatches:
         self.model, self.verdict, self._batch, self._rows = model, verdict, batch, rows
         self.trains, self.predicts = method == "train_step", method == "predict_step"
         self.num_stages = num_stages_of(model)
-        self.limit = model.num_micro_batches or _MICRO_BATCHES_PER_STAGE * self.num_stages
+        self.limit = model.num_micro_batches or MICRO_BATCHES_PER_STAGE * self.num_stages
         self.num_rows = batches.common_num_rows(
             batch, "Pipeline parallelism splits all of them into micro-batches."
         )

@@ -142,7 +142,8 @@ class PipelineModel(keras.Model):
                 lambda shape: keras.KerasTensor(shape, keras.config.floatx()), input_shape
             )
         if num_stages == 1:
-            self._build_blocks()
+            with tf.init_scope():  # Inside a step, assignments in `build` would be lost with the first trace.
+                self._build_blocks()
             return
         with tf.init_scope(), self.distribute_strategy.scope():
             with keras.StatelessScope() as scope:  # Defers the creation of values.

@@ -18,7 +18,7 @@ from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.synchronous import sharded_optimizer
 from tfdist_ext.synchronous.pipeline import loop, support, weights
 from tfdist_ext.synchronous.pipeline.links import Links
-from tfdist_ext.synchronous.pipeline.micro_batches import MicroBatches
+from tfdist_ext.synchronous.pipeline.micro_batches import MicroBatches, Sums
 from tfdist_ext.synchronous.pipeline.model import PipelineModel, build_for
 from tfdist_ext.synchronous.pipeline.plan import Plan, plan_of
 from tfdist_ext.synchronous.steps import contribution, step_batches, step_clock
@@ -137,7 +137,7 @@ class PipelineStep(DistributedStep):
                     loss + penalty,
                     list(map(loop.add, gradients, tape.gradient(scaled, variables))),
                 )
-        return state._replace(sums=state.sums._replace(loss=loss), gradients=gradients)
+        return state.replace(sums=Sums(loss, *state.sums[1:]), gradients=gradients)
 
     def _global_counts(self, state: loop.State) -> tf.Tensor:
         counts = state.sums.counts
