@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from tfdist_ext import transport as transport
     from tfdist_ext import update_policies as update_policies
     from tfdist_ext.collectives import TopK as TopK
+    from tfdist_ext.elastic.options import Elastic as Elastic
+    from tfdist_ext.elastic.options import EvictStragglers as EvictStragglers
     from tfdist_ext.errors import AuthenticationError as AuthenticationError
     from tfdist_ext.errors import CheckpointCorruptError as CheckpointCorruptError
     from tfdist_ext.errors import CheckpointError as CheckpointError
@@ -98,6 +100,7 @@ _HOMES = {
     **dict.fromkeys(_STRATEGIES.split(), "strategies"),
     **dict.fromkeys(_POLICIES.split(), "update_policies"),
     **dict.fromkeys(["MemoryEstimate", "estimate_memory"], "memory.estimate"),
+    **dict.fromkeys(["Elastic", "EvictStragglers"], "elastic.options"),
     "Layout": "sharding.worker_layout",
     "PipelineModel": "synchronous.pipeline.model",
     "TopK": "collectives",
