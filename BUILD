@@ -143,6 +143,25 @@ py_library(
     ],
 )
 
+# The part of diagnostics that strategies use during training.
+py_library(
+    name = "run_records",
+    srcs = glob([
+        "tfdist_ext/diagnostics/analysis/**/*.py",
+        "tfdist_ext/diagnostics/recording/**/*.py",
+    ]),
+    deps = [
+        ":base",
+        ":cluster",
+    ],
+)
+
+py_library(
+    name = "elastic",
+    srcs = glob(["tfdist_ext/elastic/**/*.py"]),
+    deps = [":run_records"],
+)
+
 py_library(
     name = "parameter_server",
     srcs = glob(["tfdist_ext/parameter_server/**/*.py"]),
@@ -177,13 +196,17 @@ py_library(
 
 py_library(
     name = "diagnostics",
-    srcs = glob(["tfdist_ext/diagnostics/**/*.py"]),
+    srcs = glob([
+        "tfdist_ext/diagnostics/*.py",
+        "tfdist_ext/diagnostics/equivalence/**/*.py",
+        "tfdist_ext/diagnostics/report/**/*.py",
+    ]),
     deps = [
         ":base",
         ":checkpoint",
-        ":cluster",
         ":compat",
         ":parameter_server",
+        ":run_records",
         ":update_policies",
     ],
 )
@@ -247,10 +270,12 @@ py_library(
         ":collectives",
         ":data",
         ":diagnostics",
+        ":elastic",
         ":experimental",
         ":layers",
         ":memory",
         ":placement",
+        ":run_records",
         ":sharding",
         ":strategies",
         ":synchronous",
@@ -271,6 +296,7 @@ py_library(
         ":data",
         ":diagnostics",
         ":keras_seams",
+        ":run_records",
         ":tfdist_ext",
     ],
 )

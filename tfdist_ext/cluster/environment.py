@@ -30,6 +30,9 @@ START_TIMEOUT = "TFDIST_EXT_START_TIMEOUT_SECONDS"
 PATIENCE_SECONDS = 600.0
 # Which of the tasks that Slurm starts do what, in the order of their numbers: "chief=1,worker=4,ps=2".
 SLURM_JOBS = "TFDIST_EXT_SLURM_JOBS"
+# "MIN:MAX" workers of an elastic job, and the file in which a task reports its recovery mode. Launchers set both.
+ELASTIC = "TFDIST_EXT_ELASTIC"
+ELASTIC_MODE_FILE = "TFDIST_EXT_ELASTIC_MODE_FILE"
 
 
 def tf_config(environ: Mapping[str, str] | None = None) -> str | None:

@@ -30,6 +30,8 @@ _LATE_SHARE = 0.8
 _SHORTEST = 0.2
 # By how many standard errors its times must differ: parts of a run are many, and one of them is late by chance.
 _STANDARD_ERRORS = 5.0
+_STRETCHES_PER_WINDOW = 10
+_FEWEST_RECORDS = 3
 
 
 def stragglers(run: Run) -> list[Straggler]:
@@ -41,6 +43,83 @@ def stragglers(run: Run) -> list[Straggler]:
     if not found and run.kind == "steps":
         found = _slow_between_steps(run) or slow_links.slow_senders(run)
     return sorted(found, key=lambda one: -one.lost_seconds)
+
+
+def current_stragglers(run: Run, *, slowdown: float, window_seconds: float) -> list[Straggler]:
+    """Returns the workers that have been slow throughout the last `window_seconds` of training, slowest first.
+
+    Pauses such as validation do not count toward the window.
+
+    Args:
+        run: The recent records of the workers that train.
+        slowdown: How many times as long as the median of the others a worker must take per batch.
+        window_seconds: For how long.
+
+    Returns:
+        Stragglers whose `factor` is the slowdown of a whole batch rather than of one phase.
+    """
+    if len(run.windows) < 2 or run.of_kind("pipeline_timed"):
+        return []
+    stretches = _last_stretches(run, window_seconds / _STRETCHES_PER_WINDOW)
+    found = (_current_straggler(run, task, stretches, slowdown) for task in run.windows)
+    return sorted((one for one in found if one is not None), key=lambda one: -one.factor)
+
+
+def _last_stretches(run: Run, length_seconds: float) -> list[_Stretch]:
+    """Returns the last stretches in which at least two workers trained, in chronological order."""
+    # Workers report at different times, and a slow one reports last.
+    end = min(max(record["ended"] for record in some) for some in run.windows.values())
+    by_age: dict[int, dict[str, list[Record]]] = {}
+    for task, records in run.windows.items():
+        for record in records:
+            # A batch may be longer than a stretch, so it counts in all that it overlaps.
+            newest = max(0, math.floor((end - record["ended"]) / length_seconds))
+            oldest = math.ceil((end - record["began"]) / length_seconds)
+            for age in range(newest, min(oldest, newest + _STRETCHES_PER_WINDOW + 1)):
+                by_age.setdefault(age, {}).setdefault(task, []).append(record)
+    # One more than the window holds, because a worker may have become slow late in the oldest one.
+    ages = sorted(age for age, records in by_age.items() if len(records) > 1)[: _STRETCHES_PER_WINDOW + 1]
+    return [
+        _Stretch(
+            began=end - (age + 1) * length_seconds,
+            ended=end - age * length_seconds,
+            seconds={task: _means(run.kind, some) for task, some in by_age[age].items()},
+            counts={task: sum(record["count"] for record in some) for task, some in by_age[age].items()},
+        )
+        for age in reversed(ages)
+    ]
+
+
+def _current_straggler(
+    run: Run, task: str, stretches: Sequence[_Stretch], slowdown: float
+) -> Straggler | None:
+    late = [task in one.seconds and one.busy(task) >= slowdown * one.others(task) for one in stretches]
+    if len(late) <= _STRETCHES_PER_WINDOW or not (late[0] and late[-1]):
+        return None
+    if sum(late) < _LATE_SHARE * len(late):
+        return None
+    chosen = [one for one in stretches if task in one.seconds]
+    own = statistics.median(one.busy(task) for one in chosen)
+    others = statistics.median(one.others(task) for one in chosen)
+    # A single stalled batch can fill the window.
+    last = [sum(_own_step(run.kind, record).values()) for record in run.windows[task][-_FEWEST_RECORDS:]]
+    if len(last) < _FEWEST_RECORDS or statistics.median(last) < slowdown * others or own <= others:
+        return None
+    excess = {
+        phase: statistics.median(one.seconds[task][phase] - one.others(task, phase) for one in chosen)
+        for phase in chosen[0].seconds[task]
+    }
+    lost_share = 1 - others / own
+    return Straggler(
+        task=task,
+        phase=max(excess, key=lambda name: excess[name]),
+        factor=own / others if others > 0 else float("inf"),
+        since=chosen[0].began,
+        until=chosen[-1].ended,
+        is_persistent=True,
+        lost_seconds=lost_share * sum(one.ended - one.began for one in chosen),
+        lost_share=lost_share,
+    )
 
 
 def _slow_between_steps(run: Run) -> list[Straggler]:

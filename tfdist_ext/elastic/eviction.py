@@ -1,0 +1,48 @@
+"""Decides which worker to evict for being slow. Pure."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable
+
+from tfdist_ext.diagnostics.analysis import stragglers
+from tfdist_ext.diagnostics.analysis.run import Run
+from tfdist_ext.diagnostics.analysis.straggler import Straggler
+from tfdist_ext.diagnostics.recording.windows import Record
+from tfdist_ext.elastic.options import EvictStragglers
+
+
+def find_straggler(rule: EvictStragglers, records: Iterable[Record], *, has_spare: bool) -> Straggler | None:
+    """Returns the worker that the rule evicts, if any.
+
+    Without a spare, `n - 1` synchronous workers share the examples of `n`, so a worker is evicted only if its slowdown
+    exceeds `n / (n - 1)`. The caller enforces `min_workers`.
+
+    Args:
+        rule: The thresholds.
+        records: Recent records of the workers that train. They must reach back at least 1.1 windows.
+        has_spare: Whether a spare would take the worker's place.
+
+    Returns:
+        The slowest worker that has been slow throughout the window and still is. Its `factor` is the slowdown of a
+        whole batch, and its `phase` is the one with the largest delay.
+    """
+    run = _without_departed(Run.of(records), rule.window_seconds)
+    found = stragglers.current_stragglers(run, slowdown=rule.slowdown, window_seconds=rule.window_seconds)
+    if not found:
+        return None
+    num_workers = len(run.windows)
+    if run.kind == "steps" and not has_spare and found[0].factor <= num_workers / (num_workers - 1):
+        return None
+    return found[0]
+
+
+def _without_departed(run: Run, window_seconds: float) -> Run:
+    """Drops the workers that have reported nothing for a whole window, or for two of their own batches."""
+    end = run.ended
+
+    def is_current(last: Record) -> bool:
+        return bool(end - last["ended"] <= max(window_seconds, 2 * (last["ended"] - last["began"])))
+
+    windows = {task: records for task, records in run.windows.items() if is_current(records[-1])}
+    return dataclasses.replace(run, windows=windows)
