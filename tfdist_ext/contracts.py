@@ -23,14 +23,44 @@ class Stateful(Protocol):
         ...
 
 
+class ElasticJob(abc.ABC):
+    """Workers that regroup in place. Their state is replicated, so each restores by itself and only one saves."""
+
+    @property
+    @abc.abstractmethod
+    def task_name(self) -> str:
+        """The name of this worker."""
+
+    @property
+    @abc.abstractmethod
+    def seed(self) -> int | None:
+        """A number that identifies the job on all of its workers; None until they have met."""
+
+    @property
+    @abc.abstractmethod
+    def is_leader(self) -> bool:
+        """Whether this worker is the one that saves."""
+
+    @property
+    @abc.abstractmethod
+    def is_skipping(self) -> bool:
+        """Whether this worker is catching up with the others, and has no training state."""
+
+    @abc.abstractmethod
+    def any(self, value: bool) -> bool:
+        """Returns whether any worker that trains passes True. Returns True while `is_skipping`."""
+
+
 class SavableStrategy:
     """What a checkpoint takes of a strategy besides its variables; here that of a strategy that has nothing.
 
     Attributes:
         saved_ledger: What the update policy has counted, or None where there is none.
         transfer_dtype: The dtype to which gradients are rounded for transfer, or None.
+        elastic_job: The job, if its workers regroup in place.
     """
 
+    elastic_job: ElasticJob | None = None
     saved_ledger: Any = None
     transfer_dtype: Any = None
 

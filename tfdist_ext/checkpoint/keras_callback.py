@@ -19,6 +19,7 @@ from tfdist_ext.checkpoint.restoring import Restored
 from tfdist_ext.checkpoint.state.callback_states import CallbackStates
 from tfdist_ext.checkpoint.state.epoch_reading import EpochReading, opener
 from tfdist_ext.checkpoint.state.held_state import HeldState
+from tfdist_ext.checkpoint.state.training_state import TrainingState
 
 _installed = False
 
@@ -56,6 +57,15 @@ class CheckpointCallback(keras.callbacks.Callback):
         self._metrics = metrics_of(manager.keep_policy)
         self._has_warned = False
 
+    @property
+    def state(self) -> TrainingState:
+        """The state that is saved."""
+        return self._manager.state
+
+    def exit_if_requested(self, *, may_save: bool) -> None:
+        """Exits if SIGTERM has arrived; saves first if `may_save`, which requires being between two steps."""
+        self._manager._exit_if_requested(may_save)
+
     # --- begin -----------------------------------------------------------------------------------------------------
     def before_train_begin(self, callbacks, logs=None):
         """Restores the newest intact checkpoint, once in a process, unless the program has restored one by itself."""
@@ -81,6 +91,7 @@ class CheckpointCallback(keras.callbacks.Callback):
         """Goes to the place where training goes on, as if no `on_train_begin` had run."""
         state = self._manager.state
         state.callbacks.begun()
+        self._manager._lock_as_leader()
         if self._restored is not None:
             for note in self._put_back(self._restored):
                 logging.warning("Restored step %d, but: %s.", self._restored.step, note)
@@ -175,6 +186,8 @@ class CheckpointCallback(keras.callbacks.Callback):
         elif last or self._metrics:
             self._warn_of_missing_metrics(logs or {})
             self._manager.save(state.step, logs)
+            if last:
+                self._manager._confirm_save(logs)
         else:
             self._manager.save_if_due(state.step, logs)
         self._manager.interrupted()

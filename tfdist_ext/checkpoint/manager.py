@@ -102,6 +102,9 @@ class TrainingCheckpointManager:
         self._decision = SaveDecision(self.save_policy, self._pace, self._participants)
         self._joined: Any = None  # `joining.Joined`, once all workers have come.
         self._num_attempts = 0
+        self._elastic = savable(state.strategy).elastic_job
+        self._is_writer = self._elastic is None
+        self._has_written = False
         self._restored: Restored | None = None
 
     # --- restoring -------------------------------------------------------------------------------------------------
@@ -149,7 +152,8 @@ class TrainingCheckpointManager:
             self._stop.listen()
         self._writer.wait()
         self._join()
-        joining.require_own(self._participants, self.directory.path, self)
+        if self._elastic is None:
+            joining.require_own(self._participants, self.directory.path, self)
         if self._restored is None and not self._num_attempts:
             self.restore_or_initialize()
         if self._restored is not None:
@@ -161,9 +165,43 @@ class TrainingCheckpointManager:
             self._joined = joining.join(self._participants, self.directory.path)
 
     def _give_directory_back(self) -> None:
-        if self._participants.index == 0:
+        if self._participants.index == 0 and self._is_writer:
             self.directory.finish()
         owner_lock.give_back(self.directory.path, id(self))
+
+    # --- elastic workers -------------------------------------------------------------------------------------------
+    def _follow_leader(self) -> bool:
+        """Returns whether this worker writes. One that is no longer the leader abandons its save and the lock."""
+        if self._elastic is not None:
+            was_writer, self._is_writer = self._is_writer, self._elastic.is_leader
+            if was_writer and not self._is_writer:
+                with contextlib.suppress(errors.CheckpointError):
+                    self._writer.wait()
+                owner_lock.give_back(self.directory.path, id(self))
+        return self._is_writer
+
+    def _new_lock(self, directory: str, task: str) -> owner_lock.OwnerLock:
+        lock = lock_of(directory, task)
+        return lock if self._elastic is None else lock.for_job(self._elastic.seed or 0)
+
+    def _lock_as_leader(self) -> None:
+        if self._elastic is not None and self._follow_leader():
+            owner_lock.hold(self.directory.path, self._elastic.task_name, self, self._new_lock)
+
+    def _confirm_save(self, metrics: Mapping[str, float] | None) -> None:
+        """Repeats the last save of a `fit` if the elastic leader is lost before it has committed it."""
+        while self._elastic is not None:
+            self._writer.wait()
+            if self._elastic.any(self._is_writer):
+                return
+            self._save(metrics)
+
+    def _exit_if_requested(self, may_save: bool) -> None:
+        """Acts on SIGTERM while an elastic worker waits for the others."""
+        if self._stop_requested:
+            if may_save and self.state.batch:
+                self._save_and_exit(None)
+            raise SystemExit(preemption.EXIT_CODE)
 
     # --- saving ----------------------------------------------------------------------------------------------------
     def save_if_due(self, step: int, metrics: Mapping[str, float] | None = None) -> bool:
@@ -188,6 +226,7 @@ class TrainingCheckpointManager:
         now = time.monotonic()
         self.state.step = step
         self._pace.step_ended(step, now)
+        self._follow_leader()
         self._writer.raise_error()
         reason, stops = self._decision.made(step, now, self._stop_requested)
         if stops:
@@ -229,6 +268,8 @@ class TrainingCheckpointManager:
             reason: Description of the failure.
         """
         self._join_alone_or_refuse()
+        if not self._follow_leader():
+            return
         self._writer.wait()
         moved, left = failed_runs.set_aside(self.state, self._participants, self.directory)
         failed_runs.warn(self.state.step, reason, moved, left, self.directory.path)
@@ -302,6 +343,10 @@ class TrainingCheckpointManager:
 
     def _save(self, metrics, *, waits: bool = False) -> None:
         started = time.monotonic()
+        if not self._follow_leader():
+            self._restored, self._num_attempts = None, self._num_attempts + 1
+            self._pace.saved(self.state.step, started, started)
+            return
         waited = self._writer.wait()
         part, pieces, problem = self._part(blocks=waits or not self._asynchronous)
 
@@ -331,7 +376,7 @@ class TrainingCheckpointManager:
             if self._participants.index == 0:
                 # A store that has never worked is probably misconfigured; a later failure is an outage.
                 task, has_saved = self._participants.task_names[0], self.statistics["num_saves"] > 0
-                owner_lock.hold(self.directory.path, task, self, lock_of, may_defer=has_saved)
+                owner_lock.hold(self.directory.path, task, self, self._new_lock, may_defer=has_saved)
             pieces = self.state.require_complete()
             part, problem = save_part.own_part(self.state, self._participants.index), None
         except Exception as error:
@@ -343,6 +388,7 @@ class TrainingCheckpointManager:
 
     def _job(self, part: save_part.Part, pieces: list[Piece], metrics, done) -> save_job.SaveJob:
         self._num_attempts += 1
+        is_first, self._has_written = not self._has_written, True
         attempt = f"{self._joined.token}{self._num_attempts:04x}"
         self.statistics["num_bytes"] = part.num_bytes
         return save_job.SaveJob(
@@ -353,6 +399,6 @@ class TrainingCheckpointManager:
             directory_is_shared=all(self._joined.sees_directory),
             participants=self._participants,
             keep=self.keep_policy,
-            is_first=self._num_attempts == 1,
+            is_first=is_first,
             done=done,
         )

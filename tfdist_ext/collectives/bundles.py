@@ -41,6 +41,8 @@ def _pack(arrays: Sequence[np.ndarray]) -> np.ndarray:
 
 
 def _unpack(data: np.ndarray, like: Sequence[np.ndarray]) -> list[np.ndarray]:
+    if not data.size:  # An absent elastic worker.
+        return [template[:0] for template in like]
     arrays, start = [], 8 * len(like)
     for length, template in zip(data[:start].view(np.int64).tolist(), like, strict=True):
         shape = (length, *template.shape[1:])

@@ -87,6 +87,11 @@ class HostCollectives:
         """
         return _taken(self._waits), _taken(self._transfers)
 
+    def forget_pending(self) -> None:
+        """Releases the operations that a failed step had started."""
+        self._waiting.clear()
+        self._is_step_counted = False
+
     # --- operations --------------------------------------------------------------------------------------------
     def sum(self, tensors, name: str, counts_step: bool = False) -> list:
         """Sums each dense tensor over all workers.

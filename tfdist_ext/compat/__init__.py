@@ -121,6 +121,7 @@ from tfdist_ext.compat.keras_loops import (
     call_around_callbacks,
     function_of_steps,
     is_default_callback,
+    is_validation,
     replace_keras_shuffles,
     set_first_epoch,
     show_metrics_without_steps,

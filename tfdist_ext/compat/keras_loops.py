@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 
 import keras
 import tensorflow as tf
@@ -189,6 +189,11 @@ def without_optionals(model, function) -> Callable:
 def specs_of_batches(iterator):
     """Returns the structure of specs of a batch that Keras' iterator over epochs reads."""
     return batch_spec_of(iterator._distributed_dataset)
+
+
+def is_validation(evaluate_kwargs: Mapping[str, object]) -> bool:
+    """Returns whether a call of `evaluate` is the one that `fit` makes after an epoch."""
+    return bool(evaluate_kwargs.get("_use_cached_eval_dataset"))
 
 
 def set_first_epoch(model, epoch: int) -> None:

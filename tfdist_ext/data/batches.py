@@ -101,7 +101,9 @@ def slice_rows(structure, start, size):
     return tf.nest.map_structure(cut, structure)
 
 
-def split_over_replicas(structure, replica_ids, num_replicas, known_rows: int | None):
+def split_over_replicas(
+    structure, replica_ids, num_replicas, known_rows: int | None, active: tf.Tensor | None = None
+):
     """Cuts a global batch into the sub-batches of some replicas.
 
     If the components have different batch sizes, no split is known to preserve the result, so replica 0 receives the
@@ -112,6 +114,7 @@ def split_over_replicas(structure, replica_ids, num_replicas, known_rows: int | 
         replica_ids: Replicas to cut out.
         num_replicas: Number of replicas of the global batch.
         known_rows: Rows of the batch when they are fixed, else None.
+        active: bool `[num_replicas]`, the replicas that receive examples; by default all. Requires `known_rows=None`.
 
     Returns:
         Pair of a tuple of sub-batches, one for each of `replica_ids`, and the int64 tensor `[num_replicas]` of the
@@ -130,6 +133,11 @@ def split_over_replicas(structure, replica_ids, num_replicas, known_rows: int | 
     sizes = component_sizes(structure)
     is_uniform = tf.reduce_all(sizes == sizes[0])
     even, first = _even_counts(sizes[0], num_replicas), tf.one_hot(0, num_replicas, dtype=tf.int64)
+    if active is not None:
+        ones = tf.cast(active, tf.int64)
+        count, before = tf.reduce_sum(ones), tf.cumsum(ones, exclusive=True)
+        even = ones * (sizes[0] // count + tf.cast(before < sizes[0] % count, tf.int64))
+        first = ones * tf.cast(before == 0, tf.int64)
     # A slice stops at the end of a shorter component.
     lengths = tf.where(is_uniform, even, first * tf.reduce_max(sizes))
     starts = tf.cumsum(even, exclusive=True) * tf.cast(is_uniform, tf.int64)

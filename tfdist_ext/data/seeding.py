@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 import tensorflow as tf
@@ -35,12 +37,22 @@ def agreed_order(dataset, extended):
     """
     if extended.num_workers == 1:
         return (lambda _: dataset), True
+    group = extended.process_group
+    base = int(group.broadcast(_fresh_seed(), name="input/seed")[0])
+    return order_of_seed(
+        dataset, base, group.rank, lambda graph: _require_equal_variables(dataset, graph, extended)
+    )
+
+
+def order_of_seed(
+    dataset: tf.data.Dataset, base: int, worker: int, check_graph: Callable[[Any], None] = lambda graph: None
+) -> tuple[Callable[[int], tf.data.Dataset], bool]:
+    """Like `agreed_order`, for workers that already share a seed. `check_graph` takes the GraphDef, if one is used."""
     if shuffle_races.has_race(dataset):
         logging.warning(
             "Workers may read different examples: %s. Repeat and shuffle after the branches are merged.",
             shuffle_races.DESCRIPTION,
         )
-    base = int(extended.process_group.broadcast(_fresh_seed(), name="input/seed")[0])
     unseeded, unordered = compat.unseeded_steps(dataset), compat.unordered_steps(dataset)
     nodes = list(compat.dataset_nodes(dataset))
     has_files = any(compat.cache_file(node) for node in nodes)
@@ -52,13 +64,13 @@ def agreed_order(dataset, extended):
             graph = tf.compat.v1.GraphDef.FromString(compat.serialized_graph(dataset).numpy())
         except (tf.errors.OpError, ValueError, TypeError) as error:
             problem = str(getattr(error, "message", error)).split("}} ")[-1].splitlines()[0].split(" [Op:")[0]
-    _require_equal_variables(dataset, graph, extended)
+    check_graph(graph)
     if problem and (unseeded or unordered or has_files):
         raise ValueError(_not_agreed(unseeded, unordered, problem))
     if graph is None:
         return (lambda _: dataset), True
     keep_order(graph)
-    _give_own_files(graph, extended.process_group.rank)
+    _give_own_files(graph, worker)
     if not unseeded and not has_hidden:
         variant = compat.dataset_from_graph(graph.SerializeToString())
         ordered = compat.VariantDataset(variant, dataset.element_spec)

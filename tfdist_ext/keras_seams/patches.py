@@ -15,6 +15,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat, events
 from tfdist_ext.compat import TensorFlowTrainer
+from tfdist_ext.contracts import savable
 from tfdist_ext.keras_seams import (
     adjustments,
     belonging,
@@ -149,10 +150,13 @@ def _stream_of_this_replica() -> int:
 
 def _telling_epochs(original):
     def on_epoch_end(self, epoch, logs=None):
-        hooks = hooks_of_model(self.callbacks[0].model) if self.callbacks else None
+        model = self.callbacks[0].model if self.callbacks else None
+        hooks = hooks_of_model(model) if self.callbacks else None
         if hooks is not None:
-            hooks.epoch_ends(self.callbacks[0].model)
+            hooks.epoch_ends(model)
         original(self, epoch, logs)
+        if hooks is not None and (job := savable(compat.strategy_of(model)).elastic_job) and job.is_skipping:
+            return
         numbers = {name: _number(value) for name, value in _flattened(logs or {})}
         told = {name: number for name, number in numbers.items() if number is not None}
         events.emit("epoch_ended", epoch=epoch, logs=told)

@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+from collections.abc import Callable, Iterator
 
 import numpy as np
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import loops
+
+# Of all threads: some shuffles run in those of the input.
+_seed_sources: list[Callable[[], np.random.SeedSequence]] = []
+
+
+@contextlib.contextmanager
+def seeding_shuffles(next_seed: Callable[[], np.random.SeedSequence]) -> Iterator[None]:
+    """Derives the orders from a sequence of seeds that all workers share, instead of asking the chief."""
+    _seed_sources.append(next_seed)
+    try:
+        yield
+    finally:
+        _seed_sources.remove(next_seed)
 
 
 def install() -> None:
@@ -28,6 +43,9 @@ def shuffled_as_on_chief(indices: list, shuffle) -> None:
         indices: List to shuffle; every worker has the same.
         shuffle: The shuffle of the standard library; called on every worker, so that its generator moves on.
     """
+    if _seed_sources and compat.global_seed() is None:
+        np.random.default_rng(_seed_sources[-1]()).shuffle(indices)
+        return
     shuffle(indices)
     group = _group_of_running_model()
     if group is None:
@@ -38,6 +56,9 @@ def shuffled_as_on_chief(indices: list, shuffle) -> None:
 
 def agreed_permutation_seed():
     """Returns a fresh seed pair that the chief drew, or None where one process trains."""
+    if _seed_sources:
+        next_seed = _seed_sources[-1]
+        return lambda: next_seed().generate_state(2).astype(np.int64)
     group = _group_of_running_model()
     if group is None:
         return None

@@ -53,6 +53,10 @@ class SynchronousExtended(_Extended):
     process_group: Any = None
     groups = WorkerGroups()
     shards_optimizer = False
+    # Whether workers can be absent, and a step that loses one is repeated.
+    regroups = False
+    # The size of the global batch that is being traced, if it is static although those of the replicas are not.
+    static_batch_size: int | None = None
     # A short description of the all-reduce implementation.
     backend: str = "local sum"
 
@@ -109,6 +113,11 @@ class SynchronousExtended(_Extended):
         """Name of this process among the workers."""
         group = self.process_group
         return group.task_names[group.rank] if group else "worker:0"
+
+    @property
+    def timed_group(self) -> Any:
+        """The `ProcessGroup` whose connections are timed, or None."""
+        return self.process_group
 
     def take_link_times(self) -> LinkTimes:
         """Returns when this worker talked to others since the last call."""

@@ -11,8 +11,12 @@ from tfdist_ext import compat
 from tfdist_ext.cluster import environment
 from tfdist_ext.cluster.gpus import take_own_gpus
 from tfdist_ext.collectives import TopK
+from tfdist_ext.elastic.options import Elastic
 from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.synchronous import process_groups, tensorflow_collectives
+from tfdist_ext.synchronous.elastic import setup as elastic_setup
+from tfdist_ext.synchronous.elastic.extended import ElasticExtended
+from tfdist_ext.synchronous.elastic.hooks import ElasticHooks
 from tfdist_ext.synchronous.gpu_memory import let_memory_grow
 from tfdist_ext.synchronous.mirrored import next_collective_key_base
 from tfdist_ext.synchronous.multi_worker_extended import MultiWorkerExtended
@@ -40,6 +44,8 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         shard_optimizer: Whether each data-parallel worker holds and updates only its part of the optimizer's state
             (ZeRO stage 1). Results are unchanged.
         layout: A `tfdist_ext.Layout` that splits the model over workers. By default, each worker holds all of it.
+        elastic: A `tfdist_ext.Elastic` that lets training continue while workers fail and return. By default, the
+            limits of `tfdist-ext run --elastic`, if any.
         cluster_secret: String shared by all tasks that enables encryption and authentication. Required if any
             address is not loopback. Defaults to TFDIST_EXT_CLUSTER_SECRET.
         insecure: Whether to allow connections to other hosts without a secret. A secret in the environment is still
@@ -79,6 +85,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         transfer_dtype: str | None = None,
         shard_optimizer: bool = False,
         layout: Layout | None = None,
+        elastic: Elastic | None = None,
         cluster_secret: str | None = None,
         insecure: bool = False,
         on_mismatch: str = "error",
@@ -109,6 +116,18 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         if uses_tensorflow or not insecure:
             # What our own links carry keeps the secret.
             insecure = is_trusted and not cluster_secret
+        timeout_seconds = communication_options.timeout_seconds or process_groups.DEFAULT_TIMEOUT_SECONDS
+        elastic = elastic_setup.options_to_regroup(
+            elastic,
+            cluster.world_size,
+            {
+                "TensorFlow's collectives": uses_tensorflow,
+                "`shard_optimizer`": shard_optimizer,
+                "`layout`": layout.workers_per_copy > 1,
+                "`compression`": compression,
+                "`transfer_dtype`": transfer_dtype,
+            },
+        )
 
         def join(cluster):
             membership = process_groups.join(
@@ -119,19 +138,32 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
                 on_mismatch=on_mismatch,
                 start_timeout_seconds=start_timeout_seconds,
                 peer_timeout_seconds=peer_timeout_seconds,
-                timeout_seconds=communication_options.timeout_seconds
-                or process_groups.DEFAULT_TIMEOUT_SECONDS,
+                timeout_seconds=timeout_seconds,
             )
             membership.require_equal(layout=str(layout), shard_optimizer=bool(shard_optimizer))
             return membership
 
         self._collective_key_base = next_collective_key_base()
-        extended = (
-            tensorflow_collectives.TensorFlowCollectivesExtended(
+        extended: MultiWorkerExtended
+        if elastic is not None:
+            settings = elastic_setup.Settings(
+                elastic=elastic,
+                secret=cluster_secret,
+                insecure=insecure,
+                on_mismatch=on_mismatch,
+                start_timeout_seconds=start_timeout_seconds,
+                peer_timeout_seconds=peer_timeout_seconds,
+                timeout_seconds=timeout_seconds,
+            )
+            self.elastic_job = job = elastic_setup.join(cluster, settings)
+            self.keras_hooks = ElasticHooks(self, job)
+            extended = ElasticExtended(self, cluster, communication_options, job)
+        elif uses_tensorflow:
+            extended = tensorflow_collectives.TensorFlowCollectivesExtended(
                 self, cluster, communication_options, join, layout, shard_optimizer
             )
-            if uses_tensorflow
-            else MultiWorkerExtended(
+        else:
+            extended = MultiWorkerExtended(
                 self,
                 cluster,
                 communication_options,
@@ -141,7 +173,6 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
                 layout,
                 shard_optimizer,
             )
-        )
         tf.distribute.Strategy.__init__(self, extended)
         if cluster_resolver is None:
             self.note_that_it_was_made_alone()
@@ -149,6 +180,15 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             extended.task_name, {"worker": cluster.world_size}, num_replicas=self.num_replicas_in_sync
         )
         extended.log_placement()
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this worker should do what only one worker does, such as writing summaries.
+
+        This is the chief, unless elastic workers regroup in place. Then it is the worker that has trained longest; it
+        can change at any step, and there is none before the first Keras loop.
+        """
+        return self.extended.should_checkpoint if self.elastic_job is None else self.elastic_job.is_leader
 
     def next_input_number(self) -> int:
         """Returns the number of the next iterator; the same on all workers."""

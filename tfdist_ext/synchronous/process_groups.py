@@ -15,12 +15,17 @@ from absl import logging
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat, errors
 from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.contracts import ElasticJob
 
 DEFAULT_TIMEOUT_SECONDS = 600.0
+# Above a power of two, so that the bias beside a kernel does not cost messages of its own.
+RING_CHUNK_BYTES = (2048 + 64) << 10
 
 # Held until a group is connected: two strategies made at once must come to share one.
 _lock = threading.Lock()
 _groups: dict[tuple, GroupMembership] = {}
+# Elastic workers form their groups elsewhere.
+elastic_jobs: list[ElasticJob] = []
 
 
 class GroupMembership:
@@ -132,8 +137,7 @@ def join(
             start_timeout_seconds=start_timeout_seconds,
             peer_timeout_seconds=peer_timeout_seconds,
             collective_timeout_seconds=timeout_seconds,
-            # Above a power of two, so that the bias beside a kernel does not cost messages of its own.
-            ring_chunk_bytes=(2048 + 64) << 10,
+            ring_chunk_bytes=RING_CHUNK_BYTES,
         )
         cluster_lib.check_records(group.hellos, on_mismatch=on_mismatch)
         _groups[key] = GroupMembership(group, settings)
@@ -142,9 +146,9 @@ def join(
 
 def is_in_a_group() -> bool:
     """Returns True where this process trains together with others that are still there."""
-    return any(membership.group.last_failure is None for membership in _groups.values())
+    return bool(elastic_jobs) or any(membership.group.last_failure is None for membership in _groups.values())
 
 
 def has_joined_a_group() -> bool:
     """Returns whether this process is one of several workers, even if some of them have failed."""
-    return bool(_groups)
+    return bool(_groups or elastic_jobs)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 import keras
+from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams.hooks import hooks_of_model
@@ -42,6 +43,9 @@ def _staging(original: _Function) -> _Function:
         path = call.arguments[parameter]
         if not isinstance(path, (str, os.PathLike)) or str(path).startswith("hf://"):
             return original(*args, **kwargs)
+        if any(job.is_skipping for job in process_groups.elastic_jobs):
+            logging.info("Not saving %s, because this worker is catching up and lacks the weights.", path)
+            return None
         with staged_files.staged(os.fspath(path)) as private:
             call.arguments[parameter] = private
             return original(*call.args, **call.kwargs)

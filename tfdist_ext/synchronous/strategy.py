@@ -14,6 +14,7 @@ from tfdist_ext import compat, deprecated, errors
 from tfdist_ext.cluster import environment
 from tfdist_ext.contracts import SavableStrategy
 from tfdist_ext.data.replicas import replica_values
+from tfdist_ext.elastic.active_group import CUSTOM_LOOP
 from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.synchronous import keras_loop
@@ -83,6 +84,8 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
         if isinstance(fn, DistributedStep):
             with self.scope():
                 return fn.run_distributed(self, args)
+        if self.extended.regroups:
+            raise NotImplementedError(CUSTOM_LOOP)
         if self.extended.communicates:
             fn = self._with_state(fn, replica_values.rows_of(args, kwargs))
         return self._run_plain(fn, args, kwargs, options)

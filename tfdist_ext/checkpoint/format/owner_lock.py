@@ -84,6 +84,8 @@ def this_process(task: str) -> Owner:
 
 def is_dead(owner: Owner, me: Owner) -> bool | None:
     """Whether an owner is gone; None where that cannot be seen from here."""
+    if "-" in me.token and owner.token.partition("-")[0] == me.token.partition("-")[0]:
+        return True  # The previous leader of the same elastic job; see `OwnerLock.for_job`.
     if owner.machine != me.machine:
         # The same machine after another boot; else it is another one, or another container.
         rebooted = owner.machine.split(" ")[0] != me.machine.split(" ")[0] and owner.host == me.host
@@ -118,6 +120,11 @@ class OwnerLock:
         self._released = threading.Event()
         self._taken_by: str | None = None
         self.is_acquired = False
+
+    def for_job(self, job: int) -> OwnerLock:
+        """Lets this lock replace those of other workers of an elastic job at once. Returns the lock."""
+        self._me = dataclasses.replace(self._me, token=f"{job:x}-{self._me.token}")
+        return self
 
     def acquire(
         self, *, patience_seconds: float | None = None, here_seconds: float = PATIENCE_HERE_SECONDS,

@@ -125,8 +125,7 @@ class TrainingState:
         """
         self.build()
         others = random_streams.generators() | compat.variables_in_containers(self.model)
-        roots = {**self._trackables, **self._variable_owners, "optimizer": self.optimizer}
-        reachable = held_variables(self.model, roots)
+        reachable = held_variables(self.model, self.variable_objects())
         found = tuple(map(id, [*self._keras_variables(), *others.values(), *reachable.values()]))
         if self._variables is None or not self._variables.is_lasting or found != self._found:
             self._variables, self._found = self._listed(reachable), found
@@ -188,6 +187,10 @@ class TrainingState:
         for owner in self._variable_owners.values():
             found += owner.variables
         return list({id(variable): variable for variable in found}.values())
+
+    def variable_objects(self) -> dict[str, Any]:
+        """Returns the objects other than the model that hold variables, by name."""
+        return {**self._trackables, **self._variable_owners, "optimizer": self.optimizer}
 
     def _listed(self, reachable: dict[str, Variable]) -> VariableList:
         children: dict[str, Any] = dict(self._trackables)

@@ -154,6 +154,8 @@ def of_strategy(strategy) -> Participants:
     Args:
         strategy: `tf.distribute.Strategy`.
     """
+    if (job := savable(strategy).elastic_job) is not None:
+        return Alone(job.task_name)
     group = savable(strategy).process_group
     if group is not None and len(group.task_names) > 1:
         return Group(group)

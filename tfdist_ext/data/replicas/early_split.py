@@ -14,13 +14,16 @@ from tfdist_ext.data.preprocessing.map_function import on_element
 from tfdist_ext.data.replicas.input_agreement import Workers
 
 
-def plan(dataset: tf.data.Dataset, group: Workers) -> deferral.Deferred | None:
-    """Returns the deferred pipeline if all workers can split it early, and logs what prevents that."""
+def plan(dataset: tf.data.Dataset, group: Workers | None) -> deferral.Deferred | None:
+    """Returns the deferred pipeline if all workers can split it early, and logs what prevents that.
+
+    Without a group, the workers' functions are not compared.
+    """
     deferred = deferral.defer(dataset, allows_unseeded=True)
     obstacle = why_whole_batches(deferred) if deferred.has_work else None
     own = _fingerprint(deferred) if deferred.has_work and obstacle is None else ""
     # The per-step digest covers raw data. It stands for the preprocessed data only if the functions are equal.
-    if len(set(group.all_gather_bytes(own.encode(), name="input/preprocessing"))) > 1:
+    if group is not None and len(set(group.all_gather_bytes(own.encode(), name="input/preprocessing"))) > 1:
         own, obstacle = (
             "",
             "the workers have different paths or constants in `map`. Use the same on all workers",
@@ -62,7 +65,11 @@ def _fingerprint(deferred: deferral.Deferred) -> str:
 
 
 def local_pipeline(
-    deferred: deferral.Deferred, raw: tf.data.Dataset, replica_ids: Sequence[int], num_replicas: int
+    deferred: deferral.Deferred,
+    raw: tf.data.Dataset,
+    replica_ids: Sequence[int],
+    num_replicas: int,
+    is_elastic: bool = False,
 ) -> tf.data.Dataset:
     """Returns a dataset of the local replicas' batches, paired with all replicas' sizes and the digest.
 
@@ -71,16 +78,18 @@ def local_pipeline(
         raw: Its source, in the order that the workers agreed on.
         replica_ids: The replicas of this worker, in ascending order.
         num_replicas: The number of replicas of all workers.
+        is_elastic: Whether each element of `raw` is paired with `active`; see `batches.split_over_replicas`.
     """
-    size = batches.static_num_rows(deferred.separate_draws(raw.element_spec)[0])
+    size = None if is_elastic else batches.static_num_rows(deferred.separate_draws(raw.element_spec)[0])
     own_size = None
     if size is not None and size >= num_replicas:
         own_size = sum(len(range(index, size, num_replicas)) for index in replica_ids)
 
     def select(element: Any) -> tuple[Any, Any]:
+        element, active = element if is_elastic else (element, None)
         batch, draws = deferred.separate_draws(element)
         positions = tf.range(batches.num_rows(batch))
-        parts, counts = batches.split_over_replicas(positions, replica_ids, num_replicas, None)
+        parts, counts = batches.split_over_replicas(positions, replica_ids, num_replicas, None, active)
         own = tf.concat(parts, axis=0)
         # A worker without examples preprocesses the first one, which gives its empty batch the right shape.
         taken = tf.pad(own, [[0, tf.maximum(1 - tf.size(own), 0)]])

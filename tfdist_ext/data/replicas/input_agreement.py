@@ -64,10 +64,15 @@ def check_sharded_files(dataset: tf.data.Dataset, num_pipelines: int, group: Wor
     _check_names([names for step in divided for names in compat.source_strings(step)], group)
 
 
+def describe_tables(dataset: tf.data.Dataset) -> str:
+    """Returns fingerprints of the lookup tables that the functions of a pipeline read."""
+    tables = [table for table in compat.dataset_tables(dataset) if not fingerprints.is_excluded(table[0])]
+    return ", ".join(sorted(fingerprints.of_table(*table) for table in tables))
+
+
 def check_tables(dataset: tf.data.Dataset, group: Workers) -> None:
     """Compares the lookup tables that the functions of a pipeline read."""
-    tables = [table for table in compat.dataset_tables(dataset) if not fingerprints.is_excluded(table[0])]
-    contents = ", ".join(sorted(fingerprints.of_table(*table) for table in tables))
+    contents = describe_tables(dataset)
     remedy = (
         "Use the same vocabulary, in the same order, on every worker. If the difference is intended, pass the table "
         "to `strategy.mark_per_worker`."

@@ -31,6 +31,8 @@ def is_requested(dataset: object, strategy: tf.distribute.Strategy) -> bool:
     """
     if not isinstance(dataset, keras.utils.PyDataset) or strategy.extended.num_workers == 1:
         return False
+    if strategy.extended.regroups:
+        return False
     answer = b"yes" if getattr(dataset, _OPTION, False) else b""
     return all(strategy.process_group.all_gather_bytes(answer, name="input/py_dataset"))
 

@@ -54,13 +54,14 @@ class _Difference:
         )
 
 
-def synchronize(model: keras.Model, group: ProcessGroup, loop: str) -> None:
+def synchronize(model: keras.Model, group: ProcessGroup, loop: str, is_elastic: bool = False) -> None:
     """Broadcasts the variables that the chief changed before a Keras loop, and compares all other state.
 
     Args:
         model: Keras model.
         group: The workers, all of which must call this function.
         loop: Name of the model's method that is starting.
+        is_elastic: Whether the workers initialized their variables independently, so that differences are expected.
 
     Raises:
         ConfigurationMismatchError: The models differ in something else, or only other workers changed variables.
@@ -70,7 +71,12 @@ def synchronize(model: keras.Model, group: ProcessGroup, loop: str) -> None:
     _require_equal(state.structure(), group, "model_variables", when)
     items = state.variable_values()
     differences = _differences(items, group)
-    if differences:
+    if is_elastic:
+        for difference in differences:
+            if difference.item.value.dtype == tf.string:
+                raise difference.error("model_values", when)
+            values.broadcast(difference.item.value, group)
+    elif differences:
         _adopt_chief_values(differences, state, group, when)
     _require_equal(state.settings(), group, "model_settings", when)
     adopted = {difference.item: difference.summaries[0] for difference in differences}

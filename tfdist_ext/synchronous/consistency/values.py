@@ -24,6 +24,11 @@ def fingerprint(value: tf.Variable | tf.Tensor) -> str:
     return fingerprints.of_tensor(_read(value))
 
 
+def shape_of(variable: tf.Variable) -> list[int]:
+    """Returns the shape of a variable's current value."""
+    return list(_read(variable).shape)
+
+
 def baseline(variable: tf.Variable) -> str | None:
     """Returns the fingerprint of a variable after its creation or its last Keras loop; None if unknown."""
     return _baselines.get(id(variable))

@@ -24,10 +24,17 @@ class PredictStep(DistributedStep):
         model: Keras model.
     """
 
+    applies_in_place = False
+
     def __init__(self, model):
         self.model = model
         self._verdict = Verdict()
         self._verdicts: dict[str, Verdict] = {}
+
+    @property
+    def verdict(self) -> Verdict:
+        """The analysis of the latest trace."""
+        return self._verdict
 
     def __call__(self, data):
         """Predicts on one replica alone."""

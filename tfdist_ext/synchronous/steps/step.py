@@ -62,6 +62,16 @@ class _Step(DistributedStep):
         raise NotImplementedError
 
     @property
+    def verdict(self) -> Verdict:
+        """The analysis of the latest trace."""
+        return self._verdict
+
+    @property
+    def applies_in_place(self) -> bool:
+        """Whether gradients are applied before the step's last collective."""
+        return self._in_place
+
+    @property
     def _optimizer(self):
         return None
 
@@ -99,6 +109,9 @@ class _Step(DistributedStep):
             checks = contribution.check_rows(
                 summed[-1][0], tf.reduce_sum(rows), replica_values.digest_of(data)
             )
+        if strategy.extended.regroups and not tf.executing_eagerly():
+            # No update may be applied unless all of them can be.
+            checks += [t for t in tf.nest.flatten(summed, expand_composites=True) if tf.is_symbolic_tensor(t)]
         with tf.control_dependencies(checks):
             logs = self._apply(strategy, plan, summed)
         marks.end(rows)

@@ -25,8 +25,14 @@ def as_replica_batches(strategy, data):
     # A batch given whole (train_on_batch, a Python generator): every worker has all of it, and takes its rows.
     data = keras.tree.map_structure(_as_tensor, data)
     known = batches.static_num_rows(tf.nest.map_structure(tf.type_spec_from_value, _without_none(data)))
+    active = None
+    if extended.regroups:  # Elastic workers compute a single batch alone.
+        known, active = (
+            None,
+            tf.constant([i in extended.local_replica_ids for i in range(strategy.num_replicas_in_sync)]),
+        )
     parts, rows = batches.split_over_replicas(
-        _without_none(data), extended.local_replica_ids, strategy.num_replicas_in_sync, known
+        _without_none(data), extended.local_replica_ids, strategy.num_replicas_in_sync, known, active
     )
     parts = [_with_none(data, part) for part in parts]
     # Every worker was given the whole batch: was it the same?
@@ -57,7 +63,8 @@ def all_on_the_first(
     extended = strategy.extended
     before = tf.cumsum(rows, exclusive=True)
     total = tf.reduce_sum(rows)
-    rows = total * tf.one_hot(0, strategy.num_replicas_in_sync, dtype=rows.dtype)
+    first = _first_with_rows(rows) if extended.regroups else 0
+    rows = total * tf.one_hot(first, strategy.num_replicas_in_sync, dtype=rows.dtype)
 
     def gather_sparse(parts: list[tf.SparseTensor]) -> tf.SparseTensor:
         first_axis = tf.one_hot(0, parts[0].shape.rank, dtype=tf.int64)
@@ -81,6 +88,7 @@ def all_on_the_first(
             sizes = [part.shape[0] for part in parts]
             is_static = needs_static_shapes and None not in sizes and not tf.executing_eagerly()
             size = sum(sizes) * extended.num_workers if is_static else None
+            size = size or (extended.static_batch_size if needs_static_shapes else None)
             whole = tf.ensure_shape(whole, [size, *parts[0].shape[1:]])
         return replica_values.PerReplicaBatch([whole] * len(parts), rows, replica_values.digest_of(data))
 
@@ -154,9 +162,12 @@ def in_this_name_scope(function):
 
 def is_first_with_rows(rows, replica_id: int):
     """Returns whether a replica is the first that has rows, as a scalar bool tensor."""
+    return tf.equal(_first_with_rows(rows), tf.constant(replica_id, tf.int64))
+
+
+def _first_with_rows(rows: tf.Tensor) -> tf.Tensor:
     # ArgMax has no GPU kernel for integers.
-    first = tf.argmax(tf.cast(rows > 0, tf.float32), output_type=tf.int64)
-    return tf.equal(first, tf.constant(replica_id, tf.int64))
+    return tf.argmax(tf.cast(rows > 0, tf.float32), output_type=tf.int64)
 
 
 def listed(tensors):

@@ -134,6 +134,10 @@ class StepClock:
         if self._read_at - self._links_told_at >= _LINKS_EVERY_SECONDS:
             self._tell_links()
 
+    def count_from_optimizer(self, model: keras.Model) -> None:
+        """Renumbers the steps of a model whose state was replaced."""
+        self._steps_of[model] = _num_taken(model) - len(self._calls)
+
     def _meet(self, model) -> None:
         """Counts the steps of a model from those that it has taken before."""
         if model not in self._steps_of:
@@ -170,7 +174,7 @@ class StepClock:
 
     def _tell_links(self) -> None:
         self._links_told_at = self._read_at
-        group = self._extended.process_group
+        group = self._extended.timed_group
         for rank, times in group.arrivals.take_times().items() if group else ():
             events.emit(
                 "link_timed", task=group.task_names[group.rank], source=group.task_names[rank],

@@ -1,0 +1,1 @@
+"""Runs Keras loops on workers that regroup in place; see docs/design/elastic.md."""

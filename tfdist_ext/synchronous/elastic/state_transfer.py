@@ -1,0 +1,151 @@
+"""Copies the training state from the leader to the workers that join."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import keras
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext import compat, errors
+from tfdist_ext.checkpoint.format import plain_data
+from tfdist_ext.checkpoint.state import random_streams
+from tfdist_ext.checkpoint.state.callback_states import CallbackStates
+from tfdist_ext.checkpoint.state.held_variables import held_variables
+from tfdist_ext.checkpoint.state.training_state import TrainingState
+from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.data import fingerprints
+from tfdist_ext.synchronous.consistency import values
+from tfdist_ext.synchronous.consistency.model_state import ModelState
+from tfdist_ext.synchronous.elastic.dataset import Pass
+
+
+def variables_of(model: keras.Model, objects: Mapping[str, object] | None = None) -> dict[str, tf.Variable]:
+    """Returns the numeric variables that all workers share, by a name that is the same in every process."""
+    found = held_variables(model, {**(objects or {}), **random_streams.generators()})
+    stored = {
+        name: compat.stored(one) if isinstance(one, keras.Variable) else one for name, one in found.items()
+    }
+    return {
+        name: one
+        for name, one in stored.items()
+        if isinstance(one, tf.Variable) and one.dtype != tf.string and not fingerprints.is_excluded(one)
+    }
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class StateTransfer:
+    """The state of a `fit` just before a step.
+
+    Attributes:
+        model: The model that trains.
+        earlier_models: The models of earlier loops that still exist, by the number of their first loop.
+        batches: The input, at the step.
+        callbacks: The state of the callbacks.
+        checkpointed: The state of the checkpoint callback, if there is one.
+        before_loading: Brings a new member's callbacks to the step.
+    """
+
+    model: keras.Model
+    earlier_models: Mapping[int, keras.Model]
+    batches: Pass
+    callbacks: CallbackStates
+    checkpointed: TrainingState | None
+    before_loading: Callable[[], None]
+
+    def check(self) -> None:
+        """See `Transfer`."""
+        self.batches.fingerprint()
+
+    def send(self, group: ProcessGroup) -> None:
+        """See `Transfer`."""
+        variables = self._variables()
+        for piece in self.callbacks.pieces():
+            if not piece.captured:
+                logging.warning(
+                    "New workers do not receive all of %s, so it may differ: %s.", piece.name, piece.reason
+                )
+        python = {
+            "batch": self.batches.fingerprint(),
+            "variables": {name: _describe(variable) for name, variable in variables.items()},
+            "settings": {
+                key: item.summary
+                for key, item in ModelState(self.model, with_optimizers=True).settings().items()
+            },
+            "callbacks": self.callbacks.state(),
+            # Python input may be reading ahead with the same generators.
+            "random": None if self.batches.calls_python else random_streams.state_of_process(),
+            "checkpointed": self.checkpointed and (self.checkpointed.step, self.checkpointed.objects_state()),
+        }
+        group.all_gather_bytes(plain_data.dumps(python, "training state"), name="elastic/state")
+        for variable in variables.values():
+            values.broadcast(variable, group)
+
+    def receive(self, group: ProcessGroup) -> None:
+        """See `Transfer`.
+
+        Raises:
+            ConfigurationMismatchError: This worker has another model or input than the leader.
+        """
+        python = plain_data.loads(group.all_gather_bytes(b"", name="elastic/state")[0])
+        if python["batch"] != self.batches.fingerprint():
+            raise _mismatch(
+                group,
+                "input",
+                "a different batch for this step",
+                "Make the input pipeline and its tables deterministic",
+            )
+        self.before_loading()
+        variables = self._variables()
+        for name, description in python["variables"].items():
+            own = variables.get(name)
+            if own is None and name.startswith("loop "):
+                # An optimizer that is built by its first step has no slots in a loop that was skipped.
+                own = tf.Variable(tf.zeros(description[1], description[0]))
+            if own is None or _describe(own) != description:
+                raise _mismatch(
+                    group, "model_variables", f"no variable `{name}` of {description}", _SAME_MODEL
+                )
+            values.broadcast(own, group)
+        for key, item in ModelState(self.model, with_optimizers=True).settings().items():
+            if python["settings"].get(key, item.summary) != item.summary:
+                raise _mismatch(group, "model_settings", f"another value for {item.label}", _SAME_MODEL)
+        for note in self.callbacks.load(python["callbacks"]):
+            logging.info("Joined with the state of %s, but %s.", group.task_names[0], note)
+        if python["random"] is not None:
+            random_streams.restore_process(python["random"])
+        if self.checkpointed is not None and python["checkpointed"] is not None:
+            self.checkpointed.step, objects = python["checkpointed"]
+            self.checkpointed.load_objects_state(objects)
+
+    def _variables(self) -> dict[str, tf.Variable]:
+        variables = variables_of(self.model, self.checkpointed and self.checkpointed.variable_objects())
+        known = set(map(id, variables.values()))
+        for number, model in self.earlier_models.items():
+            if model is not self.model:
+                found = variables_of(model).items()
+                variables |= {f"loop {number}/{name}": one for name, one in found if id(one) not in known}
+        return variables
+
+
+_SAME_MODEL = (
+    "Build the model from the same code and arguments, and keep settings that callbacks change in variables"
+)
+
+
+def _describe(variable: tf.Variable) -> list[Any]:
+    return [variable.dtype.name, values.shape_of(variable)]
+
+
+def _mismatch(
+    group: ProcessGroup, field: str, difference: str, remedy: str
+) -> errors.ConfigurationMismatchError:
+    leader, own = group.task_names[0], group.task_names[group.rank]
+    return errors.ConfigurationMismatchError(
+        f"{own} cannot join {leader}, because it has {difference}. The other workers continue to train. {remedy}.",
+        field=field,
+        tasks=(leader, own),
+    )

@@ -1,0 +1,99 @@
+"""Traces a step once for all sets of workers, and undoes its effects if a worker is lost in the middle of it."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.keras_seams import random_ops
+from tfdist_ext.synchronous.elastic import state_transfer
+from tfdist_ext.synchronous.elastic.dataset import StepInput
+from tfdist_ext.synchronous.steps.predict_step import PredictStep
+from tfdist_ext.synchronous.steps.step import TestStep, TrainStep
+
+
+@dataclasses.dataclass(frozen=True)
+class _Trace:
+    """A step's function of flat tensors, and the variables that it changes before its last collective."""
+
+    function: Callable[..., Any]
+    changed_early: list[tf.Variable]
+
+
+class StepFunction:
+    """Runs one step of a model as part of a transaction.
+
+    Args:
+        model: Keras model.
+        step: Its step.
+        note_marks: Takes the step's times, if the step is timed.
+    """
+
+    def __init__(
+        self,
+        model: keras.Model,
+        step: TrainStep | TestStep | PredictStep,
+        note_marks: Callable[[Any], None] | None = None,
+    ):
+        self._model, self._step, self._note_marks = model, step, note_marks
+        self._traces: dict[str, _Trace] = {}
+
+    def trace(self, form: StepInput) -> _Trace:
+        """Traces the step for an input, unless that is done. Does not communicate.
+
+        Raises:
+            NotImplementedError: The step has effects that cannot be undone.
+        """
+        if form.key not in self._traces:
+            self._traces[form.key] = self._new_trace(form)
+        return self._traces[form.key]
+
+    def __call__(self, form: StepInput, element: Any) -> Any:
+        """Returns the step's outputs. If it raises, the model is unchanged."""
+        trace = self.trace(form)
+        # Holding a value makes TensorFlow copy the variable when it is next changed.
+        before = [copy.read_value() for copy in trace.changed_early]
+        try:
+            outputs, marks = trace.function(*(leaf for leaf in tf.nest.flatten(element) if leaf is not None))
+        except Exception:
+            for copy, value in zip(trace.changed_early, before, strict=True):
+                copy.assign(value)
+            self._model.distribute_strategy.extended.groups.world.forget_pending()
+            raise
+        if self._note_marks is not None:
+            self._note_marks(marks)
+        return outputs
+
+    def _new_trace(self, form: StepInput) -> _Trace:
+        model, step, strategy = self._model, self._step, self._model.distribute_strategy
+        specs = tf.nest.flatten(form.spec)
+        is_given = [not isinstance(spec, type(tf.type_spec_from_value(None))) for spec in specs]
+
+        @tf.autograph.experimental.do_not_convert
+        def run(*leaves: Any) -> tuple[Any, list[tf.Tensor]]:
+            given = iter(leaves)
+            element = tf.nest.pack_sequence_as(form.spec, [next(given) if one else None for one in is_given])
+            with compat.replaced(strategy.extended, static_batch_size=form.batch_size):
+                outputs = strategy.run(step, args=(form.distribute(element),))
+            return outputs, [] if isinstance(step, PredictStep) else step.marks.fetched
+
+        function: Callable[..., Any] = run
+        if not model.run_eagerly:
+            signature = [spec for spec, one in zip(specs, is_given, strict=True) if one]
+            function = tf.function(run).get_concrete_function(*signature)
+        if step.verdict.writes_tables:
+            raise NotImplementedError(
+                f"A step of model `{model.name}` writes to a lookup table, which is unsupported when elastic workers "
+                "regroup in place. Use a fixed vocabulary, or pass `Elastic(..., restart=True)`."
+            )
+        changed = [generator.state for generator in random_ops.generators_of(model)]
+        if model.run_eagerly or step.verdict.writes_variables or step.applies_in_place:
+            changed = list(state_transfer.variables_of(model).values())
+        return _Trace(
+            function, [copy for variable in changed for copy in getattr(variable, "values", [variable])]
+        )
