@@ -159,7 +159,13 @@ py_library(
 py_library(
     name = "elastic",
     srcs = glob(["tfdist_ext/elastic/**/*.py"]),
-    deps = [":run_records"],
+    deps = [
+        ":base",
+        ":cluster",
+        ":collectives",
+        ":run_records",
+        ":transport",
+    ],
 )
 
 py_library(
@@ -170,8 +176,10 @@ py_library(
         ":cluster",
         ":compat",
         ":data",
+        ":elastic",
         ":keras_seams",
         ":placement",
+        ":run_records",
         ":sharding",
         ":step_analysis",
         ":update_policies",
@@ -183,12 +191,15 @@ py_library(
     srcs = glob(["tfdist_ext/synchronous/**/*.py"]),
     deps = [
         ":base",
+        ":checkpoint",
         ":cluster",
         ":collectives",
         ":compat",
         ":data",
+        ":elastic",
         ":keras_seams",
         ":placement",
+        ":run_records",
         ":sharding",
         ":step_analysis",
     ],

@@ -204,7 +204,7 @@ class ClusterCoordinator:
         options = tf.data.Options()
         options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
         return PerWorkerDataset(
-            WorkerDataset.from_dataset(dataset.with_options(options), self.strategy.num_workers), position
+            WorkerDataset.from_dataset(dataset.with_options(options), self.strategy.max_workers), position
         )
 
     def schedule(self, fn, args=(), kwargs=None) -> RemoteValue:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from tfdist_ext.keras_seams import analyzed_steps
+from tfdist_ext.parameter_server import elastic_setup
 from tfdist_ext.parameter_server.engine.driver import Driver
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.whole_step import WholeStepProgram
@@ -30,7 +31,7 @@ def new_driver(
 
     def make_ledger(version):
         return ResumableLedger(
-            policy, strategy.num_workers, too_few_workers=strategy.too_few_workers,
+            policy, strategy.max_workers, too_few_workers=strategy.too_few_workers,
             requeue_dropped=strategy.requeue_dropped, fetch_every_steps=strategy.fetch_every_steps,
             push_every_steps=strategy.push_every_steps, version=version,
         )  # fmt: skip
@@ -38,7 +39,8 @@ def new_driver(
     return Driver(
         strategy.worker_threads, program, make_ledger, version, strategy.worker_timeout_seconds,
         strategy.patience_seconds,
-        merges=merges, warm_start_steps=strategy.warm_start_steps,
+        merges=merges, warm_start_steps=strategy.warm_start_steps, active=strategy.active_workers,
+        evictor=elastic_setup.evictor(strategy.elastic, strategy.active_workers, policy, strategy.too_few_workers),
     )  # fmt: skip
 
 
@@ -97,7 +99,7 @@ def training_options(strategy) -> dict:
         "caches": strategy.fetch_every_steps > 1 or strategy.push_every_steps > 1,
         "steps_locally": strategy.local_steps,
         "compensation": strategy.delay_compensation,
-        "round_size": strategy.num_workers - policy.num_backup_workers
+        "round_size": strategy.max_workers - policy.num_backup_workers
         if isinstance(policy, Synchronous)
         else 1,
     }

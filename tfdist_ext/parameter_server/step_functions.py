@@ -175,8 +175,9 @@ class TestFunction:
         program.trace(data.feed is not None)
         strategy = self._strategy
         return OrderedReader(
-            strategy.worker_threads, data, compute, strategy.worker_timeout_seconds, strategy.patience_seconds
-        )
+            strategy.worker_threads, data, compute, strategy.worker_timeout_seconds, strategy.patience_seconds,
+            active=strategy.active_workers,
+        )  # fmt: skip
 
     def _new_program(self, data) -> Any:
         strategy, model, spec = self._strategy, self._model, self._spec
@@ -248,8 +249,9 @@ class PredictFunction:
         program.trace(data.feed is not None)
         strategy = self._strategy
         return OrderedReader(
-            strategy.worker_threads, data, compute, strategy.worker_timeout_seconds, strategy.patience_seconds
-        )
+            strategy.worker_threads, data, compute, strategy.worker_timeout_seconds, strategy.patience_seconds,
+            active=strategy.active_workers,
+        )  # fmt: skip
 
 
 def _report_serial(model: keras.Model, method: str, reason: str) -> None:
@@ -294,8 +296,8 @@ def _single_batch(batch, strategy) -> WorkerIterator:
     """Returns one pass over one batch that the chief has, for `train_on_batch` and its like."""
     batch = keras.tree.map_structure(_tensor_or_optional, batch)
     spec = keras.tree.map_structure(_spec_of_rows, batch)
-    data = WorkerDataset([[batch]], spec, strategy.num_workers, None, False, "it is a single batch")
-    data.lengths = [1] + [0] * (strategy.num_workers - 1)
+    data = WorkerDataset([[batch]], spec, strategy.max_workers, None, False, "it is a single batch")
+    data.lengths = [1] + [0] * (strategy.max_workers - 1)
     return iter(data)
 
 

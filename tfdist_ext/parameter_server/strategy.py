@@ -25,10 +25,12 @@ from tfdist_ext.cluster.shutdown import tell_of_shutdown_at_exit
 from tfdist_ext.cluster.stopping import asked_to_stop, stop_all_at_exit
 from tfdist_ext.contracts import SavableStrategy
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
+from tfdist_ext.elastic.options import Elastic
 from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.keras_seams.hooks import HookedStrategy
-from tfdist_ext.parameter_server import arguments, keras_loop
+from tfdist_ext.parameter_server import arguments, elastic_setup, keras_loop
 from tfdist_ext.parameter_server.connection import connect, require_one_cluster
+from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
 from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
 from tfdist_ext.parameter_server.saved_ledger import SavedLedger
 from tfdist_ext.parameter_server.variables import FULL_PS_BYTES, VariablePlacer, device_of_task
@@ -102,14 +104,14 @@ class ParameterServerExtended(compat.ParameterServerExtended):
     def _experimental_distribute_dataset(self, dataset, options):
         if tf.inside_function():
             return super()._experimental_distribute_dataset(dataset, options)
-        distributed = WorkerDataset.from_dataset(dataset, self._num_workers)
+        distributed = WorkerDataset.from_dataset(dataset, self._container_strategy().max_workers)
         distributed.source_datasets = [dataset]
         return self._owned(distributed)
 
     def _distribute_datasets_from_function(self, dataset_fn, options):
         if tf.inside_function():
             return super()._distribute_datasets_from_function(dataset_fn, options)
-        return self._owned(WorkerDataset.from_function(dataset_fn, self._num_workers))
+        return self._owned(WorkerDataset.from_function(dataset_fn, self._container_strategy().max_workers))
 
     def _owned(self, dataset: WorkerDataset) -> WorkerDataset:
         dataset.strategy = self._container_strategy()
@@ -154,6 +156,9 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         startup_timeout_seconds: Timeout for all tasks to start. Defaults to TFDIST_EXT_START_TIMEOUT_SECONDS, or
             600. The argument also sets the timeouts for a step, an unresponsive ps and an unreachable chief (600 by
             default), so both sides of a network partition exit after this time.
+        elastic: A `tfdist_ext.Elastic`. Workers beyond `max_workers` are spares, `evict` replaces slow workers, and
+            training pauses for up to `timeout_seconds` with fewer than `min_workers`. Defaults to the range of
+            `tfdist-ext run --elastic`, or else to using every available worker.
 
     Raises:
         ClusterSpecError: The cluster has no ps or no worker.
@@ -185,6 +190,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         transfer_dtype: str | None = None,
         delay_compensation=None,
         startup_timeout_seconds: float | None = None,
+        elastic: Elastic | None = None,
     ):
         compat.check_versions()
         self.update_policy = Asynchronous() if update_policy is None else update_policy
@@ -197,6 +203,8 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         self.warm_start_steps = arguments.count("warm_start_steps", warm_start_steps, at_least=0)
         self.transfer_dtype = arguments.transfer_dtype(transfer_dtype)
         self.delay_compensation = delay_compensation
+        self.elastic = elastic_setup.resolve(elastic)
+        self.active_workers: ActiveWorkers | None = None
         arguments.check_policy(self)
         specification = resolve_for_parameter_servers(cluster_resolver)
         self.specification = specification
@@ -216,8 +224,10 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
                 "ParameterServerStrategy needs at least one worker, and the cluster has none. Add a `worker` job to "
                 f"TF_CONFIG; the jobs are {', '.join(sorted(specification.jobs))}."
             )
+        self._num_workers = len(specification.jobs["worker"])
+        self.active_workers = elastic_setup.active_workers(self.elastic, self._num_workers)
         # Refuses here what does not fit the number of workers, and not when training begins.
-        self.update_policy.rule(len(specification.jobs["worker"]), too_few_workers)
+        self.update_policy.rule(self.max_workers, too_few_workers)
         if specification.task.type in ("ps", "worker"):
             sys.exit(serve_until_chief_ends(specification, startup_timeout_seconds=startup_timeout_seconds))
         require_one_cluster(specification)
@@ -241,6 +251,10 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
             self._num_ps,
             self.update_policy,
         )
+        if self.active_workers is not None:
+            logging.info(
+                "Elastic training uses %d to %d workers.", self.active_workers.min_workers, self.max_workers
+            )
 
     def _run_alone(self) -> None:
         """Makes this the strategy of one device: nobody trains with an evaluator, and nobody waits for it."""
@@ -264,6 +278,11 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
     def num_workers(self) -> int:
         """Number of workers of the cluster, alive or not."""
         return self._num_workers
+
+    @property
+    def max_workers(self) -> int:
+        """Number of workers without spares: the number of dataset shards, and of pushes in a `Synchronous` round."""
+        return self._num_workers if self.active_workers is None else self.active_workers.max_workers
 
     @property
     def num_ps(self) -> int:

@@ -111,7 +111,7 @@ def _round_size(strategy: tf.distribute.Strategy) -> tuple[int, tuple[str, ...]]
     if not isinstance(policy, Synchronous):
         return 1, (f"Updates ran one at a time. Stale or dropped gradients under {policy} are not covered.",)
     notes = ("Batches that backup workers drop are not covered.",) if policy.num_backup_workers else ()
-    return strategy.num_workers - policy.num_backup_workers, notes
+    return strategy.max_workers - policy.num_backup_workers, notes
 
 
 @dataclasses.dataclass(frozen=True)

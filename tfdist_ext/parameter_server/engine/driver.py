@@ -17,6 +17,9 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat, deprecated, errors, events
+from tfdist_ext.diagnostics.recording.listener import LISTENER
+from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
+from tfdist_ext.parameter_server.engine.evictor import Evictor
 from tfdist_ext.parameter_server.engine.half_push import tell_each_other
 from tfdist_ext.parameter_server.engine.interrupts import interrupts_afterwards
 from tfdist_ext.parameter_server.engine.leases_of_pass import leases_of
@@ -46,6 +49,8 @@ class Driver:
         patience_seconds: Longest time without a step.
         merges: Whether pushes of one base version are applied as one.
         warm_start_steps: Number of initial updates that a single worker computes.
+        active: The selection of an elastic job, or None to use all workers.
+        evictor: Evicts slow workers from that selection, or None.
     """
 
     def __init__(
@@ -58,7 +63,12 @@ class Driver:
         patience_seconds,
         merges: bool = False,
         warm_start_steps: int = 0,
+        active: ActiveWorkers | None = None,
+        evictor: Evictor | None = None,
     ):
+        self._active, self._evictor = active, evictor
+        # Workers that were reported lost, although `members` may still list them, as during a retry.
+        self._away: set[int] = set()
         self._threads = threads
         self._program = program
         self.ledger: ResumableLedger = make_ledger(version)
@@ -107,9 +117,12 @@ class Driver:
             self._epoch += 1
             self._to_release.clear()
             self._last_read = None
+            self._away.clear()
             self._note_members()
             self.ledger.begin_epoch(leases, max_steps)
             self._is_open = True
+            if self._evictor is not None:
+                LISTENER.add_receiver(self._evictor.receive)
             self._dispatch()
 
     def _go_on(self) -> None:
@@ -118,6 +131,7 @@ class Driver:
             self._threads.take_over(self, self._timeout_seconds, self._patience_seconds)
             with self._changed:
                 self._is_suspended = False
+                self._away.clear()
                 self._note_members()
                 self._dispatch()
 
@@ -174,6 +188,7 @@ class Driver:
             WorkersLostError: No worker is left, and none came back in time.
         """
         self._go_on()
+        self._evict_straggler()
         while True:
             with self._changed:
                 apply = self._wait_for_step()
@@ -201,6 +216,15 @@ class Driver:
                 self._ready = None
                 self.ledger.apply_failed(apply, lost)
                 self._forget(lost)
+                self._dispatch()
+
+    def _evict_straggler(self) -> None:
+        """Treats an evicted worker as lost, so that the others recompute its unapplied batches."""
+        if self._evictor is None:
+            return
+        with self._changed:
+            if self._is_open and self._evictor.check(self._available()):
+                self._note_members()
                 self._dispatch()
 
     def _await_servers(self, error: BaseException) -> BaseException | None:
@@ -257,6 +281,8 @@ class Driver:
             if not self._is_open:
                 return
             self._is_open = False
+            if self._evictor is not None:
+                LISTENER.remove_receiver(self._evictor.receive)
             if self._ready is not None:
                 self._settle(self._ready)
             if reads_again:
@@ -268,7 +294,11 @@ class Driver:
 
     def _wait_for_step(self) -> Apply | None:
         waiting = Waiting(
-            self._threads, self._patience_seconds, "No step could be applied", self.ledger.waiting_for
+            self._threads,
+            self._patience_seconds,
+            "No step could be applied",
+            self.ledger.waiting_for,
+            self._active,
         )
         while True:
             self._check()
@@ -362,11 +392,18 @@ class Driver:
 
     def _note_members(self) -> None:
         """Tells the ledger who died, came, or both while somebody else had the workers."""
-        lost, joined = self._roster.changes(self._threads.members.incarnations())
+        members = self._available()
+        if self._active is not None:
+            members = {index: members[index] for index in self._active.select(members)}
+        lost, joined = self._roster.changes(members)
         for index in lost:
             self._lose(index)
         for index in joined:
             self._let_train(self._start.joined(index, self.ledger.version))
+
+    def _available(self) -> dict[int, int]:
+        incarnations = self._threads.members.incarnations()
+        return {index: incarnation for index, incarnation in incarnations.items() if index not in self._away}
 
     def _let_train(self, workers: list[int]) -> None:
         for index in workers:
@@ -406,6 +443,8 @@ class Driver:
         for computed in self._pushes.values():
             holds_it = computed.needs_others or not computed.is_sent
             computed.lost = computed.lost or (computed.worker == index and holds_it)
+        if self._evictor is not None:
+            self._evictor.forget(index)
         self._roster.lost(index)
         self.ledger.lost(index)
         self._let_train(self._start.lost(index, self.ledger.version))
@@ -525,13 +564,19 @@ class Driver:
         """See `worker.Owner`."""
         with self._changed:
             self._lose(index)
+            if self._active is not None:
+                self._away.add(index)
+                self._note_members()
             self._dispatch()
 
     def worker_joined(self, index: int) -> None:
         """See `worker.Owner`."""
         with self._changed:
             incarnation = self._threads.members.incarnations().get(index)
-            if incarnation is not None and self._roster.joined(index, incarnation):
+            if self._active is not None:
+                self._away.discard(index)
+                self._note_members()
+            elif incarnation is not None and self._roster.joined(index, incarnation):
                 self._let_train(self._start.joined(index, self.ledger.version))
             self._dispatch()
 

@@ -13,6 +13,7 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
 from tfdist_ext.parameter_server.engine.lateness import Lateness
 from tfdist_ext.parameter_server.engine.waiting import LOOK_AROUND_SECONDS, Waiting
 from tfdist_ext.parameter_server.engine.worker import Worker
@@ -52,12 +53,15 @@ class OrderedReader:
         is_repeated: True where the same pass is computed time after time. Workers then keep the batches they have read,
             and `compute` gets a batch in any case. Who is free takes batches of those that are slow, and computes again
             what one of them is late with: whichever comes first counts.
+        active: The selection of an elastic job, or None to use all workers.
     """
 
     def __init__(
         self, threads: WorkerThreads, data, compute, timeout_seconds: float, patience_seconds: float,
-        is_repeated: bool = False,
+        is_repeated: bool = False, active: ActiveWorkers | None = None,
     ):  # fmt: skip
+        self._active = active
+        self._selected: list[int] = []
         self._threads, self._data, self._on_worker = threads, data, compute
         self._patience_seconds = patience_seconds
         self._lateness = Lateness() if is_repeated else None
@@ -123,7 +127,7 @@ class OrderedReader:
                 self._lease()
 
     def _wait(self) -> bool:
-        waiting = Waiting(self._threads, self._patience_seconds, "No batch", self._waiting_for)
+        waiting = Waiting(self._threads, self._patience_seconds, "No batch", self._waiting_for, self._active)
         while True:
             if self._error is not None:
                 raise self._error
@@ -172,7 +176,8 @@ class OrderedReader:
         if self._closed or self._is_suspended or self._error is not None:
             return
         limit = self._next + _AHEAD * len(self._threads.workers)
-        for index in self._threads.members.present():
+        present = self._threads.members.present()
+        for index in present if self._active is None else [one for one in self._selected if one in present]:
             batch = self._batch_for(index, limit) if index not in self._jobs else None
             if batch is None:
                 continue
@@ -262,5 +267,10 @@ class OrderedReader:
             self._changed.notify_all()
 
     def _lease(self) -> None:
-        self._leases.set_workers(self._threads.members.present(), len(self._threads.workers))
+        members = self._threads.members
+        if self._active is None:
+            self._leases.set_workers(members.present(), len(self._threads.workers))
+        else:
+            self._selected = self._active.select(members.incarnations())
+            self._leases.set_workers(self._selected, self._active.max_workers)
         self._start()

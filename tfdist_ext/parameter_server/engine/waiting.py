@@ -8,6 +8,7 @@ from collections.abc import Callable
 from absl import logging
 
 from tfdist_ext import errors
+from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
 from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
 
 LOOK_AROUND_SECONDS = 0.5
@@ -25,9 +26,19 @@ class Waiting:
         patience_seconds: How long it may last.
         what: What does not come, for instance "No batch".
         whom: Returns a sentence that says whom it waits for.
+        active: The selection of an elastic job, whose own timeout applies while it has too few workers.
     """
 
-    def __init__(self, threads: WorkerThreads, patience_seconds: float, what: str, whom: Callable[[], str]):
+    def __init__(
+        self,
+        threads: WorkerThreads,
+        patience_seconds: float,
+        what: str,
+        whom: Callable[[], str],
+        active: ActiveWorkers | None = None,
+    ):
+        self._active = active
+        self._was_short = False
         self._threads, self._patience_seconds = threads, patience_seconds
         self._what, self._whom = what, whom
         self._started = time.monotonic()
@@ -43,12 +54,17 @@ class Waiting:
             ParameterServerLostError: A ps has not answered for too long.
             WorkersLostError: It has lasted too long.
         """
-        now = time.monotonic()
+        now, patience_seconds = time.monotonic(), self._patience_seconds
+        if self._active is not None:
+            if self._active.is_short != self._was_short:
+                self._started, self._was_short = now, self._active.is_short
+            if self._was_short:
+                patience_seconds = self._active.timeout_seconds
         is_suspicious = self._threads.missing() or now - self._started > _SLOW_STEP_SECONDS
         if now > self._says and is_suspicious:
             self._says = now + _SAY_AGAIN_SECONDS
             logging.warning("%s for %.0f s. %s", self._what, now - self._started, self._sentence())
-        if now - self._started < self._patience_seconds:
+        if now - self._started < patience_seconds:
             return
         # Workers can do nothing without a ps that does not answer: that they do not come is its silence, not theirs.
         silent = self._threads.servers.silent(_SAY_WAITING_AFTER_SECONDS)
@@ -64,4 +80,7 @@ class Waiting:
 
     def _sentence(self) -> str:
         missing = ", ".join(self._threads.missing())
-        return self._whom() + (f" Missing: {missing}." if missing else "")
+        whom = self._whom()
+        if self._active is not None and self._was_short:
+            whom = f"Fewer than `min_workers={self._active.min_workers}` workers are available."
+        return whom + (f" Missing: {missing}." if missing else "")

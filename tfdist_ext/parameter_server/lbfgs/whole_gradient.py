@@ -136,6 +136,7 @@ class WholeGradient:
         reader = OrderedReader(
             strategy.worker_threads, WorkerIterator(self._data, 0), self._on_worker,
             strategy.worker_timeout_seconds, strategy.patience_seconds, is_repeated=True,
+            active=strategy.active_workers,
         )  # fmt: skip
         total = None
         try:
