@@ -14,7 +14,7 @@ from tfdist_ext.diagnostics.analysis.run import Run
 from tfdist_ext.diagnostics.analysis.scaling import OneDevice
 from tfdist_ext.diagnostics.analysis.trace import trace
 from tfdist_ext.diagnostics.recording.files import read_records
-from tfdist_ext.diagnostics.report import comparison, run_page
+from tfdist_ext.diagnostics.report import comparison, membership, run_page
 from tfdist_ext.diagnostics.report.summary import summary_of
 
 _EPILOG = """\
@@ -79,6 +79,7 @@ def write(
     (folder / "report.json").write_text(_json(summary), encoding="utf-8")
     (folder / "trace.json").write_text(_json(trace(run)), encoding="utf-8")
     lines = [run_page.headline(summary), *(f"- {one['text']}" for one in summary["advice"])]
+    lines += membership.lines(summary)
     if summary["cost"] is not None:
         lines.append(f"Cost: {run_page.cost_text(summary['cost'])}")
     return "\n".join([*lines, f"Report: {folder / 'report.html'}", ""])

@@ -8,7 +8,7 @@ import dataclasses
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from tfdist_ext.diagnostics.analysis import clocks
+from tfdist_ext.diagnostics.analysis import clocks, merging
 from tfdist_ext.diagnostics.recording.windows import Record
 
 # What a worker does itself, in the order of a step. In the others it waits for somebody, or somebody else works.
@@ -26,6 +26,7 @@ class Run:
         processes: One record per recording process.
         others: All other records by kind, in chronological order.
         clocks: Task to `clocks.Offset`.
+        is_elastic: Whether synchronous workers could leave and join, so that any of them may have missed steps.
     """
 
     kind: str
@@ -34,6 +35,7 @@ class Run:
     processes: list[Record]
     others: dict[str, list[Record]]
     clocks: dict[str, clocks.Offset]
+    is_elastic: bool = False
 
     @classmethod
     def of(cls, records: Iterable[Record]) -> Run:
@@ -60,6 +62,7 @@ class Run:
             processes=by_kind.pop("process", []),
             others={name: sorted(some, key=lambda r: r.get("at", 0.0)) for name, some in by_kind.items()},
             clocks=offsets,
+            is_elastic=kind == "steps" and "membership_changed" in by_kind,
         )
 
     @property
@@ -77,6 +80,10 @@ class Run:
         """Number of examples that contributed to updates."""
         if self.kind == "pushes":
             return sum(record["rows"] for some in self.windows.values() for record in some)
+        if self.is_elastic:
+            return sum(
+                record["rows"] for fit in fits_of(self) for record in merging.each_step_once(fit.windows)
+            )
         # Workers tell the rows of the whole batch.
         return max((sum(record["rows"] for record in some) for some in self.windows.values()), default=0)
 
@@ -97,11 +104,32 @@ class Run:
 
 
 def epochs_of(run: Run) -> list[Record]:
-    """Returns the `epoch_ended` records of the first task; all tasks report the same epochs."""
+    """Returns the `epoch_ended` records of the first task; all tasks report the same epochs.
+
+    In an elastic run, each epoch comes from the first worker that reported it.
+    """
+    if run.is_elastic:
+        reports = _on_common_clock(run, "epoch_ended", "by")
+        return [some[0] for some in merging.occurrences(reports, lambda record: record["epoch"], "by")]
     records = run.of_kind("epoch_ended")
     first = min((str(record["by"]) for record in records), default="")
     offset = run.clocks.get(first, clocks.NONE).seconds
     return [{**record, "at": record["at"] - offset} for record in records if str(record["by"]) == first]
+
+
+def membership_changes(run: Run) -> list[Record]:
+    """Returns one `membership_changed` record for each change; the leader's, if it was written."""
+    reports = _on_common_clock(run, "membership_changed", "task")
+    changes = merging.occurrences(reports, lambda one: (one["generation"], tuple(one["members"])), "task")
+    return [next((one for one in some if one["task"] == one["leader"]), some[0]) for some in changes]
+
+
+def _on_common_clock(run: Run, kind: str, by: str) -> list[Record]:
+    records = [
+        {**record, "at": record["at"] - run.clocks.get(record[by], clocks.NONE).seconds}
+        for record in run.of_kind(kind)
+    ]
+    return sorted(records, key=lambda record: record["at"])
 
 
 def fits_of(run: Run) -> list[Run]:
@@ -132,6 +160,8 @@ def startup_seconds(record: Record) -> float:
 
 def training_seconds(run: Run) -> float:
     """Returns the duration of a run without start-up, long pauses and the time between `fit` calls."""
+    if run.is_elastic:
+        return sum(busy_seconds(merging.each_step_once(fit.windows)) for fit in fits_of(run))
     return sum(max(map(busy_seconds, fit.windows.values()), default=0.0) for fit in fits_of(run))
 
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from tfdist_ext.diagnostics.analysis.run import Run, startup_seconds
+from tfdist_ext.diagnostics.analysis.run import Run, membership_changes, startup_seconds
 from tfdist_ext.diagnostics.recording.windows import AFTERWARDS
 
 MARKS = (
     "checkpoint_committed checkpoint_failed checkpoint_not_stored checkpoint_passed_over checkpoint_restored "
-    "epoch_ended worker_lost worker_overdue worker_returned"
+    "epoch_ended worker_lost worker_overdue worker_returned worker_evicted membership_changed"
 ).split()
 
 
@@ -37,7 +37,7 @@ def trace(run: Run) -> dict[str, Any]:
             events += _slices(record, lane, origin, run.kind)
     events += _schedules(run, len(run.windows) + 2, origin)
     for name in MARKS:
-        for record in run.others.get(name, []):
+        for record in membership_changes(run) if name == "membership_changed" else run.others.get(name, []):
             details = {key: str(value) for key, value in record.items() if key not in ("kind", "at")}
             when = _microseconds(record["at"] - origin)
             events.append(

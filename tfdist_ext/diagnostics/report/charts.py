@@ -146,6 +146,15 @@ def histogram(counts: Mapping[str, int]) -> str:
     return _plot(shapes, x, y, "8rem")
 
 
+def worker_counts(counts: Sequence[tuple[float, int]], seconds: float) -> str:
+    """Returns a step chart of (time, number of workers) points for a run of `seconds`."""
+    x = Axis("time since the first step (s)", 0.0, max(seconds, *(at for at, _ in counts)))
+    y = Axis("workers", 0, max(count for _, count in counts), is_integer=True)
+    steps = "".join(f"H{10 * x.percent(at):.1f}V{100 - y.percent(count):.1f}" for at, count in counts)
+    line = f'<path d="M0 100{steps}H1000" fill="none" stroke="{COLOURS["compute"]}" stroke-width="2"/>'
+    return _plot([line], x, y, "8rem")
+
+
 def loss_curves(curves: Mapping[str, Sequence[tuple[int, float]]]) -> str:
     """Returns a chart of (epoch, loss) points by name. Values that are not finite leave a gap."""
     epochs = [epoch for points in curves.values() for epoch, _ in points]

@@ -83,6 +83,8 @@ def _state(run: Run, task: str, last: Record, slow: dict[str, Straggler], now: f
     ]
     if changes and changes[-1]["kind"] != "worker_returned":
         return Text(changes[-1]["kind"].removeprefix("worker_"), style="bold red")
+    if any(r["task"] == task and r["at"] > last["began"] - 1 for r in run.of_kind("worker_evicted")):
+        return Text("evicted", style="yellow")
     if last["ended"] < now - RECENT_SECONDS:
         return Text(f"silent for {now - last['ended']:.0f} s", style="yellow")
     if task in slow:

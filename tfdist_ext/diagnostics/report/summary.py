@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from tfdist_ext.diagnostics.analysis.advice import advice
@@ -13,6 +13,8 @@ from tfdist_ext.diagnostics.analysis.run import Run, epochs_of, fits_of, startup
 from tfdist_ext.diagnostics.analysis.scaling import OneDevice, rows_per_second, scaling_of
 from tfdist_ext.diagnostics.analysis.split import split_of
 from tfdist_ext.diagnostics.analysis.stragglers import stragglers
+from tfdist_ext.diagnostics.recording.windows import Record
+from tfdist_ext.diagnostics.report import membership
 
 _MOST_POINTS = 200
 FAILURES = (
@@ -79,6 +81,7 @@ def summary_of(
             }
             for r in run.of_kind(*FAILURES)
         ],
+        **membership.summary_of(run),
         "warnings": [r["text"] for r in run.of_kind("epoch_covers_more", "rows_overlap")],
         "not_written": max((r["not_written"] for r in run.others.get("ended", [])), default=0),
     }
@@ -112,13 +115,24 @@ def _over_time(run: Run, fit: Run, task: str) -> list[dict[str, Any]]:
     records = fit.windows.get(task, [])
     width = -(-len(run.windows[task]) // _MOST_POINTS)
     points = []
-    for start in range(0, len(records), width):
-        some = records[start : start + width]
+    for some in _groups(records, width, run.is_elastic):
         count = sum(record["count"] for record in some)
         seconds = {phase: sum(r["seconds"][phase] for r in some) / count for phase in some[0]["seconds"]}
         began, ended = some[0]["began"] - run.began, some[-1]["ended"] - run.began
         points.append({"began": began, "ended": ended, "seconds": seconds})
     return points
+
+
+def _groups(records: Sequence[Record], size: int, splits_at_gaps: bool) -> Iterator[list[Record]]:
+    """Yields consecutive records in groups of up to `size`, optionally never across steps that the worker missed."""
+    group: list[Record] = []
+    for record in records:
+        if len(group) == size or (splits_at_gaps and group and record["first"] != group[-1]["last"] + 1):
+            yield group
+            group = []
+        group.append(record)
+    if group:
+        yield group
 
 
 def _ages(run: Run) -> dict[str, int]:
