@@ -1,4 +1,4 @@
-"""Records on shared storage that a parameter server job has finished.
+"""Records on shared storage that a parameter server job or an elastic job has finished.
 
 A restarted task cannot distinguish a finished chief from a late one over the network. Manifests therefore set
 TFDIST_EXT_COMPLETION_FILE to `DIR/ID`, where `DIR` belongs to the job, and `ID` survives a task's restart but is new
@@ -36,7 +36,7 @@ def register() -> None:
 def mark_finished() -> None:
     """Records the job's completion for all registered tasks.
 
-    Runs on: chief.
+    Runs on: chief, or any elastic worker.
     """
     if (path := _path()) is None:
         return

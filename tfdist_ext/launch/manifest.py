@@ -9,8 +9,8 @@ from typing import Any
 
 from tfdist_ext.launch.manifests import kubernetes, slurm, tfjob
 from tfdist_ext.launch.manifests.request import MAX_REQUEUES, Request
-from tfdist_ext.launch.plan import JobShape
-from tfdist_ext.launch.run import secret_of_job
+from tfdist_ext.launch.plan import job_shape
+from tfdist_ext.launch.run import secret_of_job, worker_range
 
 _EPILOG = """\
 Prints the manifest without submitting it. Use the same script as with `tfdist-ext run`.
@@ -33,9 +33,16 @@ def main(argv: Sequence[str]) -> int:
     own, command = _split(list(argv))
     arguments = parser.parse_args(own)
     try:
+        bounds = worker_range(arguments.elastic)
+        if bounds is not None and arguments.engine == "slurm":
+            raise ValueError(
+                "--elastic is unsupported on Slurm, where all tasks restart together; use --max-restarts instead"
+            )
         request = Request(
-            shape=JobShape(
-                num_workers=arguments.workers,
+            elastic=bounds,
+            shape=job_shape(
+                arguments.workers,
+                max_workers=None if bounds is None else bounds.max_workers,
                 chief=arguments.chief,
                 num_ps=arguments.ps,
                 evaluator=arguments.evaluator,
@@ -53,14 +60,19 @@ def main(argv: Sequence[str]) -> int:
         text = slurm.script(request) if arguments.engine == "slurm" else _kubernetes(request, arguments)
     except ValueError as error:
         parser.error(str(error))
-    for note in _notes(request, arguments.engine):
+    for note in _notes(request, arguments):
         sys.stderr.write(f"tfdist-ext manifest: {note}\n")
     sys.stdout.write(text)
     return 0
 
 
-def _notes(request: Request, engine: str) -> Iterator[str]:
-    shape = request.shape
+def _notes(request: Request, arguments: argparse.Namespace) -> Iterator[str]:
+    shape, engine = request.shape, arguments.engine
+    if request.elastic is not None and not shape.num_ps and arguments.volume is None:
+        yield (
+            "Without --volume, a pod that starts after training has finished cannot learn that, and fails the Job. "
+            "Add a shared volume."
+        )
     if request.gpus and shape.num_ps and engine == "slurm":
         yield (
             f"Slurm gives every task the same resources, so {request.gpus * (shape.num_ps + 1)} GPUs are reserved "
@@ -163,7 +175,12 @@ def _parser() -> argparse.ArgumentParser:
 
 def _add_shape(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--workers", type=int, default=2, metavar="N", help="tasks of type worker (default 2)")
+    add("--workers", type=int, metavar="N", help="tasks of type worker (default 2, or MAX with --elastic)")
+    add(
+        "--elastic",
+        metavar="MIN:MAX",
+        help="continue with MIN to MAX workers while failed pods restart; Kubernetes Jobs only",
+    )
     add(
         "--chief",
         action="store_true",

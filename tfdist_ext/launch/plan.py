@@ -41,6 +41,15 @@ class JobShape:
         if self.num_workers + self.chief == 0:
             raise ValueError("A job needs at least one worker or a chief.")
 
+    @property
+    def num_trainers(self) -> int:
+        """The number of tasks that train: the workers, and a chief unless it coordinates parameter servers."""
+        return self.num_workers + (self.chief and not self.num_ps)
+
+    def with_trainers(self, num_trainers: int) -> JobShape:
+        """Returns the shape with as many workers as make `num_trainers` tasks train."""
+        return dataclasses.replace(self, num_workers=self.num_workers + num_trainers - self.num_trainers)
+
     def tasks(self) -> list[Task]:
         """Lists the tasks in the order in which they are started.
 
@@ -54,6 +63,28 @@ class JobShape:
             "evaluator": int(self.evaluator),
         }
         return [Task(job, index) for job, count in counts.items() for index in range(count)]
+
+
+def job_shape(
+    num_workers: int | None, *, chief: bool, num_ps: int, evaluator: bool, max_workers: int | None = None
+) -> JobShape:
+    """Returns the shape for a launcher's arguments.
+
+    Args:
+        num_workers: The requested workers; None for the default.
+        chief: Whether there is a chief.
+        num_ps: The number of parameter servers.
+        evaluator: Whether there is an evaluator.
+        max_workers: The upper bound of an elastic job, which has at least this many tasks that train.
+
+    Example:
+        >>> [job_shape(n, chief=False, num_ps=0, evaluator=False, max_workers=4).num_workers for n in (None, 3, 5)]
+        [4, 4, 5]
+    """
+    if num_workers is None:
+        num_workers = 2 if max_workers is None else int(not chief)
+    shape = JobShape(num_workers=num_workers, chief=chief, num_ps=num_ps, evaluator=evaluator)
+    return shape.with_trainers(max(shape.num_trainers, max_workers or 0))
 
 
 def tasks_with_address(shape: JobShape) -> list[Task]:

@@ -6,17 +6,27 @@ Ray finds places, passes output on and tells of lost hosts; what a failure means
 from __future__ import annotations
 
 import collections
+import contextlib
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tfdist_ext.cluster import Task
 from tfdist_ext.errors import StartupTimeoutError, TaskFailedError
-from tfdist_ext.launch.plan import INTRA_OP, OPEN_MP, JobShape, plan_environments, tasks_with_address
+from tfdist_ext.launch.plan import (
+    INTRA_OP,
+    OPEN_MP,
+    JobShape,
+    job_shape,
+    plan_environments,
+    tasks_with_address,
+)
 from tfdist_ext.launch.ray_place import Place
 from tfdist_ext.launch.run import secret_of_job
 from tfdist_ext.launch.supervision.children import NUM_LAST_LINES
 from tfdist_ext.launch.supervision.decisions import Rules
+from tfdist_ext.launch.supervision.elastic_decisions import WorkerRange
+from tfdist_ext.launch.supervision.elastic_supervisor import DEFAULT_MAX_RESTARTS, ElasticSupervisor
 from tfdist_ext.launch.supervision.restarts import RestartRules
 from tfdist_ext.launch.supervision.supervisor import Supervisor
 
@@ -26,18 +36,20 @@ _LOST = -9
 _CALLS_AT_ONCE = 4
 # An actor whose host is gone does not answer.
 _CLOSING_SECONDS = 5.0
+_ANSWER_SECONDS = 30.0
 
 
 def run(
     function: Callable[..., Any],
     arguments: Sequence[Any] = (),
     *,
-    workers: int = 2,
+    workers: int | None = None,
     ps: int = 0,
     chief: bool = False,
     evaluator: bool = False,
     resources: Mapping[str, float] | Mapping[str, Mapping[str, float]] | None = None,
-    max_restarts: int = 0,
+    elastic: tuple[int, int] | None = None,
+    max_restarts: int | None = None,
     worker_restarts: int = 3,
     evaluator_timeout_seconds: float = 600.0,
     start_timeout_seconds: float = 600.0,
@@ -53,19 +65,22 @@ def run(
     Args:
         function: The training function. Ray pickles it, so create or import its dependencies inside it.
         arguments: Positional arguments for it.
-        workers: Tasks of type worker.
+        workers: Tasks of type worker; 2 by default, or MAX in an elastic job.
         ps: Parameter server tasks. If positive, a coordinating chief is added.
         chief: Whether there is a chief, which trains.
         evaluator: Whether there is an evaluator.
         resources: Ray resources per task: `{"CPU": 4, "GPU": 1}`; or per task type, for instance
             `{"worker": {"CPU": 4}, "ps": {"CPU": 1}}`. `"memory"` is in bytes. One CPU by default.
-        max_restarts: Maximum restarts of all tasks after a failure.
-        worker_restarts: Maximum restarts of each worker in a parameter server job.
+        elastic: `(MIN, MAX)` workers, as in `tfdist-ext run --elastic`: training continues while failed workers
+            restart. Any `workers` beyond MAX are spares.
+        max_restarts: Maximum restarts of all tasks after a failure; 0 by default, or 3 in an elastic job.
+        worker_restarts: Maximum restarts of each worker in an elastic or parameter server job.
         evaluator_timeout_seconds: How long the evaluator may run after training.
         start_timeout_seconds: How long to wait for resources.
 
     Returns:
-        The result on the chief, or else on worker 0; None if that task called `sys.exit`.
+        The result on the chief, or else on worker 0; None if that task called `sys.exit`. In an elastic synchronous
+        job, the result of the first worker whose function returned.
 
     Raises:
         TaskFailedError: A task failed, and restarts are used up.
@@ -77,16 +92,30 @@ def run(
     """
     import ray
 
-    shape = JobShape(num_workers=workers, chief=chief or ps > 0, num_ps=ps, evaluator=evaluator)
+    if elastic is not None and not (isinstance(elastic, (tuple, list)) and len(elastic) == 2):
+        raise ValueError(f"Argument `elastic` must be (MIN, MAX), such as (2, 4); received {elastic!r}.")
+    bounds = None if elastic is None else WorkerRange(*elastic)
+    shape = job_shape(
+        workers, chief=chief or ps > 0, num_ps=ps, evaluator=evaluator,
+        max_workers=None if bounds is None else bounds.max_workers,
+    )  # fmt: skip
+    if max_restarts is None:
+        max_restarts = 0 if bounds is None else DEFAULT_MAX_RESTARTS
     rules = Rules(worker_restarts=worker_restarts, evaluator_timeout_seconds=evaluator_timeout_seconds)
     restarts = RestartRules(max_restarts=max_restarts)
     if not ray.is_initialized():
         ray.init()
-    places = _Places(
-        shape, resources, start_timeout_seconds, ray.cloudpickle.dumps((function, tuple(arguments)))
-    )
-    try:
+    job = ray.cloudpickle.dumps((function, tuple(arguments)))
+    places: _Places
+    if bounds is None:
+        places = _Places(shape, resources, start_timeout_seconds, job)
         supervisor = Supervisor(places.start, places.plan, rules=rules, restart_rules=restarts)
+    else:
+        places = _ElasticPlaces(shape, resources, start_timeout_seconds, job, bounds.min_workers)
+        supervisor = ElasticSupervisor(
+            places.start, places, shape=shape, bounds=bounds, rules=rules, restart_rules=restarts
+        )
+    try:
         code = supervisor.run()
         if code != 0:
             raise TaskFailedError(
@@ -112,6 +141,7 @@ class _Places:
     def __init__(self, shape: JobShape, resources: Any, timeout_seconds: float, job: bytes):
         self._shape, self._job, self._timeout_seconds = shape, job, timeout_seconds
         self._needs = {task: _needs_of(task, resources) for task in shape.tasks()}
+        self._bundles = {task: bundle for bundle, task in enumerate(self._needs)}
         self._secret = secret_of_job()
         self._actors: dict[Task, Any] = {}
         self._group = self._reserve()
@@ -139,7 +169,8 @@ class _Places:
 
         self._kill_actors()
         strategies = ray.util.scheduling_strategies
-        for bundle, (task, needs) in enumerate(self._needs.items()):
+        for task in self._shape.tasks():
+            bundle, needs = self._bundles[task], self._needs[task]
             others = {name: amount for name, amount in needs.items() if name not in ("CPU", "GPU", "memory")}
             self._actors[task] = (
                 ray.remote(Place)
@@ -191,6 +222,68 @@ class _Places:
         for actor in self._actors.values():
             ray.kill(actor)
         self._actors.clear()
+
+
+class _ElasticPlaces(_Places):
+    """The actors of an elastic job; see `Hosts`."""
+
+    def __init__(self, shape: JobShape, resources: Any, timeout_seconds: float, job: bytes, min_workers: int):
+        super().__init__(shape, resources, timeout_seconds, job)
+        self._min_workers = min_workers
+        # The workers' bundles, most trusted first.
+        self._preferred = [bundle for task, bundle in self._bundles.items() if task.type == "worker"]
+        self._dead: set[int] = set()
+
+    def plan_attempt(
+        self, shape: JobShape, restart_count: int, lost: Sequence[Task]
+    ) -> dict[Task, dict[str, str]]:
+        """See `Hosts`. A bundle whose node was lost is used, and waited for, only if too few others are left."""
+        alive = self._ask("mode")
+        self._dead |= {self._bundles[task] for task in self._actors if task not in alive}
+        suspects = {self._bundles[task] for task in lost}
+        self._preferred.sort(key=lambda bundle: (bundle in self._dead, bundle in suspects))
+        num_missing = len(self._dead.intersection(self._preferred[: shape.num_workers]))
+        self._shape = shape.with_trainers(max(self._min_workers, shape.num_trainers - num_missing))
+        self._bundles |= {Task("worker", index): bundle for index, bundle in enumerate(self._preferred)}
+        environments = self.plan(restart_count)
+        for task, variables in self._ask("elastic_variables").items():
+            if not shape.num_ps and task.type != "evaluator":
+                environments[task] |= variables
+        return environments
+
+    def modes(self) -> dict[Task, str]:
+        """See `Hosts`."""
+        return {task: mode for task, mode in self._ask("mode").items() if mode}
+
+    def reset(self, task: Task) -> None:
+        """See `Hosts`."""
+        self._ask("reset", [task])
+
+    def mark_finished(self) -> None:
+        """See `Hosts`."""
+        self._ask("mark_finished")
+
+    def result(self) -> Any:
+        """Returns the first result: any worker may have been lost, or have been a spare."""
+        import ray
+
+        for task in tasks_with_address(self._shape):
+            if pickled := self._ask("result", [task], self._timeout_seconds).get(task):
+                return ray.cloudpickle.loads(pickled)
+        return None
+
+    def _ask(
+        self, method: str, tasks: Sequence[Task] | None = None, timeout_seconds: float = _ANSWER_SECONDS
+    ) -> dict[Task, Any]:
+        """Calls a method of the tasks' actors, and returns the answers of those that are alive."""
+        import ray
+
+        calls = {task: getattr(self._actors[task], method).remote() for task in tasks or self._actors}
+        answers = {}
+        for task, call in calls.items():
+            with contextlib.suppress(ray.exceptions.RayError):
+                answers[task] = ray.get(call, timeout=timeout_seconds)
+        return answers
 
 
 class _Followed:

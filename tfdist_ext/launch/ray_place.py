@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from tfdist_ext.cluster import environment as environment_lib
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.launch.supervision.children import Child, Guard
+from tfdist_ext.launch.supervision.task_files import TaskFiles
 
 _FOLLOW_SECONDS = 1.0
 
@@ -44,6 +45,7 @@ class Place:
         self._guard = Guard()
         self._streams = _Lines(), _Lines()
         self._codes: queue.SimpleQueue[int] = queue.SimpleQueue()
+        self._files = TaskFiles(self._folder)
 
     def address(self) -> tuple[str, int]:
         """Returns the host, as the others can reach it, and a free port."""
@@ -82,6 +84,22 @@ class Place:
     def send_signal(self, signum: int) -> None:
         """Sends a signal to the task."""
         self._child.send_signal(signum)
+
+    def elastic_variables(self) -> dict[str, str]:
+        """See `TaskFiles.variables`."""
+        return self._files.variables()
+
+    def mode(self) -> str | None:
+        """See `TaskFiles`."""
+        return self._files.mode()
+
+    def reset(self) -> None:
+        """See `TaskFiles`."""
+        self._files.reset()
+
+    def mark_finished(self) -> None:
+        """See `TaskFiles`."""
+        self._files.mark_finished()
 
     def result(self) -> bytes:
         """Returns what the function returned, as Ray pickles it; nothing if it did not return."""

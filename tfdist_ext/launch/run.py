@@ -7,16 +7,20 @@ import functools
 import pathlib
 import secrets
 import shutil
+import tempfile
 from collections.abc import Sequence
 
-from tfdist_ext.cluster import Task
+from tfdist_ext.cluster import Task, elastic_launch
 from tfdist_ext.cluster import environment as environment_lib
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.cluster.server import num_cpus
 from tfdist_ext.diagnostics.recording.files import files_of
 from tfdist_ext.launch import report
-from tfdist_ext.launch.plan import HOST, JobShape, plan_environments, tasks_with_address
+from tfdist_ext.launch.local_hosts import LocalHosts
+from tfdist_ext.launch.plan import HOST, JobShape, job_shape, plan_environments, tasks_with_address
 from tfdist_ext.launch.supervision.decisions import Rules
+from tfdist_ext.launch.supervision.elastic_decisions import WorkerRange
+from tfdist_ext.launch.supervision.elastic_supervisor import DEFAULT_MAX_RESTARTS, ElasticSupervisor
 from tfdist_ext.launch.supervision.output import say
 from tfdist_ext.launch.supervision.restarts import RestartRules
 from tfdist_ext.launch.supervision.supervisor import Supervisor
@@ -35,8 +39,14 @@ last checkpoint; TFDIST_RESTART_COUNT holds the number of restarts so far. The f
 failure, and the exit code is that of the last attempt. A task that receives SIGTERM directly and exits with
 143 was preempted, which counts as a failure.
 
+With --elastic MIN:MAX, MAX workers train, and any further --workers are spares. A failed worker restarts alone and
+rejoins while the others continue. When its --worker-restarts are used up, the job continues without it, or fails if
+fewer than MIN would remain. If all workers fail, the group restarts. Workers that cannot regroup in place restart as
+a group without the lost ones, but with at least MIN.
+
   tfdist-ext run --workers 2 -- python train.py --epochs 3
   tfdist-ext run --workers 2 --max-restarts 5 -- python train.py
+  tfdist-ext run --elastic 2:4 -- python train.py
   tfdist-ext run --chief --workers 2 --ps 1 --log-dir logs -- python train.py
 """
 
@@ -61,8 +71,10 @@ def main(argv: Sequence[str]) -> int:
         )
         parser.error(f"unrecognized arguments: {' '.join(unknown)}.{hint}")
     try:
-        shape = JobShape(
-            num_workers=arguments.workers,
+        bounds = worker_range(arguments.elastic)
+        shape = job_shape(
+            arguments.workers,
+            max_workers=None if bounds is None else bounds.max_workers,
             chief=arguments.chief,
             num_ps=arguments.ps,
             evaluator=arguments.evaluator,
@@ -72,8 +84,11 @@ def main(argv: Sequence[str]) -> int:
             worker_restarts=arguments.worker_restarts,
             evaluator_timeout_seconds=arguments.evaluator_timeout_seconds,
         )
+        max_restarts = arguments.max_restarts
+        if max_restarts is None:
+            max_restarts = 0 if bounds is None else DEFAULT_MAX_RESTARTS
         restart_rules = RestartRules(
-            max_restarts=arguments.max_restarts, backoff_seconds=arguments.restart_backoff_seconds
+            max_restarts=max_restarts, backoff_seconds=arguments.restart_backoff_seconds
         )
         log_dir, report_dir = _made(arguments.log_dir), _made(arguments.report)
         if report_dir is not None and files_of(report_dir):
@@ -85,21 +100,37 @@ def main(argv: Sequence[str]) -> int:
     problem = _problem_with(command)
     if problem:
         parser.error(problem)
-    supervisor = Supervisor(
-        command,
-        functools.partial(_plan, shape, arguments.threads, secret_of_job(), report_dir),
-        rules=rules,
-        restart_rules=restart_rules,
-        log_dir=log_dir,
-    )
+    plan = functools.partial(_plan, arguments.threads, secret_of_job(), report_dir)
     try:
-        code = supervisor.run()
+        if bounds is None:
+            code = Supervisor(
+                command,
+                functools.partial(plan, shape),
+                rules=rules,
+                restart_rules=restart_rules,
+                log_dir=log_dir,
+            ).run()
+        else:
+            with tempfile.TemporaryDirectory(prefix="tfdist_ext-") as folder:
+                code = ElasticSupervisor(
+                    command, LocalHosts(plan, pathlib.Path(folder)), shape=shape, bounds=bounds, rules=rules,
+                    restart_rules=restart_rules, log_dir=log_dir,
+                ).run()  # fmt: skip
     except OSError as error:
         say(f"cannot start {command[0]!r}: {error}")
         return 126
     if report_dir is not None:
         _report(report_dir)
     return code
+
+
+def worker_range(text: str | None) -> WorkerRange | None:
+    """Parses the value of `--elastic`, if there is one.
+
+    Raises:
+        ValueError: It is not a valid range.
+    """
+    return None if text is None else WorkerRange(*elastic_launch.parse_range(text, "--elastic"))
 
 
 def secret_of_job() -> str:
@@ -120,7 +151,7 @@ def _report(directory: pathlib.Path) -> None:
 
 
 def _plan(
-    shape: JobShape, num_threads: int | None, secret: str, report_dir: pathlib.Path | None, restart_count: int
+    num_threads: int | None, secret: str, report_dir: pathlib.Path | None, shape: JobShape, restart_count: int
 ) -> dict[Task, dict[str, str]]:
     """Gives an attempt new ports, says where it starts, and leaves the ports to it."""
     addressed = tasks_with_address(shape)
@@ -181,7 +212,8 @@ def _parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     add = parser.add_argument
-    add("--workers", type=int, default=2, metavar="N", help="tasks of type worker (default 2)")
+    add("--workers", type=int, metavar="N", help="tasks of type worker (default 2, or MAX with --elastic)")
+    add("--elastic", metavar="MIN:MAX", help="continue with MIN to MAX workers while failed ones restart")
     add("--chief", action="store_true", help="add a chief, which trains (or, with ps, coordinates)")
     add("--ps", type=int, default=0, metavar="N", help="parameter server tasks (default 0)")
     add("--evaluator", action="store_true", help="add an evaluator, which runs alone outside the cluster")
@@ -200,14 +232,13 @@ def _parser() -> argparse.ArgumentParser:
         type=int,
         default=3,
         metavar="R",
-        help="restarts of each worker with ps (default 3)",
+        help="restarts of each worker with ps or --elastic (default 3)",
     )
     add(
         "--max-restarts",
         type=int,
-        default=0,
         metavar="R",
-        help="restarts of the whole group in total, after a failure (default 0)",
+        help=f"restarts of the whole group in total, after a failure (default 0; elastic {DEFAULT_MAX_RESTARTS})",
     )
     add(
         "--restart-backoff-seconds",

@@ -360,3 +360,34 @@ def test_parameter_server_jobs_get_a_completion_file(printed, tmp_path):
     script = printed("slurm", "--ps", "1", "--", "bash", "-c", f'mkdir -p "${name}"; printf %s "${name}"')
     assert output_of_task(script, tmp_path).decode() == f"{tmp_path}/.tfdist-ext-7/0-0"
     assert not list(tmp_path.iterdir())
+
+
+def test_elastic_pods_know_the_range_and_share_a_completion_file(printed):
+    flags = ["--elastic", "2:3", "--workers", "4"]
+    _, _, policy, job = yaml.safe_load_all(printed(*KUBERNETES, *flags, *SCRIPT))
+    kubernetes_validate.validate(job, kubernetes_validate.latest_version(), strict=True)
+    assert job["spec"]["completions"] == 4 and "successPolicy" not in job["spec"]
+    variables = values(containers([job])["worker"], 3)
+    assert variables["TFDIST_EXT_ELASTIC"] == "2:3"
+    assert variables["TFDIST_EXT_COMPLETION_FILE"] == "/checkpoints/.tfdist-ext/default.train/uid"
+    # Each generation of workers opens new ports.
+    assert "ports" not in policy["spec"]["ingress"][0]
+
+
+def test_an_elastic_job_without_a_volume_gets_a_note(capsys):
+    assert manifest.main(["kubernetes", "--image", "any", "--elastic", "2:3", *SCRIPT]) == 0
+    assert "Without --volume" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        (["slurm"], "unsupported on Slurm"),
+        ([*KUBERNETES, "--kind", "tfjob"], "unsupported with --kind tfjob"),
+        ([*KUBERNETES, "--chief"], "remove --chief"),
+    ],
+)
+def test_unsupported_elastic_jobs_are_rejected(capsys, flags, message):
+    with pytest.raises(SystemExit, match="2"):
+        manifest.main([*flags, "--elastic", "2:3", *SCRIPT])
+    assert message in capsys.readouterr().err

@@ -95,7 +95,11 @@ def _job(request: Request, pods: Pods, job: str, count: int) -> dict[str, Any]:
         _from_field(_INDEX, _INDEX_FIELD),
         {"name": environment_lib.TF_CONFIG, "value": _tf_config(request, job)},
     ]
-    if "ps" in request.counts and pods.volume is not None:
+    if request.elastic is not None:
+        pod["containers"][0]["env"].append({"name": environment_lib.ELASTIC, "value": str(request.elastic)})
+    # Elastic workers have no success policy, which would stop the leader while it still exports the model.
+    restarts_alone = "ps" in request.counts or (request.elastic is not None and job == "worker")
+    if restarts_alone and pods.volume is not None:
         directory = f"{_literal(pods.volume.partition(':')[2])}/.tfdist-ext/$(JOB_NAMESPACE).{request.name}"
         pod["containers"][0]["env"] += [
             _from_field("JOB_NAMESPACE", "metadata.namespace"),

@@ -6,6 +6,7 @@ import dataclasses
 import re
 
 from tfdist_ext.launch.plan import JobShape
+from tfdist_ext.launch.supervision.elastic_decisions import WorkerRange
 
 # A name that Kubernetes takes for a service, with room for "-evaluator-" and a number.
 _NAME = re.compile(r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?")
@@ -28,6 +29,7 @@ class Request:
         grace_seconds: Time to save in after SIGTERM.
         max_requeues: How often a Slurm job is requeued after SIGTERM.
         trusted_network: Whether TensorFlow's unauthenticated collectives may run between hosts.
+        elastic: The number of workers that may train, or None for a job of fixed size.
 
     Raises:
         ValueError: Something of it cannot be.
@@ -43,12 +45,17 @@ class Request:
     grace_seconds: int = 120
     max_requeues: int = MAX_REQUEUES
     trusted_network: bool = False
+    elastic: WorkerRange | None = None
 
     def __post_init__(self) -> None:
         if self.shape.num_ps and not self.shape.chief:
             object.__setattr__(self, "shape", dataclasses.replace(self.shape, chief=True))
         if not self.command:
             raise ValueError("there is no command. Write it after `--`, for instance: -- python train.py")
+        if self.elastic is not None and self.shape.chief and not self.shape.num_ps:
+            raise ValueError(
+                "--elastic cannot be combined with --chief, because any worker may lead; remove --chief"
+            )
         if not _NAME.fullmatch(self.name):
             raise ValueError(f"--name {self.name!r} must be lowercase letters, digits and dashes, 40 at most")
         if self.memory is not None and not _MEMORY.fullmatch(self.memory):

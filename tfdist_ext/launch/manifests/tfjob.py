@@ -25,7 +25,12 @@ def objects(request: Request, pods: kubernetes.Pods) -> list[dict[str, Any]]:
 
     Returns:
         Plain data: Secret, NetworkPolicy and TFJob.
+
+    Raises:
+        ValueError: The job is elastic.
     """
+    if request.elastic is not None:
+        raise ValueError("--elastic is unsupported with --kind tfjob; use the default --kind job")
     secret, _, policy, *_ = kubernetes.objects(request, pods)
     labels = secret["metadata"]["labels"]
     replicas = {}

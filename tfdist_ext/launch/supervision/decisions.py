@@ -181,13 +181,9 @@ class JobDecisions:
         """
         self.running.remove(task)
         if code != 0 and self._may_restart(task):
-            self.running.append(task)
-            self._num_restarts[task] += 1
-            return [Restart(task, self._num_restarts[task])]
+            return self._restart_exited(task)
         if code != 0 and self._is_failure(task):
-            self.first_failure = Failure(task, code)
-            self.failed_at = time
-            return self._stop(signal.SIGTERM, time)
+            return self._fail_with(task, code, time)
         if self.phase is Phase.TRAINING and not self._leaders & set(self.running):
             self.phase = Phase.DRAINING
             self._training_ended_at = time
@@ -225,6 +221,16 @@ class JobDecisions:
         if self.deadline is None or time < self.deadline:
             return []
         return self._stop(signal.SIGTERM, time) if self.phase is Phase.DRAINING else self._kill()
+
+    def _restart_exited(self, task: Task) -> list[Action]:
+        self.running.append(task)
+        self._num_restarts[task] += 1
+        return [Restart(task, self._num_restarts[task])]
+
+    def _fail_with(self, task: Task, code: int, time: float) -> list[Action]:
+        self.first_failure = Failure(task, code)
+        self.failed_at = time
+        return self._stop(signal.SIGTERM, time)
 
     def _may_restart(self, task: Task) -> bool:
         return (

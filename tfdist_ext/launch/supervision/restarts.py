@@ -24,7 +24,7 @@ MAX_BACKOFF_SECONDS = 60.0
 # An attempt that fails so soon has hardly begun to train.
 CRASH_LOOP_SECONDS = 5.0
 # What a shell gives for a wrong use of a program, one that cannot be run, and one that is not there.
-_NOT_AGAIN = (2, 126, 127)
+INVALID_COMMAND_CODES = (2, 126, 127)
 _PREEMPTED = 128 + signal.SIGTERM
 
 
@@ -106,23 +106,28 @@ class GroupRestarts:
         self.num_attempts += 1
         return self.num_attempts - 1
 
-    def attempt_failed(self, failed: FailedAttempt, *, interrupted: bool) -> float | None:
+    def attempt_failed(
+        self, failed: FailedAttempt, *, interrupted: bool, final_reason: str | None = None
+    ) -> float | None:
         """Reacts to a failed attempt.
 
         Args:
             failed: The attempt.
             interrupted: Whether a signal from outside asked the job to stop.
+            final_reason: Why a restart would not help, or None.
 
         Returns:
             Seconds to wait before the group is started again; None ends the job.
         """
         self.history.append(failed)
         status = exit_status(failed.code)
-        if self.num_attempts > self._rules.max_restarts:
+        if final_reason is not None:
+            self._reason = f"; {final_reason}, so the job was not restarted"
+        elif self.num_attempts > self._rules.max_restarts:
             self._reason = self._crash_loop()
         elif interrupted:
             self._reason = "; a signal asked the job to stop, so it was not restarted"
-        elif status in _NOT_AGAIN:
+        elif status in INVALID_COMMAND_CODES:
             self._reason = f"; exit code {status} indicates an invalid command, so it was not restarted"
         else:
             return self._rules.delay_seconds(self.num_attempts)

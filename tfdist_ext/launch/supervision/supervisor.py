@@ -67,7 +67,7 @@ class Supervisor:
     Args:
         command: What every task runs on this machine, or who starts the tasks elsewhere.
         plan: Called before each attempt with the number of restarts so far; gives the tasks, in the order of
-            starting, with all their variables. Each attempt has the same tasks.
+            starting, with all their variables.
         rules: Grace, and restarts of single workers.
         restart_rules: Restarts of the whole group; by default none.
         log_dir: Folder for a full copy of each task's output, or None.
@@ -141,7 +141,7 @@ class Supervisor:
         """Starts all tasks and stays until none runs."""
         num_restarts = self._restarts.begin()
         self._environments = self._plan(num_restarts)
-        self._decisions = JobDecisions(list(self._environments), self._rules)
+        self._decisions = self._new_decisions()
         self._started_at = time.monotonic()
         for task in self._environments:
             if num_restarts:
@@ -152,6 +152,13 @@ class Supervisor:
                 self._perform(action)
                 if isinstance(action, Finish):
                     return action
+
+    def _new_decisions(self) -> JobDecisions:
+        return JobDecisions(list(self._environments), self._rules)
+
+    def _final_reason(self) -> str | None:
+        """Returns why the failed attempt must not be followed by another, if the restart rules cannot know."""
+        return None
 
     def _delay_seconds(self, finish: Finish) -> float | None:
         """Decides, and says, when to start the group again; None ends the job."""
@@ -165,7 +172,9 @@ class Supervisor:
             failed_at=datetime.datetime.now() - seconds_ago,
             seconds=failed_at - self._started_at,
         )
-        delay = self._restarts.attempt_failed(failed, interrupted=self._decisions.was_interrupted)
+        delay = self._restarts.attempt_failed(
+            failed, interrupted=self._decisions.was_interrupted, final_reason=self._final_reason()
+        )
         if delay is not None:
             self._say(self._restarts.announcement(delay))
         return delay
@@ -223,9 +232,8 @@ class Supervisor:
     def _next_actions(self) -> list[Action]:
         """Waits for an event or for the deadline, and asks what to do."""
         event = self._next_event(self._decisions.deadline)
-        awaited_evaluator = self._decisions.awaits_evaluator
         if event is None:
-            if awaited_evaluator:
+            if self._decisions.awaits_evaluator:
                 self._say(
                     f"the evaluator timed out {self._decisions.draining_seconds:g} s after training and is being "
                     "stopped; its last evaluation may be lost. Increase --evaluator-timeout-seconds to wait longer"
@@ -234,10 +242,14 @@ class Supervisor:
         if isinstance(event, _Interrupted):
             self._say(f"received {signal.Signals(event.signum).name}; stopping all tasks")
             return self._decisions.interrupted(event.signum, time.monotonic())
+        return self._task_exited(event.task, event.code)
+
+    def _task_exited(self, task: Task, code: int) -> list[Action]:
+        awaited_evaluator = self._decisions.awaits_evaluator
         had_failed = self._decisions.first_failure is not None
-        actions = self._decisions.task_exited(event.task, event.code, time.monotonic())
+        actions = self._decisions.task_exited(task, code, time.monotonic())
         if self._decisions.first_failure is not None and not had_failed:
-            self._say(f"{self._name(event.task)} {ending(event.code)}; stopping the others")
+            self._say(f"{self._name(task)} {ending(code)}; stopping the others")
         if self._decisions.awaits_evaluator and not awaited_evaluator:
             self._say(
                 f"training finished; waiting up to {self._decisions.draining_seconds:g} s for the evaluator"
@@ -245,7 +257,7 @@ class Supervisor:
         for action in actions:
             if isinstance(action, Restart):
                 times = f"restart {action.attempt} of {self._rules.worker_restarts}"
-                self._say(f"{self._name(event.task)} {ending(event.code)}; restarting it alone ({times})")
+                self._say(f"{self._name(task)} {ending(code)}; restarting it alone ({times})")
         return actions
 
     def _perform(self, action: Action) -> None:

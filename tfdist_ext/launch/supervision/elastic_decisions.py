@@ -1,0 +1,150 @@
+"""Decides how an elastic job continues when a worker exits. Pure.
+
+Workers that regroup in place:
+
+- A failed worker restarts alone. When its restarts are used up, the job continues without it, or fails if fewer than
+  `min_workers` would remain.
+- When all workers have failed, the training state is lost, and the group restarts from the last checkpoint.
+- A worker exits with 0 only when training has finished. Workers that are still starting are then killed.
+
+Workers that cannot regroup stop together, and the group restarts without the lost ones. With parameter servers, only
+the first rule applies.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import signal
+from collections.abc import Mapping, Sequence
+
+from tfdist_ext.cluster import Task
+from tfdist_ext.cluster.elastic_launch import REGROUP, RESTART
+from tfdist_ext.launch.supervision.decisions import Action, JobDecisions, Phase, Rules, SendSignal
+from tfdist_ext.launch.supervision.restarts import INVALID_COMMAND_CODES
+
+# Errors on all workers within this time have one cause, even if the first workers are already back.
+COMMON_ERROR_SECONDS = 10.0
+
+
+@dataclasses.dataclass(frozen=True)
+class WorkerRange:
+    """The fewest and the most workers that train."""
+
+    min_workers: int
+    max_workers: int
+
+    def __post_init__(self) -> None:
+        counts = self.min_workers, self.max_workers
+        if any(type(count) is not int for count in counts) or not 1 <= self.min_workers <= self.max_workers:
+            raise ValueError(
+                f"Argument `elastic` must be (MIN, MAX) with 1 <= MIN <= MAX; received {counts}."
+            )
+
+    def __str__(self) -> str:
+        return f"{self.min_workers}:{self.max_workers}"
+
+
+class ElasticDecisions(JobDecisions):
+    """The state machine of one attempt of an elastic job.
+
+    Attributes:
+        workers: The tasks that train, which include a chief unless there are parameter servers.
+        mode: The recovery mode that the workers announced, or None before the first one did.
+        retired: The workers that have used up their restarts.
+        lost: The workers that caused a restart of the group in restart mode.
+        has_finished: Whether a worker has reported the end of training by exiting with 0.
+        final_reason: Why a restart of the group would not help, or None.
+    """
+
+    def __init__(self, tasks: Sequence[Task], rules: Rules, bounds: WorkerRange):
+        super().__init__(tasks, rules)
+        types = ("worker",) if self._has_ps else ("chief", "worker")
+        self.workers = [task for task in tasks if task.type in types]
+        self.mode: str | None = None
+        self.retired: list[Task] = []
+        self.lost: list[Task] = []
+        self.has_finished = False
+        self.final_reason: str | None = None
+        self._bounds = bounds
+        # The workers whose current process has created its strategy.
+        self._announced: set[Task] = set()
+        self._errors_at: dict[Task, float] = {}
+
+    def announced(self, modes: Mapping[Task, str]) -> None:
+        """Takes the modes that the current processes of the workers have announced so far."""
+        for task, mode in modes.items():
+            if task in self.workers and task in self.running:
+                self._announced.add(task)
+                self.mode = mode
+
+    def task_exited(self, task: Task, code: int, time: float) -> list[Action]:
+        """See `JobDecisions`."""
+        if task not in self.workers:
+            return super().task_exited(task, code, time)
+        if self.mode == RESTART:
+            self._note_lost(task, code)
+        if self.mode == RESTART or self.phase is not Phase.TRAINING:
+            return super().task_exited(task, code, time)
+        if code == 0:
+            return [*self._finish(task), *super().task_exited(task, code, time)]
+        if self.has_finished:
+            # An error after training, as in an export, is the program's. A kill does not undo the training.
+            if code > 0 and task in self._announced:
+                self.final_reason = "training had finished"
+                return self._fail(task, code, time)
+            return super().task_exited(task, 0, time)
+        return self._worker_failed(task, code, time)
+
+    def num_workers_left(self, num_available: int) -> int:
+        """Returns how many of the available workers remain for a restart of the group."""
+        return max(self._bounds.min_workers, num_available - len(self.lost))
+
+    def _worker_failed(self, task: Task, code: int, time: float) -> list[Action]:
+        self._announced.discard(task)
+        if code > 0:
+            self._errors_at[task] = time
+        if code in INVALID_COMMAND_CODES:
+            return self._fail(task, code, time)
+        has_restarts = self._num_restarts[task] < self._rules.worker_restarts
+        if not has_restarts and len(self.workers) - len(self.retired) <= self._bounds.min_workers:
+            self.final_reason = f"too few workers have restarts left for --elastic {self._bounds}"
+            return self._fail(task, code, time)
+        if not self._has_ps and self._all_failed(task, time):
+            return self._fail(task, code, time)
+        if has_restarts:
+            return self._restart(task)
+        self.retired.append(task)
+        return super().task_exited(task, 0, time)
+
+    def _all_failed(self, failed: Task, time: float) -> bool:
+        others = [task for task in self.workers if task in self.running and task != failed]
+        if not any(task in self._announced or not self._num_restarts[task] for task in others):
+            return True
+        # Spares survive an error of the program, but they have no training state.
+        num_errors = sum(time - at <= COMMON_ERROR_SECONDS for at in self._errors_at.values())
+        return num_errors >= min(len(others) + 1, self._bounds.max_workers)
+
+    def _finish(self, finished: Task) -> list[Action]:
+        if self.has_finished or self.mode != REGROUP:
+            return []
+        self.has_finished = True
+        starting = [task for task in self.workers if task in self.running and task not in self._announced]
+        return [SendSignal(task, signal.SIGKILL) for task in starting if task != finished]
+
+    def _note_lost(self, task: Task, code: int) -> None:
+        """Tells lost workers from the survivors, which exit with an error of their own or are stopped."""
+        if code == -signal.SIGKILL and self.phase in (Phase.TRAINING, Phase.STOPPING):
+            first = self.first_failure
+            if first is not None and first.code > 0 and first.task in self.lost:
+                self.lost.remove(first.task)  # A survivor's exit was seen first.
+            self.lost.append(task)
+        elif code != 0 and self.phase is Phase.TRAINING:
+            self.lost.append(task)
+
+    def _restart(self, task: Task) -> list[Action]:
+        self.running.remove(task)
+        return self._restart_exited(task)
+
+    def _fail(self, task: Task, code: int, time: float) -> list[Action]:
+        self.running.remove(task)
+        return self._fail_with(task, code, time)
