@@ -66,6 +66,12 @@ def test_kubectl_reads_what_was_written(decode, documents, kind, flags):
         assert [expand(word, {"TASK_INDEX": "0"}) for word in container["command"]] == ARGUMENTS
 
 
+def test_kubectl_reads_an_elastic_job(decode, documents):
+    *_, job = documents("--elastic", "2:4")
+    (container,) = decode(TYPED, job)["spec"]["template"]["spec"]["containers"]
+    assert {"name": "TFDIST_EXT_ELASTIC", "value": "2:4"} in container["env"]
+
+
 def test_kubectl_rejects_an_unquoted_number(decode, documents):
     with pytest.raises(ValueError, match="cannot unmarshal number"):
         decode(TYPED, documents()[-1].replace('"1e-3"', "1e-3"))

@@ -119,3 +119,19 @@ def test_the_only_worker_exits_when_it_restarts_after_the_end_of_the_job(apply, 
         (tmp_path / "end").touch()
         assert chief.wait() == [0], chief.last_lines()
         assert worker.wait(timeout_seconds=60) == [137, 0]
+
+
+def test_an_elastic_pod_restarts_alone_and_rejoins(apply, tmp_path):
+    command = ["tests.processes.launch.elastic_program", str(tmp_path), "rejoin"]
+    with apply("--elastic", "2:3", "--volume", f"claim:{tmp_path}", command=command) as kubelet:
+        assert [pod.wait() for pod in kubelet.pods.values()] == [[137, 0], [0], [0]]
+        kubelet.pods["train-worker-0"].wait_for('"counts": [3.0]')
+
+
+def test_an_elastic_pod_that_returns_after_the_end_lets_the_job_complete(apply, tmp_path):
+    command = ["tests.processes.launch.elastic_program", str(tmp_path), "none"]
+    with apply("--elastic", "2:3", "--volume", f"claim:{tmp_path}", command=command) as kubelet:
+        late, *others = kubelet.pods.values()
+        late.disrupt(signal.SIGKILL, before_return=lambda: [pod.wait() for pod in others])
+        assert [pod.wait() for pod in kubelet.pods.values()] == [[137, 0], [0], [0]]
+        assert "counts" not in late.last_lines()

@@ -5,6 +5,7 @@ import secrets
 
 import pytest
 
+from tests.processes.launch import elastic_program
 from tfdist_ext.errors import StartupTimeoutError, TaskFailedError
 from tfdist_ext.launch import ray as ray_launcher
 
@@ -46,6 +47,22 @@ def test_a_job_that_is_killed_in_mid_epoch_ends_with_the_same_bits(ray, tmp_path
     killed = ray_launcher.run(digits, [str(tmp_path / "killed"), (70,)], max_restarts=1)
     assert killed == whole
     assert (whole["steps"], whole["times_seen"]) == (135, [3, 3])
+
+
+def test_worker_0_restarts_alone_and_rejoins(ray, tmp_path):
+    found = ray_launcher.run(elastic_program.train, [str(tmp_path), "rejoin"], elastic=(2, 3))
+    assert (found["counts"], found["attempt"], found["workers"]) == ([elastic_program.EPOCHS], 0, 3)
+
+
+@pytest.mark.parametrize("fault", ["restart", "restart without the actor"])
+def test_workers_that_cannot_regroup_restart_without_the_lost_one(ray, tmp_path, fault):
+    found = ray_launcher.run(elastic_program.train, [str(tmp_path), fault], elastic=(2, 3))
+    assert (found["counts"], found["attempt"], found["workers"]) == ([elastic_program.EPOCHS], 1, 2)
+
+
+def test_an_elastic_job_survives_the_loss_of_an_actor(ray, tmp_path):
+    found = ray_launcher.run(elastic_program.train, [str(tmp_path), "lose the actor"], elastic=(2, 3))
+    assert (found["counts"], found["attempt"]) == ([elastic_program.EPOCHS], 0)
 
 
 def on_parameter_servers(num_rows):

@@ -79,6 +79,13 @@ def test_an_error_after_training_fails_the_job_for_good():
     assert decisions.final_reason == "training had finished"
 
 
+def test_such_an_error_counts_even_before_the_other_processes_have_exited():
+    decisions = job(workers=2)
+    decisions.announced({W[0]: "regroup", W[1]: "finished"})
+    assert decisions.task_exited(W[0], 1, 0) == terminated(W[1])
+    assert decisions.final_reason == "training had finished"
+
+
 def test_an_interrupted_job_restarts_nothing():
     decisions = job(workers=2)
     decisions.interrupted(signal.SIGTERM, 0)

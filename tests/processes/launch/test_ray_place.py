@@ -35,3 +35,6 @@ def test_an_invalid_job_is_rejected_before_ray_starts(monkeypatch):
     monkeypatch.setattr("ray.init", lambda: pytest.fail("Ray was started"))
     with pytest.raises(ValueError, match="worker"):
         ray_launcher.run(print, workers=-1)
+    for elastic in ("2:4", (3, 2), (1.0, 2)):
+        with pytest.raises(ValueError, match="`elastic` must be"):
+            ray_launcher.run(print, elastic=elastic)

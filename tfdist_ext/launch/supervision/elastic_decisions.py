@@ -24,6 +24,9 @@ from tfdist_ext.launch.supervision.restarts import INVALID_COMMAND_CODES
 
 # Errors on all workers within this time have one cause, even if the first workers are already back.
 COMMON_ERROR_SECONDS = 10.0
+# Reported instead of "regroup" by a worker whose program has ended, even if its process is still shutting down.
+FINISHED = "finished"
+_PREEMPTED = 128 + signal.SIGTERM
 
 
 @dataclasses.dataclass(frozen=True)
@@ -68,6 +71,7 @@ class ElasticDecisions(JobDecisions):
         self._bounds = bounds
         # The workers whose current process has created its strategy.
         self._announced: set[Task] = set()
+        self._finishing: set[Task] = set()
         self._errors_at: dict[Task, float] = {}
 
     def announced(self, modes: Mapping[Task, str]) -> None:
@@ -75,7 +79,8 @@ class ElasticDecisions(JobDecisions):
         for task, mode in modes.items():
             if task in self.workers and task in self.running:
                 self._announced.add(task)
-                self.mode = mode
+                self.mode = REGROUP if mode == FINISHED else mode
+        self._finishing = {task for task, mode in modes.items() if mode == FINISHED}
 
     def task_exited(self, task: Task, code: int, time: float) -> list[Action]:
         """See `JobDecisions`."""
@@ -87,11 +92,12 @@ class ElasticDecisions(JobDecisions):
             return super().task_exited(task, code, time)
         if code == 0:
             return [*self._finish(task), *super().task_exited(task, code, time)]
+        # An error after training, as in an export, is the program's. A kill does not undo the training.
+        is_after_training = self.has_finished or self._finishing - {task}
+        if is_after_training and code > 0 and code != _PREEMPTED and task in self._announced:
+            self.final_reason = "training had finished"
+            return self._fail(task, code, time)
         if self.has_finished:
-            # An error after training, as in an export, is the program's. A kill does not undo the training.
-            if code > 0 and task in self._announced:
-                self.final_reason = "training had finished"
-                return self._fail(task, code, time)
             return super().task_exited(task, 0, time)
         return self._worker_failed(task, code, time)
 

@@ -1,0 +1,83 @@
+"""A program for elastic launchers, whose weights count how often each example was applied.
+
+Usage: `python -m tests.processes.launch.elastic_program DIRECTORY FAULT`.
+"""
+
+import json
+import os
+import pathlib
+import signal
+import sys
+import time
+
+EPOCHS = 3
+_NUM_ROWS, _BATCH_SIZE = 60, 6
+_FAULT_STEP = 13
+_DEADLINE_SECONDS = 150
+
+
+def train(directory, fault):
+    """Trains with one fault, and returns the distinct counts.
+
+    Args:
+        directory: For checkpoints and marks.
+        fault: "rejoin" kills worker 0 and waits for its return; "restart" kills it in restart mode; "kill all" kills
+            every worker; "export" fails on worker 0 after training; "none". With "actor", so is its Ray actor.
+    """
+    import keras
+    import numpy as np
+    import tensorflow as tf
+
+    import tfdist_ext
+    from tests.processes.parameter_server import counting
+    from tfdist_ext import events
+    from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
+
+    config, attempt = json.loads(os.environ["TF_CONFIG"]), int(os.environ.get("TFDIST_RESTART_COUNT", 0))
+    index, sizes = config["task"]["index"], []
+    killed = pathlib.Path(directory, f"killed-{index}")
+    is_victim = not killed.exists() and not attempt and fault not in ("none", "export")
+    is_victim = is_victim and (index == 0 or fault == "kill all")
+    events.subscribe(
+        lambda name, fields: name == "membership_changed" and sizes.append(len(fields["members"]))
+    )
+
+    class Fault(keras.callbacks.Callback):
+        def state_dict(self):
+            return {}
+
+        def load_state_dict(self, state):
+            pass
+
+        def on_train_batch_end(self, batch, logs=None):
+            step = int(self.model.optimizer.iterations)
+            if is_victim and step == _FAULT_STEP:
+                manager.wait()
+                killed.touch()
+                if "actor" in fault:
+                    os.kill(os.getppid(), signal.SIGKILL)
+                os.kill(os.getpid(), signal.SIGKILL)
+            if fault == "rejoin" and step > _FAULT_STEP and sizes[-1] < 3:
+                # Spreads the wait for the restarted worker over the remaining steps.
+                deadline = time.monotonic() + _DEADLINE_SECONDS
+                while not pathlib.Path(directory, "back").exists() and time.monotonic() < deadline:
+                    time.sleep(0.05)
+                time.sleep(1)
+
+    elastic = tfdist_ext.Elastic(min_workers=2, restart=True) if fault.startswith("restart") else None
+    strategy = tfdist_ext.MultiWorkerMirroredStrategy(elastic=elastic)
+    model = counting.counting_model(strategy, _NUM_ROWS)
+    examples = np.eye(_NUM_ROWS, dtype="float32"), np.zeros([_NUM_ROWS, 1], "float32")
+    state = TrainingState(model, tf.data.Dataset.from_tensor_slices(examples).batch(_BATCH_SIZE))
+    if killed.exists():
+        pathlib.Path(directory, "back").touch()
+    manager = TrainingCheckpointManager(state, f"{directory}/checkpoints", save=EverySteps(5))
+    model.fit(state.dataset, epochs=EPOCHS, verbose=0, callbacks=[Fault(), manager.keras_callback()])
+    if fault == "export" and index == 0:
+        raise OSError("The export failed.")
+    workers = sizes[-1] if sizes else len(config["cluster"]["worker"])
+    return {"counts": counting.counts(model), "attempt": attempt, "workers": workers}
+
+
+if __name__ == "__main__":
+    sys.stdout.write(json.dumps(train(*sys.argv[1:])) + "\n")
