@@ -28,7 +28,7 @@ class Member(NamedTuple):
 
     process: Process
     address: str
-    count: int | None
+    committed: int | None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -195,7 +195,7 @@ def plan(
     return Generation(
         job=job,
         number=number + 1,
-        members=tuple(sorted(members, key=lambda member: member.count is None)),
+        members=tuple(sorted(members, key=lambda member: member.committed is None)),
         offers=tuple(sorted((one.process.worker, one.offer) for one in voters)),
         evicted=evicted,
     )
@@ -234,7 +234,7 @@ def _never_ran(attempt: Generation, voters: Sequence[Status]) -> bool:
 
 def _counts_in(last: Generation, voters: Sequence[Status]) -> dict[Process, int]:
     """Returns the counts of the voters whose state belongs to the latest generation."""
-    came_with_state = {member.process for member in last.members if member.count is not None}
+    came_with_state = {member.process for member in last.members if member.committed is not None}
     return {
         one.process: one.count
         for one in _holders(last, voters).values()

@@ -16,6 +16,7 @@ from tfdist_ext.elastic.generation import Generation, Limits, Obstacle, Phase, P
 TURN_SECONDS = 1.0
 # How long a new job waits for workers that it could start without.
 START_GRACE_SECONDS = 15.0
+_VOTE_SECONDS = 5.0
 
 
 class Membership:
@@ -37,7 +38,7 @@ class Membership:
         self.peers: dict[int, Status] = {}
         self.obstacle: Obstacle | None = None
         self._limits = limits
-        self._waiting_since = self._patience_seconds = 0.0
+        self._waiting_since = self._patience_seconds = self._accepted_at = self._quiet_until = 0.0
         self._ready_since: float | None = None
 
     # Events of this process.
@@ -90,15 +91,18 @@ class Membership:
         """Abandons, accepts or makes a proposal. See `plan` for the last two arguments."""
         if self.status.phase is not Phase.WAITING:
             return
-        if self.status.accepted is not None and self._has_failed(self.status.accepted):
+        if (accepted := self.status.accepted) is not None:
+            is_overdue = self.decided is None and now - self._accepted_at >= _VOTE_SECONDS
+            if not is_overdue and not self._has_failed(accepted):
+                return
             self._renew()
-        if self.status.accepted is not None:
-            return
+            # The next proposal must not rest on the offers that the other voters are withdrawing now.
+            self._quiet_until = now + TURN_SECONDS
         own = self.status.process.worker, self.status.offer
         proposals = (peer.accepted for peer in self._reachable() if peer.accepted)
-        proposal = next((one for one in proposals if own in one.offers), None)
+        proposal = next((one for one in proposals if own in one.offers and not self._has_failed(one)), None)
         if proposal := proposal or self._propose(now, stopped, new_job):
-            horizon = max(self.status.horizon, proposal.key)
+            self._accepted_at, horizon = now, max(self.status.horizon, proposal.key)
             self._update(accepted=proposal, attempts=(*self.status.attempts, proposal), horizon=horizon)
 
     # Queries.
@@ -183,8 +187,11 @@ class Membership:
     def _propose(self, now: float, stopped: Collection[int], new_job: int) -> Generation | None:
         self.obstacle = None
         peers, waited = self._reachable(), now - self._waiting_since
-        waiting = [peer for peer in peers if peer.phase is Phase.WAITING and peer.accepted is None]
-        is_running = any(peer.phase is Phase.RUNNING or peer.accepted for peer in peers)
+        if now < self._quiet_until or any(peer.accepted for peer in peers):
+            self._ready_since = None
+            return None
+        waiting = [peer for peer in peers if peer.phase is Phase.WAITING]
+        is_running = any(peer.phase is Phase.RUNNING for peer in peers)
         proposal: Generation | Obstacle | None = None
         voters = self._mutually_reachable(waiting)
         if not is_running or (self.status.last is not None and waited >= self._patience_seconds):

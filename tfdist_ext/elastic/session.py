@@ -74,9 +74,9 @@ class Session:
         return is_first and self.count is not None
 
     @property
-    def trainers(self) -> ProcessGroup | None:
-        """The group of the members with state, leader first; None between generations."""
-        return self._trainers
+    def members(self) -> ProcessGroup | None:
+        """The group of the generation's members; None between generations."""
+        return self._everyone
 
     @property
     def active_workers(self) -> list[int]:
@@ -111,7 +111,7 @@ class Session:
                 return self._run(function)
 
     def agree(self, function: Callable[[ProcessGroup], None]) -> None:
-        """Runs a repeatable function of `trainers` that has no result, until it has ended on all of them."""
+        """Runs a repeatable function of the members with state, leader first, until it has ended on all of them."""
 
         def run() -> None:
             if self._replay is None:
@@ -174,7 +174,7 @@ class Session:
 
     def _with_new_members(self) -> ProcessGroup:
         assert self._everyone is not None and self.generation is not None
-        new = [rank for rank, member in enumerate(self.generation.members) if member.count is None]
+        new = [rank for rank, member in enumerate(self.generation.members) if member.committed is None]
         return Subgroup(self._everyone, [0, *new])
 
     def _complete_admission(self) -> None:
@@ -259,7 +259,7 @@ class Session:
             self.count, self._trained_with, self._paused_at = None, [], None
             return False
         self.generation, self._everyone = found
-        counts = [member.count for member in self.generation.members if member.count is not None]
+        counts = [member.committed for member in self.generation.members if member.committed is not None]
         if self._everyone.rank >= len(counts):
             self.count, self._trained_with = None, []
             return True
