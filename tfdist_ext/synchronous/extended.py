@@ -55,6 +55,8 @@ class SynchronousExtended(_Extended):
     shards_optimizer = False
     # Whether workers can be absent, and a step that loses one is repeated.
     regroups = False
+    # Whether the job may continue on another number of workers.
+    may_resize = False
     # The size of the global batch that is being traced, if it is static although those of the replicas are not.
     static_batch_size: int | None = None
     # A short description of the all-reduce implementation.

@@ -8,7 +8,7 @@ import tensorflow as tf
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat
-from tfdist_ext.cluster import environment
+from tfdist_ext.cluster import elastic_launch, environment
 from tfdist_ext.cluster.gpus import take_own_gpus
 from tfdist_ext.collectives import TopK
 from tfdist_ext.elastic.options import Elastic
@@ -117,6 +117,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             # What our own links carry keeps the secret.
             insecure = is_trusted and not cluster_secret
         timeout_seconds = communication_options.timeout_seconds or process_groups.DEFAULT_TIMEOUT_SECONDS
+        may_resize = elastic is not None or elastic_launch.requested() is not None
         elastic = elastic_setup.options_to_regroup(
             elastic,
             cluster.world_size,
@@ -173,6 +174,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
                 layout,
                 shard_optimizer,
             )
+        extended.may_resize = may_resize
         tf.distribute.Strategy.__init__(self, extended)
         if cluster_resolver is None:
             self.note_that_it_was_made_alone()

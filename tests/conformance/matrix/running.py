@@ -9,6 +9,7 @@ import numpy as np
 
 import tfdist_ext
 from tests.conformance import places
+from tests.conformance.matrix import elastic
 from tests.conformance.matrix.cases import BATCH_SIZE, CASES, COLLECTIVES
 from tests.one_device import in_written_order
 from tfdist_ext import events
@@ -27,6 +28,7 @@ LAYOUTS = {
     **places.PLACES,
     "workers 3": dataclasses.replace(places.PLACES["workers"], num_workers=3),
     "workers 2x2": dataclasses.replace(places.PLACES["workers"], devices=2),
+    elastic.LAYOUT: dataclasses.replace(places.PLACES["workers"], num_workers=4, make=elastic.strategy),
     COLLECTIVES: dataclasses.replace(places.PLACES["workers"], devices=2, make=over_tensorflow_collectives),
 }
 
@@ -34,6 +36,8 @@ LAYOUTS = {
 def run_case(name, layout):
     """Returns the weights, optimizer state, training logs and evaluation logs of a case."""
     case, place = CASES[name], LAYOUTS[layout]
+    if layout == elastic.LAYOUT and elastic.is_absent():
+        return None
     keras.config.set_floatx(case.floatx)
     keras.utils.set_random_seed(11)
     strategy = place.make()

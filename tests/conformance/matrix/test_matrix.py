@@ -8,7 +8,8 @@ import functools
 
 import pytest
 
-from tests.conformance.matrix.cases import CASES, COLLECTIVES, GROUPS
+from tests.conformance.matrix import elastic
+from tests.conformance.matrix.cases import CASES, COLLECTIVES, GROUPS, WORKERS
 from tests.conformance.matrix.running import LAYOUTS, run_case
 from tests.processes.multi_worker.agreement import assert_identical
 from tests.single_host import oracle
@@ -35,13 +36,18 @@ def cells():
 def run():
     """Returns each worker's result for a case and layout. Results are cached, so a reference is trained once."""
     # A process that has started an in-process cluster or TensorFlow's collectives keeps them.
-    with WorkerPool() as replicas, WorkerPool() as servers, WorkerPool() as collectives:
+    with (
+        WorkerPool() as replicas,
+        WorkerPool() as servers,
+        WorkerPool() as collectives,
+        WorkerPool() as regrouping,
+    ):
 
         @functools.cache
         def results(name, layout):
             place = LAYOUTS[layout]
             pool = servers if "ParameterServer" in place.title else replicas
-            return (collectives if layout == COLLECTIVES else pool).run(
+            return {COLLECTIVES: collectives, elastic.LAYOUT: regrouping}.get(layout, pool).run(
                 run_case,
                 num_workers=place.num_workers,
                 devices=place.devices,
@@ -60,3 +66,23 @@ def test_equals_one_device(run, name, layout):
     assert_identical(results)
     oracle.assert_same_run(results[0], expected, CASES[name].tolerance)
     assert bool(results[0]["serial"]) == (layout in CASES[name].serial), results[0]["serial"]
+
+
+ELASTIC_IN_CI = ("Adam with global_clipnorm", "GAN")
+UNSUPPORTED_WHEN_ELASTIC = {"train_on_batch": "Custom training loops"}
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.ci if name in ELASTIC_IN_CI else pytest.mark.full)
+        for name in CASES
+        if name not in UNSUPPORTED_WHEN_ELASTIC
+    ],
+)
+def test_equals_one_device_while_elastic_workers_regroup(run, name):
+    (expected,) = run(name, "one device")
+    _, *results = run(name, elastic.LAYOUT)
+    assert_identical(results)
+    oracle.assert_same_run(results[0], expected, CASES[name].tolerance)
+    assert bool(results[0]["serial"]) == (WORKERS in CASES[name].serial), results[0]["serial"]

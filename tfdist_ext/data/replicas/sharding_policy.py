@@ -114,6 +114,8 @@ def _choose(dataset, extended, may_slice_file_list: bool) -> tuple[Sharding, tf.
         return Sharding("DATA", f"the dataset's auto_shard_policy is {policy.name}"), dataset
     if policy == _POLICIES.AUTO and _keeps_order.get():
         return Sharding("DATA", "predictions are returned in the order of the dataset"), dataset
+    if policy == _POLICIES.AUTO and extended.may_resize:
+        return Sharding("DATA", "an elastic job reads the same batches on any number of workers"), dataset
     sharded, problem = _shard_by_file(dataset, extended, policy)
     problem = _first_problem(problem, extended)
     if problem is None:

@@ -73,7 +73,7 @@ def synchronize(model: keras.Model, group: ProcessGroup, loop: str, is_elastic: 
     differences = _differences(items, group)
     if is_elastic:
         for difference in differences:
-            if difference.item.value.dtype == tf.string:
+            if difference.item.value is None or difference.item.value.dtype == tf.string:
                 raise difference.error("model_values", when)
             values.broadcast(difference.item.value, group)
     elif differences:

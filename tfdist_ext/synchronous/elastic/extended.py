@@ -39,7 +39,7 @@ class ElasticExtended(MultiWorkerExtended):
     @property
     def timed_group(self) -> ProcessGroup | None:
         """See `SynchronousExtended.timed_group`."""
-        return self.job.session.trainers
+        return self.job.session.members
 
     def _create_variable(self, next_creator: Callable[..., tf.Variable], **kwargs: Any) -> tf.Variable:
         if tables.is_requested(kwargs.get("initial_value"), kwargs.get("colocate_with")):

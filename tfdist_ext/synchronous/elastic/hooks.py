@@ -139,7 +139,7 @@ class ElasticHooks(SynchronousHooks):
     def train_function(self, model: keras.Model) -> _Function:
         """See `KerasHooks`."""
         clock = None if environment.switches_diagnostics_off() else self._clock
-        function = StepFunction(model, TrainStep(model, clock), clock and clock.note)
+        function = StepFunction(model, TrainStep(model, clock), None if clock is None else clock.note)
         attempt = functools.partial(self._attempt, function)
         timed = attempt if clock is None else clock.timed(attempt, model)
 

@@ -122,7 +122,8 @@ class StateTransfer:
             self.checkpointed.load_objects_state(objects)
 
     def _variables(self) -> dict[str, tf.Variable]:
-        variables = variables_of(self.model, self.checkpointed and self.checkpointed.variable_objects())
+        objects = None if self.checkpointed is None else self.checkpointed.variable_objects()
+        variables = variables_of(self.model, objects)
         known = set(map(id, variables.values()))
         for number, model in self.earlier_models.items():
             if model is not self.model:
