@@ -90,6 +90,7 @@ class Status:
         offer: Identifies the current wait. A process accepts at most one proposal for each offer.
         address: Where it would listen for collectives.
         count: Its committed transactions, or None if it has no usable training state.
+        is_ready: Whether, lacking state, it has caught up with the group so that it would not delay it.
         last: The latest generation that it ran in.
         attempts: The proposals that it has accepted since. Other members may have run in them.
         accepted: The proposal that it accepted for this offer.
@@ -103,6 +104,7 @@ class Status:
     offer: int = 0
     address: str = ""
     count: int | None = None
+    is_ready: bool = False
     last: Generation | None = None
     attempts: tuple[Generation, ...] = ()
     accepted: Generation | None = None
@@ -123,6 +125,7 @@ class Status:
             offer=int(fields["offer"]),
             address=str(fields["address"]),
             count=fields["count"],
+            is_ready=bool(fields["is_ready"]),
             last=fields["last"] and Generation.from_json(fields["last"]),
             attempts=tuple(map(Generation.from_json, fields["attempts"])),
             accepted=fields["accepted"] and Generation.from_json(fields["accepted"]),
@@ -180,7 +183,7 @@ def plan(
     job, number = max(one.horizon for one in voters)
     counts = {} if last is None else _counts_in(last, voters)
     job = job if counts else max(new_job, job + 1)
-    counts = counts or {one.process: 0 for one in voters if one.last is None and one.count is not None}
+    counts = counts or {one.process: 0 for one in voters if one.last is None and one.count == 0}
     if not counts:
         return Obstacle.NO_STATE
     evicted = _evicted(voters, last)
@@ -255,11 +258,15 @@ def _choose(
     evicted: Collection[Process],
     limits: Limits,
 ) -> list[Status]:
+    def is_wanted(one: Status) -> bool:
+        is_prompt = one.process in counts or one.is_ready or one.process in seniors
+        return is_prompt and one.process not in evicted
+
     def priority(one: Status) -> tuple[bool, bool, int, int]:
         seniority = seniors.index(one.process) if one.process in seniors else len(seniors)
-        return one.process in evicted, one.process not in counts, seniority, one.process.worker
+        return not is_wanted(one), one.process not in counts, seniority, one.process.worker
 
     ordered = sorted(voters, key=priority)
-    size = min(max(sum(one.process not in evicted for one in voters), limits.min_workers), limits.max_workers)
+    size = min(max(sum(map(is_wanted, voters)), limits.min_workers), limits.max_workers)
     source = next(one for one in ordered if one.process in counts)
     return [source, *(one for one in ordered if one is not source)][:size]

@@ -43,17 +43,20 @@ class Membership:
 
     # Events of this process.
 
-    def offer(self, *, address: str, count: int | None, now: float, patience_seconds: float) -> None:
+    def offer(
+        self, *, address: str, count: int | None, is_ready: bool, now: float, patience_seconds: float
+    ) -> None:
         """Starts to wait for a generation.
 
         Args:
             address: Where this process would listen for collectives.
             count: Its committed transactions, or None without usable state.
+            is_ready: See `Status`.
             now: Seconds.
             patience_seconds: How long to wait for members that are reachable but have not stopped.
         """
         self._waiting_since, self._patience_seconds = now, patience_seconds
-        self._update(phase=Phase.WAITING, address=address, count=count)
+        self._update(phase=Phase.WAITING, address=address, count=count, is_ready=is_ready)
         self._renew()
         for peer in self._reachable():
             self._note_running(peer)
@@ -127,6 +130,7 @@ class Membership:
             peer
             for peer in self._reachable()
             if peer.phase is Phase.WAITING
+            and peer.is_ready
             and peer.process.worker not in members
             and peer.process not in last.evicted
             and members <= set(peer.reaches)

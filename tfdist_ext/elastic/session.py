@@ -22,12 +22,12 @@ from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.collectives.subgroup import Subgroup
 from tfdist_ext.elastic.active_group import ActiveGroup, Log
 from tfdist_ext.elastic.generation import Generation, Process
-from tfdist_ext.elastic.waiting import JobFinished, Waiting
+from tfdist_ext.elastic.waiting import Following, JobFinished, Waiting
 
 _T = TypeVar("_T")
 _RECOVERABLE = (errors.PeerLostError, errors.CollectiveTimeoutError)
-# A worker that is behind waits this long for admission before it catches up with the group again.
-_FOLLOW_SECONDS = 5.0
+# A transaction that times out this often with ever new generations will not succeed.
+_MAX_TIMEOUTS = 3
 # The least time between two interruptions of training for one waiting process.
 _ADMIT_AGAIN_SECONDS = 2.0
 
@@ -63,6 +63,7 @@ class Session:
         self._replay: Log | None = None
         self._alone = ProcessGroup.connect([waiting.addresses[waiting.worker]], 0, task_names=[waiting.name])
         self._failure: errors.CollectiveError | None = None
+        self._num_timeouts = 0
         self._paused_at: float | None = None
         self._trained_with: list[Process] = []
         self._interrupted_at: dict[Process, float] = {}
@@ -153,7 +154,7 @@ class Session:
             self.group.end(is_committed=False)
             raise
         self.group.end(is_committed=True)
-        self.count, self._replay = self.count + 1, None
+        self.count, self._replay, self._num_timeouts = self.count + 1, None, 0
         return result
 
     def _interrupt_for_candidates(self) -> None:
@@ -166,6 +167,7 @@ class Session:
 
     def _admit(self, progress: bytes, send: Callable[[ProcessGroup], None]) -> None:
         assert self._everyone is not None
+        self._paused_at = self._paused_at or time.monotonic()
         header = json.dumps([self.count, progress.decode()]).encode() if self.is_leader else b""
         self._everyone.all_gather_bytes(header, name="elastic/admission", stream="admission")
         if self.is_leader:
@@ -184,14 +186,14 @@ class Session:
 
     # Workers without state.
 
-    def follow(self) -> tuple[Mapping[str, Any], int | None]:
+    def follow(self, following: Following) -> tuple[Mapping[str, Any], int | None]:
         """Waits for admission, or for news of the group's progress.
 
         Returns:
             The progress. If this worker is admitted there, the count to pass to `enter`; otherwise None.
         """
         while True:
-            if self._everyone is None and not self._regroup(_FOLLOW_SECONDS):
+            if self._everyone is None and not self._regroup(following):
                 assert self.waiting.progress is not None
                 return self.waiting.progress, None
             with self._recovering():
@@ -220,6 +222,11 @@ class Session:
             if self._replay is not None or not self._has_failed():
                 raise
             self._leave()
+            self._num_timeouts += self.count is not None and isinstance(
+                self._failure, errors.CollectiveTimeoutError
+            )
+            if self._num_timeouts >= _MAX_TIMEOUTS and self._failure is not None:
+                raise self._failure from None
 
     def _has_failed(self) -> bool:
         return self._everyone is not None and isinstance(self._everyone.last_failure, _RECOVERABLE)
@@ -248,9 +255,9 @@ class Session:
             raise LeftBehind
         return True
 
-    def _regroup(self, follow_seconds: float | None) -> bool:
+    def _regroup(self, following: Following | None) -> bool:
         """Connects to the next generation. Returns False if this worker is behind one that runs."""
-        found = self.waiting.find(self.count, self._connect, self._failure, follow_seconds)
+        found = self.waiting.find(self.count, self._connect, self._failure, following)
         if found is None:
             if self.count is not None:
                 logging.info(

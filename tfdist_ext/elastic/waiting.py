@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -33,6 +34,19 @@ class JobFinished(SystemExit):
     def __init__(self, count: int | None):
         super().__init__(0)
         self.count = count
+
+
+@dataclasses.dataclass(frozen=True)
+class Following:
+    """How a worker without state waits.
+
+    Attributes:
+        is_news: Given the group's progress and the seconds waited, returns whether to stop waiting.
+        is_ready: Whether to ask for admission. Otherwise it is admitted only if there are too few workers.
+    """
+
+    is_news: Callable[[Mapping[str, Any], float], bool]
+    is_ready: bool = False
 
 
 class Waiting:
@@ -108,7 +122,7 @@ class Waiting:
         count: int | None,
         connect: Callable[[Generation], ProcessGroup],
         cause: errors.CollectiveError | None,
-        follow_seconds: float | None,
+        following: Following | None,
     ) -> tuple[Generation, ProcessGroup] | None:
         """Returns the next generation and its group, or None if one runs without this worker.
 
@@ -116,7 +130,7 @@ class Waiting:
             count: This worker's committed transactions, or None without state.
             connect: Connects the members.
             cause: Why the last generation ended, if it failed.
-            follow_seconds: For a worker without state, how long to stay a candidate while the group makes progress.
+            following: What a worker without state waits for.
 
         Raises:
             JobFinished: The other workers have finished the program.
@@ -127,17 +141,22 @@ class Waiting:
         timed_out = isinstance(cause, errors.CollectiveTimeoutError)
         patience = _PATIENCE_AFTER_TIMEOUT_SECONDS if timed_out else self._timeout_seconds / 2
         membership, since = self.rendezvous.membership, time.monotonic()
+        has_offered = False
         try:
             while True:
                 with self.rendezvous.changed:
+                    if count is not None and has_offered and membership.status.count is None:
+                        return None
+                    has_offered, self.rendezvous.progress = True, None
                     membership.offer(
                         address=self._free_address(),
                         count=count,
+                        is_ready=following is not None and following.is_ready,
                         now=time.monotonic(),
                         patience_seconds=patience,
                     )
                 self.rendezvous.publish()
-                generation, since = self._wait(count, since, cause, follow_seconds)
+                generation, since = self._wait(count, since, cause, following)
                 if generation is None:
                     return None
                 try:
@@ -168,7 +187,7 @@ class Waiting:
         count: int | None,
         since: float,
         cause: errors.CollectiveError | None,
-        follow_seconds: float | None,
+        following: Following | None,
     ) -> tuple[Generation | None, float]:
         """Returns the decided generation or None, and the last time at which a group was known to train."""
         membership, began = self.rendezvous.membership, time.monotonic()
@@ -185,8 +204,8 @@ class Waiting:
                     return None, since
                 if self._runs_without_this_worker():
                     self._has_started, since, noticed_at = True, now, now
-                    is_due = follow_seconds is not None and now - began >= follow_seconds
-                    if is_due and status.accepted is None and self.progress is not None:
+                    progress = self.progress if status.accepted is None else None
+                    if following and progress and following.is_news(progress, now - began):
                         return None, since
                 timeout = self._timeout_seconds if self._has_started else self._start_timeout_seconds
                 if now - since >= timeout:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
+from tfdist_ext.contracts import savable
 from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.keras_seams.hooks import hooks_of
 from tfdist_ext.step_analysis import annotate
@@ -142,10 +143,18 @@ def gathered(replica, value, axis: int):
     rows = tf.transpose(value, order) if axis else value
 
     def start_of(own, _):
-        return tf.reduce_sum(_gather_rows(replica, tf.shape(own)[:1])[: replica.index])
+        return tf.reduce_sum(_gather_rows(replica, tf.shape(own)[:1])[: _position(replica)])
 
     result = _gathered(replica, rows, start_of)
     return tf.transpose(result, back) if axis else result
+
+
+def _position(replica: replica_state.ReplicaState) -> int | tf.Tensor:
+    """Returns a replica's position in a gather of one value per replica, to which absent workers add nothing."""
+    if replica.rows is None or savable(replica.strategy).elastic_job is None:
+        return replica.index
+    # The present replicas with examples precede those without, and the position of the latter has no effect.
+    return tf.reduce_sum(tf.cast(replica.rows[: replica.index] > 0, tf.int32))
 
 
 def gathered_batch(replica: replica_state.ReplicaState, value: tf.Tensor) -> tf.Tensor:
@@ -251,6 +260,8 @@ def replica_id(original: property) -> property:
             or not (replica.verdict and replica.verdict.gathers_explicitly)
         ):
             return index
+        if savable(replica.strategy).elastic_job is not None:
+            index = tf.cast(_position(replica), tf.convert_to_tensor(index).dtype)
         return tf.where(replica.has_rows, index, tf.zeros_like(index))
 
     return property(get)

@@ -198,7 +198,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
 
     @property
     def own_arrays(self):
-        """See `SavableStrategy`: what this worker has not sent yet of compressed gradients."""
+        """What this worker has not yet sent of compressed gradients; see `SavableStrategy`."""
         return self.extended.compression_residuals
 
     def restore_own_arrays(self, values) -> None:

@@ -6,6 +6,7 @@ import json
 import pytest
 
 from tests import preloaded
+from tests.processes.checkpoint.test_bucket import bucket  # noqa: F401 - a fixture
 from tests.processes.elastic.workers import one_device
 
 

@@ -251,6 +251,9 @@ class Run:
 def main(directory):
     keras.config.set_floatx("float64")
     run = Run(directory)
+    if devices := run.settings.get("devices"):
+        logical = [tf.config.LogicalDeviceConfiguration()] * devices
+        tf.config.set_logical_device_configuration(tf.config.list_physical_devices("CPU")[0], logical)
     if run.settings.get("seeded", True):
         keras.utils.set_random_seed(5)
     watched = ("membership_changed", "worker_evicted", "checkpoint_committed")

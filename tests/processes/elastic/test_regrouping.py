@@ -85,6 +85,33 @@ def test_the_leader_is_killed_between_training_steps(tmp_path, reference, moment
 
 
 @pytest.mark.full
+@pytest.mark.parametrize(
+    "variant",
+    [
+        {"devices": 2},
+        {"compile": {"steps_per_execution": 4}},
+        {"compile": {"run_eagerly": True}},
+        {"compile": {"jit_compile": True}},
+        {"checkpoints": "s3://training/run"},
+    ],
+    ids=str,
+)
+def test_the_leader_is_killed_and_joins_again(tmp_path, reference, request, monkeypatch, variant):
+    if "checkpoints" in variant:
+        for name, value in {**request.getfixturevalue("bucket"), "TFDIST_EXT_SPILL": str(tmp_path)}.items():
+            monkeypatch.setenv(name, value)
+    with Workers(tmp_path, 3, **STANDARD, **variant, elastic={"min_workers": 2}) as workers:
+        workers.close_gate(16).start().until_step(16)
+        workers.kill(0)
+        workers.start(0).until_members(0, 1, 2)
+        for result in workers.results(0, 1, 2):
+            assert_close(result, reference(**STANDARD))
+    last = workers.notes("checkpoint_committed")[-1]
+    assert (last["by"], last["step"]) == ("worker:1", STEPS)
+    assert not any("could not be" in workers.output(index) for index in range(3))
+
+
+@pytest.mark.full
 def test_a_frozen_leader_is_dropped_and_joins_again_in_its_process(tmp_path, reference):
     settings = {**STANDARD, "elastic": {"min_workers": 2}, "strategy": {"peer_timeout_seconds": 3}}
     with Workers(tmp_path, 3, **settings, faults={"worker:0 step 9": "SIGSTOP"}) as workers:

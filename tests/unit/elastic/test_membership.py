@@ -80,7 +80,9 @@ class World:
             state = self.states[worker]
             self.connecting.pop(worker, None)
             count = None if state is None else len(state)
-            self.machines[worker].offer(address="", count=count, now=self.now, patience_seconds=30)
+            self.machines[worker].offer(
+                address="", count=count, is_ready=True, now=self.now, patience_seconds=30
+            )
             self.advance(worker)
 
     def advance(self, worker):

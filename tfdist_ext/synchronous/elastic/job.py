@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
+import time
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -21,9 +23,13 @@ from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.contracts import ElasticJob
 from tfdist_ext.elastic.options import EvictStragglers
 from tfdist_ext.elastic.session import LeftBehind, Session
+from tfdist_ext.elastic.waiting import Following
 from tfdist_ext.synchronous.elastic.health import Health
 
 _T = TypeVar("_T")
+_SHORT_LAG_SECONDS = 0.5
+# A spare interrupts its wait this often to read the input that the group has used meanwhile.
+_READY_SECONDS = 5.0
 
 
 class Position(NamedTuple):
@@ -90,6 +96,8 @@ class Job(ElasticJob):
         self._position: Position | None = None
         self._target: Progress | None = None
         self._admitted_count: int | None = None
+        # When the target was received, and how long it took to reach the one before.
+        self._heard_at, self._lag_seconds = 0.0, math.inf
         session.waiting.rendezvous.describe_progress = self._describe_progress
 
     @property
@@ -165,7 +173,7 @@ class Job(ElasticJob):
     def wait_for_loop(self, number: int) -> None:
         """Returns once the group has trained in that loop or a later one, or at once if this worker has state."""
         while self.is_skipping and (self._target is None or self._target.position.loop < number):
-            self._follow()
+            self._follow(Following(lambda progress, _: progress["position"][0] >= number))
 
     @property
     def is_skipping_loop(self) -> bool:
@@ -182,6 +190,7 @@ class Job(ElasticJob):
 
     def _begin_skipping(self) -> None:
         self._target = self._admitted_count = None
+        self._lag_seconds = math.inf
         self.on_skipping()
 
     def _join(self, position: Position, transfer: Transfer) -> bool:
@@ -190,7 +199,7 @@ class Job(ElasticJob):
             if self._target is not None and position < self._target.position:
                 return False
             if self._admitted_count is None:
-                self._follow()
+                self._follow(self._following_at(position))
                 continue
             assert self._target is not None
             if position != self._target.position:
@@ -201,11 +210,21 @@ class Job(ElasticJob):
             self.session.enter(count, transfer.receive)
         return True
 
-    def _follow(self) -> None:
+    def _following_at(self, position: Position) -> Following:
+        """Asks for admission only once catching up any further would hardly shorten the group's pause."""
+        lag, earlier = time.monotonic() - self._heard_at, self._lag_seconds
+        if self._target is not None and self._target.position == position:
+            self._lag_seconds = lag
+            if lag < _SHORT_LAG_SECONDS or lag > 0.7 * earlier:
+                return Following(lambda _, seconds: seconds >= _READY_SECONDS, is_ready=True)
+        return Following(lambda progress, _: Position(*progress["position"]) >= position)
+
+    def _follow(self, following: Following) -> None:
         if self._admitted_count is not None:
             assert self._target is not None
             raise self._cannot_join(f"its `fit` has ended, and they train at {self._target.position}")
-        fields, self._admitted_count = self.session.follow()
+        fields, self._admitted_count = self.session.follow(following)
+        self._heard_at = time.monotonic()
         self._target = Progress(fields["seed"], Position(*fields["position"]), fields["journal"])
         if self._seed not in (None, self._target.seed):
             raise self._cannot_join("they have restarted, and it follows the earlier run")

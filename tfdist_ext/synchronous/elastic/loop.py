@@ -97,7 +97,7 @@ class Loop(keras.callbacks.Callback):
             return result
         outcome = job.skipped_outcome
         job.journal.append(outcome)
-        if self.kind == "predict" or outcome is None:
+        if outcome is None or outcome["result"] is None:
             return result
         recorded = plain_data.loads(outcome["result"].encode())
         if self.kind == "evaluate":
@@ -117,7 +117,13 @@ class Loop(keras.callbacks.Callback):
             return None
         recorded = (getattr(result, "epoch", []), result.history) if self.kind == "fit" else result
         recorded = keras.tree.map_structure(lambda x: x.numpy() if hasattr(x, "numpy") else x, recorded)
-        return {"stopped_at": self._stopped_at, "result": plain_data.dumps(recorded, "logs").decode()}
+        try:
+            text = plain_data.dumps(recorded, "logs").decode()
+        except (
+            TypeError
+        ):  # A callback has logged an object. Workers that join later get no logs of this loop.
+            text = None
+        return {"stopped_at": self._stopped_at, "result": text}
 
     def _synchronize(self, group: ProcessGroup) -> None:
         if self._checkpoints is not None:
