@@ -27,8 +27,9 @@ def main():
         help="checkpoint directory to save to and resume from (%(default)s)",
     )
     add("--losses", metavar="FILE", help="append the loss of each step to this file, as JSON lines")
+    add("--exact", action="store_true", help="train a model that does not depend on the number of workers")
     arguments = parser.parse_args()
-    result = train.train(arguments.directory, arguments.kill_at_steps, arguments.losses)
+    result = train.train(arguments.directory, arguments.kill_at_steps, arguments.losses, arguments.exact)
     fewest, most = result["times_seen"]
     print(f"weights {result['weights']}, optimizer {result['optimizer']}, after {result['steps']} steps")
     print(f"each example seen {fewest if fewest == most else f'{fewest} to {most}'} times")

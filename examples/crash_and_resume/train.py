@@ -11,6 +11,7 @@ import os
 import signal
 
 import keras
+import numpy as np
 import tensorflow as tf
 
 # tfdist_ext:
@@ -42,15 +43,15 @@ class RowCounter(keras.layers.Layer):
         return images
 
 
-def make_model():
-    """Builds and compiles the network; its inputs are an image and the number of its row."""
+def make_model(exact=False):
+    """Builds and compiles the network; its inputs are an image and the number of its row. See `train` for `exact`."""
     layers = keras.layers
     image, row = keras.Input((8, 8, 1), name="image"), keras.Input((), dtype="int64", name="row")
     x = RowCounter(name="row_counter")(image, row)
     x = layers.Conv2D(16, 3, padding="same", activation="relu")(x)
-    x = layers.BatchNormalization(momentum=0.9)(x)
+    x = layers.BatchNormalization(momentum=0.9, synchronized=exact)(x)
     x = layers.MaxPooling2D()(x)
-    x = layers.Dropout(0.3)(layers.Flatten()(x))
+    x = layers.Dropout(0.0 if exact else 0.3)(layers.Flatten()(x))
     model = keras.Model({"image": image, "row": row}, layers.Dense(10)(x))
     rate = keras.optimizers.schedules.CosineDecay(0.01, decay_steps=EPOCHS * STEPS_PER_EPOCH)
     model.compile(
@@ -69,13 +70,13 @@ def make_dataset(split, shuffle_seed=None):
     return dataset.map(lambda row, digit: ({"image": digit[0], "row": row}, digit[1])).batch(BATCH_SIZE)
 
 
-def make_state():
+def make_state(exact=False):
     """Returns model and data as a state that can be saved; `verify_resume` calls this function too."""
     keras.utils.set_random_seed(1)
     # tfdist_ext: on one device without TF_CONFIG.
     strategy = tfdist_ext.MultiWorkerMirroredStrategy()
     with strategy.scope():
-        model = make_model()
+        model = make_model(exact)
     # tfdist_ext: finds optimizer, metrics, seeds and random streams by itself, and counts what is read.
     return TrainingState(model, make_dataset("train", shuffle_seed=1))
 
@@ -134,7 +135,7 @@ def start_number():
     return int(os.environ.get("TFDIST_RESTART_COUNT", "0"))
 
 
-def train(directory, kill_at_steps=(), losses_path=None):
+def train(directory, kill_at_steps=(), losses_path=None, exact=False):
     """Trains to the end, from the newest checkpoint if there is one.
 
     Args:
@@ -142,11 +143,15 @@ def train(directory, kill_at_steps=(), losses_path=None):
         kill_at_steps: The first start is killed after the first of these steps, the second after the second; starts
             after that are left alone. On several workers the last one is killed.
         losses_path: File for the loss of each step; the first worker writes it.
+        exact: Whether to train a model that does not depend on the number of workers: in float64, without dropout and
+            with synchronized batch normalization. The leader then writes `weights.npz` to the directory.
 
     Returns:
         Digests of weights and optimizer, counts of the rows, and test results.
     """
-    state = make_state()
+    if exact:
+        keras.config.set_floatx("float64")
+    state = make_state(exact)
     model, resolver = state.model, state.strategy.cluster_resolver
     task, num_tasks = (resolver.task_id or 0), len(resolver.cluster_spec().as_dict().get("worker", [""]))
     # tfdist_ext: saves behind training, and restores on its own where a checkpoint is found.
@@ -158,6 +163,9 @@ def train(directory, kill_at_steps=(), losses_path=None):
         callbacks.append(KillAt(kill_at_steps[start_number()]))
     # tfdist_ext: `state.dataset` begins with the first unread batch.
     model.fit(state.dataset, epochs=EPOCHS, shuffle=False, verbose=0, callbacks=callbacks)
+    # tfdist_ext: any worker of an elastic job may have been lost, including the first.
+    if exact and state.strategy.is_leader:
+        np.savez(os.path.join(directory, "weights.npz"), *model.get_weights())
     counts = model.get_layer("row_counter").counts.numpy()
     return {
         "weights": digest(model.weights),

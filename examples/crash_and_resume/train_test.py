@@ -22,3 +22,12 @@ def test_killed_and_the_same_bits(tmp_path, monkeypatch):
     assert killed == [whole, other] and whole == other
     # Three epochs, each of which has all rows.
     assert "after 135 steps" in whole and "each example seen 3 times" in whole
+
+
+@pytest.mark.full
+def test_elastic_workers_continue_and_equal_one_process(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(compare.__file__.rsplit("/examples/", 1)[0])
+    assert compare.elastic_difference(str(tmp_path), "30") < compare.ELASTIC_TOLERANCE
+    output = capsys.readouterr().out
+    assert "worker:2 left. Training continues on 2 of the workers" in output
+    assert "[worker:0] each example seen 3 times" in output.partition("three elastic workers")[2]
