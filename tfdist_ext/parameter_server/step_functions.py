@@ -98,13 +98,13 @@ class TrainFunction:
         if is_eager:
             if (name := self._sharded()) is not None:
                 raise ValueError(
-                    f"`run_eagerly=True` cannot train `{name}`, which lies in shards on several parameter servers. To "
-                    "debug a step, make the strategy without `variable_partitioner`, or run it without the strategy."
+                    f"`run_eagerly=True` cannot train `{name}`, which is sharded over parameter servers. To "
+                    "debug a step, create the strategy without `variable_partitioner`, or run it without the strategy."
                 )
             _report_serial(self._model, "train_step", _EAGER)
             logging.warning(
-                "`run_eagerly=True`: this process runs the steps of model `%s`, one after the other, and workers only "
-                "read the data. That is for looking into a step, and slow.",
+                "`run_eagerly=True`: this process runs the steps of model `%s` serially, and workers only "
+                "read the data, so more workers do not make training faster. Remove it after debugging.",
                 self._model.name,
             )
         model, spec = self._model, data.element_spec
@@ -121,11 +121,12 @@ class TrainFunction:
             merges = program.traced.merging is not None
             if not merges:
                 logging.warning(
-                    'The pushes of model `%s` are applied one at a time, as with `late="wait"`: %s.',
+                    'The pushes of model `%s` are applied one at a time, as with `late="wait"`, because %s. '
+                    'Workers may wait at the staleness bound. Pass `late="wait"` to remove this warning.',
                     self._model.name,
-                    "no sum and no mean of their gradients is that of all rows together"
+                    "the loss does not decompose over examples"
                     if self._strategy.transfer_dtype is None
-                    else "merged, they would be rounded to `transfer_dtype` again and again",
+                    else "merging would round them to `transfer_dtype` repeatedly",
                 )
         version = int(self._model.optimizer.iterations.numpy())
         return new_driver(self._strategy, program, version, merges)

@@ -146,5 +146,5 @@ def _other_name(manifest: Manifest, step: int, attempt: str) -> str | None:
         return None
     return (
         f"The folder is named for step {step}, attempt {attempt}, its {FILE_NAME} for step {manifest.step}, attempt "
-        f"{manifest.attempt}: somebody renamed or mixed them."
+        f"{manifest.attempt}: the folder was renamed, or its files were replaced."
     )

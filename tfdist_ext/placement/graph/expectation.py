@@ -65,8 +65,8 @@ def _granted(operation: Operation, known: Collection[str]) -> str | None:
         # Moved, but not to another process.
         return next((name for name in there if "CPU" in name), there[0]) if _task_of(requested) else None
     raise ValueError(
-        f"Operation {operation.name!r} is requested on {requested}, which does not exist, and TensorFlow refuses to "
-        f"run it; there are {', '.join(sorted(known))}. Try one of these."
+        f"Operation {operation.name!r} is requested on {requested}, which does not exist; "
+        f"there are {', '.join(sorted(known))}. Use one of these."
     )
 
 
@@ -82,6 +82,6 @@ def _refuse_parted_compilation(traced: trace.Traced) -> None:
         if is_parted and edge.consumer in traced.compiled:
             raise ValueError(
                 f"{edge.producer} is on {variable.pinned}, but the function that takes it is compiled "
-                f"(`jit_compile=True`) for {operation.pinned}, and XLA refuses variables of other devices. Try to make "
-                f"the variable on {operation.pinned}, or to leave the function uncompiled."
+                f"(`jit_compile=True`) for {operation.pinned}, and XLA cannot use variables on other devices. "
+                f"Create the variable on {operation.pinned}, or do not compile the function."
             )
