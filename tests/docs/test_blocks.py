@@ -24,6 +24,16 @@ RUN_BY_CI = {
 }
 # Nothing else on a page may be of another language than these.
 LANGUAGES = {"python", "bash", "text", "json", "toctree", "eval-rst", ""}
+# The scripts that a new user starts from.
+WITHOUT_WARNINGS = {
+    "README",
+    "checkpoints",
+    "evaluator",
+    "large-embeddings",
+    "large-models",
+    "parameter-servers",
+    "synchronous-training",
+}
 
 
 def run(arguments, folder, files):
@@ -66,7 +76,9 @@ def test_python_runs(program, tmp_path):
     script.write_text(program.source)
     launcher = [sys.executable, "-m", "tfdist_ext.launch.command", "run", *(program.flags or []), "--"]
     prefix = [] if program.flags is None else launcher
-    run([*prefix, sys.executable, str(script)], tmp_path, READ[program.page].files)
+    done = run([*prefix, sys.executable, str(script)], tmp_path, READ[program.page].files)
+    if pathlib.Path(program.page).stem in WITHOUT_WARNINGS:
+        assert "UserWarning" not in done.stdout + done.stderr
 
 
 @pytest.mark.parametrize(
