@@ -54,15 +54,23 @@ def test_worker_0_restarts_alone_and_rejoins(ray, tmp_path):
     assert (found["counts"], found["attempt"], found["workers"]) == ([elastic_program.EPOCHS], 0, 3)
 
 
-@pytest.mark.parametrize("fault", ["restart", "restart without the actor"])
-def test_workers_that_cannot_regroup_restart_without_the_lost_one(ray, tmp_path, fault):
-    found = ray_launcher.run(elastic_program.train, [str(tmp_path), fault], elastic=(2, 3))
+def test_workers_that_cannot_regroup_restart_without_the_lost_one(ray, tmp_path):
+    found = ray_launcher.run(elastic_program.train, [str(tmp_path), "restart"], elastic=(2, 3))
     assert (found["counts"], found["attempt"], found["workers"]) == ([elastic_program.EPOCHS], 1, 2)
 
 
-def test_an_elastic_job_survives_the_loss_of_an_actor(ray, tmp_path):
-    found = ray_launcher.run(elastic_program.train, [str(tmp_path), "lose the actor"], elastic=(2, 3))
-    assert (found["counts"], found["attempt"]) == ([elastic_program.EPOCHS], 0)
+@pytest.mark.parametrize(("mode", "expected"), [("regroup", (0, 3)), ("restart", (1, 2))])
+def test_an_elastic_job_survives_the_loss_of_an_actor(ray, tmp_path, monkeypatch, mode, expected):
+    said = []
+
+    def say(supervisor, text):
+        said.append(text)
+        if "no restarts left" in text:
+            (tmp_path / "continue").touch()
+
+    monkeypatch.setattr(ray_launcher.Supervisor, "_say", say)
+    found = ray_launcher.run(elastic_program.lose_ray_actor, [str(tmp_path), mode], elastic=(2, 3))
+    assert found == expected, said
 
 
 def on_parameter_servers(num_rows):

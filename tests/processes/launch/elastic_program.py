@@ -16,13 +16,38 @@ _FAULT_STEP = 13
 _DEADLINE_SECONDS = 150
 
 
+def _await(path):
+    deadline = time.monotonic() + _DEADLINE_SECONDS
+    while not path.exists():
+        if time.monotonic() > deadline:
+            sys.exit(127)  # No launcher restarts this.
+        time.sleep(0.05)
+
+
+def lose_ray_actor(directory, mode):
+    """Worker 0 kills its Ray actor in the first attempt. Returns the attempt and the number of workers."""
+    from tfdist_ext.cluster import elastic_launch
+
+    config, attempt = json.loads(os.environ["TF_CONFIG"]), int(os.environ["TFDIST_RESTART_COUNT"])
+    index, size = config["task"]["index"], len(config["cluster"]["worker"])
+    elastic_launch.announce(mode)
+    if not attempt:
+        pathlib.Path(directory, f"ready-{index}").touch()
+        for other in range(size):
+            _await(pathlib.Path(directory, f"ready-{other}"))
+        if index == 0:
+            os.kill(os.getppid(), signal.SIGKILL)
+        _await(pathlib.Path(directory, "continue"))
+    return attempt, size
+
+
 def train(directory, fault):
     """Trains with one fault, and returns the distinct counts.
 
     Args:
         directory: For checkpoints and marks.
         fault: "rejoin" kills worker 0 and waits for its return; "restart" kills it in restart mode; "kill all" kills
-            every worker; "export" fails on worker 0 after training; "none". With "actor", so is its Ray actor.
+            every worker; "export" fails on worker 0 after training; "none".
     """
     import keras
     import numpy as np
@@ -54,17 +79,13 @@ def train(directory, fault):
             if is_victim and step == _FAULT_STEP:
                 manager.wait()
                 killed.touch()
-                if "actor" in fault:
-                    os.kill(os.getppid(), signal.SIGKILL)
                 os.kill(os.getpid(), signal.SIGKILL)
             if fault == "rejoin" and step > _FAULT_STEP and sizes[-1] < 3:
                 # Spreads the wait for the restarted worker over the remaining steps.
-                deadline = time.monotonic() + _DEADLINE_SECONDS
-                while not pathlib.Path(directory, "back").exists() and time.monotonic() < deadline:
-                    time.sleep(0.05)
+                _await(pathlib.Path(directory, "back"))
                 time.sleep(1)
 
-    elastic = tfdist_ext.Elastic(min_workers=2, restart=True) if fault.startswith("restart") else None
+    elastic = tfdist_ext.Elastic(min_workers=2, restart=True) if fault == "restart" else None
     strategy = tfdist_ext.MultiWorkerMirroredStrategy(elastic=elastic)
     model = counting.counting_model(strategy, _NUM_ROWS)
     examples = np.eye(_NUM_ROWS, dtype="float32"), np.zeros([_NUM_ROWS, 1], "float32")
@@ -72,7 +93,14 @@ def train(directory, fault):
     if killed.exists():
         pathlib.Path(directory, "back").touch()
     manager = TrainingCheckpointManager(state, f"{directory}/checkpoints", save=EverySteps(5))
-    model.fit(state.dataset, epochs=EPOCHS, verbose=0, callbacks=[Fault(), manager.keras_callback()])
+    if fault != "none":
+        # A job may start without a late worker, which would then miss its fault.
+        pathlib.Path(directory, f"ready-{attempt}-{index}").touch()
+        for other in range(len(config["cluster"]["worker"])):
+            _await(pathlib.Path(directory, f"ready-{attempt}-{other}"))
+    model.fit(
+        state.dataset, epochs=EPOCHS, verbose=0, shuffle=False, callbacks=[Fault(), manager.keras_callback()]
+    )
     if fault == "export" and index == 0:
         raise OSError("The export failed.")
     workers = sizes[-1] if sizes else len(config["cluster"]["worker"])
