@@ -131,6 +131,9 @@ def _drawing(original):
             offset = tf.cast((replica.stream_index * _GOLDEN_RATIO) % 2**31, seed.dtype)
             return seed + tf.stack([offset, tf.zeros_like(offset)])
         stream = 0 if replica is not None and replica.has_whole_batch else _stream_of_this_replica()
+        if tf.is_tensor(stream):
+            offset = tf.cast(tf.cast(stream, tf.int64) * _GOLDEN_RATIO % 2**31, seed.dtype)
+            return seed + tf.stack([offset, tf.zeros_like(offset)])
         if not stream:
             return seed
         offset = (stream * _GOLDEN_RATIO) % 2**31
@@ -139,10 +142,10 @@ def _drawing(original):
     return next_seed
 
 
-def _stream_of_this_replica() -> int:
+def _stream_of_this_replica() -> int | tf.Tensor:
     replica = replica_state.current_replica()
     if replica is not None:
-        return replica.index
+        return replica_collectives.position_of(replica)
     context = tf.distribute.get_replica_context()
     hooks = None if context is None else hooks_of(context.strategy)
     return 0 if hooks is None else hooks.stream_of_replica(compat.local_replica(context))

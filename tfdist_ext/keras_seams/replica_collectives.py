@@ -143,14 +143,14 @@ def gathered(replica, value, axis: int):
     rows = tf.transpose(value, order) if axis else value
 
     def start_of(own, _):
-        return tf.reduce_sum(_gather_rows(replica, tf.shape(own)[:1])[: _position(replica)])
+        return tf.reduce_sum(_gather_rows(replica, tf.shape(own)[:1])[: position_of(replica)])
 
     result = _gathered(replica, rows, start_of)
     return tf.transpose(result, back) if axis else result
 
 
-def _position(replica: replica_state.ReplicaState) -> int | tf.Tensor:
-    """Returns a replica's position in a gather of one value per replica, to which absent workers add nothing."""
+def position_of(replica: replica_state.ReplicaState) -> int | tf.Tensor:
+    """Returns a replica's position among those of the workers that are present; a tensor if these can change."""
     if replica.rows is None or savable(replica.strategy).elastic_job is None:
         return replica.index
     # The present replicas with examples precede those without, and the position of the latter has no effect.
@@ -261,7 +261,7 @@ def replica_id(original: property) -> property:
         ):
             return index
         if savable(replica.strategy).elastic_job is not None:
-            index = tf.cast(_position(replica), tf.convert_to_tensor(index).dtype)
+            index = tf.cast(position_of(replica), tf.convert_to_tensor(index).dtype)
         return tf.where(replica.has_rows, index, tf.zeros_like(index))
 
     return property(get)

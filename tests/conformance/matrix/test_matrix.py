@@ -13,7 +13,7 @@ from tests.conformance.matrix.cases import CASES, COLLECTIVES, GROUPS, WORKERS
 from tests.conformance.matrix.running import LAYOUTS, run_case
 from tests.processes.multi_worker.agreement import assert_identical
 from tests.single_host import oracle
-from tfdist_ext.testing import WorkerPool
+from tfdist_ext.testing import WorkerJobError, WorkerPool
 
 KINDS = ("mirrored 2", "workers", "rounds", "one at a time")
 
@@ -69,7 +69,10 @@ def test_equals_one_device(run, name, layout):
 
 
 ELASTIC_IN_CI = ("Adam with global_clipnorm", "GAN")
-UNSUPPORTED_WHEN_ELASTIC = {"train_on_batch": "Custom training loops"}
+UNSUPPORTED_WHEN_ELASTIC = {
+    "train_on_batch": "Custom training loops",
+    "analyzed: growing vocabulary": "lookup table",
+}
 
 
 @pytest.mark.parametrize(
@@ -86,3 +89,10 @@ def test_equals_one_device_while_elastic_workers_regroup(run, name):
     assert_identical(results)
     oracle.assert_same_run(results[0], expected, CASES[name].tolerance)
     assert bool(results[0]["serial"]) == (WORKERS in CASES[name].serial), results[0]["serial"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("name", "words"), UNSUPPORTED_WHEN_ELASTIC.items())
+def test_what_elastic_workers_cannot_repeat_is_an_error(run, name, words):
+    with pytest.raises(WorkerJobError, match=f"NotImplementedError: .*{words}.* unsupported when elastic"):
+        run(name, elastic.LAYOUT)

@@ -203,6 +203,7 @@ def test_thirty_kills_in_one_run(tmp_path, reference):
         workers.close_gate().start().until_step(1)
         for _ in range(15):
             workers.until_members(0, 1, 2, 3)
+            workers.until_step(workers.notes("step")[-1]["step"] + 3)
             # The second kill may hit a step, the regrouping, or the first victim's admission.
             first, second = chance.sample(range(4), 2)
             time.sleep(chance.uniform(0, 0.5))
