@@ -29,7 +29,7 @@ def lose_ray_actor(directory, mode):
     from tfdist_ext.cluster import elastic_launch
 
     config, attempt = json.loads(os.environ["TF_CONFIG"]), int(os.environ["TFDIST_RESTART_COUNT"])
-    index, size = config["task"]["index"], len(config["cluster"]["worker"])
+    index, size = int(config["task"]["index"]), len(config["cluster"]["worker"])
     elastic_launch.announce(mode)
     if not attempt:
         pathlib.Path(directory, f"ready-{index}").touch()
@@ -59,7 +59,7 @@ def train(directory, fault):
     from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
 
     config, attempt = json.loads(os.environ["TF_CONFIG"]), int(os.environ.get("TFDIST_RESTART_COUNT", 0))
-    index, sizes = config["task"]["index"], []
+    index, sizes = int(config["task"]["index"]), []
     killed = pathlib.Path(directory, f"killed-{index}")
     is_victim = not killed.exists() and not attempt and fault not in ("none", "export")
     is_victim = is_victim and (index == 0 or fault == "kill all")
