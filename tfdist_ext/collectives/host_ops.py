@@ -53,9 +53,11 @@ class HostCollectives:
 
     Attributes:
         on_devices: TensorFlow's collectives over the same workers, if a sharded model uses them.
+        quiet_errors: Errors that leave a graph as `OutOfRangeError`, for which TensorFlow logs no traceback.
     """
 
     on_devices: DeviceCollectives | None = None
+    quiet_errors: tuple[type[Exception], ...] = ()
 
     def __init__(self, group, bytes_per_pack: int, note_failure):
         self.num_workers = group.size
@@ -300,8 +302,15 @@ class HostCollectives:
                 tf.convert_to_tensor(result, template.dtype)
                 for result, template in zip(results, like, strict=True)
             ]
+
+        def in_graph(*arrays: np.ndarray) -> Any:
+            try:
+                return noted(*arrays)
+            except self.quiet_errors as error:
+                raise StopIteration(type(error).__name__) from None
+
         with self.after_earlier_collectives():
-            outputs = _in_graph(noted, inputs, like, stateful=True)
+            outputs = _in_graph(in_graph, inputs, like, stateful=True)
         self._last[outputs[0].graph] = outputs[0].op.name
         return outputs
 

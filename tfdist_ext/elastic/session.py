@@ -25,7 +25,7 @@ from tfdist_ext.elastic.generation import Generation, Process
 from tfdist_ext.elastic.waiting import Following, JobFinished, Waiting
 
 _T = TypeVar("_T")
-_RECOVERABLE = (errors.PeerLostError, errors.CollectiveTimeoutError)
+RECOVERABLE = (errors.PeerLostError, errors.CollectiveTimeoutError)
 # A transaction that times out this often with ever new generations will not succeed.
 _MAX_TIMEOUTS = 3
 # The least time between two interruptions of training for one waiting process.
@@ -229,7 +229,7 @@ class Session:
                 raise self._failure from None
 
     def _has_failed(self) -> bool:
-        return self._everyone is not None and isinstance(self._everyone.last_failure, _RECOVERABLE)
+        return self._everyone is not None and isinstance(self._everyone.last_failure, RECOVERABLE)
 
     def _leave(self) -> None:
         group, self._everyone, self._trainers = self._everyone, None, None

@@ -35,6 +35,7 @@ def test_the_chief_is_killed_and_joins_again(tmp_path, reference):
     assert [note["step"] for note in workers.notes("step", 2)] == list(range(1, STEPS + 1))
     assert workers.saved_steps()[-1] == STEPS
     assert "worker:0 left. Training continues on 2 of the workers" in workers.output(1)
+    assert "Traceback" not in workers.output(1) + workers.output(2)
 
 
 def test_a_spare_replaces_a_worker_and_an_unused_one_exits(tmp_path, reference):

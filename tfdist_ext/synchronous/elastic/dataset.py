@@ -22,6 +22,7 @@ from tfdist_ext.data import batches, fingerprints, seeding
 from tfdist_ext.data.held_iterator import HeldIterator
 from tfdist_ext.data.replicas import distributed_dataset, early_split, input_agreement
 from tfdist_ext.data.replicas.replica_values import PerReplicaBatch
+from tfdist_ext.synchronous.elastic.feed import Feed
 
 _POLICIES = tf.data.experimental.AutoShardPolicy
 
@@ -113,8 +114,7 @@ class _Reader:
         self._reopen, self._same_each_pass = seeding.order_of_seed(source, seed, extended.worker_index)
         self._dataset: tf.data.Dataset | None = None
         self._num_passes = 0
-        # Holds the generator function that the next iterator of `preprocessing` reads.
-        self.feed: list[Callable[[], Iterator[Any]]] = []
+        self.feed = Feed()
 
     def open(self) -> Iterator[Any]:
         if self._dataset is None or not self._same_each_pass:
@@ -137,10 +137,7 @@ class _Reader:
     def preprocessing(self) -> tf.data.Dataset:
         """Preprocesses this worker's examples of the batches from `feed`."""
         assert self.early is not None
-        feed = self.feed
-        raw = tf.data.Dataset.from_generator(
-            lambda: feed.pop()(), output_signature=(self.spec, self.active_spec)
-        )
+        raw = self.feed.dataset((self.spec, self.active_spec))
         num_replicas = self.num_local * self.num_workers
         return early_split.local_pipeline(
             self.early, raw, self.replica_ids, num_replicas, is_elastic=True
@@ -160,6 +157,7 @@ class Pass:
         self._active: tf.Tensor | None = None
         self._preprocessed: HeldIterator | None = None
         self._preprocessed_index = -1
+        self._fed: Iterator[Any] = iter(())
 
     def __iter__(self) -> Pass:
         return self
@@ -217,7 +215,9 @@ class Pass:
         window, first, active = self._window, self._index, self._active
         if self._preprocessed is not None:
             self._preprocessed.close()
-        self._reader.feed[:] = [lambda: ((batch, active) for batch in window.read_from(first))]
+        # The pass owns the batches, so that the pipeline's threads do not keep them alive.
+        self._fed = ((batch, active) for batch in window.read_from(first))
+        self._reader.feed.set_next(self._fed)
         self._preprocessed = HeldIterator(iter(self._reader.preprocessing))
         self._preprocessed.close_with(self)
 

@@ -11,6 +11,7 @@ import tensorflow as tf
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat
 from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.elastic.session import RECOVERABLE
 from tfdist_ext.synchronous.elastic.dataset import ElasticDataset, reject_input
 from tfdist_ext.synchronous.elastic.job import Job
 from tfdist_ext.synchronous.multi_worker_extended import MultiWorkerExtended
@@ -35,6 +36,8 @@ class ElasticExtended(MultiWorkerExtended):
         self.job = job
         membership = types.SimpleNamespace(group=job.session.group)
         super().__init__(container_strategy, cluster, communication_options, lambda _: membership)
+        assert self.groups.world is not None
+        self.groups.world.quiet_errors = RECOVERABLE
 
     @property
     def timed_group(self) -> ProcessGroup | None:

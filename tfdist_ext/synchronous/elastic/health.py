@@ -15,6 +15,8 @@ from tfdist_ext.elastic.options import EvictStragglers
 from tfdist_ext.elastic.session import Session
 
 _CHECKS_PER_WINDOW = 6
+# A window counts only the time of training steps, and validation may take longer.
+_WINDOWS_KEPT = 10
 
 
 class Health:
@@ -38,7 +40,9 @@ class Health:
             return
         self._checked_at = now
         if session.is_leader:
-            self._evict_straggler(self._own_records(max(self._began, now - 2 * self._rule.window_seconds)))
+            self._evict_straggler(
+                self._own_records(max(self._began, now - _WINDOWS_KEPT * self._rule.window_seconds))
+            )
         elif records := self._own_records(max(self._began, self._sent_until)):
             self._sent_until = max(map(_time_of, records))
             session.waiting.rendezvous.send_records(self._generation.processes[0].worker, records)
@@ -54,7 +58,10 @@ class Health:
         waiting, num_workers = self._session.waiting, len(self._session.active_workers)
         with waiting.rendezvous.changed:
             received = waiting.rendezvous.records
-            while received and _time_of(received[-1]) - _time_of(received[0]) > 2 * self._rule.window_seconds:
+            while (
+                received
+                and _time_of(received[-1]) - _time_of(received[0]) > _WINDOWS_KEPT * self._rule.window_seconds
+            ):
                 received.popleft()
             records = [*own, *received]
         spares = [waiting.names[process.worker] for process in waiting.admissible(needs_vacancy=False)]

@@ -60,10 +60,17 @@ class StepFunction:
         before = [copy.read_value() for copy in trace.changed_early]
         try:
             outputs, marks = trace.function(*(leaf for leaf in tf.nest.flatten(element) if leaf is not None))
-        except Exception:
+        except Exception as error:
             for copy, value in zip(trace.changed_early, before, strict=True):
                 copy.assign(value)
-            self._model.distribute_strategy.extended.groups.world.forget_pending()
+            strategy = self._model.distribute_strategy
+            strategy.extended.groups.world.forget_pending()
+            # Keras would take a quiet error for the end of the data.
+            if (
+                isinstance(error, tf.errors.OutOfRangeError)
+                and type(strategy.last_failure).__name__ in error.message
+            ):
+                raise strategy.last_failure from None
             raise
         if self._note_marks is not None:
             self._note_marks(marks)
