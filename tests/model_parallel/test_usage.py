@@ -55,6 +55,7 @@ def test_each_pair_costs_one_all_reduce_in_each_pass(worker_pool):
         ("all_to_all", "batch (2 arrays)"): 1,
         ("all_reduce", "tensor parallel/forward"): 2,
         ("all_reduce", "tensor parallel/backward"): 2,
+        ("all_to_all", "tensor parallel/replicated gradients (4 arrays)"): 1,
     }
 
 

@@ -58,7 +58,7 @@ def apply_in_place(replica, optimizer, gradients, variables, method: str = "appl
 def apply_everywhere(strategy, optimizer, gradients, variables, method: str = "apply") -> None:
     """Applies gradients to every replica, from outside of replicas: they are those of the whole batch.
 
-    Runs on: every worker, in cross-replica context; nothing is communicated.
+    Runs on: every worker, in cross-replica context; nothing is summed.
 
     Args:
         strategy: The strategy.

@@ -1,7 +1,7 @@
 """Applies gradients when some variables or optimizer slots are sharded over workers.
 
 The optimizer sees each worker's shards as ordinary variables. Only gradient norms and the finiteness check of loss
-scaling need the other workers.
+scaling need the other workers, as do the gradients of replicated variables under tensor parallelism.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from tfdist_ext.sharding.sparse_gradients import values_of, with_values
 from tfdist_ext.synchronous import sharded_optimizer
 from tfdist_ext.synchronous.tables import routing
 from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, over_workers, table_over_workers
+from tfdist_ext.synchronous.tensor_parallel.replicated_gradients import from_first_worker
 
 
 def sum_on_owners(
@@ -62,7 +63,7 @@ def apply(
     state = [*variables, *(v for inner in inners for v in (*compat.variables_of(inner), *inner.variables))]
     sharded = {id(v): (v, stored) for v in state if (stored := over_workers(v)) is not None}
     if not sharded and not plan:
-        return optimizers.apply(optimizer, gradients, variables, method)
+        return optimizers.apply(optimizer, from_first_worker(gradients, variables), variables, method)
     partitions = {key: stored.partition for key, (_, stored) in sharded.items()}
     partitions |= {key: assignment.slots for key, assignment in plan.items()}
     world = tf.distribute.get_strategy().extended.groups.world
@@ -71,7 +72,7 @@ def apply(
         _check_optimizer(inner, updated[inner], partitions)
     sparse_gradients.report_dense_updates(optimizer, gradients, variables)
     parts = sharded_optimizer.partitions_of(optimizer, variables)
-    gradients = list(map(sharded_optimizer.own_gradient, gradients, parts))
+    gradients = from_first_worker(list(map(sharded_optimizer.own_gradient, gradients, parts)), variables)
     # Moving averages also cover the variables without a gradient.
     keys = plan if any(inner.use_ema for inner in inners) else [id(v) for v in variables if id(v) in plan]
     with contextlib.ExitStack() as stack:
