@@ -64,7 +64,7 @@ class CheckpointCallback(keras.callbacks.Callback):
 
     def exit_if_requested(self, *, may_save: bool) -> None:
         """Exits if SIGTERM has arrived; saves first if `may_save`, which requires being between two steps."""
-        self._manager._exit_if_requested(may_save)
+        self._manager.exit_if_requested(may_save=may_save)
 
     # --- begin -----------------------------------------------------------------------------------------------------
     def before_train_begin(self, callbacks, logs=None):
@@ -91,7 +91,7 @@ class CheckpointCallback(keras.callbacks.Callback):
         """Goes to the place where training goes on, as if no `on_train_begin` had run."""
         state = self._manager.state
         state.callbacks.begun()
-        self._manager._lock_as_leader()
+        self._manager.leadership.lock_if_elastic_leader(self._manager)
         if self._restored is not None:
             for note in self._put_back(self._restored):
                 logging.warning("Restored step %d, but: %s.", self._restored.step, note)
@@ -187,7 +187,7 @@ class CheckpointCallback(keras.callbacks.Callback):
             self._warn_of_missing_metrics(logs or {})
             self._manager.save(state.step, logs)
             if last:
-                self._manager._confirm_save(logs)
+                self._manager.leadership.confirm_save(lambda: self._manager.save(state.step, logs))
         else:
             self._manager.save_if_due(state.step, logs)
         self._manager.interrupted()

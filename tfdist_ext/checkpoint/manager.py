@@ -20,9 +20,10 @@ from tfdist_ext.checkpoint.policies.save_decision import SaveDecision
 from tfdist_ext.checkpoint.policies.save_policies import EverySteps, SavePolicy
 from tfdist_ext.checkpoint.restoring import Restored, Restoring, restore_deferred_metrics
 from tfdist_ext.checkpoint.state.training_state import TrainingState
-from tfdist_ext.checkpoint.stores.opening import lock_of, open_directory
+from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.checkpoint.workers import joining, preemption, save_part
 from tfdist_ext.checkpoint.workers.background import BackgroundWriter
+from tfdist_ext.checkpoint.workers.leadership import Leadership
 from tfdist_ext.cluster.evaluator import evaluator_name
 from tfdist_ext.contracts import savable
 
@@ -102,8 +103,9 @@ class TrainingCheckpointManager:
         self._decision = SaveDecision(self.save_policy, self._pace, self._participants)
         self._joined: Any = None  # `joining.Joined`, once all workers have come.
         self._num_attempts = 0
-        self._elastic = savable(state.strategy).elastic_job
-        self._is_writer = self._elastic is None
+        self.leadership = Leadership(
+            savable(state.strategy).elastic_job, self.directory.path, self._writer, id(self)
+        )
         self._has_written = False
         self._restored: Restored | None = None
 
@@ -152,7 +154,7 @@ class TrainingCheckpointManager:
             self._stop.listen()
         self._writer.wait()
         self._join()
-        if self._elastic is None:
+        if not self.leadership.is_elastic:
             joining.require_own(self._participants, self.directory.path, self)
         if self._restored is None and not self._num_attempts:
             self.restore_or_initialize()
@@ -165,43 +167,9 @@ class TrainingCheckpointManager:
             self._joined = joining.join(self._participants, self.directory.path)
 
     def _give_directory_back(self) -> None:
-        if self._participants.index == 0 and self._is_writer:
+        if self._participants.index == 0 and self.leadership.is_writer:
             self.directory.finish()
         owner_lock.give_back(self.directory.path, id(self))
-
-    # --- elastic workers -------------------------------------------------------------------------------------------
-    def _follow_leader(self) -> bool:
-        """Returns whether this worker writes. One that is no longer the leader abandons its save and the lock."""
-        if self._elastic is not None:
-            was_writer, self._is_writer = self._is_writer, self._elastic.is_leader
-            if was_writer and not self._is_writer:
-                with contextlib.suppress(errors.CheckpointError):
-                    self._writer.wait()
-                owner_lock.give_back(self.directory.path, id(self))
-        return self._is_writer
-
-    def _new_lock(self, directory: str, task: str) -> owner_lock.OwnerLock:
-        lock = lock_of(directory, task)
-        return lock if self._elastic is None else lock.for_job(self._elastic.seed or 0)
-
-    def _lock_as_leader(self) -> None:
-        if self._elastic is not None and self._follow_leader():
-            owner_lock.hold(self.directory.path, self._elastic.task_name, self, self._new_lock)
-
-    def _confirm_save(self, metrics: Mapping[str, float] | None) -> None:
-        """Repeats the last save of a `fit` if the elastic leader is lost before it has committed it."""
-        while self._elastic is not None:
-            self._writer.wait()
-            if self._elastic.any(self._is_writer):
-                return
-            self._save(metrics)
-
-    def _exit_if_requested(self, may_save: bool) -> None:
-        """Acts on SIGTERM while an elastic worker waits for the others."""
-        if self._stop_requested:
-            if may_save and self.state.batch:
-                self._save_and_exit(None)
-            raise SystemExit(preemption.EXIT_CODE)
 
     # --- saving ----------------------------------------------------------------------------------------------------
     def save_if_due(self, step: int, metrics: Mapping[str, float] | None = None) -> bool:
@@ -226,7 +194,7 @@ class TrainingCheckpointManager:
         now = time.monotonic()
         self.state.step = step
         self._pace.step_ended(step, now)
-        self._follow_leader()
+        self.leadership.update()
         self._writer.raise_error()
         reason, stops = self._decision.made(step, now, self._stop_requested)
         if stops:
@@ -268,7 +236,7 @@ class TrainingCheckpointManager:
             reason: Description of the failure.
         """
         self._join_alone_or_refuse()
-        if not self._follow_leader():
+        if not self.leadership.update():
             return
         self._writer.wait()
         moved, left = failed_runs.set_aside(self.state, self._participants, self.directory)
@@ -300,6 +268,20 @@ class TrainingCheckpointManager:
                 self._stop.received = False
                 savable(self.state.strategy).note_stop()
                 raise SystemExit(preemption.EXIT_CODE)
+
+    def exit_if_requested(self, *, may_save: bool) -> None:
+        """Acts on SIGTERM while an elastic worker waits for the others.
+
+        Args:
+            may_save: Whether the worker is between two training steps, so that its state can be saved first.
+
+        Raises:
+            SystemExit: With code 143, if SIGTERM has arrived.
+        """
+        if self._stop_requested:
+            if may_save and self.state.batch:
+                self._save_and_exit(None)
+            raise SystemExit(preemption.EXIT_CODE)
 
     def steps(self) -> list[int]:
         """Returns the steps of the existing checkpoints, in order."""
@@ -343,7 +325,7 @@ class TrainingCheckpointManager:
 
     def _save(self, metrics, *, waits: bool = False) -> None:
         started = time.monotonic()
-        if not self._follow_leader():
+        if not self.leadership.update():
             self._restored, self._num_attempts = None, self._num_attempts + 1
             self._pace.saved(self.state.step, started, started)
             return
@@ -376,7 +358,9 @@ class TrainingCheckpointManager:
             if self._participants.index == 0:
                 # A store that has never worked is probably misconfigured; a later failure is an outage.
                 task, has_saved = self._participants.task_names[0], self.statistics["num_saves"] > 0
-                owner_lock.hold(self.directory.path, task, self, self._new_lock, may_defer=has_saved)
+                owner_lock.hold(
+                    self.directory.path, task, self, self.leadership.new_lock, may_defer=has_saved
+                )
             pieces = self.state.require_complete()
             part, problem = save_part.own_part(self.state, self._participants.index), None
         except Exception as error:

@@ -24,6 +24,11 @@ _OPTION = "shard_across_workers"
 _MAX_PLANNED_BATCHES = 1 << 20
 
 
+def opts_in(dataset: object) -> bool:
+    """Returns whether this worker's input asks to be sharded."""
+    return isinstance(dataset, keras.utils.PyDataset) and bool(getattr(dataset, _OPTION, False))
+
+
 def is_requested(dataset: object, strategy: tf.distribute.Strategy) -> bool:
     """Returns whether the input of a Keras loop is a `PyDataset` that opts in on all of several workers.
 
@@ -33,7 +38,7 @@ def is_requested(dataset: object, strategy: tf.distribute.Strategy) -> bool:
         return False
     if strategy.extended.regroups:
         return False
-    answer = b"yes" if getattr(dataset, _OPTION, False) else b""
+    answer = b"yes" if opts_in(dataset) else b""
     return all(strategy.process_group.all_gather_bytes(answer, name="input/py_dataset"))
 
 

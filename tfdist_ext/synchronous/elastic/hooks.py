@@ -13,6 +13,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.cluster import environment
+from tfdist_ext.data.replicas import sharded_py_dataset
 from tfdist_ext.elastic.active_group import CUSTOM_LOOP
 from tfdist_ext.keras_seams import loops, row_states
 from tfdist_ext.keras_seams.hooks import hooks_of_model
@@ -43,7 +44,7 @@ def _running(original: _Function) -> _Function:
         if not isinstance(hooks, ElasticHooks):
             return original(self, *args, **kwargs)
         given = inspect.signature(original).bind_partial(self, *args, **kwargs).arguments
-        if any(getattr(given.get(name), "shard_across_workers", False) for name in ("x", "validation_data")):
+        if any(sharded_py_dataset.opts_in(given.get(name)) for name in ("x", "validation_data")):
             reject_input("`shard_across_workers`", "Remove it")
         is_validation = compat.is_validation(kwargs)
         return hooks.run(original.__name__, self, lambda: original(self, *args, **kwargs), is_validation)

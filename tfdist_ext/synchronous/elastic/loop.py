@@ -8,6 +8,7 @@ from typing import Any
 
 import keras
 import numpy as np
+import tensorflow as tf
 
 from tfdist_ext import errors
 from tfdist_ext.checkpoint.format import plain_data
@@ -115,8 +116,8 @@ class Loop(keras.callbacks.Callback):
     def _outcome(self, result: Any) -> dict[str, Any] | None:
         if self.kind == "predict":
             return None
-        recorded = (getattr(result, "epoch", []), result.history) if self.kind == "fit" else result
-        recorded = keras.tree.map_structure(lambda x: x.numpy() if hasattr(x, "numpy") else x, recorded)
+        recorded = (vars(result).get("epoch", []), result.history) if self.kind == "fit" else result
+        recorded = keras.tree.map_structure(lambda x: x.numpy() if tf.is_tensor(x) else x, recorded)
         try:
             text = plain_data.dumps(recorded, "logs").decode()
         except (

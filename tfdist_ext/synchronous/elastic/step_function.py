@@ -102,5 +102,5 @@ class StepFunction:
         if model.run_eagerly or step.verdict.writes_variables or step.applies_in_place:
             changed = list(state_transfer.variables_of(model).values())
         return _Trace(
-            function, [copy for variable in changed for copy in getattr(variable, "values", [variable])]
+            function, [copy for variable in changed for copy in strategy.experimental_local_results(variable)]
         )
