@@ -49,6 +49,11 @@ class Task:
         self._results: queue.Queue[dict[str, float] | None] = queue.Queue()
         threading.Thread(target=self._read, daemon=True).start()
 
+    @property
+    def pid(self) -> int:
+        """The process ID."""
+        return self._process.pid
+
     def _read(self) -> None:
         for line in self._process.stdout:
             if line.startswith(PREFIX):

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from benchmarks.scaling import __main__ as scaling
-from benchmarks.scaling import report
+from benchmarks.scaling import profile, report
 
 
 @pytest.mark.full
@@ -23,3 +23,10 @@ def test_projection():
     # Of 4 workers each sends 1.5 x 125 MB in 0.15 s, and waits 3 x 100 times for 0.1 ms.
     row = {"bytes": 125e6, "messages": 100, "seconds": 0.18, "speedup": 2.0}
     assert report.projected_speedup(row, 4) == pytest.approx(2.0)
+
+
+@pytest.mark.full
+def test_the_profile_finds_the_threads_of_kernels():
+    parts = profile.profile("towers", "synchronous", 1)
+    assert set(parts) <= set(profile.PARTS)
+    assert parts["kernels"] > 0
