@@ -70,6 +70,11 @@ class ParameterServerExtended(compat.ParameterServerExtended):
             self._applying.now = False
 
     @property
+    def is_leader(self) -> bool:
+        """Whether this task should do what only one task does. True on the chief, which alone runs the program."""
+        return self.specification.task.type != "evaluator"
+
+    @property
     def is_applying(self) -> bool:
         """True on a thread that is within `applying`."""
         return self._applying.now

@@ -183,15 +183,6 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         )
         extended.log_placement()
 
-    @property
-    def is_leader(self) -> bool:
-        """Whether this worker should do what only one worker does, such as writing summaries.
-
-        This is the chief, unless elastic workers regroup in place. Then it is the worker that has trained longest; it
-        can change at any step, and there is none before the first Keras loop.
-        """
-        return self.extended.should_checkpoint if self.elastic_job is None else self.elastic_job.is_leader
-
     def next_input_number(self) -> int:
         """Returns the number of the next iterator; the same on all workers."""
         return self.extended.membership.next_input_number()

@@ -36,6 +36,15 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
         """The `ProcessGroup` of the workers, or None for one process."""
         return self.extended.process_group
 
+    @property
+    def is_leader(self) -> bool:
+        """Whether this worker should do what only one worker does, such as writing summaries.
+
+        This is the chief, unless elastic workers regroup in place. Then it is the worker that has trained longest; it
+        can change at any step, and there is none before the first Keras loop.
+        """
+        return self.extended.should_checkpoint if self.elastic_job is None else self.elastic_job.is_leader
+
     def train_keras_models(self) -> None:
         """Has Keras' loops ask this strategy; called when it is made."""
         keras_loop.install()

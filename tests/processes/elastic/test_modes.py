@@ -130,3 +130,8 @@ def test_the_launcher_supplies_the_limits_that_the_script_omits(monkeypatch):
 def test_invalid_options(arguments, words):
     with pytest.raises(ValueError, match=words):
         setup.options_to_regroup(tfdist_ext.Elastic(**arguments), 3, {})
+
+
+def test_a_single_process_is_its_own_leader():
+    assert tfdist_ext.strategy_from_environment(elastic=tfdist_ext.Elastic(min_workers=2)).is_leader
+    assert tfdist_ext.MultiWorkerMirroredStrategy(elastic=tfdist_ext.Elastic(min_workers=2)).is_leader

@@ -90,7 +90,7 @@ class Loop(keras.callbacks.Callback):
     def end(self, result: Any) -> Any:
         """Returns the loop's result, which is the group's if this worker has skipped the loop."""
         job = self._job
-        # Nobody may leave while another worker could still need the results of the last step.
+        # No worker may exit while another could still need the results of the last step.
         job.agree(lambda group: None)
         job.wait_for_loop(len(job.journal) + 1)
         if not job.is_skipping:
