@@ -31,7 +31,7 @@ class Model:
 def clock_of_gpus():
     extended = types.SimpleNamespace(
         worker_devices=("/job:localhost/device:GPU:0",), num_workers=1, task_name="worker:0",
-        process_group=None, take_link_times=LinkTimes,
+        timed_group=None, take_link_times=LinkTimes,
     )  # fmt: skip
     return step_clock.StepClock(extended)
 
