@@ -41,13 +41,16 @@ def test_the_chief_is_killed_and_joins_again(tmp_path, reference):
 def test_a_spare_replaces_a_worker_and_an_unused_one_exits(tmp_path, reference):
     elastic = {"min_workers": 2, "max_workers": 2}
     with Workers(tmp_path, 4, **STANDARD, elastic=elastic, faults={"worker:1 epoch 2": "SIGKILL"}) as workers:
-        for result in workers.start().results(0, 2):
-            assert_close(result, reference(**STANDARD))
-        assert workers.wait(3) == 0, workers.output(3)
-    first, second = workers.notes("membership_changed", 0)[0], workers.notes("membership_changed", 0)[-1]
+        (result,) = workers.start().results(0)
+        first, *_, last = workers.notes("membership_changed", 0)
+        # The spare that has caught up first is preferred.
+        used, unused = (2, 3) if "worker:2" in last["members"] else (3, 2)
+        assert workers.results(used) == [result]
+        assert workers.wait(unused) == 0, workers.output(unused)
+    assert_close(result, reference(**STANDARD))
     assert (first["members"], first["spares"]) == (["worker:0", "worker:1"], ["worker:2", "worker:3"])
-    assert second["members"] == ["worker:0", "worker:2"]
-    assert not workers.notes("step", 3) and not workers.notes("result", 3)
+    assert last["members"] == ["worker:0", f"worker:{used}"]
+    assert not workers.notes("step", unused) and not workers.notes("result", unused)
 
 
 def test_too_few_workers_exit_with_a_named_error_and_the_job_resumes(tmp_path, reference):
