@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from tfdist_ext.launch.defaults import Default, given
 from tfdist_ext.launch.manifests import kubernetes, slurm, tfjob
 from tfdist_ext.launch.manifests.request import MAX_REQUEUES, Request
 from tfdist_ext.launch.plan import job_shape
@@ -41,7 +42,7 @@ def main(argv: Sequence[str]) -> int:
         request = Request(
             elastic=bounds,
             shape=job_shape(
-                arguments.workers,
+                given(arguments.workers),
                 max_workers=None if bounds is None else bounds.max_workers,
                 chief=arguments.chief,
                 num_ps=arguments.ps,
@@ -175,7 +176,13 @@ def _parser() -> argparse.ArgumentParser:
 
 def _add_shape(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--workers", type=int, metavar="N", help="tasks of type worker (default 2, or MAX with --elastic)")
+    add(
+        "--workers",
+        type=int,
+        default=Default(2),
+        metavar="N",
+        help="tasks of type worker (default 2, or MAX with --elastic)",
+    )
     add(
         "--elastic",
         metavar="MIN:MAX",

@@ -16,6 +16,7 @@ from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.cluster.server import num_cpus
 from tfdist_ext.diagnostics.recording.files import files_of
 from tfdist_ext.launch import report
+from tfdist_ext.launch.defaults import Default, given
 from tfdist_ext.launch.local_hosts import LocalHosts
 from tfdist_ext.launch.plan import HOST, JobShape, job_shape, plan_environments, tasks_with_address
 from tfdist_ext.launch.supervision.decisions import Rules
@@ -73,7 +74,7 @@ def main(argv: Sequence[str]) -> int:
     try:
         bounds = worker_range(arguments.elastic)
         shape = job_shape(
-            arguments.workers,
+            given(arguments.workers),
             max_workers=None if bounds is None else bounds.max_workers,
             chief=arguments.chief,
             num_ps=arguments.ps,
@@ -84,7 +85,7 @@ def main(argv: Sequence[str]) -> int:
             worker_restarts=arguments.worker_restarts,
             evaluator_timeout_seconds=arguments.evaluator_timeout_seconds,
         )
-        max_restarts = arguments.max_restarts
+        max_restarts = given(arguments.max_restarts)
         if max_restarts is None:
             max_restarts = 0 if bounds is None else DEFAULT_MAX_RESTARTS
         restart_rules = RestartRules(
@@ -212,7 +213,13 @@ def _parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     add = parser.add_argument
-    add("--workers", type=int, metavar="N", help="tasks of type worker (default 2, or MAX with --elastic)")
+    add(
+        "--workers",
+        type=int,
+        default=Default(2),
+        metavar="N",
+        help="tasks of type worker (default 2, or MAX with --elastic)",
+    )
     add("--elastic", metavar="MIN:MAX", help="continue with MIN to MAX workers while failed ones restart")
     add("--chief", action="store_true", help="add a chief, which trains (or, with ps, coordinates)")
     add("--ps", type=int, default=0, metavar="N", help="parameter server tasks (default 0)")
@@ -237,6 +244,7 @@ def _parser() -> argparse.ArgumentParser:
     add(
         "--max-restarts",
         type=int,
+        default=Default(0),
         metavar="R",
         help=f"restarts of the whole group in total, after a failure (default 0; elastic {DEFAULT_MAX_RESTARTS})",
     )
