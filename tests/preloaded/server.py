@@ -27,6 +27,7 @@ class Server:
         self._listener.listen(64)
         self._woken, self._wakes = socket.socketpair()
         self._running = {}
+        self._records = {}
         self._selector = selectors.DefaultSelector()
         for file in (sys.stdin, self._listener, self._woken):
             self._selector.register(file, selectors.EVENT_READ)
@@ -62,11 +63,18 @@ class Server:
         with connection.makefile("rb") as stream:
             text = stream.read(int.from_bytes(length, "little"))
         if not text:
+            for descriptor in descriptors:
+                os.close(descriptor)
             connection.close()
             return None
         asking, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        record = f"{self._path}-{asking}"
         pid = os.fork()
         if pid == 0:
+            # The fork writes the record, atomically, so that `pid_of` is correct before the program starts.
+            with open(f"{record}.tmp", "w") as file:
+                file.write(str(os.getpid()))
+            os.replace(f"{record}.tmp", record)
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             ours = (self._selector, self._listener, self._woken, self._wakes, connection)
@@ -76,9 +84,10 @@ class Server:
             return json.loads(text), descriptors
         for descriptor in descriptors:
             os.close(descriptor)
-        connection.sendall(f"{pid}\n".encode())
-        with open(f"{self._path}-{asking}", "w") as file:
-            file.write(str(pid))
+        # The client can be killed at any time, and the server must outlive it.
+        with contextlib.suppress(OSError):
+            connection.sendall(f"{pid}\n".encode())
+        self._records[pid] = record
         self._running[pid] = connection
         self._selector.register(connection, selectors.EVENT_READ, pid)
         return None
@@ -91,6 +100,9 @@ class Server:
             with contextlib.suppress(ProcessLookupError):
                 # What it left behind is in nobody else's group.
                 os.killpg(pid, signal.SIGKILL)
+            with contextlib.suppress(FileNotFoundError):
+                # Process IDs are reused, so a stale record could direct a signal to an unrelated process.
+                os.unlink(self._records.pop(pid))
             connection = self._running.pop(pid)
             with contextlib.suppress(OSError):
                 connection.sendall(f"{os.waitstatus_to_exitcode(status)}\n".encode())

@@ -67,3 +67,14 @@ def test_both_processes_end_by_the_same_signal(signum, hits):
     process.stdout.read()  # Nobody holds the other end any more.
     process.stdout.close()
     os.close(runs)
+
+
+def test_the_pid_is_recorded_only_while_the_program_runs():
+    program = "import os, sys\nprint(os.getpid(), flush=True)\nsys.stdin.read()"
+    for _ in range(10):
+        with subprocess.Popen(
+            [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        ) as process:
+            assert int(process.stdout.readline()) == preloaded.pid_of(process.pid) != process.pid
+            process.communicate(timeout=30)
+        assert preloaded.pid_of(process.pid) == process.pid
