@@ -1,13 +1,15 @@
 """Exchanges the settings of an elastic job between its launcher and its tasks.
 
 The launcher passes the allowed number of workers in the environment. Only the strategy knows whether the workers can
-regroup in place, so it writes its recovery mode to a file that the launcher reads when a task exits.
+regroup in place, so it writes its recovery mode to a file that the launcher reads when a task exits. At the end of the
+program, a worker replaces the mode with "finished" and the names of the workers that trained last, the leader first.
 """
 
 from __future__ import annotations
 
 import pathlib
 import re
+from collections.abc import Sequence
 
 from absl import logging
 
@@ -15,6 +17,7 @@ from tfdist_ext.cluster import environment
 
 REGROUP = "regroup"
 RESTART = "restart"
+FINISHED = "finished"
 _RANGE = re.compile(r"(\d+):(\d+)", re.ASCII)
 
 
@@ -61,19 +64,31 @@ def announce(mode: str) -> None:
     """
     if mode not in (REGROUP, RESTART):
         raise ValueError(f"Argument `mode` must be {REGROUP!r} or {RESTART!r}; received {mode!r}.")
+    _write(mode)
+
+
+def announce_end(members: Sequence[str]) -> None:
+    """Reports that this worker's program has ended, and which workers trained last, the leader first."""
+    _write(" ".join([FINISHED, *members]))
+
+
+def _write(text: str) -> None:
     path = environment.variable(environment.ELASTIC_MODE_FILE)
     if not path:
         return
     try:
-        pathlib.Path(path).write_text(mode, encoding="ascii")
+        # The launcher reads the file whenever another task exits.
+        temporary = pathlib.Path(f"{path}.tmp")
+        temporary.write_text(text, encoding="ascii")
+        temporary.replace(path)
     except OSError as error:
         logging.warning("Cannot report the recovery mode to the launcher: %s.", error)
 
 
 def announced(path: pathlib.Path) -> str | None:
-    """Returns the mode that a task wrote to `path`, or None if it has not created its strategy yet."""
+    """Returns what a task wrote to `path`, or None if it has not created its strategy yet."""
     try:
         mode = path.read_text(encoding="ascii", errors="replace")
     except OSError:
         return None
-    return mode if mode in (REGROUP, RESTART) else None
+    return mode if mode.partition(" ")[0] in (REGROUP, RESTART, FINISHED) else None

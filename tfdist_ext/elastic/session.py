@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from absl import logging
 
 from tfdist_ext import errors, events
+from tfdist_ext.cluster import elastic_launch
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.collectives.subgroup import Subgroup
 from tfdist_ext.elastic.active_group import ActiveGroup, Log
@@ -83,6 +84,13 @@ class Session:
     def active_workers(self) -> list[int]:
         """The workers that last trained together with this one."""
         return sorted(process.worker for process in self._trained_with)
+
+    def finish(self, has_succeeded: bool) -> None:
+        """Closes the connections. After a success, first tells the launcher and the other workers."""
+        count = self.count if has_succeeded else None
+        if count is not None:
+            elastic_launch.announce_end([self.waiting.names[one.worker] for one in self._trained_with])
+        self.waiting.finish(count)
 
     # Members with state.
 

@@ -47,7 +47,8 @@ def train(directory, fault):
     Args:
         directory: For checkpoints and marks.
         fault: "rejoin" kills worker 0 and waits for its return; "restart" kills it in restart mode; "kill all" kills
-            every worker; "export" fails on worker 0 after training; "none".
+            every worker; "freeze" stops worker 0; "export" fails on worker 0 after training, and "kill export" kills
+            the leader there; "none".
     """
     import keras
     import numpy as np
@@ -61,7 +62,7 @@ def train(directory, fault):
     config, attempt = json.loads(os.environ["TF_CONFIG"]), int(os.environ.get("TFDIST_RESTART_COUNT", 0))
     index, sizes = int(config["task"]["index"]), []
     killed = pathlib.Path(directory, f"killed-{index}")
-    is_victim = not killed.exists() and not attempt and fault not in ("none", "export")
+    is_victim = not killed.exists() and not attempt and fault not in ("none", "export", "kill export")
     is_victim = is_victim and (index == 0 or fault == "kill all")
     events.subscribe(
         lambda name, fields: name == "membership_changed" and sizes.append(len(fields["members"]))
@@ -79,7 +80,7 @@ def train(directory, fault):
             if is_victim and step == _FAULT_STEP:
                 manager.wait()
                 killed.touch()
-                os.kill(os.getpid(), signal.SIGKILL)
+                os.kill(os.getpid(), signal.SIGSTOP if fault == "freeze" else signal.SIGKILL)
             if fault == "rejoin" and step > _FAULT_STEP and sizes[-1] < 3:
                 # Spreads the wait for the restarted worker over the remaining steps.
                 _await(pathlib.Path(directory, "back"))
@@ -103,6 +104,8 @@ def train(directory, fault):
     )
     if fault == "export" and index == 0:
         raise OSError("The export failed.")
+    if fault == "kill export" and strategy.is_leader:
+        os.kill(os.getpid(), signal.SIGKILL)
     workers = sizes[-1] if sizes else len(config["cluster"]["worker"])
     return {"counts": counting.counts(model), "attempt": attempt, "workers": workers}
 

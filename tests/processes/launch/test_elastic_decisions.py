@@ -86,6 +86,39 @@ def test_such_an_error_counts_even_before_the_other_processes_have_exited():
     assert decisions.final_reason == "training had finished"
 
 
+def test_a_frozen_worker_is_killed_after_the_grace_period_but_the_leader_is_not():
+    decisions = job()
+    decisions.announced({W[2]: "finished worker:1 worker:2"})
+    assert decisions.task_exited(W[2], 0, 100) == []
+    assert decisions.tick(109) == []
+    assert decisions.tick(110) == [SendSignal(W[0], signal.SIGKILL)]
+    assert decisions.task_exited(W[0], KILLED, 110) == []
+    assert decisions.deadline is None
+    assert decisions.task_exited(W[1], 0, 1000) == [Finish(0, None)]
+
+
+@pytest.mark.parametrize("leader", [0, 1])
+@pytest.mark.parametrize("when", ["after the first exit", "restarting", "waiting again"])
+def test_a_kill_after_training_fails_the_job_only_on_the_leader(when, leader):
+    decisions = job(workers=2)
+    if when != "after the first exit":
+        assert decisions.task_exited(W[0], KILLED, 0) == [Restart(W[0], 1)]
+    if when == "waiting again":
+        decisions.announced({W[0]: "regroup"})
+    decisions.announced({W[1]: f"finished {W[leader]} {W[1 - leader]}"})
+    decisions.task_exited(W[1], 0, 1)
+    actions = decisions.task_exited(W[0], 0 if when == "waiting again" else KILLED, 2)
+    assert actions == [Finish(0, None) if leader else Finish(137, Failure(W[0], KILLED))]
+
+
+def test_a_leader_that_reached_the_end_may_have_failed_before_or_be_killed_later():
+    decisions = job(workers=2)
+    decisions.task_exited(W[0], KILLED, 0)
+    decisions.announced(dict.fromkeys(W[:2], "finished worker:0 worker:1"))
+    decisions.task_exited(W[1], 0, 1)
+    assert decisions.task_exited(W[0], KILLED, 2) == [Finish(0, None)]
+
+
 def test_an_interrupted_job_restarts_nothing():
     decisions = job(workers=2)
     decisions.interrupted(signal.SIGTERM, 0)

@@ -50,3 +50,16 @@ def test_a_spare_does_not_keep_the_job_from_finishing(tmp_path):
 def test_an_error_after_training_fails_the_job(tmp_path):
     done, _ = run(tmp_path, "export")
     assert done.returncode == 1 and "training had finished" in done.stderr, done.stderr
+
+
+@pytest.mark.full
+def test_a_leader_that_is_killed_after_training_fails_the_job(tmp_path):
+    done, _ = run(tmp_path, "kill export")
+    assert done.returncode == 137 and "the leader was lost after training" in done.stderr, done.stderr
+
+
+@pytest.mark.full
+def test_a_frozen_worker_does_not_keep_the_job_from_finishing(tmp_path):
+    done, results = run(tmp_path, "freeze", "--grace-seconds", "1")
+    assert done.returncode == 0 and "killing worker:0" in done.stderr, done.stderr
+    assert results == [{"counts": [EPOCHS], "attempt": 0, "workers": 2}] * 2, done.stderr

@@ -5,7 +5,9 @@ Workers that regroup in place:
 - A failed worker restarts alone. When its restarts are used up, the job continues without it, or fails if fewer than
   `min_workers` would remain.
 - When all workers have failed, the training state is lost, and the group restarts from the last checkpoint.
-- A worker exits with 0 only when training has finished. Workers that are still starting are then killed.
+- A worker exits with 0 only when training has finished. Workers that are still starting are then killed, and so,
+  after the grace period, are those that did not train last, such as a frozen one.
+- The job fails if the last leader does not reach the end of its program, where it may export the model.
 
 Workers that cannot regroup stop together, and the group restarts without the lost ones. With parameter servers, only
 the first rule applies.
@@ -18,14 +20,12 @@ import signal
 from collections.abc import Mapping, Sequence
 
 from tfdist_ext.cluster import Task
-from tfdist_ext.cluster.elastic_launch import REGROUP, RESTART
+from tfdist_ext.cluster.elastic_launch import FINISHED, REGROUP, RESTART
 from tfdist_ext.launch.supervision.decisions import Action, JobDecisions, Phase, Rules, SendSignal
 from tfdist_ext.launch.supervision.restarts import INVALID_COMMAND_CODES
 
 # Errors on all workers within this time have one cause, even if the first workers are already back.
 COMMON_ERROR_SECONDS = 10.0
-# Reported instead of "regroup" by a worker whose program has ended, even if its process is still shutting down.
-FINISHED = "finished"
 _PREEMPTED = 128 + signal.SIGTERM
 
 
@@ -56,6 +56,7 @@ class ElasticDecisions(JobDecisions):
         retired: The workers that have used up their restarts.
         lost: The workers that caused a restart of the group in restart mode.
         has_finished: Whether a worker has reported the end of training by exiting with 0.
+        has_lost_leader: Whether the job failed because the leader was lost after training.
         final_reason: Why a restart of the group would not help, or None.
     """
 
@@ -66,21 +67,40 @@ class ElasticDecisions(JobDecisions):
         self.mode: str | None = None
         self.retired: list[Task] = []
         self.lost: list[Task] = []
-        self.has_finished = False
+        self.has_finished = self.has_lost_leader = False
         self.final_reason: str | None = None
         self._bounds = bounds
         # The workers whose current process has created its strategy.
         self._announced: set[Task] = set()
-        self._finishing: set[Task] = set()
+        # The workers whose program has ended, even if the process is still shutting down, with their last members.
+        self._finishing: dict[Task, list[str]] = {}
+        self._last_members: list[str] = []
+        self._failure_codes: dict[Task, int] = {}
         self._errors_at: dict[Task, float] = {}
 
     def announced(self, modes: Mapping[Task, str]) -> None:
         """Takes the modes that the current processes of the workers have announced so far."""
-        for task, mode in modes.items():
+        for task, text in modes.items():
+            mode, *members = text.split()
             if task in self.workers and task in self.running:
                 self._announced.add(task)
                 self.mode = REGROUP if mode == FINISHED else mode
-        self._finishing = {task for task, mode in modes.items() if mode == FINISHED}
+                if mode == FINISHED:
+                    self._finishing[task] = members
+
+    @property
+    def left_behind(self) -> list[Task]:
+        """The running workers that did not train last, once training has finished."""
+        if self.phase is not Phase.TRAINING or not self._last_members:
+            return []
+        return [task for task in self.workers if task in self.running and str(task) not in self._last_members]
+
+    def tick(self, time: float) -> list[Action]:
+        """See `JobDecisions`."""
+        if self.phase is not Phase.TRAINING or self.deadline is None or time < self.deadline:
+            return super().tick(time)
+        self.deadline = None
+        return [SendSignal(task, signal.SIGKILL) for task in self.left_behind]
 
     def task_exited(self, task: Task, code: int, time: float) -> list[Action]:
         """See `JobDecisions`."""
@@ -91,14 +111,15 @@ class ElasticDecisions(JobDecisions):
         if self.mode == RESTART or self.phase is not Phase.TRAINING:
             return super().task_exited(task, code, time)
         if code == 0:
-            return [*self._finish(task), *super().task_exited(task, code, time)]
-        # An error after training, as in an export, is the program's. A kill does not undo the training.
-        is_after_training = self.has_finished or self._finishing - {task}
+            return [*self._finish(task, time), *self._ended(task, time)]
+        # An error after training, as in an export, is the program's. A kill matters only on the leader.
+        is_after_training = self.has_finished or self._finishing.keys() - {task}
         if is_after_training and code > 0 and code != _PREEMPTED and task in self._announced:
             self.final_reason = "training had finished"
             return self._fail(task, code, time)
         if self.has_finished:
-            return super().task_exited(task, 0, time)
+            self._failure_codes.setdefault(task, code)
+            return self._ended(task, time)
         return self._worker_failed(task, code, time)
 
     def num_workers_left(self, num_available: int) -> int:
@@ -107,6 +128,8 @@ class ElasticDecisions(JobDecisions):
 
     def _worker_failed(self, task: Task, code: int, time: float) -> list[Action]:
         self._announced.discard(task)
+        self._finishing.pop(task, None)
+        self._failure_codes[task] = code
         if code > 0:
             self._errors_at[task] = time
         if code in INVALID_COMMAND_CODES:
@@ -130,7 +153,21 @@ class ElasticDecisions(JobDecisions):
         num_errors = sum(time - at <= COMMON_ERROR_SECONDS for at in self._errors_at.values())
         return num_errors >= min(len(others) + 1, self._bounds.max_workers)
 
-    def _finish(self, finished: Task) -> list[Action]:
+    def _ended(self, task: Task, time: float) -> list[Action]:
+        """Removes a worker that is not restarted. After the last one, checks that the leader has finished."""
+        leader = next((one for one in self.workers if [str(one)] == self._last_members[:1]), None)
+        is_last = [one for one in self.workers if one in self.running] == [task]
+        if is_last and leader is not None and leader in self._failure_codes and leader not in self._finishing:
+            self.final_reason = "training had finished"
+            self.has_lost_leader = True
+            self.running.remove(task)
+            return self._fail_with(leader, self._failure_codes[leader], time)
+        return super().task_exited(task, 0, time)
+
+    def _finish(self, finished: Task, time: float) -> list[Action]:
+        if not self._last_members and self._finishing.get(finished):
+            self._last_members = self._finishing[finished]
+            self.deadline = time + self._rules.grace_seconds
         if self.has_finished or self.mode != REGROUP:
             return []
         self.has_finished = True

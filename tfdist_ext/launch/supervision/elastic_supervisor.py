@@ -87,6 +87,11 @@ class ElasticSupervisor(Supervisor):
     def _final_reason(self) -> str | None:
         return self._decisions.final_reason
 
+    def _timed_out(self) -> list[Action]:
+        if names := ", ".join(map(str, self._decisions.left_behind)):
+            self._say(f"training has finished; killing {names}, which had left the group and has not exited")
+        return super()._timed_out()
+
     def _task_exited(self, task: Task, code: int) -> list[Action]:
         decisions = self._decisions
         if decisions.phase is Phase.TRAINING:
@@ -102,6 +107,11 @@ class ElasticSupervisor(Supervisor):
             self._say(f"{task} {ending(code)} and has no restarts left; continuing with {left}")
         elif had_finished and code and decisions.first_failure is None:
             self._say(f"{task} {ending(code)} after training had finished")
+        if decisions.has_lost_leader and task in decisions.workers:
+            self._say(
+                "the leader was lost after training, so its remaining work, such as an export, may be incomplete. "
+                "Run the command again to resume from the last checkpoint"
+            )
         return actions
 
     def _perform(self, action: Action) -> None:

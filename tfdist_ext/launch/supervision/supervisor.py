@@ -233,23 +233,26 @@ class Supervisor:
         """Waits for an event or for the deadline, and asks what to do."""
         event = self._next_event(self._decisions.deadline)
         if event is None:
-            if self._decisions.awaits_evaluator:
-                self._say(
-                    f"the evaluator timed out {self._decisions.draining_seconds:g} s after training and is being "
-                    "stopped; its last evaluation may be lost. Increase --evaluator-timeout-seconds to wait longer"
-                )
-            return self._decisions.tick(time.monotonic())
+            return self._timed_out()
         if isinstance(event, _Interrupted):
             self._say(f"received {signal.Signals(event.signum).name}; stopping all tasks")
             return self._decisions.interrupted(event.signum, time.monotonic())
         return self._task_exited(event.task, event.code)
 
+    def _timed_out(self) -> list[Action]:
+        if self._decisions.awaits_evaluator:
+            self._say(
+                f"the evaluator timed out {self._decisions.draining_seconds:g} s after training and is being "
+                "stopped; its last evaluation may be lost. Increase --evaluator-timeout-seconds to wait longer"
+            )
+        return self._decisions.tick(time.monotonic())
+
     def _task_exited(self, task: Task, code: int) -> list[Action]:
         awaited_evaluator = self._decisions.awaits_evaluator
         had_failed = self._decisions.first_failure is not None
         actions = self._decisions.task_exited(task, code, time.monotonic())
-        if self._decisions.first_failure is not None and not had_failed:
-            self._say(f"{self._name(task)} {ending(code)}; stopping the others")
+        if (failure := self._decisions.first_failure) is not None and not had_failed:
+            self._say(f"{self._name(failure.task)} {ending(failure.code)}; stopping the others")
         if self._decisions.awaits_evaluator and not awaited_evaluator:
             self._say(
                 f"training finished; waiting up to {self._decisions.draining_seconds:g} s for the evaluator"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pathlib
 
 from tfdist_ext.cluster import completion, elastic_launch, environment
-from tfdist_ext.launch.supervision.elastic_decisions import FINISHED
 
 
 class TaskFiles:
@@ -32,9 +31,8 @@ class TaskFiles:
         self._finished.unlink(missing_ok=True)
 
     def mode(self) -> str | None:
-        """Returns the announced mode, `FINISHED` at the end of training, or None while the worker is starting."""
-        mode = elastic_launch.announced(self._mode)
-        return FINISHED if mode == elastic_launch.REGROUP and self._finished.exists() else mode
+        """Returns the worker's announcement, or None while it is starting; see `elastic_launch`."""
+        return elastic_launch.announced(self._mode)
 
     def mark_finished(self) -> None:
         """Makes the worker exit with 0 if it is waiting to join."""

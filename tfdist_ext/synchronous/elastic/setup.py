@@ -175,5 +175,4 @@ def _connect(names: list[str], worker: int, settings: Settings, generation: Gene
 
 def _finish(job: Job, process_id: int) -> None:
     if os.getpid() == process_id:
-        has_succeeded = job.is_between_loops and "last_value" not in vars(sys)
-        job.session.waiting.finish(job.session.count if has_succeeded else None)
+        job.session.finish(has_succeeded=job.is_between_loops and "last_value" not in vars(sys))
