@@ -110,5 +110,21 @@ def train(directory, fault):
     return {"counts": counting.counts(model), "attempt": attempt, "workers": workers}
 
 
+def train_on_servers(directory):
+    """Trains on parameter servers with a spare, kills worker 0, and returns the distinct counts."""
+    import tfdist_ext
+    from tests.processes.parameter_server import counting
+
+    task = json.loads(os.environ["TF_CONFIG"])["task"]
+    pathlib.Path(directory, f"pid-{task['type']}-{task['index']}").write_text(str(os.getpid()))
+    strategy = counting.strategy_of_all()
+    model = counting.counting_model(strategy, _NUM_ROWS)
+    pid = int(pathlib.Path(directory, "pid-worker-0").read_text())
+    kill = counting.At({3: lambda: os.kill(pid, signal.SIGKILL)})
+    model.fit(counting.rows(_NUM_ROWS, 0.02), epochs=EPOCHS, verbose=0, shuffle=False, callbacks=[kill])
+    return {"counts": counting.counts(model)}
+
+
 if __name__ == "__main__":
-    sys.stdout.write(json.dumps(train(*sys.argv[1:])) + "\n")
+    result = train_on_servers(sys.argv[1]) if sys.argv[2] == "servers" else train(*sys.argv[1:])
+    sys.stdout.write(json.dumps(result) + "\n")

@@ -63,3 +63,12 @@ def test_a_frozen_worker_does_not_keep_the_job_from_finishing(tmp_path):
     done, results = run(tmp_path, "freeze", "--grace-seconds", "1")
     assert done.returncode == 0 and "killing worker:0" in done.stderr, done.stderr
     assert results == [{"counts": [EPOCHS], "attempt": 0, "workers": 2}] * 2, done.stderr
+
+
+@pytest.mark.full
+def test_parameter_servers_continue_with_a_spare(tmp_path):
+    done, results = run(
+        tmp_path, "servers", "--chief", "--ps", "1", "--workers", "4", "--worker-restarts", "0"
+    )
+    assert done.returncode == 0 and "continuing with 3" in done.stderr, done.stderr
+    assert results == [{"counts": [EPOCHS]}], done.stderr
