@@ -72,7 +72,7 @@ def test_where_a_worker_of_parameter_servers_is_drained_the_job_saves_and_comes_
         chief.wait_for("at step")
         worker.disrupt(signal.SIGTERM)
         assert chief.wait() == [143, 0], "\n".join(chief.lines)
-        assert "each example was applied 2.0 times" in chief.lines
+        assert "each row was applied 2.0 times" in chief.lines
         codes = {name: pod.wait() for name, pod in kubelet.pods.items()}
         # The Job of the workers is complete with the first that ends well: the other is removed, or has ended too.
         workers = [codes.pop("train-worker-0"), codes.pop("train-worker-1")]
@@ -86,7 +86,7 @@ def test_a_worker_that_comes_back_when_all_is_done_is_removed(apply, tmp_path):
     with apply("--workers", "2", "--ps", "1", command=command) as kubelet:
         chief, worker = kubelet.pods["train-chief-0"], kubelet.pods["train-worker-1"]
         chief.wait_for("at evaluation")
-        worker.disrupt(signal.SIGKILL, before_return=lambda: chief.wait_for("each example was applied"))
+        worker.disrupt(signal.SIGKILL, before_return=lambda: chief.wait_for("each row was applied"))
         assert chief.wait() == [0], "\n".join(chief.lines)
         assert kubelet.pods["train-worker-0"].wait() == [0]
         # It is made again while the chief ends, or no more.
