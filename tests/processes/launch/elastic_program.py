@@ -112,7 +112,6 @@ def train(directory, fault):
 
 def train_on_servers(directory):
     """Trains on parameter servers with a spare, kills worker 0, and returns the distinct counts."""
-    import tfdist_ext
     from tests.processes.parameter_server import counting
 
     task = json.loads(os.environ["TF_CONFIG"])["task"]
