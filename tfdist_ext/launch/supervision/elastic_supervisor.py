@@ -89,7 +89,7 @@ class ElasticSupervisor(Supervisor):
 
     def _timed_out(self) -> list[Action]:
         if names := ", ".join(map(str, self._decisions.left_behind)):
-            self._say(f"training has finished; killing {names}, which had left the group and has not exited")
+            self._say(f"training has finished; killing {names}, which left the group and did not exit")
         return super()._timed_out()
 
     def _task_exited(self, task: Task, code: int) -> list[Action]:
