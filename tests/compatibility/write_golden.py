@@ -10,6 +10,8 @@ from tfdist_ext.testing import WorkerPool
 
 # The step whose checkpoint is kept. Merged updates can cover several batches, so that run may have few steps.
 STEPS = {"one_device": 11, "two_workers": 11, "parameter_servers": 11, "default_staleness": 6}
+# Within the second `fit` of golden_phases.py; from e41bcde on.
+STEPS |= {"phases": 11, "phases_sharded": 11}
 
 
 def main() -> None:
@@ -20,8 +22,8 @@ def main() -> None:
         for setup, step in STEPS.items():
             with tempfile.TemporaryDirectory() as directory:
                 result, *_ = pool.run(
-                    "golden_programs:train",
-                    num_workers=2 if setup == "two_workers" else 1,
+                    "golden_phases:train" if setup.startswith("phases") else "golden_programs:train",
+                    num_workers=2 if setup in ("two_workers", "phases_sharded") else 1,
                     fresh=True,
                     timeout_seconds=300,
                     setup=setup,
