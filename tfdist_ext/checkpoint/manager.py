@@ -19,6 +19,7 @@ from tfdist_ext.checkpoint.policies.pace import Pace
 from tfdist_ext.checkpoint.policies.save_decision import SaveDecision
 from tfdist_ext.checkpoint.policies.save_policies import EverySteps, SavePolicy
 from tfdist_ext.checkpoint.restoring import Restored, Restoring, restore_deferred_metrics
+from tfdist_ext.checkpoint.selection import Selection
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.checkpoint.workers import joining, preemption, save_part
@@ -134,8 +135,8 @@ class TrainingCheckpointManager:
             and not evaluator_name(self.state.strategy)
         ):
             self.state.position.on_first_pass = self._stop.listen
-        restoring = Restoring(self.state, self._participants, self.directory, self._joined.sees_directory)
-        restored = restoring.run(step)
+        selection = Selection(self._participants, self.directory, self._joined.sees_directory, step)
+        restored = Restoring(self.state, self._participants, selection).run()
         if restored is not None:
             self._pace.restored(restored.step, time.monotonic())
             restored.go_to_input(self.state.position)

@@ -7,7 +7,7 @@ holds it, so that the steps after a snapshot pay for what they overwrite, and no
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -183,13 +183,22 @@ class VariableList:
         for trackable, values in others.values():
             compat.restore_from_values(trackable, values)
 
-    def read(self, prefix: str, skipped: Sequence[str] = ()) -> None:
+    @property
+    def is_restored_in_place(self) -> bool:
+        """Whether reading a damaged file can leave variables partly overwritten."""
+        return bool(self._shards or self._on_servers.keys)
+
+    def read(
+        self, prefix: str, skipped: Sequence[str] = (), source_of: Callable[[str], str | None] = str
+    ) -> None:
         """Gives all variables that a file has their values; see `restore`."""
         targets, sharded, joined, files = [], [], [], []
         slices = stored_slices(prefix)
         others: dict[int, tuple[Any, dict[str, str]]] = {}
         matched = object_graph.matched(object_graph.without(saved_graph(prefix), skipped), self.graph)
-        for key, saved_key in object_graph.with_parts(matched, self._values).items():
+        for key, matched_key in object_graph.with_parts(matched, self._values).items():
+            if (saved_key := source_of(matched_key)) is None:
+                continue
             trackable, _ = self._values[key]
             if key in self._shards:
                 sharded += [(shard, slices[saved_key]) for shard in self._shards[key]]
@@ -262,6 +271,7 @@ def restore(
     path_of: Mapping[str, str],
     allow_missing: Sequence[str] = (),
     skipped: Sequence[str] = (),
+    source_of: Callable[[str], str | None] = str,
 ) -> list[str]:
     """Gives variables the values of a file; changes nothing if it does not match them.
 
@@ -273,6 +283,7 @@ def restore(
         path_of: Readable names of keys of the file, for messages.
         allow_missing: Patterns of names that may be in the file or in the program alone.
         skipped: Paths of objects that are neither compared nor restored.
+        source_of: Maps a saved key to the key whose tensor is read in its place, or to None to read nothing.
 
     Returns:
         Sentences about names that were allowed to be missing.
@@ -293,7 +304,7 @@ def restore(
                 "with patterns of the names to skip."
             )
         )
-    variables.read(prefix, skipped)
+    variables.read(prefix, skipped, source_of)
     return notes
 
 

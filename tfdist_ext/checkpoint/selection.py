@@ -1,0 +1,202 @@
+"""Selects the checkpoint that all workers read.
+
+The chief proposes checkpoints, newest first. One that is incomplete or damaged for any worker is skipped by all of
+them, with a warning. A worker that cannot see the chief's directory is sent the files.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext import errors, events
+from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
+from tfdist_ext.checkpoint.stores.opening import AnyDirectory
+from tfdist_ext.checkpoint.workers import relay
+from tfdist_ext.checkpoint.workers.participants import Participants
+from tfdist_ext.checkpoint.workers.save_part import text_of
+
+_T = TypeVar("_T")
+
+
+class Selection:
+    """One search for a readable checkpoint. Runs on every worker.
+
+    Args:
+        participants: The workers that read together.
+        directory: The directory, as this worker sees it.
+        sees_directory: By worker, whether it sees the chief's directory.
+        step: The only step to try, or None.
+        accepts: Filters the checkpoints on the chief, before their files are checked.
+
+    Attributes:
+        received: Holds the files that were sent to this worker; they are deleted with it.
+    """
+
+    def __init__(
+        self,
+        participants: Participants,
+        directory: AnyDirectory,
+        sees_directory: list[bool],
+        step: int | None = None,
+        accepts: Callable[[CheckpointRecord], bool] = lambda record: True,
+    ):
+        self.received: tempfile.TemporaryDirectory[str] | None = None
+        self._participants = participants
+        self._directory = directory
+        self._sees_directory = sees_directory
+        self._step = step
+        self._accepts = accepts
+        self._problems: list[str] = []
+        self._has_vanished = False
+        self._failure: Exception | None = None
+
+    def read(
+        self, reader: Callable[[CheckpointRecord], _T], prepare: Callable[[], None] = lambda: None
+    ) -> _T | None:
+        """Calls `reader` on every worker with each candidate until it succeeds on all of them.
+
+        Args:
+            reader: Reads a checkpoint. An `OSError`, `ValueError`, `KeyError` or `OpError` marks it as damaged.
+            prepare: Called before `reader`; its errors are raised as they are.
+
+        Returns:
+            The result of `reader`, or None if there is no checkpoint.
+
+        Raises:
+            CheckpointCorruptError: There are checkpoints, and none is intact.
+            CheckpointMismatchError: `reader` raised it on any worker.
+        """
+        for candidate in self._candidates():
+            record = self._local_record(*candidate)
+            prepare()
+            result, problem, mismatch = self._try(reader, record)
+            answers = self._gather([problem, mismatch], f"restored step {record.step}")
+            named = list(zip(self._participants.task_names, answers, strict=True))
+            for name, (_, mismatch) in named:
+                if mismatch is not None:
+                    raise self._failure or errors.CheckpointMismatchError(f"{name}: {mismatch}")
+            problems = [f"{name}: {problem}" for name, (problem, _) in named if problem is not None]
+            if not problems:
+                return result
+            self._skip(record, "; ".join(problems))
+        return None
+
+    def read_on_chief(self, reader: Callable[[CheckpointRecord], Any]) -> Any:
+        """Like `read`, but only the chief reads, and its result, plain data, is sent to the others."""
+        for proposal, record in self._candidates():
+            own = None if record is None else self._try(reader, record)
+            result, problem, mismatch = self._gather(own, f"described step {proposal['step']}")[0]
+            if mismatch is not None:
+                raise self._failure or errors.CheckpointMismatchError(mismatch)
+            if problem is None:
+                return result
+            if record is not None:
+                self._skip(record, problem)
+        return None
+
+    def _gather(self, value: Any, name: str) -> list[Any]:
+        return self._participants.gather(value, name, stream="restore")
+
+    def _candidates(self) -> Iterator[tuple[dict[str, Any], CheckpointRecord | None]]:
+        """Yields the chief's proposals, with their records on the chief."""
+        own = self._intact() if self._participants.index == 0 else iter(())
+        while True:
+            problem = None
+            try:
+                record = next(own, None)
+            except Exception as error:  # noqa: BLE001 - raised on all workers
+                record, problem = None, text_of(error)
+            proposal = (
+                None if record is None else {"name": os.path.basename(record.path), "step": record.step}
+            )
+            if record is None and problem is None and self._participants.index == 0:
+                problem = self._why_none_is_left()
+            proposal, problem = self._gather([proposal, problem], "proposal")[0]
+            if proposal is None:
+                if problem is not None:
+                    raise errors.CheckpointCorruptError(problem)
+                return
+            yield proposal, record
+
+    def _intact(self) -> Iterator[CheckpointRecord]:
+        tried: set[str] = set()
+        while True:
+            self._has_vanished = False
+            for record in self._directory.newest_first():
+                if record.path in tried or self._step not in (None, record.step) or not self._accepts(record):
+                    continue
+                tried.add(record.path)
+                problem = record.problem or self._directory.check(record)
+                if problem is None:
+                    yield record
+                else:
+                    self._skip(record, problem)
+            if not self._has_vanished:
+                return
+
+    def _why_none_is_left(self) -> str | None:
+        path = self._directory.path
+        if self._problems:
+            return (
+                f"None of the checkpoints in {path} is intact:\n  "
+                + "\n  ".join(self._problems)
+                + "\nChoose another directory, or move this one away to train from the beginning."
+            )
+        if self._step is not None:
+            steps = [record.step for record in self._directory.records()]
+            return f"There is no checkpoint of step {self._step} in {path}; available steps: {steps}."
+        return None
+
+    def _skip(self, record: CheckpointRecord, problem: str) -> None:
+        if self._participants.index == 0 and not self._directory.has(record):
+            self._has_vanished = True  # Another process is training, and has saved a newer one.
+            return
+        self._problems.append(f"{record.path}: {problem}")
+        logging.warning("Skipping unusable checkpoint %s: %s", record.path, problem)
+        events.emit("checkpoint_passed_over", path=record.path, reason=problem, problem=problem)
+
+    def _local_record(self, proposal: dict[str, Any], record: CheckpointRecord | None) -> CheckpointRecord:
+        """Returns the chief's choice as this worker can read it, after sending it to those that cannot."""
+        if all(self._sees_directory):
+            return record or CheckpointRecord(
+                step=proposal["step"], path=os.path.join(self._directory.path, proposal["name"]), attempt="-"
+            )
+        folder = None if self._sees_directory[self._participants.index] else self._received_folder()
+        path = record.path if record else folder or os.path.join(self._directory.path, proposal["name"])
+        sizes = self._gather(relay.file_sizes(path) if record else None, "files")[0]
+        targets = [worker for worker, sees in enumerate(self._sees_directory) if not sees]
+        problem = None
+        try:
+            relay.copy_files(self._participants, sizes, path, source=0, targets=targets, stream="restore")
+        except errors.CollectiveError:
+            raise
+        except OSError as error:
+            name = self._participants.task_names[self._participants.index]
+            problem = f"{name} could not copy the checkpoint of step {proposal['step']} ({path}): {error}"
+        if problem := next(filter(None, self._gather(problem, "files copied")), None):
+            raise errors.CheckpointError(problem, path=self._directory.path)
+        return record or CheckpointRecord(step=proposal["step"], path=path, attempt="-")
+
+    def _received_folder(self) -> str:
+        received = self.received = tempfile.TemporaryDirectory(prefix="checkpoint-")
+        return received.name
+
+    def _try(
+        self, reader: Callable[[CheckpointRecord], _T], record: CheckpointRecord
+    ) -> tuple[_T | None, str | None, str | None]:
+        """Returns the result, what is wrong with the checkpoint, and what does not match the program."""
+        try:
+            return reader(record), None, None
+        except errors.CheckpointMismatchError as error:
+            return None, None, str(error)
+        except (tf.errors.OpError, OSError, ValueError, KeyError) as error:
+            return None, f"{record.path} cannot be read: {getattr(error, 'message', None) or error}", None
+        except Exception as error:  # noqa: BLE001 - raised when the others know
+            self._failure = error
+            return None, None, text_of(error)
