@@ -1,0 +1,88 @@
+"""Continues the files of `CSVLogger` callbacks when `fit` resumes or another worker starts to write them.
+
+On a worker that is not the writer, `filename` is a private file during `fit`, so these functions are safe everywhere.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import csv
+import os
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import keras
+
+from tfdist_ext import compat
+from tfdist_ext.data import fingerprints
+
+
+def positions(callbacks: Sequence[keras.callbacks.Callback]) -> dict[str, Any]:
+    """Returns the size, fingerprint and columns of each log file by name, as plain data."""
+    found = {}
+    for logger in _loggers(callbacks):
+        content = read(logger.filename)
+        found[logger.filename] = [len(content), fingerprints.of_bytes(content), logger.keys]
+    return found
+
+
+@contextlib.contextmanager
+def resuming(
+    callbacks: Sequence[keras.callbacks.Callback], saved: dict[str, Any] | None, *, rewinds: bool
+) -> Iterator[None]:
+    """Keeps the log files through the `on_train_begin` calls of a `fit` that resumes or is skipped.
+
+    Args:
+        callbacks: The callbacks of the `fit`.
+        saved: The `positions` in the checkpoint, or None if it has none.
+        rewinds: Whether to remove the rows written after the checkpoint. A file that no longer starts with the saved
+            content is left as it is.
+    """
+    with contextlib.ExitStack() as stack:
+        for logger in _loggers(callbacks):
+            stack.enter_context(compat.replaced(logger, append=True))
+        yield
+    for logger in filter(is_open, _loggers(callbacks)):
+        logger.csv_file.close()
+        if rewinds and saved and logger.filename in saved:
+            size, fingerprint, logger.keys = saved[logger.filename]
+            content = read(logger.filename)
+            if len(content) > size and fingerprints.of_bytes(content[:size]) == fingerprint:
+                write(logger.filename, content[:size])
+        reopen(logger)
+
+
+def is_open(logger: keras.callbacks.CSVLogger) -> bool:
+    """Returns whether a logger is between its `on_train_begin` and `on_train_end`."""
+    return logger.csv_file is not None and not getattr(logger.csv_file, "closed", False)
+
+
+def reopen(logger: keras.callbacks.CSVLogger) -> None:
+    """Makes a logger append to the file that `filename` now names, with a header only if the file is empty."""
+    logger.csv_file.close()
+    header = read(logger.filename).decode(errors="replace").splitlines()[:1]
+    logger.csv_file, logger.writer = compat.keras_files.File(logger.filename, "a"), None
+    # Without `append`, Keras never resets `append_header`, and the next `fit` needs it. An existing writer omits it.
+    logger.append_header = not (logger.append and header)
+    if header and not logger.append:
+        columns = next(csv.reader(header, delimiter=logger.sep))
+        logger.keys = columns[1:]
+        logger.writer = csv.DictWriter(logger.csv_file, ["epoch", *logger.keys], delimiter=logger.sep)
+
+
+def read(path: str) -> bytes:
+    """Returns the content of a file, which is empty if the file is missing or is a device or pipe."""
+    if not (compat.keras_files.exists(path) if "://" in path else os.path.isfile(path)):
+        return b""
+    with compat.keras_files.File(path, "rb") as file:
+        return file.read()
+
+
+def write(path: str, content: bytes, mode: str = "wb") -> None:
+    """Writes to a local or remote file."""
+    with compat.keras_files.File(path, mode) as file:
+        file.write(content)
+
+
+def _loggers(callbacks: Sequence[keras.callbacks.Callback]) -> list[keras.callbacks.CSVLogger]:
+    return [callback for callback in callbacks if isinstance(callback, keras.callbacks.CSVLogger)]
