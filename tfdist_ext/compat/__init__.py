@@ -31,12 +31,15 @@ from tfdist_ext.compat.dataset_seeds import (
     unseeded_steps,
 )
 from tfdist_ext.compat.dataset_sources import (
+    dataset_settings,
     dataset_tables,
+    function_contents,
     operation_types,
     reader_inputs,
     reads_files,
     shard_steps,
     source_strings,
+    source_tensors,
 )
 from tfdist_ext.compat.dataset_stages import (
     collate,
@@ -119,12 +122,14 @@ from tfdist_ext.compat.keras_loops import (
     KerasArrayDataAdapter,
     KerasEpochIterator,
     call_around_callbacks,
+    changes_at_train_end,
     function_of_steps,
     is_default_callback,
     is_validation,
     replace_keras_shuffles,
     set_first_epoch,
     show_metrics_without_steps,
+    surround_train_end,
     specs_of_batches,
     watch_epochs,
     without_optionals,
@@ -187,7 +192,9 @@ from tfdist_ext.compat.keras_state import (
     keras_h5_saving,
     keras_saving,
     read_without_copy,
+    reopen_summary_writers,
     saved_model_saving,
+    saving_with_orbax_if,
 )
 from tfdist_ext.compat.model_parallel import (
     collective_gather,

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
 import keras
 import tensorflow as tf
 from keras.src.legacy.saving import legacy_h5_format
@@ -9,6 +13,8 @@ from keras.src.saving import saving_lib
 from keras.src.utils import file_utils
 from tensorflow.python.ops import lookup_ops
 from tensorflow.python.saved_model import save
+
+from tfdist_ext.compat.keras_optimizers import replaced
 
 LookupTable = lookup_ops.LookupInterface
 keras_saving = saving_lib
@@ -52,3 +58,28 @@ def read_without_copy(variable: tf.Variable) -> tf.Tensor:
 def first_epoch(model: keras.Model) -> int:
     """Returns the epoch at which a callback asked `fit` to resume, or 0."""
     return int(model._initial_epoch or 0)
+
+
+def reopen_summary_writers(callback: keras.callbacks.TensorBoard) -> object:
+    """Makes a callback write to its current `log_dir`. Returns its previous writers, which may still be in use."""
+    previous, callback._writers = callback._writers, {}
+    is_in_fit = getattr(callback, "_called_in_fit", False)
+    keras.callbacks.TensorBoard.set_model(callback, callback.model)
+    callback._called_in_fit = is_in_fit
+    return previous
+
+
+@contextlib.contextmanager
+def saving_with_orbax_if(callback: keras.callbacks.Callback, is_writer: Callable[[], bool]) -> Iterator[None]:
+    """Makes an `OrbaxCheckpoint` skip its saves unless `is_writer` returns True."""
+    original = callback._save_checkpoint
+
+    def save(*args: Any, **kwargs: Any) -> None:
+        if is_writer():
+            original(*args, **kwargs)
+        else:
+            # Reading a sharded variable requires all workers.
+            callback.model.get_state_tree(value_format="numpy_array")
+
+    with replaced(callback, _save_checkpoint=save):
+        yield
