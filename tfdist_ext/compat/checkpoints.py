@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 import keras
 import tensorflow as tf
+from keras.src.layers.preprocessing import index_lookup
+from keras.src.utils import naming
 from tensorflow.core.protobuf import tensor_bundle_pb2, trackable_object_graph_pb2
 from tensorflow.python.checkpoint import graph_view, save_util
 from tensorflow.python.eager import context as eager_context
@@ -21,18 +24,44 @@ BundleEntry = tensor_bundle_pb2.BundleEntryProto
 OBJECT_GRAPH_KEY = trackable_base.OBJECT_GRAPH_PROTO_KEY
 Trackable = trackable_base.Trackable
 CONTAINER_PROXIES = data_structures._DictWrapper, data_structures._TupleWrapper
+IndexLookup = index_lookup.IndexLookup
+generated_name = naming.to_snake_case
 
 
-def object_graph(root) -> tuple[dict[str, tuple[Any, Any]], Any]:
+class GraphEdges:
+    """Names of the edges that Keras and TensorFlow give to an object graph."""
+
+    OPERATIONS = "_operations"
+    OPTIMIZER_VARIABLES = "_variables"
+    TRAINED_VARIABLES = "_trainable_variables"
+    LEARNING_RATE = "_learning_rate"
+    ITERATIONS = "_iterations"
+    ATTRIBUTES = "_self_unconditional_dependency_names"
+
+
+class LayerParts(NamedTuple):
+    """What a layer holds directly. Each metric comes with the name of the output that it measures, or None."""
+
+    layers: list[keras.Layer]
+    variables: list[keras.Variable]
+    seed_generators: list[keras.random.SeedGenerator]
+    metrics: list[tuple[str | None, keras.Metric]]
+
+
+def object_graph(root) -> tuple[dict[str, tuple[Any, Any]], Any, list[Any]]:
     """Lists what a `tf.train.Checkpoint` would save, reading no value.
 
     Args:
         root: Trackable object.
 
     Returns:
-        Dictionary from checkpoint key to `(trackable, value)`, for `read_for_saving`, and the `TrackableObjectGraph`.
+        Dictionary from checkpoint key to `(trackable, value)`, for `read_for_saving`; the `TrackableObjectGraph`;
+        and the object of each of its nodes.
     """
-    serialized, _, registered, proto = save_util.serialize_graph_view(graph_view.ObjectGraphView(root))
+    view = graph_view.ObjectGraphView(root)
+    traversal = view.breadth_first_traversal()
+    view.breadth_first_traversal = lambda: traversal
+    serialized, _, registered, proto = save_util.serialize_graph_view(view)
     if registered:
         raise ValueError(
             f"Objects with a registered saver cannot be checkpointed here: {sorted(registered)}."
@@ -41,7 +70,41 @@ def object_graph(root) -> tuple[dict[str, tuple[Any, Any]], Any]:
     for trackable, tensors in serialized.items():
         for key, value in tensors.items():
             values[key] = (trackable, value)
-    return values, proto
+    return values, proto, traversal[0]
+
+
+def layer_parts(layer: keras.Layer) -> LayerParts:
+    """Returns the parts of a layer, without those of its sublayers."""
+    metrics: list[tuple[str | None, keras.Metric]] = [(None, metric) for metric in layer._metrics]
+    if getattr(layer, "compiled", False):
+        trackers = [layer._loss_tracker, *getattr(layer._compile_loss, "metrics", ())]
+        metrics += [(None, tracker) for tracker in trackers if tracker is not None]
+        if (compiled := layer._compile_metrics) is not None and compiled.built:
+            for group in filter(None, [*compiled._flat_metrics, *compiled._flat_weighted_metrics]):
+                metrics += [(group.output_name, metric) for metric in group.metrics]
+    variables = [*layer._trainable_variables, *layer._non_trainable_variables]
+    return LayerParts(list(layer._layers), variables, list(layer._seed_generators), metrics)
+
+
+def next_layers_with_weights(layer: keras.Layer) -> Iterator[keras.Layer]:
+    """Yields the first layers with weights that the output of a layer reaches in Functional models."""
+    pending, seen = list(layer._outbound_nodes), set()
+    sources = {id(tensor) for node in layer._inbound_nodes for tensor in node.outputs}
+    while pending:
+        node = pending.pop()
+        if id(node) in seen or not any(id(tensor) in sources for tensor in node.input_tensors):
+            continue
+        seen.add(id(node))
+        if getattr(node.operation, "weights", None):
+            yield node.operation
+        else:
+            sources.update(map(id, node.outputs))
+            pending += node.operation._outbound_nodes
+
+
+def has_schedule(optimizer: keras.Optimizer) -> bool:
+    """Returns whether the learning rate is a function of `optimizer.iterations`."""
+    return isinstance(optimizer._learning_rate, keras.optimizers.schedules.LearningRateSchedule)
 
 
 def read_for_saving(trackable, value) -> dict[str, tf.Tensor]:

@@ -88,7 +88,7 @@ class VariableList:
 
     def __init__(self, root):
         self.root = root
-        self._values, self.graph = compat.object_graph(root)
+        self._values, self.graph, self._objects = compat.object_graph(root)
         self.is_lasting = not any(isinstance(value, tf.Tensor) for _, value in self._values.values())
         self._shards: dict[str, list[shards.Shard]] = {}
         self._stored: dict[tuple[str, int], tf.Variable] = {}
