@@ -36,13 +36,10 @@ class SaveDecision:
         progress = self._pace.progress(step, now)
         if len(self._participants.task_names) == 1:
             return self._policy.is_due(progress), stop_requested
-        for policy in _members(self._policy):
-            # These need no clock: everybody comes to the same answer.
-            reason = None if policy.needs_clock else policy.is_due(progress)
-            if reason is not None:
-                return reason, False
         if step < self.next_check:
-            return None, False
+            # Policies without a clock give the same answer on all workers.
+            reasons = (one.is_due(progress) for one in _members(self._policy) if not one.needs_clock)
+            return next((reason for reason in reasons if reason is not None), None), False
         own = {
             "reason": self._policy.is_due(progress),
             "stops": stop_requested,
