@@ -42,11 +42,10 @@ class StopNote:
     def __init__(self, task: Task, wake: Callable[[], None]):
         self.is_asked = False
         self._task, self._wake = task, wake
-        self._previous: Any = None
         self._holds = False
 
     def hold(self) -> None:
-        """Takes the signal over; the second one does what the first would have done.
+        """Takes the signal over. Repeating it has no effect, because the chief needs this task to save.
 
         Runs on: the main thread; elsewhere Python forbids it, and nothing is done.
         """
@@ -54,12 +53,12 @@ class StopNote:
             return
         if signal.getsignal(signal.SIGTERM) is signal.SIG_IGN:
             return  # Whoever had it ignored wants the task to go on.
-        self._previous = signal.signal(signal.SIGTERM, self._note)
+        signal.signal(signal.SIGTERM, self._note)
         self._holds = True
 
     def _note(self, signum: int, frame: Any) -> None:
         self.is_asked = True
-        signal.signal(signal.SIGTERM, self._previous or signal.SIG_DFL)
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
         to_standard_error(f"{self._task} was asked to stop by SIGTERM; it ends when the chief has saved")
         self._wake()
 

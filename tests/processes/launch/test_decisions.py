@@ -122,6 +122,17 @@ def test_a_signal_that_comes_while_a_failed_job_stops_is_remembered():
     assert job.was_interrupted
 
 
+@pytest.mark.parametrize("first_exit_code", [None, 143, -signal.SIGTERM])
+def test_sigterm_leaves_tasks_their_grace_period_after_an_earlier_sigterm(first_exit_code):
+    job = JobDecisions([WORKER0, WORKER1], RULES)
+    if first_exit_code is None:
+        job.interrupted(signal.SIGTERM, time=1)
+    job.task_exited(WORKER0, first_exit_code or 143, time=1)
+    assert job.interrupted(signal.SIGTERM, time=2) == []
+    assert job.was_interrupted
+    assert job.tick(1 + RULES.grace_seconds) == [SendSignal(WORKER1, signal.SIGKILL)]
+
+
 @pytest.mark.parametrize(("code", "status"), [(0, 0), (3, 3), (-9, 137), (-15, 143)])
 def test_exit_status(code, status):
     assert exit_status(code) == status

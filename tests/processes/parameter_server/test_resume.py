@@ -1,5 +1,6 @@
 """A job on parameter servers that is stopped or killed goes on from its checkpoint, in new processes."""
 
+import contextlib
 import pathlib
 import signal
 import subprocess
@@ -78,6 +79,23 @@ def test_c6_sigterm_at_a_worker_makes_the_chief_save_and_everybody_end_with_143(
         assert job.exit_codes() == {str(task): int(ServingExit.STOPPED) for task in TASKS}
     assert "worker:0 was asked to stop by SIGTERM" in (tmp_path / "worker-0.log").read_text()
     # Saved where it was, and not only at the last tenth step.
+    assert saved_steps(tmp_path)[-1] >= 25
+
+
+@pytest.mark.full
+def test_repeated_sigterm_at_all_tasks_does_not_prevent_the_save(tmp_path):
+    with Job(tmp_path, step=25) as job:
+        job.read("at the step")
+        for _ in range(DEADLINE_SECONDS * 100):
+            for process in job.processes.values():
+                process.send_signal(signal.SIGTERM)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                job.chief.wait(0.01)
+                break
+        codes = job.exit_codes()
+    # The chief restores the default handler after the save.
+    assert codes.pop("chief:0") in (143, -signal.SIGTERM)
+    assert codes == {"worker:0": 143, "ps:0": 143}
     assert saved_steps(tmp_path)[-1] >= 25
 
 

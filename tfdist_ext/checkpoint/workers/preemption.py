@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import signal
 import threading
 from typing import Any
@@ -15,7 +16,8 @@ EXIT_CODE = 143
 class StopRequest:
     """Notes SIGTERM for the training loop, which saves and ends at the next step.
 
-    The second signal does what it did before.
+    Further signals have no effect until `stop_listening`, because launchers forward the signal that a host has already
+    sent to every process.
     """
 
     def __init__(self):
@@ -42,9 +44,11 @@ class StopRequest:
         self.received = True
 
     def _note(self, signum, frame) -> None:
+        if self.received:
+            return
         self.received = True
-        signal.signal(signal.SIGTERM, self._previous or signal.SIG_DFL)
-        self._installed = False
+        # Runs before the exit handlers registered so far, which notify other tasks and flush reports.
+        atexit.register(signal.signal, signal.SIGTERM, signal.SIG_IGN)
         logging.warning(
             "SIGTERM: saving a checkpoint at the next step, then ending with exit code %d.", EXIT_CODE
         )

@@ -199,11 +199,15 @@ class JobDecisions:
             time: Now, in seconds.
 
         Returns:
-            What to do: pass it on at first, kill when the tasks were asked to stop already.
+            What to do: pass it on at first, kill when the tasks were asked to stop already. If SIGTERM started the
+            stop, here or at a task, another SIGTERM leaves the tasks their grace period to save.
         """
         if self.phase is Phase.DONE:
             return []
         self.was_interrupted = True
+        cause = self._interrupted_by or (self.first_failure and exit_status(self.first_failure.code) - 128)
+        if self.phase is Phase.STOPPING and signum == cause == signal.SIGTERM:
+            return []
         if self.phase in (Phase.STOPPING, Phase.KILLING):
             return self._kill()
         self._interrupted_by = signum
