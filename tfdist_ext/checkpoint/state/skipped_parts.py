@@ -36,10 +36,8 @@ def skipped_parts(state: TrainingState, prefix: str) -> tuple[list[str], list[st
         paths += [
             path for path in ("optimizer", "model/optimizer") if not object_graph.children_at(here, path)
         ]
-        changed = object_graph.compare(
-            saved, snapshot.saved_specs(prefix), here, variables.specs(), {}
-        ).changed
-        if differs("metrics") or any(key.startswith("metrics/") for key, _ in changed):
+        specs, own = snapshot.saved_specs(prefix), variables.specs()
+        if differs("metrics") or any(specs.get(key) != own[key] for key in own if key.startswith("metrics/")):
             paths.append("metrics")
         if differs("random"):
             paths.append("random")

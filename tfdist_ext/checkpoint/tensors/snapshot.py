@@ -7,19 +7,34 @@ holds it, so that the steps after a snapshot pay for what they overwrite, and no
 
 from __future__ import annotations
 
+import functools
+import itertools
+import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import keras
 import numpy as np
 import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.format.bundle_index import StoredSlice, stored_slices
-from tfdist_ext.checkpoint.tensors import object_graph, server_tensors, shards, shares
+from tfdist_ext.checkpoint.tensors import (
+    contents,
+    matching,
+    naming,
+    object_graph,
+    server_tensors,
+    shards,
+    shares,
+    vocabularies,
+)
+from tfdist_ext.checkpoint.tensors.conversion import converted, remaining_rows
 from tfdist_ext.checkpoint.tensors.early_flush import EarlyFlush
 from tfdist_ext.checkpoint.tensors.entries import JOINABLE_DTYPES, SLICE_BYTES, Entry
-from tfdist_ext.sharding.disk_table import RowFile, on_disk
+from tfdist_ext.sharding.disk_table import DiskTable, RowFile, on_disk
+from tfdist_ext.sharding.layout import RowLayout
 
 
 class Snapshot:
@@ -126,9 +141,36 @@ class VariableList:
         return [key for key, (trackable, _) in self._values.items() if id(trackable) in wanted]
 
     def paths(self) -> dict[str, str]:
-        """Returns the paths of Keras variables by key."""
+        """Returns the paths of Keras variables by key, with the names of all values and the vocabularies."""
+        fingerprints = [(one.name, vocabularies.fingerprint(one.layer)) for one in self.vocabulary_layers]
+        return {**self._paths, contents.VOCABULARIES: json.dumps(fingerprints)}
+
+    @functools.cached_property
+    def _paths(self) -> dict[str, str]:
+        return {**self._contents.paths, contents.NAMES: json.dumps(self._contents.names)}
+
+    @functools.cached_property
+    def layers(self) -> dict[int, naming.NamedLayer]:
+        """All layers, by `id`."""
+        return naming.layers_of_state(self.graph, self._objects)
+
+    @property
+    def vocabulary_layers(self) -> list[naming.NamedLayer]:
+        """The layers that map features to IDs."""
+        return [one for one in self.layers.values() if isinstance(one.layer, vocabularies.LAYERS)]
+
+    @functools.cached_property
+    def _contents(self) -> contents.Contents:
         found = {key: getattr(trackable, "path", None) for key, (trackable, _) in self._values.items()}
-        return {key: path for key, path in found.items() if isinstance(path, str)}
+        paths = {key: path for key, path in found.items() if isinstance(path, str)}
+        names = naming.names_of_values(self.graph, self._objects, self.layers)
+        return contents.Contents(self.graph, self.specs(), paths, names)
+
+    def beside(self, prefix: str, path_of: Mapping[str, str]) -> tuple[contents.Contents, contents.Contents]:
+        """Describes a file, which was saved with the given `paths()`, and these variables, for matching."""
+        saved = contents.Contents(saved_graph(prefix), saved_specs(prefix), path_of, {})
+        model_name = getattr(getattr(self.root, "model", None), "name", "")
+        return contents.comparable(saved, self._contents, model_name, naming.known_classes())
 
     def specs(self) -> dict[str, tuple[str, tuple[int, ...]] | None]:
         """Returns dtype and shape by key, None where nobody knows before reading."""
@@ -189,28 +231,44 @@ class VariableList:
         return bool(self._shards or self._on_servers.keys)
 
     def read(
-        self, prefix: str, skipped: Sequence[str] = (), source_of: Callable[[str], str | None] = str
+        self,
+        prefix: str,
+        skipped: Sequence[str] = (),
+        source_of: Callable[[str], str | None] = str,
+        path_of: Mapping[str, str] | None = None,
     ) -> None:
-        """Gives all variables that a file has their values; see `restore`."""
+        """Gives all variables that a file has their values; see `restore`. Without `path_of`, by position."""
+        self.assign(prefix, matching.match(*self.beside(prefix, path_of or {}), skipped).sources, source_of)
+
+    def assign(
+        self, prefix: str, sources: Mapping[str, str], source_of: Callable[[str], str | None] = str
+    ) -> None:
+        """Reads the saved key `sources[key]` into each variable; casts it, or copies the common rows, if necessary."""
         targets, sharded, joined, files = [], [], [], []
-        slices = stored_slices(prefix)
+        slices, specs = stored_slices(prefix), saved_specs(prefix)
         others: dict[int, tuple[Any, dict[str, str]]] = {}
-        matched = object_graph.matched(object_graph.without(saved_graph(prefix), skipped), self.graph)
-        for key, matched_key in object_graph.with_parts(matched, self._values).items():
+        for key, matched_key in object_graph.with_parts(sources, self._values).items():
             if (saved_key := source_of(matched_key)) is None:
                 continue
-            trackable, _ = self._values[key]
+            trackable, value = self._values[key]
+            parts, spec = slices[saved_key], _spec_of(trackable, value) or specs[saved_key]
+            if is_converted := spec != specs[saved_key]:
+                parts = converted(parts, *spec)
             if key in self._shards:
-                sharded += [(shard, slices[saved_key]) for shard in self._shards[key]]
-            elif (table := on_disk(trackable)) is not None and (file := _local_copy(slices[saved_key])):
+                sharded += [(shard, parts) for shard in self._shards[key]]
+            elif (table := on_disk(trackable)) is not None and (file := _local_copy(parts, table)):
                 files.append((table, file))
-            elif slices[saved_key][0].dtype not in JOINABLE_DTYPES and len(slices[saved_key]) > 1:
-                joined.append((trackable, {key: tf.concat([part.read() for part in slices[saved_key]], 0)}))
+            elif spec[1] != specs[saved_key][1]:
+                sharded.append(
+                    (shards.Shard(self._stored[key, 0], RowLayout.contiguous(spec[1][:1]), 0), parts)
+                )
+            elif is_converted or (parts[0].dtype not in JOINABLE_DTYPES and len(parts) > 1):
+                rows = [part.read() for part in parts]
+                joined.append((trackable, {key: tf.concat(rows, 0) if rows[1:] else rows[0]}))
             elif (key, 0) in self._on_servers.keys:
                 targets.append((saved_key, self._stored[key, 0]))
             else:
                 others.setdefault(id(trackable), (trackable, {}))[1][key] = saved_key
-        specs = saved_specs(prefix)
         # Local unsharded variables are assigned last, so that a damaged file changes none of them.
         read = shares.read_all(
             prefix, {key: specs[key] for _, saved_keys in others.values() for key in saved_keys.values()}
@@ -223,11 +281,17 @@ class VariableList:
             table.file = file
         for trackable, values in joined:
             compat.restore_from_values(trackable, values)
+        for one in self.layers.values():
+            # This layer computes with constants that it derives from its variables.
+            if isinstance(one.layer, keras.layers.Normalization):
+                one.layer.finalize_state()
 
 
-def _local_copy(slices: Sequence[StoredSlice]) -> RowFile | None:
+def _local_copy(slices: Sequence[StoredSlice], table: DiskTable) -> RowFile | None:
     try:
-        return RowFile(part.read() for part in slices)
+        return RowFile(
+            itertools.chain((part.read() for part in slices), remaining_rows(table, slices[-1].stop))
+        )
     except OSError as error:
         logging.warning(
             "A table cannot be kept in the temporary directory, so it is restored into memory: %s. Set TMPDIR to a "
@@ -280,32 +344,25 @@ def restore(
     Args:
         variables: All of them exist.
         prefix: The file.
-        path_of: Readable names of keys of the file, for messages.
+        path_of: The `VariableList.paths()` that the file was saved with.
         allow_missing: Patterns of names that may be in the file or in the program alone.
         skipped: Paths of objects that are neither compared nor restored.
         source_of: Maps a saved key to the key whose tensor is read in its place, or to None to read nothing.
 
     Returns:
-        Sentences about names that were allowed to be missing.
+        Warnings about values that were matched by position, or allowed to be missing.
 
     Raises:
         CheckpointMismatchError: Names, shapes or dtypes differ; the message has all of them.
         tf.errors.DataLossError: The file is damaged.
     """
-    saved, here = (object_graph.without(graph, skipped) for graph in (saved_graph(prefix), variables.graph))
-    difference = object_graph.compare(saved, saved_specs(prefix), here, variables.specs(), path_of)
-    notes, problems = difference.sorted_out(allow_missing)
-    if problems:
+    found = matching.match(*variables.beside(prefix, path_of), skipped, allow_missing)
+    if found.problem is not None:
         raise errors.CheckpointMismatchError(
-            f"The checkpoint {prefix} does not match the program:\n  "
-            + "\n  ".join(problems)
-            + (
-                "\nBuild the model and the optimizer as they were when it was saved, or pass `allow_missing=[...]` "
-                "with patterns of the names to skip."
-            )
+            f"The checkpoint {prefix} does not match the program:\n{found.problem}"
         )
-    variables.read(prefix, skipped, source_of)
-    return notes
+    variables.assign(prefix, found.sources, source_of)
+    return found.notes
 
 
 def _spec_of(trackable, value) -> tuple[str, tuple[int, ...]] | None:
