@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from tfdist_ext.checkpoint.verify.resume_check import ResumeReport as ResumeReport
     from tfdist_ext.checkpoint.verify.resume_check import assert_resumes_exactly as assert_resumes_exactly
     from tfdist_ext.checkpoint.verify.resume_check import verify_resume as verify_resume
+    from tfdist_ext.checkpoint.warm.loading import warm_start as warm_start
+    from tfdist_ext.checkpoint.warm.report import WarmStartReport as WarmStartReport
 
 _HOMES = {
     "BestN": "policies.keep_policies",
@@ -30,8 +32,10 @@ _HOMES = {
     "ResumeReport": "verify.resume_check",
     "TrainingCheckpointManager": "manager",
     "TrainingState": "state.training_state",
+    "WarmStartReport": "warm.report",
     "assert_resumes_exactly": "verify.resume_check",
     "verify_resume": "verify.resume_check",
+    "warm_start": "warm.loading",
 }
 __all__ = [*_HOMES]
 __getattr__, __dir__ = lazy.public_names(__name__, _HOMES)

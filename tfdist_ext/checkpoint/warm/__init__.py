@@ -1,0 +1,1 @@
+"""Starts a changed model from a checkpoint."""

@@ -1,0 +1,166 @@
+"""Loads the matching parts of a checkpoint into a changed model, on all workers."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import pathlib
+from collections.abc import Mapping, Sequence
+
+import keras
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext import compat, errors
+from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
+from tfdist_ext.checkpoint.selection import Selection
+from tfdist_ext.checkpoint.state.held_variables import held_variables
+from tfdist_ext.checkpoint.stores.opening import AnyDirectory, open_directory
+from tfdist_ext.checkpoint.tensors import contents
+from tfdist_ext.checkpoint.tensors.snapshot import VariableList
+from tfdist_ext.checkpoint.warm import changed_ids, renaming
+from tfdist_ext.checkpoint.warm.plan import Plan
+from tfdist_ext.checkpoint.warm.report import WarmStartReport
+from tfdist_ext.checkpoint.workers import participants, save_part
+
+
+def warm_start(
+    model: keras.Model,
+    directory: str | os.PathLike[str],
+    *,
+    step: int | None = None,
+    rename: Mapping[str, str] | None = None,
+    exclude: Sequence[str] = (),
+    slots: bool = False,
+) -> WarmStartReport:
+    """Loads the variables that a changed model shares with a checkpoint, by name.
+
+    A table with more or fewer rows gets the common ones, one slice at a time. Floating-point values are cast. A
+    variable that is new, or has another shape, keeps its value. Metrics, random state, the input position and the
+    learning rate are not loaded.
+
+    Runs on: every worker (only the chief with parameter servers), before training and before restoring the new run.
+
+    Args:
+        model: A built Keras model.
+        directory: The directory or `fsspec` URL of a `TrainingCheckpointManager`. It is only read.
+        step: The checkpoint to load; None for the newest intact one.
+        rename: Maps names in the checkpoint to names in the model: layers, or paths such as "tower/hidden".
+        exclude: Names or patterns (`"head"`, `"tower/*/bias"`) of the model's layers and variables that keep their
+            values.
+        slots: Whether to also load the optimizer's slots of the loaded variables, and `optimizer.iterations`. This
+            builds the optimizer.
+
+    Returns:
+        What was loaded, resized and left initialized. It is also logged.
+
+    Raises:
+        TypeError: An argument has the wrong type.
+        ValueError: The model is not built, or `slots` is set and it has no optimizer.
+        CheckpointError: The directory has no such checkpoint, or no intact one.
+        CheckpointMismatchError: Nothing matches, `rename` or `exclude` has an unknown name, or the saved slots are
+            those of another kind of optimizer. No variable has changed.
+
+    Example:
+        >>> import keras, tempfile
+        >>> from tfdist_ext.checkpoint import TrainingCheckpointManager, TrainingState
+        >>> def network(rows):
+        ...     return keras.Sequential([keras.Input(()), keras.layers.Embedding(rows, 4, name="users")])
+        >>> folder = tempfile.mkdtemp()
+        >>> checkpoints = TrainingCheckpointManager(TrainingState(network(50), allow_missing=["input"]), folder)
+        >>> checkpoints.save(1)
+        >>> checkpoints.wait()
+        >>> warm_start(network(80), folder).resized
+        {'users/embeddings': (50, 80)}
+    """
+    rename, exclude = {} if rename is None else rename, [exclude] if isinstance(exclude, str) else exclude
+    _check_arguments(model, step, rename, exclude, slots)
+    strategy = compat.strategy_of(model) or tf.distribute.get_strategy()
+    if slots and not model.optimizer.built:
+        with strategy.scope():
+            model.optimizer.build(model.trainable_variables)
+    variables = _variables_of(model)
+    optimizers = compat.innermost_optimizers(model.optimizer) if slots else []
+
+    def load(record: CheckpointRecord) -> WarmStartReport:
+        prefix = os.path.join(record.path, save_part.SHARED)
+        paths = save_part.decode_python(pathlib.Path(record.path, save_part.python_file(0)).read_bytes())[
+            "paths"
+        ]
+        saved = [(tuple(name), found) for name, found in json.loads(paths.get(contents.VOCABULARIES, "[]"))]
+        lookups = {name for name, _ in saved} | {one.name for one in variables.vocabulary_layers}
+        plan = Plan(*variables.beside(prefix, paths), rename, lookups)
+        withheld, warnings = changed_ids.check_vocabularies(
+            variables, [(renaming.renamed(name, rename), found) for name, found in saved]
+        )
+        plan.warnings += warnings
+        plan.add_weights(exclude, withheld)
+        if slots:
+            keys = set(variables.keys_of(model.optimizer.variables))
+            plan.add_slots(keys, any(map(compat.has_schedule, optimizers)))
+        variables.assign(prefix, plan.sources)
+        return plan.report(record.step)
+
+    workers, opened = participants.of_strategy(strategy), open_directory(directory)
+    report = Selection(workers, opened, _who_sees(workers, opened), step).read(load)
+    if report is None:
+        raise errors.CheckpointError(
+            f"There is no checkpoint in {opened.path} to warm-start from. Pass the directory that the earlier run "
+            "gave to its `TrainingCheckpointManager`, and select a checkpoint in it with `step`.",
+            path=opened.path,
+        )
+    for optimizer in optimizers:
+        if num_steps := optimizer.gradient_accumulation_steps:  # The accumulators are empty.
+            counter = optimizer.variables[0]
+            counter.assign(counter.numpy() // num_steps * num_steps)
+    is_complete = not (report.resized or report.initialized or report.unused or report.warnings)
+    logging.log(logging.INFO if is_complete else logging.WARNING, "%s", report)
+    return report
+
+
+def _check_arguments(model: object, step: object, rename: object, exclude: object, slots: object) -> None:
+    is_rename = isinstance(rename, Mapping) and all(isinstance(x, str) for x in [*rename, *rename.values()])
+    is_exclude = isinstance(exclude, list | tuple | set) and all(isinstance(x, str) for x in exclude)
+    if not isinstance(model, keras.Model):
+        raise TypeError(f"Argument `model` must be a Keras model; received {model!r}.")
+    for name, value, is_valid, expected in (
+        ("step", step, step is None or hasattr(step, "__index__"), "an integer or None"),
+        ("rename", rename, is_rename, 'a dictionary of names, such as {"old_table": "new_table"}'),
+        ("exclude", exclude, is_exclude, 'a list of names or patterns, such as ["head"]'),
+        ("slots", slots, isinstance(slots, bool), "True or False"),
+    ):
+        if not is_valid:
+            raise TypeError(f"Argument `{name}` must be {expected}; received {value!r}.")
+    # A model that only a custom step calls is never built itself, and a layer that is never called has no weights.
+    if not model.weights or not (model.built or all(layer.built for layer in model.layers)):
+        raise ValueError(
+            f"Model `{model.name}` is not built, so it has no variables to load. Call it on a batch first."
+        )
+    if slots and getattr(model, "optimizer", None) is None:
+        raise ValueError(
+            "Argument `slots=True` requires an optimizer. Call `model.compile` before `warm_start`."
+        )
+
+
+def _variables_of(model: keras.Model) -> VariableList:
+    """Lists the variables as a `TrainingState` does, but without building the optimizer."""
+    children = {
+        "model": model,
+        "metrics": list(model.metrics_variables),
+        "more": list(model.variables),
+        "in_containers": compat.variables_in_containers(model),
+    }
+    tracked = set(map(id, compat.tracked_objects(tf.train.Checkpoint(**children))))
+    held = {name: one for name, one in held_variables(model, {}).items() if id(one) not in tracked}
+    return VariableList(tf.train.Checkpoint(**children, in_objects=held))
+
+
+def _who_sees(workers: participants.Participants, directory: AnyDirectory) -> list[bool]:
+    """Returns whether each worker sees the chief's checkpoints. Unlike `joining.join`, this needs no write access."""
+    own: list[str] = []
+    if len(workers.task_names) > 1 and "://" not in directory.path:
+        with contextlib.suppress(errors.CheckpointError):  # The selection reports the chief's error.
+            own = [os.path.basename(record.path) for record in directory.records() if record.problem is None]
+    found = workers.gather(own, "checkpoints to start from", stream="join")
+    return [index == 0 or (bool(one) and set(found[0]) <= set(one)) for index, one in enumerate(found)]

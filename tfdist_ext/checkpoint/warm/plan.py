@@ -1,0 +1,222 @@
+"""Decides which saved values a warm start loads into which variables."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Mapping, Sequence
+
+from tfdist_ext import errors
+from tfdist_ext.checkpoint.tensors import matching, names, object_graph
+from tfdist_ext.checkpoint.tensors.contents import Contents, Spec
+from tfdist_ext.checkpoint.tensors.names import Name
+from tfdist_ext.checkpoint.tensors.slots import OptimizerKeys
+from tfdist_ext.checkpoint.warm import renaming
+from tfdist_ext.checkpoint.warm.report import WarmStartReport
+from tfdist_ext.compat import GraphEdges
+
+_AVERAGE, _ACCUMULATOR = "average", "gradient_accumulator"
+
+
+class Plan:
+    """The decisions of one warm start.
+
+    Args:
+        saved: The checkpoint.
+        here: The model.
+        rename: New names by name in the checkpoint.
+        ignored: The layers, on either side, whose state always comes from the program.
+
+    Attributes:
+        sources: The saved key to load into each key of the model.
+        warnings: See `WarmStartReport`.
+
+    Raises:
+        CheckpointMismatchError: `rename` has an unknown name.
+    """
+
+    def __init__(self, saved: Contents, here: Contents, rename: Mapping[str, str], ignored: Collection[Name]):
+        self._saved, self._here = saved, here
+        self._stored, self._own = _weights(saved, ignored), _weights(here, ignored)
+        if rename:
+            renaming.require_known(rename, [*self._stored.values(), *ignored], "checkpoint")
+            renaming.require_known(rename.values(), [*self._own.values(), *ignored], "model")
+        self._rename = rename
+        self._initialized: dict[str, str] = {}
+        self._resized: dict[str, tuple[int, int]] = {}
+        self.sources: dict[str, str] = {}
+        self.warnings: list[str] = []
+
+    def add_weights(self, exclude: Sequence[str], withheld: Mapping[str, str]) -> None:
+        """Matches the model's variables by name.
+
+        Args:
+            exclude: Patterns of the names that keep their values.
+            withheld: Further keys that keep their values, with the reason.
+
+        Raises:
+            CheckpointMismatchError: A pattern matches no variable, or nothing can be loaded.
+        """
+        texts = {key: names.text(name) for key, name in self._own.items()}
+        for pattern in exclude:
+            if not (excluded := [key for key in texts if object_graph.matches(texts[key], [pattern])]):
+                raise errors.CheckpointMismatchError(
+                    f"Pattern {pattern!r} of argument `exclude` matches no variable. The model has: "
+                    f"{names.listing(texts.values())}."
+                )
+            withheld = {**withheld, **dict.fromkeys(excluded, "excluded")}
+        stored, own = self._renamed()
+        named = matching.by_name(
+            dataclasses.replace(self._saved, names=stored),
+            dataclasses.replace(self._here, names=own),
+            object_graph.matched(self._saved.graph, self._here.graph),
+        )
+        saved_groups, unsure, in_order = names.groups(stored), set(named.unsure), []
+        for key, name in own.items():
+            candidates = saved_groups.get(names.identity(name), [])
+            if key in withheld:
+                self._initialized[key] = withheld[key]
+            elif not candidates:
+                self._initialized[key] = "not in the checkpoint"
+            elif key not in named.sources or key in unsure:
+                self._initialized[key] = "no unique name; pass `rename`"
+            elif self._add(key, named.sources[key], may_resize=_is_table(name, self._here.specs.get(key))):
+                if candidates[1:] or any(map(names.is_generated, name[-2:])):
+                    old = self._stored[self.sources[key]]
+                    in_order.append(f"`{names.text(name[:-1] or name)}` from `{names.text(old[:-1] or old)}`")
+        optimizers = {key for one in self._here.optimizers for key in one.variables}
+        for key, spec in self._here.specs.items():
+            if spec is not None and key not in self._here.names and key not in optimizers:
+                self._initialized[key] = "earlier releases did not save its name"
+        if in_order:
+            self.warnings.append(
+                f"Layers without a unique name were matched by class and order: {names.listing(in_order)}. If that "
+                "is wrong, pass `rename` or `exclude`."
+            )
+        if not self.sources:
+            reasons = (f"{self._text(key)} ({reason})" for key, reason in self._initialized.items())
+            raise errors.CheckpointMismatchError(
+                f"No variable of the model can be loaded: {names.listing(reasons)}. The checkpoint has: "
+                f"{names.listing(map(names.text, self._stored.values()))}. Check the directory, or pass "
+                "`rename={name in the checkpoint: name in the model}`."
+            )
+
+    def _renamed(self) -> tuple[dict[str, Name], dict[str, Name]]:
+        stored = {key: renaming.renamed(name, self._rename) for key, name in self._stored.items()}
+        # A renamed value replaces one that was saved under its new name.
+        claimed = {names.identity(name) for key, name in stored.items() if name != self._stored[key]}
+        stored = {
+            key: name
+            for key, name in stored.items()
+            if name != self._stored[key] or names.identity(name) not in claimed
+        }
+        targets = {name: name for name in self._rename.values()}
+        return stored, {key: renaming.renamed(name, targets) for key, name in self._own.items()}
+
+    def _add(self, key: str, source: str, *, may_resize: bool) -> bool:
+        old, new = self._saved.specs.get(source), self._here.specs.get(key)
+        if old is not None and new is not None:
+            is_resized = (
+                may_resize and len(old[1]) == len(new[1]) and old[1] != new[1] and old[1][1:] == new[1][1:]
+            )
+            if not (_is_castable(old, new) and (is_resized or old[1] == new[1])):
+                self._initialized[key] = str(matching.spec_change(old, new))
+                return False
+            if is_resized:
+                self._resized[key] = old[1][0], new[1][0]
+        self.sources[key] = source
+        return True
+
+    def add_slots(self, keys: Collection[str], has_schedule: bool) -> None:
+        """Adds the slots of the loaded variables, and the optimizers' counters.
+
+        Args:
+            keys: The variables of the model's optimizer, including those that it wraps.
+            has_schedule: Whether the learning rate is a function of `iterations`.
+
+        Raises:
+            CheckpointMismatchError: The checkpoint has the slots of another kind of optimizer.
+        """
+        places = object_graph.matched(self._saved.graph, self._here.graph)
+        counters: dict[str, str] = {}
+        obstacle = "the learning rate schedule starts anew" if has_schedule else None
+        for own in (one for one in self._here.optimizers if one.variables[0] in keys):
+            if (stored := self._partner(own, places)) is None:
+                continue
+            for (variable, kind), key in own.slots.items():
+                # Accumulated gradients belong to the old model's unfinished update.
+                if kind != _ACCUMULATOR and variable in self.sources:
+                    if (source := stored.slots.get((self.sources[variable], kind))) is None:
+                        self._initialized[key] = "not in the checkpoint"
+                    else:
+                        self._add(key, source, may_resize=variable in self._resized)
+                # Keras initializes an average from its variable only in the first iteration.
+                if kind == _AVERAGE and (key not in self.sources or key in self._resized):
+                    obstacle = "the moving averages start anew"
+            shared = own.attributes.keys() & stored.attributes.keys() - {GraphEdges.LEARNING_RATE}
+            counters |= {own.attributes[name]: stored.attributes[name] for name in sorted(shared)}
+        if obstacle is not None:
+            self.warnings.append(f"`optimizer.iterations` was not loaded, so that {obstacle}.")
+        for key, source in counters.items() if obstacle is None else ():
+            self._add(key, source, may_resize=False)
+
+    def _partner(self, own: OptimizerKeys, places: Mapping[str, str]) -> OptimizerKeys | None:
+        """Returns the saved optimizer that has trained the same variables, or else is in the same place."""
+        if not (kinds := _kinds(own)):
+            placed = (
+                one for one in self._saved.optimizers if one.variables[0] == places.get(own.variables[0])
+            )
+            return next((one for one in placed if one.attributes.keys() == own.attributes.keys()), None)
+        wanted = {self.sources.get(variable) for variable, _ in own.slots}
+        counts = [
+            (sum(variable in wanted for variable, _ in one.slots), one) for one in self._saved.optimizers
+        ]
+        count, stored = max(counts, key=lambda pair: pair[0], default=(0, None))
+        if stored is not None and count and _kinds(stored) == kinds:
+            return stored
+        if count or not any(one.slots for one in self._saved.optimizers):
+            found = sorted(_kinds(stored)) if stored else []
+            raise errors.CheckpointMismatchError(
+                f"The optimizer has the slots {sorted(kinds)}, but the checkpoint has {found}. Compile the model "
+                "with the kind of optimizer that was saved, or pass `slots=False`."
+            )
+        self.warnings.append("The checkpoint has no slots for the variables that the optimizer trains.")
+        return None
+
+    def _text(self, key: str) -> str:
+        return self._here.text(key) or self._here.paths.get(key) or object_graph.short(key)
+
+    def report(self, step: int) -> WarmStartReport:
+        """Returns the report of these decisions."""
+        used = set(self.sources.values())
+        return WarmStartReport(
+            step=step,
+            loaded=tuple(self._text(key) for key in self.sources if key not in self._resized),
+            resized={self._text(key): rows for key, rows in self._resized.items()},
+            initialized={self._text(key): reason for key, reason in self._initialized.items()},
+            unused=tuple(names.text(name) for key, name in self._stored.items() if key not in used),
+            warnings=tuple(self.warnings),
+        )
+
+
+def _weights(side: Contents, ignored: Collection[Name]) -> dict[str, Name]:
+    """Returns the names without those of metrics, random state, optimizers and ignored layers."""
+    optimizers = {key for one in side.optimizers for key in one.variables}
+    return {
+        key: name
+        for key, name in side.names.items()
+        if name[0] != names.METRICS and name[-1] != names.SEED_STATE and not key.startswith("random/")
+        if key not in optimizers and name[:-1] not in ignored
+    }
+
+
+def _is_table(name: Name, spec: Spec | None) -> bool:
+    # The rows of other matrices, such as the kernel after a concatenation, lose their meaning when they are resized.
+    return spec is not None and len(spec[1]) == 2 and ("embedding" in name[-1] or "table" in name[-1])
+
+
+def _kinds(optimizer: OptimizerKeys) -> set[str]:
+    return {kind for _, kind in optimizer.slots} - {_AVERAGE, _ACCUMULATOR}
+
+
+def _is_castable(old: Spec, new: Spec) -> bool:
+    return old[0] == new[0] or ("float" in old[0] and "float" in new[0])
