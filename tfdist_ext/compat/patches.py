@@ -156,6 +156,8 @@ TABLE: tuple[Patch, ...] = (
     # --- Saving ---
     *_all(keras_state.keras_saving, "save_model save_weights_only", "model, filepath, ...", _STAGED),
     Patch(keras_state.keras_h5_saving, "save_model_to_hdf5", "model, filepath, ...", _STAGED),
+    *_all(keras_state.keras_saving.H5IOStore, "__init__ close", "self, ...", _STAGED),
+    Patch(keras.Layer, "__init_subclass__", NO_FUNCTION, "The savers of KerasHub classes are staged too."),
     Patch(keras_state.keras_files, "makedirs", "path", _STAGED),
     Patch(keras.Model, "export", "self, filepath, format, ...", _STAGED),
     Patch(keras_state.saved_model_saving, "save_and_return_nodes", "obj, export_dir, ...", _STAGED),
@@ -163,6 +165,7 @@ TABLE: tuple[Patch, ...] = (
         keras.callbacks.BackupAndRestore, "on_train_begin on_train_batch_end on_epoch_end on_train_end", "self, ...",
         "Only the chief reads, writes and deletes the backup.",
     ),
+    Patch(keras.callbacks.RemoteMonitor, "on_epoch_end", "self, epoch, logs", "Only one worker sends the logs."),
     Patch(TensorFlowTrainer, "jit_compile", NO_FUNCTION, "Each replica's forward and backward pass can be compiled."),
     Patch(TensorFlowTrainer, "_resolve_auto_jit_compile", "self", "One replica compiles as without a strategy."),
     # --- Data ---

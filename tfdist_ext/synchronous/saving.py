@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import contextvars
+import functools
 import inspect
 import os
+import tempfile
 from collections.abc import Callable
 from typing import Any
 
@@ -12,10 +16,13 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams.hooks import hooks_of_model
-from tfdist_ext.synchronous import process_groups, staged_files
+from tfdist_ext.synchronous import callback_writers, process_groups, staged_files
 from tfdist_ext.synchronous.tables import variable as tables
 
 _Function = Callable[..., Any]
+# These write some of their files without Keras.
+_HUB_SAVERS = ("save_to_preset", "export_to_transformers")
+_is_staging = contextvars.ContextVar("is_staging", default=False)
 
 
 def install() -> None:
@@ -24,6 +31,11 @@ def install() -> None:
     compat.replace(compat.keras_saving, "save_weights_only", _staging)
     compat.replace(compat.keras_h5_saving, "save_model_to_hdf5", _staging)
     compat.replace(compat.saved_model_saving, "save_and_return_nodes", _staging)
+    compat.replace(compat.keras_saving.H5IOStore, "__init__", _opening_staged)
+    compat.replace(compat.keras_saving.H5IOStore, "close", _publishing)
+    _stage_hub_savers(keras.Layer)
+    keras.Layer.__init_subclass__ = classmethod(_initialize_subclass)
+    compat.replace(keras.callbacks.RemoteMonitor, "on_epoch_end", callback_writers.unless_muted)
     compat.replace(keras.Model, "export", _staging_other_formats)
     compat.replace(keras.callbacks.BackupAndRestore, "on_train_begin", _rejecting_shards, outermost=True)
     compat.replace(compat.keras_files, "makedirs", _allowing_existing)
@@ -41,16 +53,68 @@ def _staging(original: _Function) -> _Function:
             return original(*args, **kwargs)
         call = signature.bind(*args, **kwargs)
         path = call.arguments[parameter]
-        if not isinstance(path, (str, os.PathLike)) or str(path).startswith("hf://"):
+        if not _needs_staging(path):
             return original(*args, **kwargs)
-        if any(job.is_skipping for job in process_groups.elastic_jobs):
-            logging.info("Not saving %s, because this worker is catching up and lacks the weights.", path)
+        if _is_catching_up(path):
             return None
         with staged_files.staged(os.fspath(path)) as private:
             call.arguments[parameter] = private
-            return original(*call.args, **call.kwargs)
+            token = _is_staging.set(True)
+            try:
+                return original(*call.args, **call.kwargs)
+            finally:
+                _is_staging.reset(token)
 
     return save
+
+
+def _needs_staging(path: object) -> bool:
+    return isinstance(path, (str, os.PathLike)) and not str(path).startswith("hf://")
+
+
+def _is_catching_up(path: object) -> bool:
+    if is_skipping := any(job.is_skipping for job in process_groups.elastic_jobs):
+        logging.info("Not saving %s, because this worker is catching up and lacks the weights.", path)
+    return is_skipping
+
+
+def _opening_staged(original: _Function) -> _Function:
+    """Stages an HDF5 file that code outside of Keras' saving functions opens, such as `save_lora_weights`."""
+
+    def initialize(self: Any, path_or_io: Any, archive: Any = None, mode: str = "r") -> None:
+        is_direct = mode == "w" and archive is None and not _is_staging.get()
+        with contextlib.ExitStack() as stack:
+            if is_direct and process_groups.has_joined_a_group() and _needs_staging(path_or_io):
+                if _is_catching_up(path_or_io):
+                    path_or_io = os.path.join(stack.enter_context(tempfile.TemporaryDirectory()), "unused.h5")
+                else:
+                    path_or_io = stack.enter_context(staged_files.staged(os.fspath(path_or_io)))
+            original(self, path_or_io, archive, mode)
+            self.tfdist_staging = stack.pop_all()
+
+    return initialize
+
+
+def _publishing(original: _Function) -> _Function:
+    def close(self: Any) -> None:
+        # A store that was opened before `install` has no staging.
+        with vars(self).pop("tfdist_staging", contextlib.nullcontext()):
+            original(self)
+
+    return close
+
+
+def _initialize_subclass(cls: Any, /, **kwargs: Any) -> None:
+    super(keras.Layer, cls).__init_subclass__(**kwargs)
+    _stage_hub_savers(cls)
+
+
+def _stage_hub_savers(cls: type) -> None:
+    for name in _HUB_SAVERS if cls.__module__.startswith("keras_hub.") else ():
+        if name in vars(cls) and inspect.unwrap(vars(cls)[name]) is vars(cls)[name]:
+            setattr(cls, name, functools.wraps(vars(cls)[name])(_staging(vars(cls)[name])))
+    for subclass in cls.__subclasses__():
+        _stage_hub_savers(subclass)
 
 
 def _staging_other_formats(original: _Function) -> _Function:

@@ -1,7 +1,9 @@
 """What is on disk, and who may read alone, after all workers have called the same thing?"""
 
+import json
 import os
 
+import h5py
 import keras
 import numpy as np
 import pytest
@@ -9,6 +11,7 @@ import tensorflow as tf
 
 from tests.processes.multi_worker.agreement import assert_identical, linear_model, make_strategy, pairs
 from tests.single_host import oracle
+from tfdist_ext import compat
 
 
 def save_from_every_worker(directory, times):
@@ -126,6 +129,39 @@ def test_workers_leave_the_files_of_one_device(worker_pool, tmp_path, scheme, ra
     for path in (shared, shared / "served"):
         served = tf.saved_model.load(path)
         assert served.serve(tf.ones((1, 1))).numpy().item() == 2.0
+
+
+def save_with_other_savers(directory):
+    """Imitates KerasHub's `save_lora_weights` and `save_to_preset`; returns what a reader sees during each save."""
+    strategy = make_strategy()
+    group, adapter, preset = strategy.process_group, f"{directory}/adapter.lora.h5", f"{directory}/preset"
+    store = compat.keras_saving.H5IOStore(adapter, mode="w")
+    store.make("lora")["rank"] = 2
+    group.barrier("both files are open")
+    seen = [os.path.exists(adapter)]
+    group.barrier("both have looked")
+    store.close()
+
+    class Backbone(keras.Layer):
+        __module__ = "keras_hub.src.models.backbone"
+
+        def save_to_preset(self, preset_dir):
+            os.makedirs(preset_dir, exist_ok=True)
+            with open(os.path.join(preset_dir, "config.json"), "w") as file:
+                seen.append(os.path.exists(preset))
+                group.barrier("both files are open")
+                json.dump({"name": "x" * (9 - 8 * group.rank)}, file)
+
+    Backbone().save_to_preset(preset)
+    return seen
+
+
+def test_savers_that_open_their_own_files_are_staged(worker_pool, tmp_path):
+    assert worker_pool.run(save_with_other_savers, directory=str(tmp_path)) == [[False, False]] * 2
+    assert sorted(os.listdir(tmp_path)) == ["adapter.lora.h5", "preset"]
+    with h5py.File(tmp_path / "adapter.lora.h5") as file:
+        assert file["lora/vars/rank"][()] == 2
+    assert json.loads((tmp_path / "preset/config.json").read_text())["name"] in ("x", "x" * 9)
 
 
 def load_export_in_scope(directory):

@@ -1,0 +1,175 @@
+"""Gives each file or URL that Keras callbacks write to one writer among the workers.
+
+Callbacks run on every worker, because a subclass may change the logs or call the model. Only their output is diverted:
+a worker that is not the writer writes to a private directory, and sends nothing. The writer of a destination is the
+first worker that names it, so workers that use different paths all write.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import json
+import os
+import tempfile
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import keras
+
+from tfdist_ext import compat
+from tfdist_ext.checkpoint.state import log_files
+from tfdist_ext.collectives import ProcessGroup
+
+# The `id` of each `RemoteMonitor` that must not send.
+_muted: set[int] = set()
+
+
+def unless_muted(original: Callable[..., None]) -> Callable[..., None]:
+    """Wraps the method of `RemoteMonitor` that sends."""
+
+    def send(self: keras.callbacks.Callback, *args: Any, **kwargs: Any) -> None:
+        if id(self) not in _muted:
+            original(self, *args, **kwargs)
+
+    return send
+
+
+class _Output(contextlib.ExitStack):
+    """The output of one callback during one loop. Closing it restores the callback."""
+
+    attribute: str
+
+    def __init__(self, target: Any):
+        super().__init__()
+        self.target, self.is_writer = target, True
+        self.public = getattr(target, self.attribute)
+
+    @property
+    def destination(self) -> str:
+        path = str(self.public)
+        return f"{self.attribute} {path if '://' in path else os.path.realpath(path)}"
+
+    def set_writer(self, is_writer: bool) -> None:
+        if is_writer != self.is_writer:
+            self.is_writer = is_writer
+            self._switch()
+
+    def resign(self) -> None:
+        self.is_writer = False
+        self._switch()
+
+    def _switch(self) -> None:
+        """Redirects the callback according to `is_writer`."""
+
+    def _new_path(self) -> str:
+        if self.is_writer:
+            return self.public
+        self.callback(setattr, self.target, self.attribute, self.public)
+        directory = self.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
+        return os.path.join(directory, "unpublished")
+
+
+class _Table(_Output):
+    attribute = "filename"
+
+    def _switch(self) -> None:
+        logger = self.target
+        previous, logger.filename = logger.filename, self._new_path()
+        if self.is_writer:
+            # The previous writer may have been lost just before it wrote the last row.
+            own, found = (log_files.read(path).splitlines(True) for path in (previous, self.public))
+            epochs = [lines[-1].split(logger.sep.encode())[0] for lines in (own, found) if lines]
+            if own and (not found or epochs[0] != epochs[1]):
+                log_files.write(self.public, b"".join(own[-1:] if found else own), "ab")
+        if log_files.is_open(logger):
+            log_files.reopen(logger)
+
+
+class _Summaries(_Output):
+    attribute = "log_dir"
+
+    def __init__(self, target: Any):
+        super().__init__(target)
+        self._metadata = copy.copy(target.embeddings_metadata)  # `set_model` consumes it.
+        self._previous_writers: list[object] = []
+
+    def _switch(self) -> None:
+        self.target.log_dir = self._new_path()
+        if self.target.model is not None:
+            self.target.embeddings_metadata = copy.copy(self._metadata)
+            self._previous_writers.append(compat.reopen_summary_writers(self.target))
+
+
+class _Requests(_Output):
+    attribute = "root"
+
+    @property
+    def destination(self) -> str:
+        return f"request {self.public}{self.target.path}"
+
+    def _switch(self) -> None:
+        self.callback(_muted.discard, id(self.target))
+        (_muted.discard if self.is_writer else _muted.add)(id(self.target))
+
+
+class _Orbax(_Output):
+    attribute = "directory"
+
+    def __init__(self, target: Any):
+        super().__init__(target)
+        self.enter_context(compat.saving_with_orbax_if(target, lambda: self.is_writer))
+
+
+# `ModelCheckpoint` is absent: its saves are staged, and all workers must take part if the model is sharded.
+_OUTPUTS = {
+    keras.callbacks.CSVLogger: _Table,
+    keras.callbacks.TensorBoard: _Summaries,
+    keras.callbacks.RemoteMonitor: _Requests,
+    keras.callbacks.OrbaxCheckpoint: _Orbax,
+}
+
+
+class CallbackWriters(contextlib.ExitStack):
+    """The outputs of the callbacks of one Keras loop. Closing it restores the callbacks.
+
+    Args:
+        callbacks: The `callbacks` argument of the loop.
+        is_leader: Whether this worker writes until the first `elect`.
+
+    Attributes:
+        is_shared: Whether some worker left a destination to another at the last `elect`.
+    """
+
+    def __init__(self, callbacks: Any, is_leader: bool):
+        super().__init__()
+        is_list = isinstance(callbacks, keras.callbacks.CallbackList)
+        given: Sequence[Any] = callbacks.callbacks if is_list else keras.tree.flatten(callbacks)
+        self._outputs = [
+            self.enter_context(output(callback))
+            for callback in {id(one): one for one in given}.values()
+            for kind, output in _OUTPUTS.items()
+            if isinstance(callback, kind)
+        ]
+        self.is_shared = False
+        if not is_leader:
+            self.resign()
+
+    def lead(self) -> None:
+        """Makes this worker write to all of its destinations."""
+        for output in self._outputs:
+            output.set_writer(True)
+
+    def resign(self) -> None:
+        """Makes this worker write to none of its destinations, and discards its private output."""
+        for output in self._outputs:
+            output.resign()
+
+    def elect(self, group: ProcessGroup) -> None:
+        """Chooses the writers. Runs on every worker of the group."""
+        own = [output.destination for output in self._outputs]
+        answers = group.all_gather_bytes(json.dumps(own).encode(), name="callbacks/destinations")
+        workers = [set(json.loads(answer)) for answer in answers]
+        self.is_shared = sum(map(len, workers)) > len(set().union(*workers))
+        for output, destination in zip(self._outputs, own, strict=True):
+            output.set_writer(not any(destination in worker for worker in workers[: group.rank]))
