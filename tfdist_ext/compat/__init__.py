@@ -103,6 +103,7 @@ from tfdist_ext.compat.functions import inlined
 from tfdist_ext.compat.graphs import (
     OPERATION_MODULES,
     FuncGraph,
+    captured_variables,
     collected_graphs,
     concrete_graphs,
     constant_value,

@@ -66,6 +66,13 @@ def stateful_random_operations(graph) -> list[str]:
     return names
 
 
+def captured_variables(graph: FuncGraph) -> list[tf.Variable]:
+    """Returns the variables that a graph has used so far, in the order of their first use."""
+    parts = (part for one in graph._watched_variables for part in getattr(one, "values", [one]))
+    by_handle = {id(part.handle): part for part in parts}
+    return [by_handle[id(tensor)] for tensor in graph.external_captures if id(tensor) in by_handle]
+
+
 def concrete_graphs(function, depth: int = 4) -> list:
     """Returns the graphs that a tf.function, or those that a Python function has in its closure, were traced to."""
     if hasattr(function, "_list_all_concrete_functions"):

@@ -91,6 +91,23 @@ def verdict_without_exchange(
     return verdict
 
 
+def graph_of(
+    strategy: tf.distribute.Strategy, model: keras.Model, method: str, specs: Any, batch_size: int | None
+) -> tf.Graph | None:
+    """Returns the graph of a step for the first replica, without the updates; None if the step cannot be traced."""
+
+    def record() -> tf.Graph | None:
+        trace = Trace(batch_size)
+        try:
+            _Recording(trace, strategy, model, gradients_only=False).run(getattr(model, method), specs)
+        except Exception as error:  # An eager step need not be traceable.
+            logging.info("Cannot trace `%s` of model `%s`: %s", method, model.name, error)
+            return None
+        return trace.graph
+
+    return replica_state.outside_of_everything(record)
+
+
 def build_by_tracing(strategy: tf.distribute.Strategy, model: keras.Model, specs: Any) -> None:
     """Builds the layers that only a custom step or `compute_loss` calls, as the first step does on one device."""
 

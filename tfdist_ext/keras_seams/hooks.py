@@ -57,8 +57,14 @@ class KerasHooks(Protocol):
         """Refuses or mends what the strategy cannot run, at the end of `compile`."""
         ...
 
-    def running(self, loop: str, model) -> AbstractContextManager[None]:
-        """Returns a context for one of Keras' loops: "fit", "evaluate", "predict", or "train_on_batch" and its like."""
+    def running(self, loop: str, model, callbacks: Any = None) -> AbstractContextManager[None]:
+        """Returns a context for one of Keras' loops.
+
+        Args:
+            loop: "fit", "evaluate", "predict", or "train_on_batch" and its like.
+            model: Keras model.
+            callbacks: The loop's argument; None for validation, which uses those of `fit`.
+        """
         ...
 
     def epoch_ends(self, model) -> None:

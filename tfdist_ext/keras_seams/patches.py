@@ -113,7 +113,8 @@ def _running(original):
                 check(self)
             with loops.running(None):
                 return original(self, *args, **kwargs)
-        with loops.running(hooks), hooks.running(original.__name__, self):
+        callbacks = None if compat.is_validation(kwargs) else given.get("callbacks")
+        with loops.running(hooks), hooks.running(original.__name__, self, callbacks):
             with global_seeds.continuing_stream(compat.strategy_of(self)):
                 return original(self, *args, **kwargs)
 

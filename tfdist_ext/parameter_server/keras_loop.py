@@ -94,7 +94,7 @@ class ParameterServerHooks:
             model.jit_compile = False
 
     @contextlib.contextmanager
-    def running(self, loop: str, model):
+    def running(self, loop: str, model, callbacks=None):
         """See `KerasHooks`. Notes which loop runs; `evaluate` inside `fit` is the inner one."""
         before = _mode.name, _mode.model
         _mode.name, _mode.model = loop, model

@@ -13,13 +13,14 @@ import numpy as np
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat, events
+from tfdist_ext import compat, errors, events
 from tfdist_ext.cluster import environment
 from tfdist_ext.contracts import position_of
 from tfdist_ext.data.replicas import sharded_py_dataset, sharding_policy
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
 from tfdist_ext.keras_seams import batching, building, loops, patches, row_states
 from tfdist_ext.synchronous import agreement, process_groups, saving, sharded_optimizer
+from tfdist_ext.synchronous.callback_writers import CallbackWriters
 from tfdist_ext.synchronous.consistency import checks
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.pipeline import support as pipeline
@@ -64,6 +65,7 @@ class SynchronousHooks:
     def __init__(self, strategy):
         self.strategy = strategy
         self._loops: list[tuple[str, keras.Model]] = []
+        self._writers: list[CallbackWriters] = []
 
     @functools.cached_property
     def _clock(self) -> StepClock:
@@ -130,17 +132,33 @@ class SynchronousHooks:
         """See `KerasHooks`."""
 
     @contextlib.contextmanager
-    def running(self, loop: str, model):
+    def running(self, loop: str, model, callbacks=None):
         """See `KerasHooks`."""
+        writers = CallbackWriters(callbacks, self.strategy.is_leader)
         self._loops.append((loop, model))
+        self._writers.append(writers)
         try:
             order = sharding_policy.keeping_order(loop == "predict")
-            with self.strategy.translating_failures(), _whole_metrics(model), order:
+            with writers, self.strategy.translating_failures(), _whole_metrics(model), order:
                 yield
+                self._finish_writing(writers)
         finally:
             self._loops.pop()
+            self._writers.pop()
         if loop == "fit" and self.process_group is not None:
             checks.record_baselines(model)
+
+    def elect_writers(self) -> None:
+        """Chooses the workers that write the output of the innermost loop's callbacks."""
+        if self.process_group is not None and self._loops:
+            if ("fit", self._loops[-1][1]) not in self._loops[:-1]:
+                self._writers[-1].elect(self.process_group)
+
+    def _finish_writing(self, writers: CallbackWriters) -> None:
+        """Waits for the writers, so that every worker can read the files after the loop."""
+        if writers.is_shared:
+            with contextlib.suppress(errors.PeerLostError):
+                self.process_group.barrier("callbacks/written")
 
     def synchronize_workers(self) -> None:
         """Gives all workers the chief's weights and first epoch at the start of the innermost Keras loop."""
@@ -188,8 +206,10 @@ class SynchronousHooks:
 
 def _synchronizing(original: Callable[..., None]) -> Callable[..., None]:
     def begin(self: keras.callbacks.CallbackList, logs: dict[str, Any] | None = None) -> None:
-        original(self, logs)
         hooks = loops.innermost()
+        if isinstance(hooks, SynchronousHooks):
+            hooks.elect_writers()
+        original(self, logs)
         if isinstance(hooks, SynchronousHooks):
             hooks.synchronize_workers()
 

@@ -221,6 +221,80 @@ def slow_input(run):
     return {"state": state_of(model), "history": history.history}
 
 
+class Waiting(keras.callbacks.LambdaCallback):
+    """Creates a file and waits for another one, after a batch or at the start of `fit`."""
+
+    def __init__(self, created, awaited, batch=None):
+        def wait(number=None):
+            if number == batch:
+                created.touch()
+                deadline = time.monotonic() + 120
+                while not awaited.exists():
+                    assert time.monotonic() < deadline
+                    time.sleep(0.02)
+
+        super().__init__(
+            on_train_begin=lambda logs: wait(), on_train_batch_end=lambda number, logs: wait(number)
+        )
+
+
+def anchored(run):
+    """A second and third `fit`, one of which depends on what the script read after the first."""
+    with run.scope():
+        model = new_model()
+    use, (x, y) = run.settings["use"], examples()
+    dataset, saving, quiet = preprocessed(), [], {"shuffle": False, "verbose": 0}
+    if run.settings.get("saves"):
+        state = checkpoint.TrainingState(model, dataset)
+        manager = checkpoint.TrainingCheckpointManager(
+            state, run.directory / "checkpoints", save=checkpoint.EverySteps(7)
+        )
+        dataset, saving = state.dataset, [manager.keras_callback()]
+    log = keras.callbacks.CSVLogger(run.directory / "log.csv", append=True)
+    first = []
+    if run.settings.get("late") == run.task:
+        first = [Waiting(run.directory / "restored", run.directory / "second fit")]
+    elif run.settings.get("late"):
+        first = [Waiting(run.directory / "trained", run.directory / "restored", batch=8)]
+    model.fit(dataset, callbacks=[*saving, *first, log], **quiet)
+    anchor = model.get_weights()[0]
+    if use == "variable":
+        anchor = tf.Variable(anchor, trainable=False)
+    if use == "map":
+        dataset = tf.data.Dataset.from_tensor_slices((x, y)).map(lambda x, y: (x * anchor[:, 0], y))
+        dataset = dataset.batch(BATCH_SIZE)
+
+    def penalized(y_true, y_pred):
+        return squared_error(y_true, y_pred) + tf.reduce_sum(tf.square(model.weights[0] - anchor))
+
+    with run.scope():
+        loss = penalized if use in ("loss", "variable") else squared_error
+        model.compile(keras.optimizers.Adam(0.003), loss)
+    (run.directory / "second fit").touch()
+    model.fit(dataset, epochs=run.epochs, callbacks=[*saving, Recorder(run), log], **quiet)
+    if use == "later labels":
+        scaled = tf.data.Dataset.from_tensor_slices((x, y * anchor[0, 0])).batch(BATCH_SIZE)
+        model.fit(scaled, **quiet)
+    if use == "later loss":
+        with run.scope():
+            model.compile(keras.optimizers.Adam(0.003), penalized)
+        model.fit(dataset, **quiet)
+    return {"state": state_of(model)}
+
+
+def logged(run):
+    """Callbacks that write, after the one that injects faults."""
+    with run.scope():
+        model = new_model()
+    callbacks = [
+        Recorder(run),
+        keras.callbacks.CSVLogger(run.directory / "log.csv"),
+        keras.callbacks.TensorBoard(run.directory / "board", update_freq=1),
+    ]
+    history = model.fit(preprocessed(), epochs=run.epochs, callbacks=callbacks, shuffle=False, verbose=0)
+    return {"state": state_of(model), "history": history.history}
+
+
 class Run:
     def __init__(self, directory):
         self.directory = pathlib.Path(directory)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import csv
+import io
 import os
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -54,7 +55,8 @@ def resuming(
 
 def is_open(logger: keras.callbacks.CSVLogger) -> bool:
     """Returns whether a logger is between its `on_train_begin` and `on_train_end`."""
-    return logger.csv_file is not None and not getattr(logger.csv_file, "closed", False)
+    file = logger.csv_file
+    return file is not None and not (isinstance(file, io.IOBase) and file.closed)
 
 
 def reopen(logger: keras.callbacks.CSVLogger) -> None:

@@ -35,6 +35,12 @@ def reject_input(what: str, remedy: str) -> NoReturn:
     )
 
 
+def fingerprint_of(batch: Any) -> str:
+    """Identifies the content of a batch."""
+    leaves = [leaf for leaf in tf.nest.flatten(batch, expand_composites=True) if leaf is not None]
+    return "".join(fingerprints.of_tensor(leaf) for leaf in leaves if leaf.dtype != tf.variant)
+
+
 class ElasticDataset(compat.DistributedDataset, BatchedDataset):
     """A dataset of global batches that only Keras' loops can read.
 
@@ -104,6 +110,7 @@ class _Reader:
         self.num_workers = extended.num_workers
         self.batch_size = batches.static_num_rows(dataset.element_spec)
         self.calls_python = owner.calls_python
+        self.batch_spec = owner.batch_spec
         self.length = owner.cardinality
         # A pass can be counted through without reading it if the order of later ones does not depend on that.
         self.skipping = pass_order.Skipping.READ if owner.calls_python else pass_order.skipping(dataset)[0]
@@ -145,10 +152,15 @@ class _Reader:
 
 
 class Pass:
-    """One pass over the global batches. Iterating yields the pass itself with each unprocessed batch."""
+    """One pass over the global batches. Iterating yields the pass itself with each unprocessed batch.
+
+    Attributes:
+        is_compared: Whether the workers have compared their steps in this pass.
+    """
 
     def __init__(self, reader: _Reader):
         self._reader = reader
+        self.is_compared = False
         self._source = HeldIterator(reader.open())
         self._source.close_with(self)
         self._window = _Window(self._source)
@@ -174,8 +186,7 @@ class Pass:
 
     def fingerprint(self) -> str:
         """Identifies the current batch; raises `StopIteration` at the end."""
-        leaves = tf.nest.flatten(self._window.get(self._index), expand_composites=True)
-        return f"{self._reader.salt} " + "".join(fingerprints.of_tensor(x) for x in leaves if x is not None)
+        return f"{self._reader.salt} {fingerprint_of(self._window.get(self._index))}"
 
     def advance(self) -> None:
         """Moves past the current batch, whose step is committed."""
@@ -266,6 +277,8 @@ class StepInput:
     Attributes:
         spec: The argument's specs.
         batch_size: The static size of a global batch, or None.
+        batch_spec: The specs of a replica's batch.
+        preprocessing_graphs: The functions that each worker applies to its own examples.
         key: Equal for inputs that can share a trace.
     """
 
@@ -276,7 +289,9 @@ class StepInput:
             reader.salt,
             is_preprocessed,
         )
-        self.batch_size = reader.batch_size
+        self.batch_size, self.batch_spec = reader.batch_size, reader.batch_spec
+        functions = () if reader.early is None else reader.early.functions()
+        self.preprocessing_graphs = [function.function.graph for function in functions]
         self.spec = (
             reader.preprocessing.element_spec if is_preprocessed else (reader.spec, reader.active_spec)
         )

@@ -18,9 +18,11 @@ from tfdist_ext.elastic.active_group import CUSTOM_LOOP
 from tfdist_ext.keras_seams import loops, row_states
 from tfdist_ext.keras_seams.hooks import hooks_of_model
 from tfdist_ext.synchronous import agreement
-from tfdist_ext.synchronous.elastic.dataset import Pass, reject_input
+from tfdist_ext.synchronous.callback_writers import CallbackWriters
+from tfdist_ext.synchronous.elastic.dataset import Pass, fingerprint_of, reject_input
 from tfdist_ext.synchronous.elastic.job import Job
 from tfdist_ext.synchronous.elastic.loop import Loop
+from tfdist_ext.synchronous.elastic.state_transfer import variables_of
 from tfdist_ext.synchronous.elastic.step_function import StepFunction
 from tfdist_ext.synchronous.keras_loop import SynchronousHooks
 from tfdist_ext.synchronous.steps.predict_step import PredictStep
@@ -56,7 +58,7 @@ def _beginning(original: _Function) -> _Function:
     def begin(self: keras.callbacks.CallbackList, logs: dict[str, Any] | None = None) -> None:
         hooks = loops.innermost()
         if isinstance(hooks, ElasticHooks) and hooks.loop is not None and not hooks.loop.has_begun:
-            hooks.loop.begin(self, lambda: original(self, logs))
+            hooks.loop.begin(self, hooks.writers, lambda: original(self, logs))
         else:
             original(self, logs)
 
@@ -84,6 +86,15 @@ class ElasticHooks(SynchronousHooks):
     @property
     def process_group(self) -> None:
         """None: nothing may communicate outside of transactions."""
+
+    @property
+    def writers(self) -> CallbackWriters:
+        """The callback outputs of the distributed loop."""
+        return self._writers[0]
+
+    def _finish_writing(self, writers: CallbackWriters) -> None:
+        if self.loop is not None and self.loop.kind == "fit" and writers is self.writers:
+            self._job.agree(writers.elect)
 
     def run(self, kind: str, model: keras.Model, call: Callable[[], Any], is_validation: bool) -> Any:
         """Runs a method of a model."""
@@ -146,17 +157,22 @@ class ElasticHooks(SynchronousHooks):
 
         def first_step(batches: Pass) -> Any:
             assert self.loop is not None
+            self._compare_steps(model, function, batches, batches.fingerprint)
+            identity = functools.partial(function.identity, batches.step_input)
             if not self._job.is_skipping:
-                return self.loop.train(batches, lambda: timed(batches))
+                return self.loop.train(batches, identity, lambda: timed(batches))
             if not self._job.is_skipping_loop:
-                function.trace(batches.step_input)  # Before joining, while the others still train.
-            logs = self.loop.train(batches, lambda: timed(batches))
+                identity()  # Traces before joining, while the others still train.
+            logs = self.loop.train(batches, identity, lambda: timed(batches))
             if logs is not None and clock is not None:
                 clock.count_from_optimizer(model)
             return logs
 
         def train(batches: Pass) -> Any:
-            return _execute(model, batches, first_step, lambda _: self._job.run(lambda: timed(batches)))
+            logs = _execute(model, batches, first_step, lambda _: self._job.run(lambda: timed(batches)))
+            if self._job.is_leader:
+                self.writers.lead()
+            return logs
 
         return train
 
@@ -165,6 +181,7 @@ class ElasticHooks(SynchronousHooks):
         function, whole = StepFunction(model, TestStep(model)), super().test_function(model)
 
         def step(batches: Pass) -> Any:
+            self._compare_steps(model, function, batches, batches.fingerprint)
             return self._transact(lambda: self._attempt(function, batches))
 
         def test(batches: Any) -> Any:
@@ -185,6 +202,7 @@ class ElasticHooks(SynchronousHooks):
             def attempt() -> Any:
                 return function(batches.step_input, batches.with_workers(batch, session.group.workers))
 
+            self._compare_steps(model, function, batches, lambda: fingerprint_of(batch))
             if (outputs := self._transact(attempt)) is not None:
                 return outputs
             logging.log_first_n(
@@ -204,6 +222,19 @@ class ElasticHooks(SynchronousHooks):
             return keras.tree.map_structure(lambda *parts: tf.concat(parts, axis=0), *outputs)
 
         return predict
+
+    def _compare_steps(
+        self, model: keras.Model, function: StepFunction, batches: Pass, fingerprint: Callable[[], str]
+    ) -> None:
+        """Compares the members before the first step of a pass."""
+        was_compared, batches.is_compared = batches.is_compared, True
+        if not (was_compared or self._is_alone or self._job.is_skipping):
+            job, batch, identity = self._job, fingerprint(), function.identity(batches.step_input)
+            job.agree(
+                lambda group: identity.compare(
+                    group, job.has_joined, batch, lambda: variables_of(model).values()
+                )
+            )
 
     def _attempt(self, function: StepFunction, batches: Pass) -> Any:
         logs = function(batches.step_input, batches.take(self._job.session.group.workers))

@@ -81,6 +81,7 @@ class Job(ElasticJob):
         models: The models of those loops and of the current one, by the number of their first loop.
         callback_baselines: See `CallbackStates`.
         is_between_loops: Whether the last loop ended normally and no other has begun.
+        has_joined: Whether this worker has ever received the state of a group that trained without it.
         on_skipping: Called when this worker turns out to be behind.
     """
 
@@ -89,7 +90,7 @@ class Job(ElasticJob):
         self.journal: list[Any] = []
         self.models: weakref.WeakValueDictionary[int, keras.Model] = weakref.WeakValueDictionary()
         self.callback_baselines: Baselines = {}
-        self.is_between_loops = False
+        self.is_between_loops = self.has_joined = False
         self.on_skipping: Callable[[], None] = lambda: None
         self._health = evict and Health(session, evict)
         self._seed: int | None = None
@@ -207,6 +208,7 @@ class Job(ElasticJob):
                     f"it has read the input up to {position}, past their {self._target.position}"
                 )
             count, self._admitted_count = self._admitted_count, None
+            self.has_joined = True
             self.session.enter(count, transfer.receive)
         return True
 

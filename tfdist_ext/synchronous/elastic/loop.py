@@ -9,16 +9,19 @@ from typing import Any
 import keras
 import numpy as np
 import tensorflow as tf
+from absl import logging
 
 from tfdist_ext import errors
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.keras_callback import CheckpointCallback
 from tfdist_ext.checkpoint.state.callback_states import CallbackStates
 from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.synchronous.callback_writers import CallbackWriters
 from tfdist_ext.synchronous.consistency import checks
 from tfdist_ext.synchronous.elastic.dataset import Pass
 from tfdist_ext.synchronous.elastic.job import Job
 from tfdist_ext.synchronous.elastic.state_transfer import StateTransfer
+from tfdist_ext.synchronous.elastic.step_identity import StepIdentity
 
 
 class Loop(keras.callbacks.Callback):
@@ -37,6 +40,7 @@ class Loop(keras.callbacks.Callback):
         self._given: list[keras.callbacks.Callback] = []
         self._checkpoints: CheckpointCallback | None = None
         self._states: CallbackStates | None = None
+        self._writers = CallbackWriters(None, is_leader=False)
         self._epoch = self._step = -1
         self._announced_epoch: int | None = None
         self._is_silent = self._is_in_step = False
@@ -59,9 +63,14 @@ class Loop(keras.callbacks.Callback):
 
     # The beginning and the end.
 
-    def begin(self, callbacks: keras.callbacks.CallbackList, call_callbacks: Callable[[], None]) -> None:
-        """Runs the callbacks' `on_*_begin`, and then meets the other workers or finds out how far they are."""
-        self._list, self._given = callbacks, list(callbacks.callbacks)
+    def begin(
+        self,
+        callbacks: keras.callbacks.CallbackList,
+        writers: CallbackWriters,
+        call_callbacks: Callable[[], None],
+    ) -> None:
+        """Meets the other workers or finds out how far they are, and runs the callbacks' `on_*_begin`."""
+        self._list, self._given, self._writers = callbacks, list(callbacks.callbacks), writers
         if any(isinstance(one, keras.callbacks.BackupAndRestore) for one in self._given):
             raise NotImplementedError(
                 "`BackupAndRestore` depends on the chief, so it is unsupported when elastic workers regroup in place. "
@@ -72,12 +81,16 @@ class Loop(keras.callbacks.Callback):
             self._checkpoints = next(iter(own), None)
             self._states = CallbackStates(self._given, own, job.callback_baselines)
         callbacks.callbacks = [*self._given, self]
-        job.on_skipping, job.session.waiting.interrupt = self._silence, self._exit_if_requested
+        job.session.waiting.interrupt = self._exit_if_requested
         job.session.describe_step = self._num_updates
         needed = len(job.journal) + (self.kind != "fit")
         job.wait_for_loop(needed)
         if job.is_skipping_loop:
             self._silence()
+        job.agree(writers.elect)
+        if job.is_skipping:
+            writers.resign()
+        job.on_skipping = self._silence
         call_callbacks()
         if self._states is not None:
             self._states.begun()
@@ -97,6 +110,15 @@ class Loop(keras.callbacks.Callback):
             job.journal.append(self._outcome(result))
             return result
         outcome = job.skipped_outcome
+        if self._checkpoints is not None:
+            self._checkpoints.catch_up()
+        elif self.kind == "fit":
+            logging.log_first_n(
+                logging.WARNING,
+                "%s skipped a `fit` that the other workers have finished, so until it joins them, the script reads "
+                "stale weights. To restore the trained ones, pass a checkpoint callback to each `fit`.",
+                *(1, job.task_name),
+            )
         job.journal.append(outcome)
         if outcome is None or outcome["result"] is None:
             return result
@@ -145,13 +167,16 @@ class Loop(keras.callbacks.Callback):
 
     # Steps.
 
-    def train(self, batches: Pass, function: Callable[[], Any]) -> Any | None:
+    def train(
+        self, batches: Pass, step: Callable[[], StepIdentity], function: Callable[[], Any]
+    ) -> Any | None:
         """Runs the first step of an execution, where workers can join. Returns None if it is skipped."""
         assert self._states is not None
         transfer = StateTransfer(
             model=self.model,
             earlier_models=self._job.models,
             batches=batches,
+            step=step,
             callbacks=self._states,
             checkpointed=self._checkpoints and self._checkpoints.state,
             before_loading=self._resume_callbacks,
@@ -169,7 +194,12 @@ class Loop(keras.callbacks.Callback):
     def end_epoch(self) -> None:
         """Compares the workers, before the callbacks learn that the epoch has ended."""
         self._stopped_at = (self._epoch, self._step) if self.model.stop_training else None
-        self._job.agree(lambda group: checks.verify(self.model, group))
+
+        def verify_and_elect(group: ProcessGroup) -> None:
+            checks.verify(self.model, group)
+            self._writers.elect(group)
+
+        self._job.agree(verify_and_elect)
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         """Notes the epoch."""
@@ -199,6 +229,8 @@ class Loop(keras.callbacks.Callback):
     def _silence(self) -> None:
         """Keeps only the callbacks that count steps."""
         assert self._list is not None
+        if not self._is_silent:
+            self._writers.resign()
         self._is_silent = True
         self._list.callbacks = [*(one for one in self._given if isinstance(one, CheckpointCallback)), self]
 

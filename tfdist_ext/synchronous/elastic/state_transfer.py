@@ -10,7 +10,7 @@ import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat, errors
+from tfdist_ext import compat
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.state import random_streams
 from tfdist_ext.checkpoint.state.callback_states import CallbackStates
@@ -21,6 +21,7 @@ from tfdist_ext.data import fingerprints
 from tfdist_ext.synchronous.consistency import values
 from tfdist_ext.synchronous.consistency.model_state import ModelState
 from tfdist_ext.synchronous.elastic.dataset import Pass
+from tfdist_ext.synchronous.elastic.step_identity import StepIdentity, mismatch
 
 
 def variables_of(model: keras.Model, objects: Mapping[str, object] | None = None) -> dict[str, tf.Variable]:
@@ -44,6 +45,7 @@ class StateTransfer:
         model: The model that trains.
         earlier_models: The models of earlier loops that still exist, by the number of their first loop.
         batches: The input, at the step.
+        step: Returns the identity of the step.
         callbacks: The state of the callbacks.
         checkpointed: The state of the checkpoint callback, if there is one.
         before_loading: Brings a new member's callbacks to the step.
@@ -52,6 +54,7 @@ class StateTransfer:
     model: keras.Model
     earlier_models: Mapping[int, keras.Model]
     batches: Pass
+    step: Callable[[], StepIdentity]
     callbacks: CallbackStates
     checkpointed: TrainingState | None
     before_loading: Callable[[], None]
@@ -70,6 +73,7 @@ class StateTransfer:
                 )
         python = {
             "batch": self.batches.fingerprint(),
+            "step": self.step().fingerprint,
             "variables": {name: _describe(variable) for name, variable in variables.items()},
             "settings": {
                 key: item.summary
@@ -88,31 +92,36 @@ class StateTransfer:
         """See `Transfer`.
 
         Raises:
-            ConfigurationMismatchError: This worker has another model or input than the leader.
+            ConfigurationMismatchError: This worker has another model, step or input than the leader.
         """
         python = plain_data.loads(group.all_gather_bytes(b"", name="elastic/state")[0])
         if python["batch"] != self.batches.fingerprint():
-            raise _mismatch(
+            raise mismatch(
                 group,
                 "input",
                 "a different batch for this step",
                 "Make the input pipeline and its tables deterministic",
             )
         self.before_loading()
+        # A different model has a different step too, but the error should name the variable or setting.
+        is_same_step = python["step"] in (None, self.step().fingerprint)
         variables = self._variables()
         for name, description in python["variables"].items():
+            if name.startswith("step/") and not is_same_step:
+                break
             own = variables.get(name)
             if own is None and name.startswith("loop "):
                 # An optimizer that is built by its first step has no slots in a loop that was skipped.
                 own = tf.Variable(tf.zeros(description[1], description[0]))
             if own is None or _describe(own) != description:
-                raise _mismatch(
+                raise mismatch(
                     group, "model_variables", f"no variable `{name}` of {description}", _SAME_MODEL
                 )
             values.broadcast(own, group)
         for key, item in ModelState(self.model, with_optimizers=True).settings().items():
             if python["settings"].get(key, item.summary) != item.summary:
-                raise _mismatch(group, "model_settings", f"another value for {item.label}", _SAME_MODEL)
+                raise mismatch(group, "model_settings", f"another value for {item.label}", _SAME_MODEL)
+        self.step().require_equal(python["step"], group)
         for note in self.callbacks.load(python["callbacks"]):
             logging.info("Joined with the state of %s, but %s.", group.task_names[0], note)
         if python["random"] is not None:
@@ -129,6 +138,12 @@ class StateTransfer:
             if model is not self.model:
                 found = variables_of(model).items()
                 variables |= {f"loop {number}/{name}": one for name, one in found if id(one) not in known}
+        if self.step().fingerprint is not None:
+            # Variables that only a closure or a module refers to.
+            known = set(map(id, variables.values()))
+            variables |= {
+                f"step/{n}": one for n, one in enumerate(self.step().variables) if id(one) not in known
+            }
         return variables
 
 
@@ -139,14 +154,3 @@ _SAME_MODEL = (
 
 def _describe(variable: tf.Variable) -> list[Any]:
     return [variable.dtype.name, values.shape_of(variable)]
-
-
-def _mismatch(
-    group: ProcessGroup, field: str, difference: str, remedy: str
-) -> errors.ConfigurationMismatchError:
-    leader, own = group.task_names[0], group.task_names[group.rank]
-    return errors.ConfigurationMismatchError(
-        f"{own} cannot join {leader}, because it has {difference}. The other workers continue to train. {remedy}.",
-        field=field,
-        tasks=(leader, own),
-    )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -13,16 +14,20 @@ from tfdist_ext import compat
 from tfdist_ext.keras_seams import random_ops
 from tfdist_ext.synchronous.elastic import state_transfer
 from tfdist_ext.synchronous.elastic.dataset import StepInput
+from tfdist_ext.synchronous.elastic.step_identity import StepIdentity
 from tfdist_ext.synchronous.steps.predict_step import PredictStep
 from tfdist_ext.synchronous.steps.step import TestStep, TrainStep
+
+_METHODS = {TrainStep: "train_step", TestStep: "test_step", PredictStep: "predict_step"}
 
 
 @dataclasses.dataclass(frozen=True)
 class _Trace:
-    """A step's function of flat tensors, and the variables that it changes before its last collective."""
+    """A step's function of flat tensors, the variables that it changes before its last collective, and its identity."""
 
     function: Callable[..., Any]
     changed_early: list[tf.Variable]
+    identity: StepIdentity
 
 
 class StepFunction:
@@ -42,6 +47,7 @@ class StepFunction:
     ):
         self._model, self._step, self._note_marks = model, step, note_marks
         self._traces: dict[str, _Trace] = {}
+        self._identities: weakref.WeakKeyDictionary[StepInput, StepIdentity] = weakref.WeakKeyDictionary()
 
     def trace(self, form: StepInput) -> _Trace:
         """Traces the step for an input, unless that is done. Does not communicate.
@@ -52,6 +58,12 @@ class StepFunction:
         if form.key not in self._traces:
             self._traces[form.key] = self._new_trace(form)
         return self._traces[form.key]
+
+    def identity(self, form: StepInput) -> StepIdentity:
+        """Returns the identity of the step and the input's preprocessing. Inputs can share a trace."""
+        if form not in self._identities:
+            self._identities[form] = self.trace(form).identity.with_preprocessing(form)
+        return self._identities[form]
 
     def __call__(self, form: StepInput, element: Any) -> Any:
         """Returns the step's outputs. If it raises, the model is unchanged."""
@@ -101,6 +113,5 @@ class StepFunction:
         changed = [generator.state for generator in random_ops.generators_of(model)]
         if model.run_eagerly or step.verdict.writes_variables or step.applies_in_place:
             changed = list(state_transfer.variables_of(model).values())
-        return _Trace(
-            function, [copy for variable in changed for copy in strategy.experimental_local_results(variable)]
-        )
+        copies = [copy for variable in changed for copy in strategy.experimental_local_results(variable)]
+        return _Trace(function, copies, StepIdentity.of(model, _METHODS[type(step)], form))

@@ -1,0 +1,134 @@
+"""Detects workers that joined with a different step than the group's.
+
+A worker that catches up runs the code between Keras loops without the group's weights, so the constants that it derives
+from them can differ. Distributed graphs differ between workers by design, so workers compare a trace of the step for
+one replica.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Callable, Iterable
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat, errors
+from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.data import fingerprints
+from tfdist_ext.keras_seams import analyzed_steps
+from tfdist_ext.synchronous.consistency import values
+from tfdist_ext.synchronous.elastic.dataset import StepInput
+
+_STEP_REMEDY = (
+    "A worker that catches up runs the code between `fit` calls without the trained weights. Pass a checkpoint "
+    "callback to each `fit`, or keep such values in variables"
+)
+_NUMERIC = ("tensor", "i", "f", "b")
+
+
+@dataclasses.dataclass
+class StepIdentity:
+    """What a step computes from a batch.
+
+    Attributes:
+        fingerprint: Of the operations and constants of the step and its preprocessing. None if the step cannot be
+            traced, or if it differs between workers that started together.
+        variables: The shared numeric variables that the step uses, in the order of first use.
+    """
+
+    fingerprint: str | None
+    variables: list[tf.Variable]
+
+    def with_preprocessing(self, form: StepInput) -> StepIdentity:
+        """Returns the identity of this step together with the preprocessing of an input."""
+        own = self.fingerprint
+        return StepIdentity(own and own + _fingerprint(form.preprocessing_graphs), self.variables)
+
+    @classmethod
+    def of(cls, model: keras.Model, method: str, form: StepInput) -> StepIdentity:
+        """Traces a step of a built model. Does not communicate."""
+        strategy = model.distribute_strategy
+        graph = analyzed_steps.graph_of(strategy, model, method, form.batch_spec, form.batch_size)
+        if graph is None:
+            return cls(None, [])
+        used = map(strategy.extended.value_container, compat.captured_variables(graph))
+        shared = {
+            id(one): one for one in used if one.dtype != tf.string and not fingerprints.is_excluded(one)
+        }
+        return cls(_fingerprint([graph]), list(shared.values()))
+
+    def require_equal(self, leader: str | None, group: ProcessGroup) -> None:
+        """Raises `ConfigurationMismatchError` if the leader's fingerprint differs from this one."""
+        if leader is None:
+            self.fingerprint = None
+        elif self.fingerprint != leader:
+            difference = "different constants or operations in its step or preprocessing"
+            raise mismatch(group, "model_step", difference, _STEP_REMEDY)
+
+    def compare(
+        self, group: ProcessGroup, has_joined: bool, batch: str, known: Callable[[], Iterable[tf.Variable]]
+    ) -> None:
+        """Checks the members that joined in an earlier pass, whose step may be new. Runs on every member.
+
+        Args:
+            group: The members, leader first.
+            has_joined: Whether this worker has ever caught up.
+            batch: The fingerprint of the next batch.
+            known: Returns the variables that are already equal. The leader's values are broadcast for the others.
+
+        Raises:
+            ConfigurationMismatchError: On a worker that has joined, if its step or batch is not the leader's.
+        """
+        members = _gather(group, [has_joined, self.fingerprint, batch])
+        if len({fingerprint for joined, fingerprint, _ in members if not joined}) > 1:
+            self.fingerprint = None
+            return
+        _, fingerprint, expected_batch = members[0]
+        if has_joined:
+            self.require_equal(fingerprint, group)
+            if batch != expected_batch:
+                raise mismatch(group, "input", "a different batch for this step", _STEP_REMEDY)
+        if fingerprint is not None and any(joined for joined, *_ in members):
+            ids = set(map(id, known()))
+            others = [variable for variable in self.variables if id(variable) not in ids]
+            found = _gather(group, list(map(values.fingerprint, others)))
+            for variable, *summaries in zip(others, *found, strict=False):
+                if len(set(summaries)) > 1:
+                    values.broadcast(variable, group)
+
+
+def mismatch(
+    group: ProcessGroup, field: str, difference: str, remedy: str
+) -> errors.ConfigurationMismatchError:
+    """Returns the error of a worker that differs from the leader, which is the group's first task."""
+    leader, own = group.task_names[0], group.task_names[group.rank]
+    return errors.ConfigurationMismatchError(
+        f"{own} cannot join {leader}, because it has {difference}. The other workers continue to train. {remedy}.",
+        field=field,
+        tasks=(leader, own),
+    )
+
+
+def _gather(group: ProcessGroup, value: list) -> list[list]:
+    return list(map(json.loads, group.all_gather_bytes(json.dumps(value).encode(), name="elastic/step")))
+
+
+def _fingerprint(graphs: Iterable[tf.Graph]) -> str:
+    """Ignores the order of operations, strings and seeds, which can depend on what else a process has run."""
+    parts = []
+    for graph in graphs:
+        for node in (node for op in graph.get_operations() for node in compat.nested_nodes(op)):
+            attributes = [
+                value.SerializeToString()
+                for name, value in sorted(node.attr.items())
+                if value.WhichOneof("value") in _NUMERIC
+                and value.tensor.dtype != tf.string.as_datatype_enum
+                and not name.startswith(("_", "seed"))
+            ]
+            parts.append(fingerprints.of_bytes(b" ".join([node.op.encode(), *attributes])))
+        for tensor in graph.external_captures:
+            if tensor.dtype.is_numeric or tensor.dtype.is_bool:
+                parts.append("" if tf.is_symbolic_tensor(tensor) else fingerprints.of_tensor(tensor))
+    return fingerprints.of_bytes(" ".join(sorted(parts)).encode())
