@@ -295,12 +295,15 @@ def test_other_shapes_recommend_a_warm_start_only(tmp_path):
     assert "allow_missing" not in str(caught.value)
 
 
-def test_one_more_table_is_allowed_to_be_missing(tmp_path):
+@pytest.mark.parametrize(
+    ("features", "allowed"), [(FEATURES, ["*"]), (FEATURES[1:], ["input", "user", "device"])]
+)
+def test_a_new_table_is_allowed_to_be_missing(tmp_path, features, allowed):
     expected = saved(ranker(), tmp_path)
-    model = ranker(["device", *FEATURES])
+    model = ranker(["device", *features])
     before = values(by_path(model))
-    restore(TrainingState(model, allow_missing=["*"]), tmp_path)
-    np.testing.assert_equal(values(by_path(model)), before | expected)
+    restore(TrainingState(model, allow_missing=allowed), tmp_path)
+    np.testing.assert_equal(values(by_path(model)), {k: expected.get(k, v) for k, v in before.items()})
 
 
 def test_a_restored_normalization_uses_the_restored_statistics(tmp_path):

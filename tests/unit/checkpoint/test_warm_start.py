@@ -3,8 +3,10 @@
 import keras
 import numpy as np
 import pytest
+import tensorflow as tf
 from keras import layers, optimizers
 
+from tests.compatibility.test_golden_checkpoints import GOLDEN
 from tests.single_host.conftest import float64
 from tests.tiers import short
 from tests.unit.checkpoint import jobs
@@ -58,6 +60,24 @@ def test_common_rows_of_tables_and_slots(tmp_path, caplog, rows, earlier_release
     assert report.initialized == {"device/embeddings": "not in the checkpoint"}
     assert (report.step, report.unused, report.warnings) == (1, ("item/embeddings",), ())
     assert str(report) in caplog.text and f"user/embeddings (6 to {rows} rows)" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "folder", sorted(GOLDEN.glob("*/parameter_servers")), ids=lambda path: path.parent.name
+)
+def test_checkpoints_of_earlier_releases(folder):
+    ids = keras.Input((2,), dtype="int32")
+    rows = layers.Flatten()(layers.Embedding(12, 3, name="table")(ids))
+    model = keras.Model(ids, layers.Dense(1, name="output")(rows))
+    model.compile(optimizers.SGD(momentum=0.5), "mse")
+    report = warm_start(model, folder, slots=True)
+    assert (report.initialized, report.unused, report.warnings) == ({}, (), ())
+    (checkpoint,) = folder.glob("checkpoint-*")
+    reader = tf.train.load_checkpoint(f"{checkpoint}/state")
+    found = values(by_path(model))
+    for name, key in (("", "_trainable_variables/0"), ("/momentums", "_variables/2")):
+        expected = reader.get_tensor(f"model/optimizer/{key}/.ATTRIBUTES/VARIABLE_VALUE")
+        np.testing.assert_array_equal(found[f"table/embeddings{name}"][:10], expected)
 
 
 def test_the_optimizer_is_left_alone_by_default(yesterday):

@@ -119,7 +119,7 @@ def match(
         here = dataclasses.replace(here, names={k: name for k, name in here.names.items() if k in wanted})
     places = object_graph.matched(*graphs)
     named = by_name(saved, here, places)
-    placed = _by_position(saved, here, places, named)
+    placed = _by_position(saved, here, places, named, [one for one in allow_missing if one != "*"])
     sources = named.sources | placed
     saved_slots = {owner: key for key, owner in saved.slots.items()}
     for key, (optimizer, variable, kind) in here.slots.items():
@@ -145,7 +145,10 @@ def match(
     return Matching(sources, notes, _problem(changes, problems))
 
 
-def _by_position(saved: Contents, here: Contents, places: Mapping[str, str], named: ByName) -> dict[str, str]:
+def _by_position(
+    saved: Contents, here: Contents, places: Mapping[str, str], named: ByName, new_names: Sequence[str]
+) -> dict[str, str]:
+    """Matches what names have left. A variable that the user lists in `new_names` has not been renamed."""
     taken = set(named.sources.values())
     left_saved = {part for key, name in saved.names.items() if key not in taken for part in name[:-1]}
     left_here = {part for key, name in here.names.items() if key not in named.sources for part in name[:-1]}
@@ -159,6 +162,8 @@ def _by_position(saved: Contents, here: Contents, places: Mapping[str, str], nam
             # A new name in an old place is a rename only if the named layers around it have stayed where they were.
             parent = _scope(new) if new == old else tuple(os.path.commonprefix([new, old]))
             if parent in named.shifted or on_both_sides & (set(new) ^ set(old)):
+                continue
+            if new != old and object_graph.matches(here.text(key), new_names):
                 continue
             taken.add(source)
         found[key] = source
