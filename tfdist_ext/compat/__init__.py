@@ -117,6 +117,7 @@ from tfdist_ext.compat.graphs import (
     no_rows,
     ragged_math,
     registered_flops,
+    releasing_scan_functions,
     replace_input,
     return_early,
     run_after,

@@ -73,6 +73,22 @@ def captured_variables(graph: FuncGraph) -> list[tf.Variable]:
     return [by_handle[id(tensor)] for tensor in graph.external_captures if id(tensor) in by_handle]
 
 
+@contextlib.contextmanager
+def releasing_scan_functions() -> Iterator[None]:
+    """Lets the datasets that are built meanwhile be freed.
+
+    `Dataset.scan` adds its function to the default graph even in eager mode, where that graph is never run or freed.
+    """
+    graph = ops.get_default_graph()
+    before = set(graph._functions)
+    try:
+        yield
+    finally:
+        for name in set(graph._functions) - before if tf.executing_eagerly() else ():
+            if "Dataset_scan_" in name:
+                graph._remove_function(name)
+
+
 def concrete_graphs(function, depth: int = 4) -> list:
     """Returns the graphs that a tf.function, or those that a Python function has in its closure, were traced to."""
     if hasattr(function, "_list_all_concrete_functions"):
