@@ -87,7 +87,7 @@ def load_changed_models(folder, **options):
     return results
 
 
-@pytest.mark.parametrize("job", short(["2 workers", "3 shards"], JOBS))
+@pytest.mark.parametrize("job", short(["2 workers"], JOBS))
 def test_changed_models(run, yesterday, job):
     folder, old = yesterday
     for restored, *warm_starts in run(load_changed_models, folder=str(folder), **JOBS[job]):

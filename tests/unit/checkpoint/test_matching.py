@@ -51,7 +51,7 @@ OPTIMIZERS = {
 
 
 @both_formats
-@pytest.mark.parametrize("kind", short(["wrapped", "adafactor", "custom"], OPTIMIZERS))
+@pytest.mark.parametrize("kind", short(["wrapped", "adafactor"], OPTIMIZERS))
 def test_sorted_tables_and_their_slots(tmp_path, kind, earlier_release):
     expected = saved(ranker(optimizer=OPTIMIZERS[kind]()), tmp_path, earlier_release=earlier_release)
     model = ranker(sorted(FEATURES), optimizer=OPTIMIZERS[kind]())
@@ -122,6 +122,7 @@ MODELS = {
     "other state in a list": (in_list, Stateful, False),
     "dropout": (sequential, lambda name: layers.Dropout(0.5, name=name), False),
 }
+QUICK = ("list", "dictionary of unnamed layers", "nested functional", "other state")
 
 
 def build(kind, features, compiles=True):
@@ -140,7 +141,11 @@ def build(kind, features, compiles=True):
 
 @pytest.mark.parametrize(
     ("kind", "earlier_release"),
-    [(kind, False) for kind in MODELS] + [(kind, True) for kind in MODELS if MODELS[kind][2]],
+    [
+        pytest.param(kind, earlier, marks=[] if kind in QUICK else pytest.mark.full)
+        for kind in MODELS
+        for earlier in {False, MODELS[kind][2]}
+    ],
 )
 def test_reordered_parts(tmp_path, kind, earlier_release):
     model, variables = build(kind, FEATURES)

@@ -186,7 +186,7 @@ LOOKUPS = {
 }
 
 
-@pytest.mark.parametrize("kind", LOOKUPS)
+@pytest.mark.parametrize("kind", short(["lookup"], LOOKUPS))
 def test_a_table_is_loaded_only_if_its_tokens_keep_their_ids(tmp_path, kind):
     old = saved(LOOKUPS[kind]("abc"), tmp_path)
     for tokens, keeps_ids in {"abc": True, "abcd": True, "acb": False, "dabc": False, "bc": False}.items():
@@ -216,8 +216,9 @@ def test_vocabularies_that_cannot_be_traced_or_compared_are_reported(tmp_path):
         assert f"The vocabularies of `ids` {cause}" in warning
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("float64")
-@pytest.mark.parametrize("optimizer", short(["nadam"], ["nadam", "adam", "adafactor"]))
+@pytest.mark.parametrize("optimizer", ["nadam", "adam", "adafactor"])
 def test_training_continues_as_if_the_old_model_had_the_new_rows(tmp_path, optimizer):
     old = ranker(optimizer=optimizer)
     old.fit(data(), verbose=0, shuffle=False)
