@@ -74,19 +74,25 @@ def captured_variables(graph: FuncGraph) -> list[tf.Variable]:
 
 
 @contextlib.contextmanager
-def releasing_scan_functions() -> Iterator[None]:
+def owning_dataset_functions() -> Iterator[list[Any]]:
     """Lets the datasets that are built meanwhile be freed.
 
-    `Dataset.scan` adds its function to the default graph even in eager mode, where that graph is never run or freed.
+    Even in eager mode, `Dataset.scan` and `tf.numpy_function` store their functions in the default graph, which lives
+    as long as the process.
+
+    Yields:
+        A list that receives the Python functions at the end. The caller must hold it while the datasets are read.
     """
+    owned: list[Any] = []
     graph = ops.get_default_graph()
-    before = set(graph._functions)
-    try:
-        yield
-    finally:
-        for name in set(graph._functions) - before if tf.executing_eagerly() else ():
-            if "Dataset_scan_" in name:
-                graph._remove_function(name)
+    stored = vars(graph).setdefault("_py_funcs_used_in_graph", [])
+    names, count = set(graph._functions), len(stored)
+    yield owned
+    if tf.executing_eagerly():
+        owned += stored[count:]
+        del stored[count:]
+        for name in set(graph._functions) - names:
+            graph._remove_function(name)
 
 
 def concrete_graphs(function, depth: int = 4) -> list:
