@@ -129,9 +129,11 @@ class SourcedDataset:
 
     Attributes:
         source_datasets: The user's `tf.data.Dataset` objects in this process; empty if they are unknown.
+        is_one_sequence: Whether the workers together read the batches of one dataset, in its order.
     """
 
     source_datasets: Sequence[Any] = ()
+    is_one_sequence = True
 
     @property
     def input_layout(self) -> dict[str, Any]:

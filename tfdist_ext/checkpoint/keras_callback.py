@@ -1,38 +1,49 @@
-"""How does `fit` save, and go on in the middle of an epoch after a crash?
+"""Saves during `fit`, and resumes or skips the call after a restart.
 
-Keras knows nothing of a first step within an epoch, and calls the callbacks one after another. So the work is done
-at moments when no callback, or all of them, have had their say: before and after `on_train_begin`, between two steps,
-and after `on_epoch_end`. The order of callbacks then makes no difference.
+Keras has no first step within an epoch, and calls the callbacks one after another. All work is therefore done when no
+callback or every callback has run: around `on_train_begin` and `on_train_end`, between two steps, and after
+`on_epoch_end`. The order of the callbacks makes no difference.
 """
 
 from __future__ import annotations
 
-from typing import Any
+import contextlib
+import copy
+import functools
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
 
 import keras
 from absl import logging
 
-from tfdist_ext import compat
-from tfdist_ext.checkpoint.format.failed_runs import weights_not_finite, why_failed
+from tfdist_ext import compat, errors
+from tfdist_ext.checkpoint import restoring
+from tfdist_ext.checkpoint.fit_start import Start
+from tfdist_ext.checkpoint.format import plain_data
+from tfdist_ext.checkpoint.format.failed_runs import why_failed
 from tfdist_ext.checkpoint.policies.keep_policies import metrics_of
-from tfdist_ext.checkpoint.restoring import Restored
+from tfdist_ext.checkpoint.state import fit_numbers, log_files
 from tfdist_ext.checkpoint.state.callback_states import CallbackStates
 from tfdist_ext.checkpoint.state.epoch_reading import EpochReading, opener
-from tfdist_ext.checkpoint.state.held_state import HeldState
+from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinishedFit
 from tfdist_ext.checkpoint.state.training_state import TrainingState
+from tfdist_ext.checkpoint.tensors import object_graph
 
-_installed = False
+if TYPE_CHECKING:
+    from tfdist_ext.checkpoint.manager import TrainingCheckpointManager
+
+Logs = dict[str, Any] | None
+Callbacks = Sequence[keras.callbacks.Callback]
+_MANY_FITS = 10
 
 
+@functools.cache
 def _install() -> None:
-    global _installed
-    if not _installed:
-        _installed = True
-        compat.watch_epochs(opener, lambda position: position.reading)
-        compat.call_around_callbacks("on_train_begin", before="before_train_begin", after="after_train_begin")
-        compat.call_around_callbacks("on_train_batch_end", after="after_train_batch_end")
-        compat.call_around_callbacks("on_epoch_end", after="after_epoch_end")
-        compat.call_around_callbacks("on_train_end", after="after_train_end")
+    compat.watch_epochs(opener, lambda position: position.reading)
+    compat.call_around_callbacks("on_train_begin", before="before_train_begin", after="after_train_begin")
+    compat.call_around_callbacks("on_train_batch_end", after="after_train_batch_end")
+    compat.call_around_callbacks("on_epoch_end", after="after_epoch_end")
+    compat.surround_train_end("around_train_end")
 
 
 class CheckpointCallback(keras.callbacks.Callback):
@@ -42,20 +53,25 @@ class CheckpointCallback(keras.callbacks.Callback):
     restart, the completed calls are skipped.
 
     Args:
-        manager: `TrainingCheckpointManager`.
+        manager: The manager that restores and saves.
+        continue_stopped: See `TrainingCheckpointManager.keras_callback`.
     """
 
-    def __init__(self, manager):
+    _start: Start
+    _reading: EpochReading
+    _states: CallbackStates
+
+    def __init__(self, manager: TrainingCheckpointManager, *, continue_stopped: bool = False):
         super().__init__()
         _install()
         self._manager = manager
-        self._reading: Any = None
-        self._restored: Restored | None = None
-        self._has_restored = False
-        self._held: HeldState | None = None
-        self._undo: Any = None
+        self._continue_stopped = continue_stopped
         self._metrics = metrics_of(manager.keep_policy)
         self._has_warned = False
+        self._has_final_state = False
+        self._num_passes_before = 0
+        self._last_logs: Logs = None
+        self._save_at_end: Callable[[bool], None] | None = None
 
     @property
     def state(self) -> TrainingState:
@@ -66,92 +82,60 @@ class CheckpointCallback(keras.callbacks.Callback):
         """Exits if SIGTERM has arrived; saves first if `may_save`, which requires being between two steps."""
         self._manager.exit_if_requested(may_save=may_save)
 
-    # --- begin -----------------------------------------------------------------------------------------------------
-    def before_train_begin(self, callbacks, logs=None):
-        """Restores the newest intact checkpoint, once in a process, unless the program has restored one by itself."""
-        state = self._manager.state
-        _require_same_model(state, self.model)
-        _require_dataset(state)
-        state.position.begin_fit()
-        state.fit += 1
-        fit = state.fit
-        self._reading = state.position.reading = EpochReading(state.position, lambda: _applied(self.model))
+    def catch_up(self) -> None:
+        """Restores the state with which the other elastic workers ended the `fit` that this worker has skipped."""
+        if not self._has_final_state:
+            restored = self._manager.resumer.catch_up().restored
+            if restored is not None:
+                self._states.load(restored.python["callbacks"] or {})
+
+    def before_train_begin(self, callbacks: Callbacks, logs: Logs = None) -> None:
+        """Restores the checkpoint that belongs to this call, if there is one."""
+        manager, state = self._manager, self.state
+        _require_state_of(self.model, state)
+        position = state.position
+        assert position is not None
+        dataset = position.begin_fit()
+        self._reading = position.reading = EpochReading(position, lambda: _applied(self.model))
         self._reading.on_step_end = self._after_step
-        if not self._has_restored:
-            self._has_restored = True
-            self._restored = self._manager.begin_fit()
-        state.fit = fit
-        state.callbacks = CallbackStates(callbacks, own=[self], baselines=state.callback_baselines)
-        if self._restored is not None and fit > self._restored.python["fit"]:
-            self._restored = None
-        if self._restored is not None:
-            self._held = HeldState(state)
+        self._num_passes_before, self._last_logs, self._save_at_end = position.num_opened, None, None
+        state.stopped_within = None
+        state.ends_fit = False
+        manager.begin_fit(restores=False)
+        fit_numbers.begin(state, manager.directory.path, manager.participants)
+        start = manager.resumer.begin_fit(self.params["epochs"])
+        self._states = state.callbacks = CallbackStates(
+            callbacks, own=[self], baselines=state.callback_baselines
+        )
+        self._start = Start(state, manager.participants, start, self.params["epochs"], self._continue_stopped)
+        self._start.before_callbacks(callbacks, dataset)
 
-    def after_train_begin(self, callbacks, logs=None):
-        """Goes to the place where training goes on, as if no `on_train_begin` had run."""
-        state = self._manager.state
-        state.callbacks.begun()
+    def after_train_begin(self, callbacks: Callbacks, logs: Logs = None) -> None:
+        """Goes to the place where training continues, as if no `on_train_begin` had run."""
+        self._states.begun()
         self._manager.leadership.lock_if_elastic_leader(self._manager)
-        if self._restored is not None:
-            for note in self._put_back(self._restored):
-                logging.warning("Restored step %d, but: %s.", self._restored.step, note)
-            self._begin_restored(self._restored, state.fit)
+        self._start.after_callbacks(self._reading)
 
-    def _put_back(self, restored: Restored) -> list[str]:
-        held, self._held = self._held, None
-        if held is not None:
-            held.put_back()
-        if restored.python["fit"] == self._manager.state.fit:
-            return self._manager.state.callbacks.load(restored.python["callbacks"] or {})
-        return []
-
-    def _begin_restored(self, restored: Restored, fit: int) -> None:
-        python = restored.python
-        if fit < python["fit"] or python["stopped"]:
-            if python["stopped"] and fit == python["fit"] and (reason := weights_not_finite(self.model)):
-                logging.warning(
-                    "The run that saved step %d was stopped, and %s: the restored model is unusable. Remove %s to "
-                    "resume from an earlier checkpoint.",
-                    python["step"],
-                    reason,
-                    restored.path,
-                )
-            # Done before the crash. Keras runs no epoch whose number is not below `epochs`.
-            compat.set_first_epoch(self.model, self.params["epochs"])
-            return
-        if python["epoch"] >= self.params["epochs"]:
-            logging.warning(
-                "The checkpoint of step %d is the end of these %d epochs: nothing is left to train. Raise `epochs`, or "
-                "choose another directory for a new run.",
-                python["step"],
-                self.params["epochs"],
-            )
-        compat.set_first_epoch(self.model, python["epoch"])
-        self._reading.first_step = python["batch"]
-        self._reading.batches_of_pass = python["batches_of_pass"]
-        if python["batch"]:
-            self._held = HeldState(self._manager.state)
-            self._reading.on_begin = lambda: self._begin_within_epoch(restored)
-
-    def _begin_within_epoch(self, restored: Restored) -> None:
-        """Undoes what `reset_metrics` and the `on_epoch_begin` of an epoch that goes on have changed."""
-        self._reading.on_begin = None
-        self._put_back(restored)
-        self._undo = compat.show_metrics_without_steps(self.model)
-
-    # --- steps and epochs --------------------------------------------------------------------------------------------
-    def on_epoch_begin(self, epoch, logs=None):
+    def on_epoch_begin(self, epoch: int, logs: Logs = None) -> None:
         """Notes the epoch."""
-        state = self._manager.state
         compat.set_first_epoch(self.model, 0)
-        state.epoch, state.batch = epoch, self._reading.first_step
-        if self._restored is not None and not self._reading.first_step:
-            self._restored = None
+        self.state.epoch, self.state.batch = epoch, self._reading.first_step
 
-    def after_train_batch_end(self, callbacks, batch, logs=None):
+    def after_train_batch_end(self, callbacks: Callbacks, batch: int, logs: Logs = None) -> None:
         """Notes that a step was done; at the end of data of unknown length Keras begins one that is not."""
         self._require_tracked_input()
         self._reading.step_ends()
+        self._manager.resumer.forget_restore()
+        if self.model.stop_training and not self._is_last_step(self._reading.step):
+            metrics = [variable.numpy() for variable in self.model.metrics_variables]
+            self.state.stopped_within = {
+                "batch": self._reading.step,
+                "metrics": metrics,
+                "log_files": log_files.positions(callbacks),
+            }
+
+    def _is_last_step(self, batch: int) -> bool:
+        return self.params.get("steps") is not None and batch >= self.params["steps"]
 
     def _require_tracked_input(self) -> None:
         if not self._reading.has_begun:
@@ -161,38 +145,79 @@ class CheckpointCallback(keras.callbacks.Callback):
             )
 
     def _after_step(self, num_steps: int) -> None:
-        """Saves between two steps; at the last step of an epoch, when the epoch has ended."""
-        state, self._restored = self._manager.state, None
+        """Saves between two steps; the last step of an epoch is saved when the epoch has ended."""
+        state = self.state
         state.batch = self._reading.step
-        step = state.step + num_steps
-        if self.params.get("steps") is not None and state.batch >= self.params["steps"]:
-            state.step = step
-            return
-        self._manager.save_if_due(step)
+        if self._is_last_step(state.batch):
+            state.step += num_steps
+        else:
+            self._manager.save_if_due(state.step + num_steps)
 
-    def after_epoch_end(self, callbacks, epoch, logs=None):
-        """Saves if that is due; always at the last epoch, and at each where the best are kept, but no failure."""
-        state = self._manager.state
-        if self._undo is not None:
-            self._undo = self._undo()
+    def after_epoch_end(self, callbacks: Callbacks, epoch: int, logs: Logs = None) -> None:
+        """Saves if that is due, after the last epoch, and after every epoch for `BestN`; never after a failure."""
+        manager, state = self._manager, self.state
+        self._start.end_epoch()
         self._require_tracked_input()
+        manager.resumer.forget_restore()
         state.step += self._reading.take_untold_steps()
-        state.epoch, state.batch = epoch + 1, 0
+        state.epoch, state.batch, self._last_logs = epoch + 1, 0, logs
         stopped = self.model.stop_training
         reason = why_failed(self.model, logs) if stopped else None
-        last = epoch + 1 >= self.params["epochs"] or stopped
         if reason is not None:
-            self._manager.failed(reason)
-        elif last or self._metrics:
+            manager.failed(reason)
+        elif stopped or epoch + 1 >= self.params["epochs"]:
             self._warn_of_missing_metrics(logs or {})
-            self._manager.save(state.step, logs)
-            if last:
-                self._manager.leadership.confirm_save(lambda: self._manager.save(state.step, logs))
+            self._finish(callbacks, logs)
+        elif self._metrics:
+            self._warn_of_missing_metrics(logs or {})
+            manager.save(state.step, logs)
         else:
-            self._manager.save_if_due(state.step, logs)
-        self._manager.interrupted()
+            manager.save_if_due(state.step, logs)
+        manager.interrupted()
 
-    def _warn_of_missing_metrics(self, logs) -> None:
+    def _finish(self, callbacks: Callbacks, logs: Logs) -> None:
+        """Saves the final state, or holds the current one if `on_train_end` or the optimizer can still change it."""
+        manager, state = self._manager, self.state
+        state.calls.finished[state.fit - 1 :] = [self._record(is_saved=True)]
+        state.ends_fit = True
+        if len(state.calls.saved_steps()) == _MANY_FITS and not object_graph.matches(
+            EARLIER_FITS, state.allow_missing
+        ):
+            logging.warning(
+                "%s keeps the final state of each of %d calls of `fit`, so that a restart can repeat the code between "
+                "them. If that code reads no weights, pass allow_missing=[%r] to TrainingState to save disk space.",
+                manager.directory.path, _MANY_FITS, EARLIER_FITS,
+            )  # fmt: skip
+
+        def save() -> None:
+            manager.save(state.step, logs)
+            manager.leadership.confirm_save(lambda: manager.save(state.step, logs))
+
+        if not compat.changes_at_train_end(self.model, callbacks):
+            return save()
+        manager.ending.hold()
+
+        def save_at_end(is_final: bool) -> None:
+            if is_final:
+                manager.ending.add_final_state()
+            save()
+
+        self._save_at_end = save_at_end
+
+    def _record(self, *, is_saved: bool) -> FinishedFit:
+        assert self.state.position is not None
+        history = getattr(self.model, "history", None)
+        return FinishedFit(
+            step=self.state.step,
+            epochs=self.params["epochs"],
+            is_saved=is_saved,
+            is_stopped=bool(self.model.stop_training),
+            history=(list(getattr(history, "epoch", ())), _plain(getattr(history, "history", {}))),
+            logs=self._last_logs and _plain(self._last_logs),
+            passes=self.state.position.passes_since(self._num_passes_before),
+        )
+
+    def _warn_of_missing_metrics(self, logs: dict[str, Any]) -> None:
         missing = [name for name in self._metrics if name not in logs]
         if missing and not self._has_warned:
             self._has_warned = True
@@ -203,29 +228,63 @@ class CheckpointCallback(keras.callbacks.Callback):
                 ", ".join(logs) or "no metrics",
             )
 
-    def after_train_end(self, callbacks, logs=None):
-        """Waits for the last save, and ends the process if it was asked to."""
+    def around_train_end(self, on_train_end: Callable[[Logs], None], logs: Logs) -> None:
+        """Runs `on_train_end` of all callbacks, waits for the last save, and exits if SIGTERM has arrived."""
+        manager, state, start = self._manager, self.state, self._start
         compat.set_first_epoch(self.model, 0)
-        state = self._manager.state
-        state.position.reading = None
-        state.callbacks = None
-        self._manager.end_fit()
+        if len(state.calls.finished) < state.fit:
+            is_known = start.is_complete and (start.record is not None or start.restored is None)
+            state.calls.finished.append(
+                start.record if is_known else self._record(is_saved=start.is_complete)
+            )
+        try:
+            self._end(
+                on_train_end, copy.deepcopy(start.record.logs) if start.is_complete and start.record else logs
+            )
+        finally:
+            assert state.position is not None
+            state.position.reading = state.callbacks = state.stopped_within = self._save_at_end = None
+            state.ends_fit = False
+            self._has_final_state = start.restored is not None
+            manager.ending.held = start.restored = None
+        fit_numbers.end(state, manager.directory.path)
+        manager.end_fit()
+
+    def _end(self, on_train_end: Callable[[Logs], None], logs: Logs) -> None:
+        try:
+            on_train_end(logs)
+        except BaseException:
+            # Other workers may be waiting in their own callbacks, so only a single one can still save.
+            if self._save_at_end is not None and len(self._manager.participants.task_names) == 1:
+                with contextlib.suppress(errors.TfdistError):
+                    self._save_at_end(False)
+            raise
+        if self._save_at_end is not None:
+            self._save_at_end(True)
+        elif self._start.is_complete and self._start.restored is not None:
+            restoring.restore_end(self.state, self._start.restored)
 
 
-def _applied(model) -> int | None:
+def _plain(logs: dict[str, Any]) -> dict[str, Any]:
+    """Returns a copy of the entries that can be saved."""
+    kept = {}
+    for name, value in logs.items():
+        with contextlib.suppress(TypeError):
+            kept[name] = plain_data.decode(plain_data.encode(value))
+    return kept
+
+
+def _applied(model: keras.Model) -> int | None:
     iterations = getattr(model.optimizer, "iterations", None)
     return None if iterations is None else int(iterations.numpy())
 
 
-def _require_same_model(state, model) -> None:
+def _require_state_of(model: keras.Model, state: TrainingState) -> None:
     if state.model is not model:
         raise ValueError(
             "The callback's TrainingState belongs to a different model than the one that `fit` trains. Create it "
             "with `TrainingState(model=model, dataset=...)`."
         )
-
-
-def _require_dataset(state) -> None:
     if state.position is None:
         raise ValueError(
             "`fit` cannot resume within an epoch without the input position. Pass the dataset to TrainingState and "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import time
 from collections.abc import Mapping
@@ -14,16 +15,19 @@ from tfdist_ext import errors, events
 from tfdist_ext.checkpoint import save_job
 from tfdist_ext.checkpoint.format import failed_runs, owner_lock
 from tfdist_ext.checkpoint.format.manifest import Piece
-from tfdist_ext.checkpoint.policies.keep_policies import KeepPolicy, LatestN
+from tfdist_ext.checkpoint.policies.keep_policies import KeepPolicy, KeepUnion, LatestN
 from tfdist_ext.checkpoint.policies.pace import Pace
 from tfdist_ext.checkpoint.policies.save_decision import SaveDecision
 from tfdist_ext.checkpoint.policies.save_policies import EverySteps, SavePolicy
-from tfdist_ext.checkpoint.restoring import Restored, Restoring, restore_deferred_metrics
-from tfdist_ext.checkpoint.selection import Selection
+from tfdist_ext.checkpoint.restoring import Restored
+from tfdist_ext.checkpoint.resuming import Resumer
+from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinalStates
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.stores.opening import open_directory
+from tfdist_ext.checkpoint.tensors import object_graph
 from tfdist_ext.checkpoint.workers import joining, preemption, save_part
 from tfdist_ext.checkpoint.workers.background import BackgroundWriter
+from tfdist_ext.checkpoint.workers.fit_ending import FitEnding
 from tfdist_ext.checkpoint.workers.leadership import Leadership
 from tfdist_ext.cluster.evaluator import evaluator_name
 from tfdist_ext.contracts import savable
@@ -40,7 +44,7 @@ class TrainingCheckpointManager:
         directory: A directory or an `fsspec` URL ("s3://bucket/run"). On a shared file system each worker writes its
             own part; otherwise the chief writes everything.
         save: When to save: `EverySteps`, `EverySeconds`, `OverheadBudget`, joined by `|`.
-        keep: What to keep: `LatestN`, `BestN`, joined by `|`.
+        keep: What to keep: `LatestN`, `BestN`, joined by `|`. The final state of each finished `fit` is kept too.
         asynchronous: Whether to write in the background. Training then pays only for reading the variables and for
             copying those that later steps overwrite. Until the commit, a task may hold its variables twice.
         stop_on_sigterm: Whether SIGTERM at any worker makes all of them save at the same step and end with exit code
@@ -97,18 +101,21 @@ class TrainingCheckpointManager:
             "num_saves": 0, "blocking_seconds": 0.0, "waited_seconds": 0.0, "persist_seconds": 0.0, "num_bytes": 0,
         }  # fmt: skip
         self._stop = preemption.StopRequest() if stop_on_sigterm else None
-        self._participants = state.participants
-        self._asynchronous = asynchronous and not self._participants.reads_together
-        self._writer = BackgroundWriter((self.directory.path, self._participants.index))
+        self.participants = state.participants
+        self._asynchronous = asynchronous and not self.participants.reads_together
+        self._writer = BackgroundWriter((self.directory.path, self.participants.index))
         self._pace = Pace(time.monotonic())
-        self._decision = SaveDecision(self.save_policy, self._pace, self._participants)
+        self._decision = SaveDecision(self.save_policy, self._pace, self.participants)
         self._joined: Any = None  # `joining.Joined`, once all workers have come.
         self._num_attempts = 0
         self.leadership = Leadership(
             savable(state.strategy).elastic_job, self.directory.path, self._writer, id(self)
         )
         self._has_written = False
-        self._restored: Restored | None = None
+        self.resumer = Resumer(
+            state, self.participants, self.directory, lambda: self._joined.sees_directory, self._note_restored
+        )
+        self.ending = FitEnding(state, self.participants)
 
     # --- restoring -------------------------------------------------------------------------------------------------
     def restore_or_initialize(self, step: int | None = None) -> Restored | None:
@@ -135,18 +142,13 @@ class TrainingCheckpointManager:
             and not evaluator_name(self.state.strategy)
         ):
             self.state.position.on_first_pass = self._stop.listen
-        selection = Selection(self._participants, self.directory, self._joined.sees_directory, step)
-        restored = Restoring(self.state, self._participants, selection).run()
-        if restored is not None:
-            self._pace.restored(restored.step, time.monotonic())
-            restored.go_to_input(self.state.position)
-            logging.info("Restored step %d from %s.", restored.step, restored.path)
-        self._decision.next_check = self.state.step
-        self._restored = restored
-        return restored
+        return self.resumer.restore(step)
 
-    def begin_fit(self) -> Restored | None:
-        """Restores the newest intact checkpoint for a `fit`, unless this process has restored one, or saved its own.
+    def begin_fit(self, *, restores: bool = True) -> Restored | None:
+        """Takes the directory for a `fit`, and starts to act on SIGTERM.
+
+        Args:
+            restores: Whether to restore the newest intact checkpoint, unless this process has restored or saved one.
 
         Returns:
             The restored checkpoint that `fit` resumes from, or None to continue from the state in memory.
@@ -156,19 +158,19 @@ class TrainingCheckpointManager:
         self._writer.wait()
         self._join()
         if not self.leadership.is_elastic:
-            joining.require_own(self._participants, self.directory.path, self)
-        if self._restored is None and not self._num_attempts:
-            self.restore_or_initialize()
-        if self._restored is not None:
-            restore_deferred_metrics(self.state, self._restored)
-        return self._restored
+            joining.require_own(self.participants, self.directory.path, self)
+        return self.resumer.restore_once() if restores else None
+
+    def _note_restored(self) -> None:
+        self._pace.restored(self.state.step, time.monotonic())
+        self._decision.next_check = self.state.step
 
     def _join(self) -> None:
         if self._joined is None:
-            self._joined = joining.join(self._participants, self.directory.path)
+            self._joined = joining.join(self.participants, self.directory.path)
 
     def _give_directory_back(self) -> None:
-        if self._participants.index == 0 and self.leadership.is_writer:
+        if self.participants.index == 0 and self.leadership.is_writer:
             self.directory.finish()
         owner_lock.give_back(self.directory.path, id(self))
 
@@ -240,7 +242,7 @@ class TrainingCheckpointManager:
         if not self.leadership.update():
             return
         self._writer.wait()
-        moved, left = failed_runs.set_aside(self.state, self._participants, self.directory)
+        moved, left = failed_runs.set_aside(self.state, self.participants, self.directory)
         failed_runs.warn(self.state.step, reason, moved, left, self.directory.path)
 
     def wait(self, timeout_seconds: float | None = None) -> None:
@@ -286,13 +288,18 @@ class TrainingCheckpointManager:
 
     def steps(self) -> list[int]:
         """Returns the steps of the existing checkpoints, in order."""
-        return [record.step for record in self.directory.records() if record.problem is None]
+        return sorted({record.step for record in self.directory.records() if record.problem is None})
 
-    def keras_callback(self):
-        """Returns a callback for `model.fit(state.dataset, callbacks=[...])` that restores and saves."""
+    def keras_callback(self, *, continue_stopped: bool = False):
+        """Returns a callback for `model.fit(state.dataset, callbacks=[...])` that restores and saves.
+
+        Args:
+            continue_stopped: Whether a restart continues a run that a callback had stopped, such as a time limit. By
+                default such a `fit` counts as finished.
+        """
         from tfdist_ext.checkpoint.keras_callback import CheckpointCallback
 
-        return CheckpointCallback(self)
+        return CheckpointCallback(self, continue_stopped=continue_stopped)
 
     def interrupted(self) -> None:
         """Excludes the time until the next step, such as an evaluation, from step timing."""
@@ -302,9 +309,9 @@ class TrainingCheckpointManager:
         """A save needs all workers. Whether the others come, the chief cannot see; that they have come once, it can."""
         if self._joined is not None:
             return
-        if len(self._participants.task_names) > 1:
+        if len(self.participants.task_names) > 1:
             raise errors.CheckpointError(
-                f"A checkpoint of {len(self._participants.task_names)} workers needs all of them. Call "
+                f"A checkpoint of {len(self.participants.task_names)} workers needs all of them. Call "
                 "`restore_or_initialize()` on every worker before the first save, and `save` or `save_if_due` on every "
                 "worker at the same steps; the chief alone writes what is shared."
             )
@@ -318,16 +325,21 @@ class TrainingCheckpointManager:
 
     def _save_and_exit(self, metrics) -> None:
         logging.warning("Received SIGTERM: saving step %d and exiting.", self.state.step)
-        if self._stop is not None:
-            self._stop.stop_listening()
-        self._save(metrics, waits=True)
+        try:
+            self._save(metrics, waits=True)
+        finally:
+            if self._stop is not None:
+                self._stop.stop_listening()
         savable(self.state.strategy).note_stop()
         raise SystemExit(preemption.EXIT_CODE)
 
     def _save(self, metrics, *, waits: bool = False) -> None:
         started = time.monotonic()
-        if not self.leadership.update():
-            self._restored, self._num_attempts = None, self._num_attempts + 1
+        # Between skipped calls of `fit`, a save would hide the later checkpoint.
+        is_replaying = self.state.calls.ahead is not None
+        if not is_replaying:
+            self.resumer.forget_restore()
+        if not self.leadership.update() or is_replaying:
             self._pace.saved(self.state.step, started, started)
             return
         waited = self._writer.wait()
@@ -338,7 +350,6 @@ class TrainingCheckpointManager:
             self.statistics["num_saves"] += 1
 
         step = self.state.step
-        self._restored = None
         events.emit("checkpoint_begun", step=step)
         waits = waits or not self._asynchronous or problem is not None
         self._writer.submit(self._job(part, pieces, metrics, done).run, gives_way=not waits)
@@ -355,21 +366,27 @@ class TrainingCheckpointManager:
 
     def _part(self, *, blocks: bool) -> tuple[save_part.Part, list[Piece], Exception | None]:
         """Returns what this worker brings, the completeness report, and what is wrong with either."""
+        failure = None
         try:
-            if self._participants.index == 0:
+            if self.participants.index == 0:
                 # A store that has never worked is probably misconfigured; a later failure is an outage.
-                task, has_saved = self._participants.task_names[0], self.statistics["num_saves"] > 0
+                task, has_saved = self.participants.task_names[0], self.statistics["num_saves"] > 0
                 owner_lock.hold(
                     self.directory.path, task, self, self.leadership.new_lock, may_defer=has_saved
                 )
-            pieces = self.state.require_complete()
-            part, problem = save_part.own_part(self.state, self._participants.index), None
         except Exception as error:
-            if len(self._participants.task_names) == 1:
+            if len(self.participants.task_names) == 1:
                 raise
-            # The others are saving: they hear of it when all have written.
-            pieces, part, problem = [], save_part.Part(python=b"", problem=save_part.text_of(error)), error
-        return save_part.with_variables(part, self.state, self._participants, blocks=blocks), pieces, problem
+            failure = error
+        part, pieces, problem = self.ending.held or self.ending.capture(blocks=blocks)
+        if failure is not None:
+            part = dataclasses.replace(part, problem=save_part.text_of(failure))
+        return part, pieces, failure or problem
+
+    def _kept(self) -> KeepPolicy:
+        if object_graph.matches(EARLIER_FITS, self.state.allow_missing):
+            return self.keep_policy
+        return KeepUnion((self.keep_policy, FinalStates(self.state.calls.saved_steps())))
 
     def _job(self, part: save_part.Part, pieces: list[Piece], metrics, done) -> save_job.SaveJob:
         self._num_attempts += 1
@@ -382,8 +399,8 @@ class TrainingCheckpointManager:
             attempt=attempt,
             directory=self.directory,
             directory_is_shared=all(self._joined.sees_directory),
-            participants=self._participants,
-            keep=self.keep_policy,
+            participants=self.participants,
+            keep=self._kept(),
             is_first=is_first,
             done=done,
         )

@@ -1,14 +1,11 @@
-"""Which checkpoint do all workers restore, and what if it turns out to be damaged?
-
-The chief proposes, newest first; every worker looks whether it can read what it needs; one that is torn or damaged for
-anybody is passed over by everybody, with a notice. A worker that does not see the chief's directory is sent the files.
-"""
+"""Restores one checkpoint into a training state."""
 
 from __future__ import annotations
 
 import dataclasses
 import os
 import pathlib
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from absl import logging
@@ -16,10 +13,12 @@ from absl import logging
 from tfdist_ext import events
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.selection import Selection
-from tfdist_ext.checkpoint.state import random_streams
+from tfdist_ext.checkpoint.state import random_streams, resumed_input
 from tfdist_ext.checkpoint.state.skipped_parts import UNBUILT_METRICS, skipped_parts
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.tensors import object_graph, snapshot
+from tfdist_ext.checkpoint.workers.fit_ending import BEFORE_END
+from tfdist_ext.checkpoint.workers.participants import Participants
 from tfdist_ext.checkpoint.workers.save_part import (
     SHARED,
     arrays_prefix,
@@ -32,14 +31,14 @@ from tfdist_ext.contracts import savable
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Restored:
-    """What was restored.
+    """A checkpoint that was restored.
 
     Attributes:
         step: Updates applied.
-        epoch: Epoch that was open.
-        batch: Steps of it that were done.
+        epoch: The current epoch.
+        batch: Steps completed in that epoch.
         path: The checkpoint.
-        notes: Sentences about what was allowed to differ, or could not be restored.
+        notes: A message for each part that was allowed to differ, or could not be restored.
         python: The Python state of this worker.
         received: Holds the files that were sent to this worker, for as long as they may be read.
     """
@@ -52,84 +51,134 @@ class Restored:
     python: dict[str, Any]
     received: Any = None
 
-    def go_to_input(self, position: Any) -> None:
-        """Goes to the first batch that was not trained on.
+    def go_to_input(self, position: Any, resumed: resumed_input.ResumedInput | None = None) -> None:
+        """Makes the next pass start at the first batch that was not trained on.
 
         Args:
             position: Of the input, or None.
+            resumed: The position in the current input; by default the one that was saved.
         """
-        saved = self.python["input"]
-        if position is not None and saved is not None:
-            restore_iterator = iterator_restorer(self.path, self.python["worker"])
-            position.load(saved, within=self.python["within"], restore_iterator=restore_iterator)
+        if position is not None and self.python["input"] is not None:
+            saved = resumed_input.ResumedInput(
+                state=self.python["input"], within=self.python["within"], first_step=0
+            )
+            resumed = resumed or saved
+            position.load(resumed.state, within=resumed.within, restore_iterator=self._restore_iterator)
+
+    def _restore_iterator(self, iterator: Any) -> None:
+        iterator_restorer(self.path, self.python["worker"])(iterator)
 
 
-def restore_deferred_metrics(state: TrainingState, restored: Restored) -> None:
-    """Restores the metrics that could not be built before `fit` had preprocessed its dataset."""
-    if UNBUILT_METRICS not in restored.notes or state.fit > restored.python["fit"]:
-        return
-    variables, prefix = state.variables(), os.path.join(restored.path, SHARED)
-    graphs = variables.graph, snapshot.saved_graph(prefix)
-    others = [name for graph in graphs for name in object_graph.children_at(graph, "") if name != "metrics"]
-    snapshot.restore(
-        variables, prefix, path_of=restored.python["paths"], allow_missing=state.allow_missing, skipped=others
-    )
+def read_python(record: CheckpointRecord, worker: int = 0) -> dict[str, Any]:
+    """Returns the Python state of one worker."""
+    return decode_python(pathlib.Path(record.path, python_file(worker)).read_bytes())
 
 
-class Restoring:
-    """One restore on one worker.
+def restore(
+    state: TrainingState, participants: Participants, selection: Selection, *, fit: int | None = None
+) -> Restored | None:
+    """Restores the selected checkpoint, except the input position and the callbacks. Runs on every worker.
 
     Args:
-        state: `TrainingState`.
-        participants: Who restores together.
+        state: The state to restore into.
+        participants: The workers.
         selection: Chooses the checkpoint.
+        fit: The call of `fit` that restores, and that must have saved the checkpoint. It gets the state after the last
+            epoch, from which training can continue. Otherwise the state is the one with which `fit` returned.
+
+    Returns:
+        None if there is no checkpoint.
     """
 
-    def __init__(self, state, participants, selection: Selection):
-        self._state = state
-        self._participants = participants
-        self._selection = selection
-
-    def run(self) -> Restored | None:
-        """Restores the selected checkpoint; returns None if there is none."""
-        restored = self._selection.read(self._restored, prepare=self._state.build)
-        if restored is not None:
-            for note in restored.notes:
-                logging.warning("Restored step %d, but: %s.", restored.step, note)
-            events.emit("checkpoint_restored", step=restored.step, path=restored.path)
-        return restored
-
-    def _restored(self, record: CheckpointRecord) -> Restored:
-        state, index = self._state, self._participants.index
-        workers = len(list(pathlib.Path(record.path).glob("worker-*.json")))
-        own = index if index < workers else 0
-        text = pathlib.Path(record.path, python_file(own)).read_bytes()
-        python = decode_python(text)
-        prefix = os.path.join(record.path, SHARED)
-        random_streams.create_generators(object_graph.children_at(snapshot.saved_graph(prefix), "random"))
-        variables = state.variables()
-
-        skipped, notes = skipped_parts(state, prefix)
-        notes += snapshot.restore(
-            variables, prefix, path_of=python["paths"], allow_missing=state.allow_missing, skipped=skipped
-        )
-        notes += state.load_python_state(python, steps_aside=index if index >= workers else 0)
-        self._restore_arrays(record, workers)
+    def read(record: CheckpointRecord) -> Restored:
+        index, workers = participants.index, len(list(pathlib.Path(record.path).glob("worker-*.json")))
+        python = read_python(record, index if index < workers else 0)
+        if fit not in (None, python["fit"]):
+            raise ValueError(f"it belongs to call {python['fit']} of `fit`, not to call {fit}")
+        notes = _read_variables(state, record.path, python, str if fit is None else _before_end(python, str))
+        final = {**python, **python.get("after_end", {})} if fit is None else python
+        notes += state.load_python_state(final, steps_aside=index if index >= workers else 0)
+        _read_arrays(state, participants, record, workers)
         return Restored(
             step=state.step, epoch=state.epoch, batch=state.batch, path=record.path, notes=tuple(notes),
-            python=python, received=self._selection.received,
+            python=python, received=selection.received,
         )  # fmt: skip
 
-    def _restore_arrays(self, record: CheckpointRecord, workers: int) -> None:
-        """Gives this worker what is its own; the chief gets the sum of what no worker is there for."""
-        index = self._participants.index
-        present = len(self._participants.task_names)
-        mine = [worker for worker in range(workers) if worker == index or (index == 0 and worker >= present)]
-        total: dict[str, Any] = {}
-        for worker in mine:
-            prefix = os.path.join(record.path, arrays_prefix(worker))
-            if os.path.exists(f"{prefix}.index"):
-                for name, array in snapshot.read_arrays(prefix).items():
-                    total[name] = array if name not in total else total[name] + array
-        if total:
-            savable(self._state.strategy).restore_own_arrays(total)
+    restored = selection.read(read, prepare=state.build)
+    if restored is not None:
+        for note in restored.notes:
+            logging.warning("Restored step %d, but: %s.", restored.step, note)
+        logging.info("Restored step %d from %s.", restored.step, restored.path)
+        events.emit("checkpoint_restored", step=restored.step, path=restored.path)
+    return restored
+
+
+def prepare_for_fit(state: TrainingState, restored: Restored) -> None:
+    """Completes a restore that the script made before `fit`, and keeps the script's changes to everything else."""
+    if restored.python.get("before_end"):
+        _read_variables(state, restored.path, restored.python, _before_end(restored.python, lambda key: None))
+    if "after_end" in restored.python:
+        _load_streams(state, restored.python)
+    if UNBUILT_METRICS in restored.notes:  # They are built once `fit` has preprocessed its dataset.
+        variables, prefix = state.variables(), os.path.join(restored.path, SHARED)
+        graphs = variables.graph, snapshot.saved_graph(prefix)
+        others = [
+            name for graph in graphs for name in object_graph.children_at(graph, "") if name != "metrics"
+        ]
+        snapshot.restore(
+            variables,
+            prefix,
+            path_of=restored.python["paths"],
+            allow_missing=state.allow_missing,
+            skipped=others,
+        )
+
+
+def restore_end(state: TrainingState, restored: Restored) -> None:
+    """Restores the state with which a skipped `fit` had returned, if that may differ from the last epoch's."""
+    if "after_end" in restored.python:
+        _read_variables(state, restored.path, restored.python, str)
+        _load_streams(state, restored.python["after_end"])
+
+
+def _load_streams(state: TrainingState, python: Mapping[str, Any]) -> None:
+    random_streams.restore_process(python["random"])
+    state.load_objects_state(python["objects"])
+
+
+def _before_end(
+    python: Mapping[str, Any], otherwise: Callable[[str], str | None]
+) -> Callable[[str], str | None]:
+    changed = set(python.get("before_end", ()))
+    return lambda key: BEFORE_END + key if key in changed else otherwise(key)
+
+
+def _read_variables(
+    state: TrainingState, path: str, python: Mapping[str, Any], source_of: Callable[[str], str | None]
+) -> list[str]:
+    prefix = os.path.join(path, SHARED)
+    generators = object_graph.children_at(snapshot.saved_graph(prefix), "random")
+    random_streams.create_generators(generators)
+    variables = state.variables()
+    skipped, notes = skipped_parts(state, prefix)
+    if state.fit:  # A later checkpoint may have been restored before, and have created a generator.
+        skipped += [f"random/{name}" for name in random_streams.generators() if name not in generators]
+    return notes + snapshot.restore(
+        variables, prefix, path_of=python["paths"], allow_missing=state.allow_missing, skipped=skipped,
+        source_of=source_of,
+    )  # fmt: skip
+
+
+def _read_arrays(
+    state: TrainingState, participants: Participants, record: CheckpointRecord, workers: int
+) -> None:
+    """Restores this worker's own arrays; the chief also gets the sum of those of absent workers."""
+    index, present = participants.index, len(participants.task_names)
+    total: dict[str, Any] = {}
+    for worker in range(workers):
+        prefix = os.path.join(record.path, arrays_prefix(worker))
+        if (worker == index or (index == 0 and worker >= present)) and os.path.exists(f"{prefix}.index"):
+            for name, array in snapshot.read_arrays(prefix).items():
+                total[name] = array if name not in total else total[name] + array
+    if total:
+        savable(state.strategy).restore_own_arrays(total)

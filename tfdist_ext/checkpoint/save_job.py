@@ -256,7 +256,10 @@ def new_manifest(
             "strategy": type(strategy).__name__,
             "replicas": strategy.num_replicas_in_sync,
         },
-        input={} if position is None else {"how": position.how, "batches": position.num_batches},
+        input={
+            **({} if position is None else {"how": position.how, "batches": position.num_batches}),
+            **{"fit": state.fit, "ends_fit": state.ends_fit},
+        },
     )
 
 

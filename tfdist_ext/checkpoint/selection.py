@@ -33,6 +33,7 @@ class Selection:
         sees_directory: By worker, whether it sees the chief's directory.
         step: The only step to try, or None.
         accepts: Filters the checkpoints on the chief, before their files are checked.
+        unusable: The problems of checkpoints by path, shared between searches so that each is reported once.
 
     Attributes:
         received: Holds the files that were sent to this worker; they are deleted with it.
@@ -45,6 +46,7 @@ class Selection:
         sees_directory: list[bool],
         step: int | None = None,
         accepts: Callable[[CheckpointRecord], bool] = lambda record: True,
+        unusable: dict[str, str] | None = None,
     ):
         self.received: tempfile.TemporaryDirectory[str] | None = None
         self._participants = participants
@@ -52,6 +54,7 @@ class Selection:
         self._sees_directory = sees_directory
         self._step = step
         self._accepts = accepts
+        self._unusable = {} if unusable is None else unusable
         self._problems: list[str] = []
         self._has_vanished = False
         self._failure: Exception | None = None
@@ -158,6 +161,9 @@ class Selection:
             self._has_vanished = True  # Another process is training, and has saved a newer one.
             return
         self._problems.append(f"{record.path}: {problem}")
+        if self._unusable.get(record.path) == problem:
+            return
+        self._unusable[record.path] = problem
         logging.warning("Skipping unusable checkpoint %s: %s", record.path, problem)
         events.emit("checkpoint_passed_over", path=record.path, reason=problem, problem=problem)
 

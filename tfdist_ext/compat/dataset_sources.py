@@ -78,3 +78,31 @@ def _consumers(tensor: tf.Tensor) -> Iterator[tf.Operation]:
             for argument, parameter in zip(operation.inputs, inner.inputs, strict=False):
                 if argument is tensor:
                     yield from _consumers(parameter)
+
+
+_ORDER_SETTINGS = (
+    "_block_length", "_buffer_size", "_count", "_cycle_length", "_drop_remainder", "_index", "_num_parallel_reads",
+    "_num_shards", "_reshuffle_each_iteration", "_shift", "_size", "_start", "_step", "_stop", "_stride",
+)  # fmt: skip
+
+
+def dataset_settings(node: tf.data.Dataset) -> dict[str, int]:
+    """Returns the integer arguments of one transformation that can affect the order of examples, by name."""
+    values = {name[1:]: vars(node).get(name) for name in (*_ORDER_SETTINGS, "_batch_size", "_seed", "_seed2")}
+    return {name: int(value) for name, value in values.items() if value is not None}
+
+
+def source_tensors(node: tf.data.Dataset) -> list[tf.Tensor]:
+    """Returns the data or the file names that one source dataset holds."""
+    held = (*getattr(node, "_tensors", ()), getattr(node, "_filenames", None))
+    return [tensor for tensor in held if isinstance(tensor, tf.Tensor)]
+
+
+def function_contents(graph: tf.Graph) -> Iterator[bytes]:
+    """Yields the type, constant and seeds of each operation of a graph and its library, without generated names."""
+    library = (node for function in graph._functions.values() for node in function.cached_definition.node_def)
+    for node in (*(operation.node_def for operation in graph.get_operations()), *library):
+        values = (
+            node.attr[name].SerializeToString() for name in ("value", "seed", "seed2") if name in node.attr
+        )
+        yield b"/".join([node.op.encode(), *values])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import random
 from collections.abc import Callable, Iterator, Mapping
 
@@ -227,6 +228,37 @@ def call_around_callbacks(event: str, *, before: str | None = None, after: str) 
     patches.replace(keras.callbacks.CallbackList, event, calling_all, outermost=True)
 
 
+def surround_train_end(method: str) -> None:
+    """Has Keras call a method of callbacks, where they have it, with `(on_train_end of all callbacks, logs)`."""
+
+    def surrounding(original):
+        def on_train_end(self, logs=None):
+            call = functools.partial(original, self)
+            for callback in self.callbacks:
+                if hasattr(callback, method):
+                    call = functools.partial(getattr(callback, method), call)
+            call(logs)
+
+        return on_train_end
+
+    patches.replace(keras.callbacks.CallbackList, "on_train_end", surrounding, outermost=True)
+
+
+def changes_at_train_end(model, callbacks) -> bool:
+    """Returns whether an optimizer or a callback can change the model between the last epoch and the end of `fit`."""
+    optimizer = model.optimizer
+    finalize = getattr(type(optimizer), "finalize_variable_values", None)
+    if getattr(optimizer, "use_ema", False) or finalize is not patches.BaseOptimizer.finalize_variable_values:
+        return True
+    return any(
+        callback.restore_best_weights
+        if type(callback) is keras.callbacks.EarlyStopping
+        else getattr(callback.on_train_end, "__func__", None) is not keras.callbacks.Callback.on_train_end
+        for callback in callbacks
+        if type(callback) not in (keras.callbacks.CSVLogger, keras.callbacks.TensorBoard)
+    )
+
+
 def show_metrics_without_steps(model) -> Callable[[], None]:
     """Has `fit` take the logs of an epoch without steps from the metrics, until the function returned is called."""
     original = model._get_metrics_result_or_logs
@@ -259,6 +291,8 @@ def watch_epochs(opener, reading_of) -> None:
             if self._tfdist_position is not None:
                 kwargs["x"] = self._tfdist_position.pipeline_for_keras(kwargs["x"])
             original(self, *args, **kwargs)
+            if self._tfdist_position is not None:
+                self._tfdist_position.distributed_by_keras = self._distributed_dataset
 
         return initialize
 

@@ -271,7 +271,13 @@ class CheckpointDirectory:
         readable = [record for record in self.records() if record.manifest is not None]
         newest = {record.step: record for record in readable}
         sound = {step for step, record in newest.items() if self.check(record) is None}
-        return [record for record in readable if record.step in sound and record is not newest[record.step]]
+        return [
+            record
+            for record in readable
+            if record.step in sound
+            and record is not newest[record.step]
+            and newest[record.step].replaces(record)
+        ]
 
 
 def age_order(record: CheckpointRecord) -> tuple[int, float, str]:

@@ -133,10 +133,10 @@ class Draft:
             self._file_system.replace(self.folder, target)
             self._file_system.fsync_folder(self._directory)
         # Only now that the new one is durable.
-        for record in others:
-            if record.step == self.step:
-                self._delete(record)
-        return CheckpointRecord(step=self.step, path=target, attempt=self.attempt, manifest=manifest)
+        committed = CheckpointRecord(step=self.step, path=target, attempt=self.attempt, manifest=manifest)
+        for record in filter(committed.replaces, others):
+            self._delete(record)
+        return committed
 
     @contextlib.contextmanager
     def explained(self, needed_bytes: int | None = None) -> Iterator[None]:

@@ -114,7 +114,7 @@ class Manifest:
         pieces: What is captured, and what could not be and why.
         cluster: The tasks that made it; plain JSON values.
         fingerprint: Versions of the software and the strategy's name; plain JSON values.
-        input: How the input position is kept; plain JSON values.
+        input: The position in the input and in the script; plain JSON values.
     """
 
     step: int
@@ -218,6 +218,20 @@ class CheckpointRecord:
     def num_bytes(self) -> int:
         """Size of its files; 0 if the manifest cannot be read."""
         return 0 if self.manifest is None else self.manifest.num_bytes
+
+    @property
+    def fit(self) -> int | None:
+        """The number of the latest `fit` call that had started; None if the manifest does not record it."""
+        return None if self.manifest is None else self.manifest.input.get("fit")
+
+    @property
+    def ended_fit(self) -> int | None:
+        """The number of the `fit` call whose final state this is, or None."""
+        return self.fit if self.manifest is not None and self.manifest.input.get("ends_fit") else None
+
+    def replaces(self, older: CheckpointRecord) -> bool:
+        """Returns whether an older checkpoint is obsolete: it has this step, and is not the end of another call."""
+        return older.step == self.step and older.ended_fit in (None, self.ended_fit)
 
 
 def newest_first(records: Iterable[CheckpointRecord]) -> list[CheckpointRecord]:

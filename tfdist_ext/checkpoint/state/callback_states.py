@@ -66,9 +66,13 @@ class CallbackStates:
         callbacks: All of its callbacks, in order, before `on_train_begin`.
         own: Those that need no saving: ours.
         baselines: Of the callbacks of earlier fits; those of this one are added.
+
+    Attributes:
+        given: All of the callbacks.
     """
 
     def __init__(self, callbacks: Sequence[Any], own: Sequence[Any] = (), baselines: Baselines | None = None):
+        self.given = list(callbacks)
         kept = [callback for callback in callbacks if callback not in own and not _shows_only(callback)]
         self._callbacks = dict(zip(_names(kept), kept, strict=True))
         baselines = {} if baselines is None else baselines

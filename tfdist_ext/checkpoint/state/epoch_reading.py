@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from typing import Any
+
+from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.state.executions import Executions
@@ -22,6 +25,7 @@ class EpochReading:
         position: The position.
         step: Steps of the open epoch that were taken.
         first_step: Where the next epoch begins: not at 0 only right after a restore.
+        doubts_length: Whether `batches_of_pass` was restored for input that may have grown unnoticed.
         on_begin: Called when the first step is about to be read, after all `on_epoch_begin`; or None.
         on_step_end: Called with a number of steps when they are done and all callbacks have been told; or None.
     """
@@ -36,8 +40,10 @@ class EpochReading:
         self._executions = Executions(applied)
         # Batches of a pass as Keras has counted them; it opens another iterator at the end of a pass once it knows.
         self.batches_of_pass: int | None = None
+        self.doubts_length = False
         self._epochs: Any = None
         self._prepared: Any = None
+        self._doubted = False
 
     @property
     def has_begun(self) -> bool:
@@ -74,19 +80,39 @@ class EpochReading:
             self.on_begin()
         self._epochs = epochs
         kept = compat.Epochs(epochs)
-        kept.num_batches = kept.num_batches or self.batches_of_pass
+        if kept.num_batches or (self.doubts_length and epochs.steps_per_epoch):
+            self.batches_of_pass = None
+        if self.batches_of_pass is not None:
+            kept.num_batches, self.batches_of_pass = self.batches_of_pass, None
+            self._doubted = self.doubts_length
         self.step, self.first_step = self.first_step, 0
-        kept.first_step = first = self.step
         if self.position.is_to_resume_within:
-            self._resume_within(epochs, first)
+            self._resume_within(epochs)
+        kept.first_step = self.step
         try:
-            yield from self._steps(epochs, first, original)
+            yield from self._steps(epochs, self.step, self._executions_of(epochs, original))
         finally:
             if self._executions.is_open:
                 self.position.note_end()
 
-    def _steps(self, epochs, first: int, original):
+    def _executions_of(self, epochs, original):
+        """Yields Keras' executions, and further ones if the input is longer than the restored length."""
+        end = iterator = None
         for begin, end, iterator in original(epochs):
+            yield begin, end, iterator
+        if not self._doubted or end is None or isinstance(iterator, ResumablePass):
+            return
+        kept, size, counted = compat.Epochs(epochs), epochs.steps_per_execution, end + 1
+        # The first step beyond the data raises, as in an epoch of unknown length.
+        for begin in itertools.count(counted, size):
+            if begin == counted + size:
+                logging.warning("The input has grown since the checkpoint; epochs now cover all of it.")
+                kept.num_batches, self._doubted = None, False
+            kept.note_steps(begin + size)
+            yield begin, begin + size - 1, iterator
+
+    def _steps(self, epochs, first: int, executions):
+        for begin, end, iterator in executions:
             if end < first:
                 continue
             compat.Epochs(epochs).first_step = 0
@@ -115,13 +141,17 @@ class EpochReading:
         steps, self._untold_steps = self._untold_steps, 0
         return steps
 
-    def _resume_within(self, epochs, first: int) -> None:
+    def _resume_within(self, epochs) -> None:
         """Has Keras go on with an iterator that stands where it stood."""
         kept = compat.Epochs(epochs)
         iterator = self.position.open(kept.dataset)
+        if (
+            not self.position.num_batches
+        ):  # The input has ended before the position, and the epoch starts over.
+            self.step = 0
         if epochs.steps_per_epoch:
             kept.open_pass = iterator
-            kept.note_steps(self.position.num_batches - first)
+            kept.note_steps(self.position.num_batches - self.step)
         else:
             self._prepared = iterator
 

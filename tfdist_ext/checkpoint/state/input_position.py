@@ -12,13 +12,16 @@ from __future__ import annotations
 import copy
 import functools
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors
+from tfdist_ext.checkpoint.state import earlier_passes
+from tfdist_ext.checkpoint.state.input_changes import InputDescription
+from tfdist_ext.checkpoint.state.input_description import describe
 from tfdist_ext.checkpoint.state.pass_order import (
     Skipping,
     changes_pass_order,
@@ -28,7 +31,7 @@ from tfdist_ext.checkpoint.state.pass_order import (
     why_replay_is_needed,
 )
 from tfdist_ext.contracts import CountedDataset, ResumablePass, SourcedDataset
-from tfdist_ext.data.preprocessing.skipping import Progress, skip_ahead
+from tfdist_ext.data.preprocessing.skipping import Progress
 
 REPLAY, ITERATOR = "replay", "iterator"
 
@@ -39,6 +42,7 @@ class InputPosition:
     Args:
         dataset: `tf.data.Dataset`, or a distributed dataset of a strategy.
         how: "replay" or "iterator".
+        current_epoch: Returns the epoch of the training state.
 
     Attributes:
         dataset: The dataset for the user's loop or for `fit`; iterating over it counts.
@@ -49,9 +53,10 @@ class InputPosition:
         num_batches: Batches taken from the last of them.
         observers: Functions that get each batch that a custom loop takes.
         reading: Set while a `fit` with our callback runs.
+        distributed_by_keras: What the latest Keras loop iterates over, until a `fit` has taken it.
     """
 
-    def __init__(self, dataset, how: str = REPLAY):
+    def __init__(self, dataset, how: str = REPLAY, current_epoch: Callable[[], int] = int):
         if how not in (REPLAY, ITERATOR):
             raise ValueError(
                 f'Argument `input_position` must be "{REPLAY}" or "{ITERATOR}"; received {how!r}.'
@@ -71,6 +76,10 @@ class InputPosition:
         self.num_batches = 0
         self.observers: list[Any] = []
         self.reading: Any = None
+        self.distributed_by_keras: Any = None
+        self._current_epoch = current_epoch
+        self._epoch_of_pass = 0
+        self._description: InputDescription | None = None
         self._iterator: Any = None
         self._index_of_iterator = 0
         self._resume: tuple[dict[str, Any], bool, Any] | None = None
@@ -90,9 +99,17 @@ class InputPosition:
         self._given_to_keras = pipeline
         return pipeline
 
-    def begin_fit(self) -> None:
-        """Tracks the pipeline of the `fit` that is starting."""
+    def begin_fit(self) -> Any:
+        """Tracks the pipeline of the `fit` that is starting, and returns the dataset that it iterates over."""
         self._follow(self._given_to_keras)
+        dataset, self.distributed_by_keras = self.distributed_by_keras, None
+        return self.pipeline if dataset is None else dataset
+
+    @property
+    def description(self) -> InputDescription:
+        """The description of the pipeline, as it was when it was first needed."""
+        self._description = self._description or describe(self.pipeline)
+        return self._description
 
     @property
     def has_conflicting_pipelines(self) -> bool:
@@ -105,6 +122,7 @@ class InputPosition:
 
     def _follow(self, pipeline: tf.data.Dataset) -> None:
         self.pipeline = pipeline
+        self._description = None
         self._variables = _captured_variables([*pipelines_of(self.plain), *pipelines_of(pipeline)])
         self.how = self._requested_how
         if self.how == ITERATOR and (reason := why_replay_is_needed(pipeline)):
@@ -120,10 +138,13 @@ class InputPosition:
     # --- what is saved ---------------------------------------------------------------------------------------------
     def state(self) -> dict[str, Any]:
         """Returns the position as plain data."""
+        if self._resume is not None:
+            return {**self._resume[0], "how": REPLAY}
         of_workers = isinstance(self._iterator, ResumablePass)
         self._note_local_reads()
         return {
             "how": self.how,
+            "description": self.description.to_plain(),
             "num_opened": self.num_opened,
             "num_batches": self.num_batches,
             "layout": self._layout,
@@ -140,7 +161,7 @@ class InputPosition:
         Raises:
             ValueError: The iterator has no state that can be saved.
         """
-        if self.how == REPLAY or self._iterator is None:
+        if self.how == REPLAY or self._iterator is None or self._resume is not None:
             return None
         if not isinstance(self._iterator, compat.Trackable):
             raise ValueError(
@@ -153,7 +174,7 @@ class InputPosition:
         """Goes to a position when the next iterator is opened.
 
         Args:
-            state: What `state` returned.
+            state: What `state` returned, or what `resumed_input.adapted` made of it.
             within: True to go on within the pass that was being read; False to begin the one after it.
             restore_iterator: Gives an iterator the state that was saved with `state`, under "iterator".
         """
@@ -162,6 +183,50 @@ class InputPosition:
         is_in_order = within and state["num_batches"] and state["leases"] is None
         self._layout = state.get("layout", {"legacy_order": not is_in_order})
         self._restored_layout = None if self._layout is None else (self._layout, state["how"] == ITERATOR)
+
+    def passes_since(self, num_opened: int) -> list[int]:
+        """Returns the number of batches that were requested from each pass after the first `num_opened`."""
+        self._note_local_reads()
+        return self._asked[num_opened:]
+
+    def skip_fit(self, dataset: Any, passes: Sequence[int], *, may_postpone: bool) -> None:
+        """Accounts for the passes of a `fit` that completed before a restart.
+
+        Args:
+            dataset: What that `fit` iterates over.
+            passes: Its result of `passes_since`.
+            may_postpone: Whether to defer a slow replay, because the script may not read the data again.
+        """
+        state = {} if self._resume is None else self._resume[0]
+        self._resume, self._iterator, self.num_batches = None, None, state.get("num_batches", 0)
+        self._adopt_layout(dataset)
+        self._at_first_opening = state.get("variables_at_first_opening") or self._at_first_opening
+        self.num_opened += len(passes)
+        self._asked += passes
+        pipeline, variables, first = (
+            self.pipeline,
+            self._variables,
+            state.get("variables_at_first_opening", {}),
+        )
+
+        def replay() -> None:
+            earlier_passes.run_postponed(pipeline)
+            _assign(variables, first)
+            earlier_passes.replay(dataset, pipeline, passes)
+            _assign(variables, state.get("variables", {}))
+
+        if may_postpone and skipping(pipeline)[0] == Skipping.READ:
+            earlier_passes.postpone(pipeline, replay)
+        else:
+            replay()
+
+    @property
+    def continues_pass(self) -> bool:
+        """Whether a custom loop that resumed now would continue the latest pass."""
+        if self._resume is not None:
+            return self._resume[1]
+        has_moved_on = self.is_between_passes and self._current_epoch() != self._epoch_of_pass
+        return bool(self.num_opened) and not has_moved_on
 
     @property
     def is_to_resume_within(self) -> bool:
@@ -187,23 +252,11 @@ class InputPosition:
             self.on_first_pass = None
         self._note_local_reads()
         self._adopt_layout(dataset)
-        if self._resume is not None:
-            state, within, restore_iterator = self._resume
-            self._resume = None
-            if state["how"] == ITERATOR and restored_iterator_may_hang(self.pipeline):
-                state = {**state, "how": REPLAY}  # Saved by an earlier release.
-            # The state of an iterator at its end says nothing of the next pass: that one is found by replay.
-            ended = within and state["how"] == ITERATOR and self._is_whole(state["num_batches"])
-            # What a cache keeps was made of these.
-            self._at_first_opening = state.get("variables_at_first_opening") or None
-            self._assign(self._at_first_opening or {})
-            self._skip_passes(dataset, state, state["num_opened"] - (within and not ended))
-            self._assign(state["variables"])
-            if ended:
-                self._at_opening, self.num_batches = state["variables_at_opening"], state["num_batches"]
-                return iter(())
-            if within:
-                return self._open_within(dataset, state, restore_iterator)
+        earlier_passes.run_postponed(self.pipeline)
+        self._epoch_of_pass = self._current_epoch()
+        self._description = self.description  # Files can change while they are read.
+        if self._resume is not None and (iterator := self._reopen(dataset)) is not None:
+            return iterator
         self._at_opening = self._values()
         if self._at_first_opening is None:
             self._at_first_opening = self._at_opening
@@ -214,63 +267,48 @@ class InputPosition:
         self._iterator = iter(dataset)
         return self._iterator
 
+    def _reopen(self, dataset: Any) -> Any:
+        """Goes to the loaded position. Returns the iterator of the interrupted pass, or None to start a new pass."""
+        assert self._resume is not None
+        (state, within, restore_iterator), self._resume = self._resume, None
+        if state.get("warning"):
+            logging.warning("%s", state["warning"])
+        if state["how"] == ITERATOR and restored_iterator_may_hang(self.pipeline):
+            state = {**state, "how": REPLAY}  # Saved by an earlier release.
+        # The state of an iterator at its end says nothing of the next pass: that one is found by replay.
+        is_whole = state["how"] == ITERATOR and self._is_whole(state["num_batches"])
+        ended = within and (is_whole or state.get("has_ended", False))
+        # What a cache keeps was made of these.
+        self._at_first_opening = state.get("variables_at_first_opening") or None
+        _assign(self._variables, self._at_first_opening or {})
+        asked, until = state.get("asked") or [], state["num_opened"] - (within and not ended)
+        passes = [asked[number] if number < len(asked) else 0 for number in range(self.num_opened, until)]
+        earlier_passes.replay(dataset, self.pipeline, passes)
+        self._asked += passes
+        self.num_opened += len(passes)
+        _assign(self._variables, state["variables"])
+        if ended:
+            self._at_opening, self.num_batches = state["variables_at_opening"], state["num_batches"]
+            return iter(())
+        try:
+            return self._open_within(dataset, state, restore_iterator) if within else None
+        except StopIteration:
+            if state.get("may_end"):
+                return self._iterator
+            logging.warning(
+                "The input has changed since the checkpoint: it ends before batch %d, where training was "
+                "interrupted. The interrupted epoch starts over.",
+                state["num_batches"],
+            )
+            return None
+
     def _adopt_layout(self, dataset: object) -> None:
         """Divides the input as the restored run did, in this and all later passes."""
-        saved, self._layout = self._layout or {}, {}
+        self._layout = {}
         if isinstance(dataset, SourcedDataset):
             if self._restored_layout is not None:
                 dataset.restore_input_layout(*self._restored_layout)
             self._layout = dataset.input_layout
-        if self.is_to_resume_within and saved.get("file_shards", 0) not in (
-            0,
-            self._layout.get("file_shards"),
-        ):
-            logging.warning(
-                "The checkpoint was saved with the input files sharded over %d workers, which this run does not "
-                "match. The rest of this pass may repeat or skip examples. Train with auto_shard_policy=DATA to "
-                "resume exactly on any number of workers.",
-                saved["file_shards"],
-            )
-
-    def _open_at(self, dataset: Any, num_batches: int) -> tuple[Any, int]:
-        """Opens a pass, and returns its iterator and how many of the first batches it has skipped.
-
-        The last batch is left to be read, because skipping is lazy and later passes depend on its effects.
-        """
-        iterator = None
-        # An iterator that is saved must have the structure of the one that will be restored.
-        if num_batches > 1 and self.how == REPLAY:
-            if isinstance(dataset, SourcedDataset):
-                iterator = dataset.iterate_from(num_batches - 1)
-            elif isinstance(dataset, tf.data.Dataset):
-                rest = skip_ahead(dataset, num_batches - 1)
-                iterator = None if rest is None else iter(rest)
-        return (iter(dataset), 0) if iterator is None else (iterator, num_batches - 1)
-
-    def _skip_passes(self, dataset, state: dict[str, Any], until: int) -> None:
-        """Opens passes that were read before, and reads of them what the order of later ones depends on."""
-        how, step = skipping(self.pipeline)
-        asked = state.get("asked") or []
-        if how == Skipping.READ and self.num_opened < until:
-            logging.warning(
-                "Replaying the %d earlier passes, because the order of the next one depends on how far they were "
-                "read (%s). This only slows down the resume; no action is needed.",
-                until - self.num_opened,
-                step,
-            )
-        while self.num_opened < until:
-            number = asked[self.num_opened] if self.num_opened < len(asked) else 0
-            wanted = {Skipping.OPENED: 0, Skipping.BEGUN: min(1, number), Skipping.READ: number}[how]
-            # A dataset that reshuffles draws the order of a pass when it is opened.
-            iterator, skipped = self._open_at(dataset, wanted)
-            if isinstance(iterator, ResumablePass):
-                iterator.replay_local_reads(wanted)  # Workers open each pass anew, by its number.
-            else:
-                progress = Progress(wanted)
-                for done, _ in enumerate(itertools.islice(iterator, wanted - skipped), skipped):
-                    progress.report(done)
-            self._asked.append(number)
-            self.num_opened += 1
 
     def _is_whole(self, num_batches: int) -> bool:
         """Whether so many batches are a whole pass: the state of an iterator at its end says nothing of the next."""
@@ -299,6 +337,7 @@ class InputPosition:
 
     def count_opening(self) -> None:
         """Counts an iterator that somebody else opened on the dataset."""
+        earlier_passes.run_postponed(self.pipeline)
         self.num_opened += 1
         self._asked.append(0)
 
@@ -306,7 +345,7 @@ class InputPosition:
         """Opens the pass that was being read, where it was."""
         saved_iterator = state["how"] == ITERATOR and restore_iterator is not None
         if not saved_iterator:
-            self._assign(state["variables_at_opening"])
+            _assign(self._variables, state["variables_at_opening"])
         self._at_opening = state["variables_at_opening"]
         self.num_opened, self.num_batches = state["num_opened"], state["num_batches"]
         self._index_of_iterator = len(self._asked)
@@ -315,7 +354,10 @@ class InputPosition:
         num_read = (
             self.num_batches if leases is None else sum(shard["position"] for shard in leases["shards"])
         )
-        iterator, skipped = self._open_at(dataset, 0 if saved_iterator else num_read)
+        # An iterator that is saved must have the structure of the one that will be restored.
+        iterator, skipped = earlier_passes.open_at(
+            dataset, 0 if ITERATOR in (self.how, state["how"]) else num_read
+        )
         self._iterator = iterator
         if isinstance(iterator, ResumablePass):
             if leases is None:
@@ -336,10 +378,11 @@ class InputPosition:
     def _values(self) -> dict[str, Any]:
         return {name: variable.numpy() for name, variable in self._variables.items()}
 
-    def _assign(self, values: dict[str, Any]) -> None:
-        for name, value in values.items():
-            if name in self._variables:
-                self._variables[name].assign(value)
+
+def _assign(variables: dict[str, tf.Variable], values: dict[str, Any]) -> None:
+    for name, value in values.items():
+        if name in variables and variables[name].shape == value.shape:
+            variables[name].assign(value)
 
 
 def _num_read_in_order(leases: dict[str, Any]) -> int:

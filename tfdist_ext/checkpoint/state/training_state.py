@@ -15,8 +15,9 @@ import tensorflow as tf
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.format.manifest import Piece
-from tfdist_ext.checkpoint.state import random_streams
+from tfdist_ext.checkpoint.state import log_files, random_streams
 from tfdist_ext.checkpoint.state.callback_states import Baselines, CallbackStates
+from tfdist_ext.checkpoint.state.fit_calls import FitCalls
 from tfdist_ext.checkpoint.state.held_variables import Variable, held_variables
 from tfdist_ext.checkpoint.state.input_piece import input_piece
 from tfdist_ext.checkpoint.state.input_position import REPLAY, InputPosition
@@ -40,7 +41,8 @@ class TrainingState:
         optimizer: Optimizer of a loop without `model.compile`.
         strategy: The strategy; default: the model's, else the one in scope.
         allow_missing: Names or patterns (`"callbacks/*"`) of pieces that need not be captured, and of variables that
-            need not be in the checkpoint or in the program.
+            need not be in the checkpoint or in the program. "earlier_fits" lets the final states of finished `fit`
+            calls expire like other checkpoints, so that code between skipped calls sees arbitrary weights.
         **objects: More state by name: trackable objects (variables, modules, `tf.random.Generator`), Keras metrics and
             what else has `variables`, or objects with `state_dict()` and `load_state_dict(state)` of plain data and
             arrays, which each worker saves for itself.
@@ -79,9 +81,14 @@ class TrainingState:
             strategy or getattr(model, "distribute_strategy", None) or tf.distribute.get_strategy()
         )
         self.allow_missing = (allow_missing,) if isinstance(allow_missing, str) else tuple(allow_missing)
-        self.position = None if dataset is None else InputPosition(dataset, input_position)
+        self.position = (
+            None if dataset is None else InputPosition(dataset, input_position, lambda: self.epoch)
+        )
         self.dataset = None if self.position is None else self.position.dataset
         self.step = self.epoch = self.batch = self.fit = 0
+        self.calls = FitCalls()
+        self.ends_fit = False
+        self.stopped_within: dict[str, Any] | None = None
         self.callbacks: CallbackStates | None = None
         self.callback_baselines: Baselines = {}
         self._trackables: dict[str, Any] = {}
@@ -223,6 +230,10 @@ class TrainingState:
             "batch": self._batch_now(),
             "within": self._is_within(),
             "fit": self.fit,
+            "finished_fits": self.calls.to_plain(),
+            "ends_fit": self.ends_fit,
+            "stopped_within": self.stopped_within,
+            "log_files": None if self.callbacks is None else log_files.positions(self.callbacks.given),
             "batches_of_pass": self._batches_of_pass(),
             "stopped": bool(getattr(self.model, "stop_training", False)),
             "input": None if self.position is None else self.position.state(),
@@ -244,7 +255,9 @@ class TrainingState:
     def _batch_now(self) -> int:
         if self.position is None or self.position.reading is not None:
             return self.batch
-        return self.position.num_batches
+        if self.position.is_to_resume_within:
+            return self.batch
+        return self.position.num_batches if self.position.continues_pass else 0
 
     def _batches_of_pass(self) -> int | None:
         reading = None if self.position is None else self.position.reading
@@ -252,10 +265,12 @@ class TrainingState:
 
     def _is_within(self) -> bool:
         """Whether training goes on within the pass that is being read, rather than with the next one."""
-        if self.position is None or self.position.num_opened == 0:
+        if self.position is None:
             return False
         reading = self.position.reading
-        return reading is None or self.batch > 0 or reading.continues
+        if reading is None or not reading.has_begun:
+            return self.position.continues_pass
+        return self.batch > 0 or reading.continues
 
     def load_python_state(self, state: dict[str, Any], steps_aside: int = 0) -> list[str]:
         """Restores the result of `python_state`, except input and callbacks, which are restored later.

@@ -124,7 +124,7 @@ class StoreDirectory:
         put(FILE_NAME)
         with self._optional_cleanup():
             for other in self._stored():
-                if other.step == record.step and os.path.basename(other.path) != name:
+                if record.replaces(other) and os.path.basename(other.path) != name:
                     self._remove(os.path.basename(other.path))
 
     # --- reading ---------------------------------------------------------------------------------------------------

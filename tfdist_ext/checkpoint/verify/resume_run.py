@@ -134,7 +134,7 @@ def final_state(state) -> dict[str, Any]:
         # The pipeline draws from them ahead of the loop, as far as it has got; what the loop was given is compared.
         position.pop("variables")
     final |= {f"input/{name}": value for name, value in position.items()}
-    final |= {name: value for name, value in python.items() if name != "callbacks"}
+    final |= {name: value for name, value in python.items() if name not in ("callbacks", "log_files")}
     for name, callback in (python["callbacks"] or {}).items():
         final |= {f"callbacks/{name}/{key}": value for key, value in callback["state"].items()}
     return final

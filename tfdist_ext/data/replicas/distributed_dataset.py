@@ -83,6 +83,7 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         self._pipelines: list[ExchangingPipeline] = []
         self._resumed: ExchangingPipeline | None = None
         self.sharding = sharding
+        self.is_one_sequence = sharding.policy in ("NONE", "DATA")
         self.fetch_to_device = False
         self.batches_a_pass: float | None = batches_a_pass
 

@@ -1,0 +1,1 @@
+"""Jobs with several phases, and restarts with changed settings."""

@@ -1,0 +1,22 @@
+"""A script of several phases that is interrupted anywhere ends as the uninterrupted one does."""
+
+import pytest
+
+from tests.long_jobs import scripts
+from tests.tiers import short
+
+
+@pytest.mark.parametrize("seed", short([3, 11], range(40)))
+def test_one_device(seed, tmp_path):
+    scripts.check(seed, "one device", tmp_path)
+
+
+@pytest.mark.parametrize("seed", short([107], range(100, 115)))
+def test_two_workers(seed, worker_pool, tmp_path):
+    worker_pool.run(scripts.check, timeout_seconds=300, seed=seed, where="two workers", folder=str(tmp_path))
+
+
+@pytest.mark.parametrize("seed", short([207], range(200, 215)))
+def test_parameter_servers(seed, chiefs, tmp_path):
+    arguments = {"seed": seed, "where": "parameter servers", "folder": str(tmp_path)}
+    chiefs.run(scripts.check, num_workers=1, timeout_seconds=300, **arguments)

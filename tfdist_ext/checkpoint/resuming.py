@@ -1,0 +1,242 @@
+"""Chooses the checkpoint for each point of a script, so that a checkpoint is restored in the call that saved it."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Callable
+
+from absl import logging
+
+from tfdist_ext import errors
+from tfdist_ext.checkpoint import restoring
+from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
+from tfdist_ext.checkpoint.restoring import Restored
+from tfdist_ext.checkpoint.selection import Selection
+from tfdist_ext.checkpoint.state import resumed_input
+from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinishedFit, Place, Record
+from tfdist_ext.checkpoint.state.training_state import TrainingState
+from tfdist_ext.checkpoint.stores.opening import AnyDirectory
+from tfdist_ext.checkpoint.tensors import object_graph
+from tfdist_ext.checkpoint.workers.participants import Participants
+
+
+@dataclasses.dataclass(frozen=True)
+class FitStart:
+    """How a call of `fit` starts.
+
+    Attributes:
+        restored: The checkpoint of this call that was restored, or None.
+        is_skipped: Whether the script had run beyond this call.
+        record: The call's record, if it had finished.
+    """
+
+    restored: Restored | None = None
+    is_skipped: bool = False
+    record: Record = None
+
+
+class Resumer:
+    """The restores of one manager. All methods run on every worker.
+
+    Args:
+        state: The state to restore into.
+        participants: The workers.
+        directory: The checkpoints.
+        sees_directory: Returns, by worker, whether it sees the chief's directory.
+        on_restored: Called after each restore.
+    """
+
+    def __init__(
+        self,
+        state: TrainingState,
+        participants: Participants,
+        directory: AnyDirectory,
+        sees_directory: Callable[[], list[bool]],
+        on_restored: Callable[[], None],
+    ):
+        self._state = state
+        self._participants = participants
+        self._directory = directory
+        self._sees_directory = sees_directory
+        self._on_restored = on_restored
+        self._explicit: Restored | None = None
+        self._step: int | None = None
+        self._unusable: dict[str, str] = {}
+
+    def restore(self, step: int | None) -> Restored | None:
+        """Restores a checkpoint at the request of the script."""
+        state, calls = self._state, self._state.calls
+        # Between skipped calls, the newest checkpoint is the one that was the newest at this point of the script.
+        latest_fit = len(calls.finished) if calls.ahead is not None and step is None else None
+        self._explicit = None
+        if latest_fit is None:
+            self._step, calls.ahead = step, None
+        selection = self._selection(
+            step, lambda record: latest_fit is None or (record.fit or 0) <= latest_fit
+        )
+        try:
+            restored = self._read(selection)
+        except errors.CheckpointMismatchError:
+            restored = self._first_fit_instead()
+            if restored is None:
+                raise
+        else:
+            self._explicit = restored if latest_fit is None else None
+        if restored is not None and state.position is not None and restored.python["input"] is not None:
+            resumed = resumed_input.adapted(
+                restored.python, state.position, state.position.plain, self._participants
+            )
+            restored.go_to_input(state.position, resumed)
+            state.batch = resumed.first_step
+        if restored is not None and not state.fit:
+            calls.may_resume = True
+        return restored
+
+    def _first_fit_instead(self) -> Restored | None:
+        """Restores the end of the first call, if the script can still change the model to match a later one."""
+        place = None if self._state.fit or self._state.position is None else self._newest()
+        record = None if place is None or place.fit < 2 else place.record_of(1)
+        if place is None or record is None or not record.is_saved:
+            return None
+        restored = self._read(self._end_of(1, record))
+        logging.warning(
+            "Step %d belongs to call %d of `fit` and does not match the model yet, so it is restored when that call "
+            "starts. Restored step %d, the end of the first call, instead.",
+            place.step, place.fit, record.step,
+        )  # fmt: skip
+        return restored
+
+    def restore_once(self) -> Restored | None:
+        """Restores the newest checkpoint, unless this process has restored or saved one."""
+        if self._explicit is None and self._state.calls.may_resume:
+            return self.restore(None)
+        if self._explicit is not None:
+            restoring.prepare_for_fit(self._state, self._explicit)
+        return self._explicit
+
+    def forget_restore(self) -> None:
+        """Notes that the state has moved past all that was restored."""
+        self._explicit = self._step = self._state.calls.ahead = None
+        self._state.calls.may_resume = False
+
+    def begin_fit(self, epochs: int) -> FitStart:
+        """Restores what belongs to the call that is starting."""
+        state, calls, number = self._state, self._state.calls, self._state.fit
+        explicit, self._explicit = self._explicit, None
+        place = Place.of(explicit.python) if explicit else self._newest() if calls.may_resume else None
+        is_first_skip, calls.ahead = calls.ahead is None, None
+        if place is None or (place.fit < number and (place.fit or number > 1)):
+            return FitStart()
+        if place.fit < number:  # Saved by a custom loop, whose state the first call continues.
+            if explicit is None:
+                self.restore(self._step)
+            return FitStart()
+        if place.is_past(number, epochs):
+            calls.ahead = place if place.fit > number else None
+            return self._skip(place, epochs, is_first=is_first_skip and place.fit > number)
+        if explicit is not None:
+            restoring.prepare_for_fit(state, explicit)
+        restored = explicit or self._restore_within(number)
+        return FitStart(restored, record=Place.of(restored.python).record_of(number) if restored else None)
+
+    def catch_up(self) -> FitStart:
+        """Restores the end of the call that other workers have finished without this one."""
+        number, calls = self._state.fit, self._state.calls
+        calls.may_resume, self._step = True, None
+        place = self._newest()
+        record = None if place is None else place.record_of(number)
+        if place is None or record is None:
+            return FitStart()
+        calls.finished = list(place.finished[:number])
+        return FitStart(self._restore_end(number, record, fit=None), True, record)
+
+    def _restore_within(self, number: int) -> Restored | None:
+        selection = self._selection(self._step, lambda record: record.fit in (None, number))
+        try:
+            return self._read(selection, fit=number)
+        except errors.CheckpointCorruptError as error:
+            if number == 1:
+                raise
+            if self._state.variables().is_restored_in_place:
+                raise errors.CheckpointCorruptError(
+                    f"No checkpoint of call {number} of `fit` in {self._directory.path} is intact, and reading them "
+                    "has overwritten variables. Delete those that were reported as unusable, and restart: the call "
+                    "then starts from its beginning.",
+                    path=self._directory.path,
+                ) from error
+            return None
+
+    def _skip(self, place: Place, epochs: int, *, is_first: bool) -> FitStart:
+        number, record = self._state.fit, place.record_of(self._state.fit)
+        if is_first:
+            logging.warning(
+                "Resuming: step %d belongs to call %d of `fit`, so the calls before it are skipped.",
+                place.step, place.fit,
+            )  # fmt: skip
+        if record is not None and record.epochs != epochs:
+            logging.warning(
+                "Call %d of `fit` finished with epochs=%d and later training builds on it, so epochs=%d has no "
+                "effect. To train it further, call `restore_or_initialize(%d)` before the first `fit`.",
+                number, record.epochs, epochs, record.step,
+            )  # fmt: skip
+        restored = None if record is None else self._restore_end(number, record, fit=number)
+        if record is None or (not record.is_saved and record.step != self._state.step):
+            logging.warning(
+                "Call %d of `fit` is skipped, but its final state%s not saved, because it failed or ran under an "
+                "earlier release. Code that reads them before call %d starts gets other values than before.",
+                number, " and History were" if record is None else " was", place.fit,
+            )  # fmt: skip
+        if restored is None and is_first and number == 1:
+            # The closest state that exists, in case the script ends before the call that saved it.
+            with contextlib.suppress(errors.CheckpointMismatchError):
+                self._read(self._selection(self._step))
+        if record is not None:
+            self._state.step = record.step
+        return FitStart(restored, True, record)
+
+    def _restore_end(self, number: int, record: FinishedFit, *, fit: int | None) -> Restored | None:
+        if not record.is_saved:
+            return None
+        try:
+            return self._read(self._end_of(number, record), fit=fit)
+        except errors.CheckpointCorruptError as error:
+            if object_graph.matches(EARLIER_FITS, self._state.allow_missing):
+                return None
+            raise errors.CheckpointCorruptError(
+                f"The checkpoint of step {record.step} in {self._directory.path} is missing or damaged. It holds the "
+                f"state with which call {number} of `fit` ended, which the code after that call may read. Put it "
+                f"back, or pass allow_missing=[{EARLIER_FITS!r}] to TrainingState if no such code needs it.",
+                path=self._directory.path,
+            ) from error
+
+    def _end_of(self, number: int, finished: FinishedFit) -> Selection:
+        def accepts(record: CheckpointRecord) -> bool:
+            # A call that an earlier release finished has no marked checkpoint.
+            is_marked = any(
+                one.step == finished.step and one.ended_fit == number for one in self._directory.records()
+            )
+            return record.ended_fit == number if is_marked else record.fit in (None, number)
+
+        return self._selection(finished.step, accepts)
+
+    def _read(self, selection: Selection, fit: int | None = None) -> Restored | None:
+        restored = restoring.restore(self._state, self._participants, selection, fit=fit)
+        if restored is not None:
+            self._on_restored()
+        return restored
+
+    def _newest(self) -> Place | None:
+        def read(record: CheckpointRecord) -> dict[str, object]:
+            python = restoring.read_python(record)
+            return {key: python[key] for key in ("step", "fit", "finished_fits", "ends_fit") if key in python}
+
+        python = self._selection(self._step).read_on_chief(read)
+        return None if python is None else Place.of(python)
+
+    def _selection(
+        self, step: int | None, accepts: Callable[[CheckpointRecord], bool] = lambda record: True
+    ) -> Selection:
+        return Selection(
+            self._participants, self._directory, self._sees_directory(), step, accepts, self._unusable
+        )

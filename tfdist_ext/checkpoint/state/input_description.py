@@ -1,0 +1,157 @@
+"""Describes an input pipeline, so that a resume can tell whether a saved position still refers to the same examples.
+
+Settings that affect only speed or preprocessing, such as `prefetch` or a final `map`, are not part of a description.
+"""
+
+from __future__ import annotations
+
+import collections
+import os
+from collections.abc import Iterable
+
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.checkpoint.state.input_changes import Batching, InputDescription
+from tfdist_ext.checkpoint.state.pass_order import pipelines_of
+from tfdist_ext.data import fingerprints
+
+_NO_EFFECT = frozenset({"Prefetch", "Options", "Cache", "AssertCardinality", "Snapshot"})
+_BATCHES = frozenset({"Batch", "PaddedBatch"})
+_KEEPS_PREFIX = _NO_EFFECT | _BATCHES | {"Map", "Take", "Repeat"}
+_IGNORES_VALUES = _KEEPS_PREFIX | {"Shuffle", "Skip", "Shard", "Zip", "Concatenate"}
+_OPAQUE_OPERATIONS = ("PyFunc", "GeneratorDataset")
+_NUM_SAMPLED_EXAMPLES, _NUM_SAMPLED_FILES, _SAMPLE_BYTES = 32, 256, 4096
+
+
+def describe(dataset: object) -> InputDescription:
+    """Returns the description of a plain or distributed dataset."""
+    pipelines = pipelines_of(dataset)
+    walk = _Walk()
+    for pipeline in pipelines:
+        walk.reads_files = compat.reads_files(pipeline)
+        walk.visit(pipeline, frozenset())
+    return InputDescription(
+        batch_sizes=walk.batch_sizes,
+        batching=_batching(pipelines[0]) if len(pipelines) == 1 else None,
+        lengths=[int(pipeline.cardinality()) for pipeline in pipelines],
+        seeds=walk.seeds,
+        num_files=walk.num_files,
+        files=_digest(walk.files),
+        data=_digest(walk.data),
+        values=_digest(walk.values),
+        examples=[_digest(parts) for parts in walk.examples.values()],
+        transformations=_digest(walk.transformations),
+        is_opaque=walk.is_opaque or not pipelines,
+    )
+
+
+class _Walk:
+    """Collects the parts of a description, from the last transformation to the sources."""
+
+    def __init__(self) -> None:
+        self.batch_sizes: list[int] = []
+        self.seeds: list[int] = []
+        self.files: list[object] = []
+        self.data: list[object] = []
+        self.values: list[object] = []
+        self.examples: dict[int, list[str]] = collections.defaultdict(list)
+        self.transformations: list[object] = []
+        self.num_files = 0
+        self.reads_files = self.is_opaque = False
+
+    def visit(self, node: tf.data.Dataset, readers: frozenset[str]) -> bool:
+        """Adds a dataset that is read by transformations of the given kinds; returns whether it yields indices."""
+        kind, settings = _kind(node), compat.dataset_settings(node)
+        if "batch_size" in settings:
+            self.batch_sizes.append(settings.pop("batch_size"))
+        self.seeds += [settings.pop(name) for name in ("seed", "seed2") if name in settings]
+        if kind != "Shuffle":
+            settings.pop("buffer_size", None)
+        if kind in ("Take", "Repeat") and readers <= _KEEPS_PREFIX - {"Repeat"}:
+            settings.pop("count")  # A larger count only appends examples.
+        if kind == "Range":
+            self.data.append(settings)
+        elif kind not in _NO_EFFECT | {"Map"}:
+            self.transformations.append((kind, settings))
+        for tensor in compat.source_tensors(node):
+            self._add_source(tensor)
+        of_inputs = [self.visit(source, readers | {kind}) for source in compat.reader_inputs(node)]
+        reads_indices = bool(of_inputs) and all(of_inputs)
+        # A `map` selects examples if it loads them by index, or if a later transformation looks at its results.
+        if kind != "Map" or reads_indices or not readers <= _IGNORES_VALUES:
+            for function in compat.dataset_functions(node):
+                self._add_function(function.graph)
+        return kind == "Range" or (reads_indices and kind in _IGNORES_VALUES - {"Map"})
+
+    def _add_source(self, tensor: tf.Tensor) -> None:
+        if tensor.dtype == tf.string and self.reads_files:
+            names = tf.reshape(tensor, [-1]).numpy().tolist()
+            self.num_files += len(names)
+            self.files.append(_of_files(names))
+        elif tensor.dtype == tf.variant or not tensor.shape.num_elements() or not tensor.shape.rank:
+            self.data.append(_of_tensor(tensor))
+        else:
+            self.data.append(tensor.shape.as_list())
+            self.values.append(_of_tensor(tensor))
+            rows = tf.gather(tensor, tf.range(0, len(tensor), -(-len(tensor) // _NUM_SAMPLED_EXAMPLES)))
+            for number, fingerprint in enumerate(tf.fingerprint(rows).numpy()):
+                self.examples[number].append(fingerprint.tobytes().hex())
+
+    def _add_function(self, graph: tf.Graph) -> None:
+        self.transformations.append(sorted(map(fingerprints.of_bytes, compat.function_contents(graph))))
+        self.data += map(_of_tensor, graph.external_captures)
+        self.is_opaque |= any(tensor.dtype == tf.variant for tensor in graph.external_captures)
+        self.is_opaque |= any(
+            part in name for name in compat.operation_types(graph) for part in _OPAQUE_OPERATIONS
+        )
+
+
+def _kind(node: tf.data.Dataset) -> str:
+    return compat.dataset_type_name(node).lstrip("_").removeprefix("Parallel").partition("Dataset")[0]
+
+
+def _batching(pipeline: tf.data.Dataset) -> Batching | None:
+    """Returns how the last `batch` of a pipeline groups examples, if later transformations keep its batches."""
+    node, repeats = pipeline, False
+    while (kind := _kind(node)) not in _BATCHES:
+        if kind not in _KEEPS_PREFIX or (kind == "Take" and repeats):
+            return None
+        repeats |= kind == "Repeat"
+        (node,) = compat.dataset_inputs(node)
+    num_examples = int(compat.dataset_inputs(node)[0].cardinality())
+    if repeats and num_examples == tf.data.UNKNOWN_CARDINALITY:
+        return None
+    settings = compat.dataset_settings(node)
+    period = num_examples if repeats and num_examples > 0 else None
+    return Batching(settings["batch_size"], period, bool(settings["drop_remainder"]))
+
+
+def _of_tensor(tensor: tf.Tensor) -> tuple[list[int], str]:
+    is_handle = tensor.dtype in (tf.variant, tf.resource)
+    return tensor.shape.as_list(), "" if is_handle else fingerprints.of_tensor(tensor)
+
+
+def _of_files(names: list[bytes]) -> str:
+    """Identifies local files by relative name and a sample of the contents, so that a copy of them is unchanged."""
+    stride = max(1, -(-len(names) // _NUM_SAMPLED_FILES))
+    samples = [_sample(name) for name in names[::stride]]
+    folder = b"" if None in samples else os.fsencode(os.path.commonprefix(names)).rpartition(b"/")[0]
+    return _digest([fingerprints.of_bytes(b"\0".join(name.removeprefix(folder) for name in names)), samples])
+
+
+def _sample(name: bytes) -> tuple[int, str] | None:
+    if not os.path.isfile(name):
+        return None
+    try:
+        size = os.path.getsize(name)
+        with open(name, "rb") as file:
+            head = file.read(_SAMPLE_BYTES)
+            file.seek(max(0, size - _SAMPLE_BYTES))
+            return size, fingerprints.of_bytes(head + file.read(_SAMPLE_BYTES))
+    except OSError:
+        return None
+
+
+def _digest(parts: Iterable[object]) -> str:
+    return fingerprints.of_bytes(repr(list(parts)).encode())

@@ -1,0 +1,155 @@
+"""Adapts a saved input position to the input of the run that resumes."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any
+
+from tfdist_ext import compat
+from tfdist_ext.checkpoint.state import input_changes
+from tfdist_ext.checkpoint.state.input_changes import BATCH_SIZE, LENGTH, VALUES, Batching, InputDescription
+from tfdist_ext.checkpoint.state.input_position import ITERATOR, REPLAY, InputPosition
+from tfdist_ext.checkpoint.state.pass_order import Skipping, pipelines_of, skipping
+from tfdist_ext.checkpoint.workers.participants import Participants
+from tfdist_ext.contracts import SourcedDataset
+
+_UNCHECKED = (
+    "The checkpoint was saved by an earlier release and does not describe its input. Training resumes at batch {} of "
+    "the pass, which is correct only if the batch size, the files and the seeds have not changed."
+)
+_CORRECTED = (
+    "The input has changed since the checkpoint: the values of a few examples. Training resumes at the same position, "
+    "so those before it take effect in the next pass."
+)
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class ResumedInput:
+    """A position in the current input.
+
+    Attributes:
+        state: The argument of `InputPosition.load`. It may have a "warning" to log when reading begins, "has_ended"
+            if nothing is left of the pass, and "may_end" if the position can be beyond its end.
+        within: Whether the interrupted pass continues.
+        first_step: The first step of the epoch.
+        batches_of_pass: The length that Keras had counted, unless the input has changed.
+        doubts_length: Whether the input can have changed unnoticed.
+    """
+
+    state: dict[str, Any]
+    within: bool
+    first_step: int
+    batches_of_pass: int | None = None
+    doubts_length: bool = False
+
+
+def adapted(
+    python: Mapping[str, Any], position: InputPosition, dataset: Any, participants: Participants
+) -> ResumedInput:
+    """Returns where reading continues. Runs on every worker.
+
+    Args:
+        python: This worker's saved Python state.
+        position: The position to load the result into.
+        dataset: What training iterates over.
+        participants: The workers, which all make the same decision.
+    """
+    state, within, first_step = python["input"], python["within"], python["batch"]
+    current = position.description
+    saved = InputDescription.from_plain(state["description"]) if "description" in state else None
+    own = {} if saved is None else current.changes_since(saved)
+    file_shards = (state.get("layout") or {}).get("file_shards")
+    if file_shards and file_shards != _layout(dataset).get("file_shards"):
+        own["sharding"] = f"the division of the files (they were sharded over {file_shards} workers)"
+    changes = {
+        key: text
+        for one in participants.gather(own, "input changes", stream="restore")
+        for key, text in one.items()
+    }
+    if not changes:
+        is_unchecked = saved is None and within and state["num_batches"]
+        return ResumedInput(
+            state={**state, "warning": _UNCHECKED.format(state["num_batches"])} if is_unchecked else state,
+            within=within,
+            first_step=first_step,
+            batches_of_pass=python["batches_of_pass"],
+            doubts_length=saved is None or current.is_opaque,
+        )
+    state = {**state, "description": current.to_plain()}
+    if not within:
+        return ResumedInput(state=state, within=False, first_step=0)
+    if set(changes) <= {LENGTH, VALUES}:  # Examples keep their places; a final `take` may have another count.
+        state |= {"leases": _without_ends(state["leases"]), "may_end": True}
+        if VALUES in changes:
+            state["warning"] = _CORRECTED
+        return ResumedInput(state=state, within=True, first_step=first_step)
+    if saved is None:
+        return _within_pass(state, changes, None, first_step)
+    # `fit` saves a pass that has ended as the end of an epoch, whereas a custom loop may save it as it is.
+    is_whole = state["asked"][-1] > state["num_batches"] or saved.lengths == [state["num_batches"]]
+    if is_whole and position.reading is None and state["leases"] is None:
+        return _after_pass(state, changes, saved, first_step)
+    return _within_pass(state, changes, _batchings(state, saved, position, dataset), first_step)
+
+
+def _after_pass(
+    state: dict[str, Any], changes: Mapping[str, str], saved: InputDescription, first_step: int
+) -> ResumedInput:
+    """Continues after a pass that was read to its end: new examples are read, and the same ones are not."""
+    if set(changes) != {BATCH_SIZE}:
+        return ResumedInput(state=state, within=False, first_step=0)
+    enough = state["num_batches"] * max(saved.batch_sizes, default=1) + 1
+    state |= {"how": REPLAY, "has_ended": True, "asked": [*state["asked"][:-1], enough]}
+    return ResumedInput(state=state, within=True, first_step=first_step)
+
+
+def _within_pass(
+    state: dict[str, Any],
+    changes: Mapping[str, str],
+    batchings: tuple[Batching, Batching] | None,
+    first_step: int,
+) -> ResumedInput:
+    leases, num_used = state["leases"], state["num_batches"]
+    num_leading = (
+        num_used if leases is None or batchings is None else input_changes.num_leading_batches(leases)
+    )
+    plan = input_changes.continuation(changes, batchings, num_leading, first_step)
+    warning = plan.warning
+    if plan.num_batches is not None and num_leading < num_used:
+        warning = (
+            f"The input has changed since the checkpoint: {changes[BATCH_SIZE]}. Training resumes at the first unread "
+            "example, and repeats the later ones that faster workers had read."
+        )
+    state |= {
+        "how": REPLAY,
+        "leases": None,
+        "num_batches": plan.num_batches or 0,
+        "may_end": True,
+        "warning": warning,
+    }
+    return ResumedInput(state=state, within=plan.num_batches is not None, first_step=plan.first_step)
+
+
+def _layout(dataset: Any) -> Mapping[str, Any]:
+    return dataset.input_layout if isinstance(dataset, SourcedDataset) else {}
+
+
+def _without_ends(leases: dict[str, Any] | None) -> dict[str, Any] | None:
+    return leases and {**leases, "shards": [{**shard, "end": None} for shard in leases["shards"]]}
+
+
+def _batchings(
+    state: Mapping[str, Any], saved: InputDescription, position: InputPosition, dataset: Any
+) -> tuple[Batching, Batching] | None:
+    """Returns both batchings if reopening the pass yields the same sequence of examples as before."""
+    current = position.description.batching
+    if saved.batching is None or current is None or (state.get("layout") or {}).get("file_shards"):
+        return None
+    if isinstance(dataset, SourcedDataset) and not dataset.is_one_sequence:
+        return None
+    if skipping(position.pipeline)[0] == Skipping.READ and any(state["asked"][:-1]):
+        return None  # The order depends on how far earlier passes were read, which is known only in batches.
+    if state["how"] == ITERATOR and any(map(compat.unseeded_steps, pipelines_of(position.pipeline))):
+        return None
+    return saved.batching, current
