@@ -169,7 +169,7 @@ class VariableList:
     def beside(self, prefix: str, path_of: Mapping[str, str]) -> tuple[contents.Contents, contents.Contents]:
         """Describes a file, which was saved with the given `paths()`, and these variables, for matching."""
         saved = contents.Contents(saved_graph(prefix), saved_specs(prefix), path_of, {})
-        model_name = getattr(getattr(self.root, "model", None), "name", "")
+        model_name = next((one.layer.name for one in self.layers.values() if not one.name), "")
         return contents.comparable(saved, self._contents, model_name, naming.known_classes())
 
     def specs(self) -> dict[str, tuple[str, tuple[int, ...]] | None]:

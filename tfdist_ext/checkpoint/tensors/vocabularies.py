@@ -21,7 +21,7 @@ _by_table: weakref.WeakKeyDictionary[object, list[int]] = weakref.WeakKeyDiction
 def fingerprint(layer: keras.Layer) -> list[int]:
     """Returns the number of IDs of one of `LAYERS`, and a digest of what they stand for."""
     if not isinstance(layer, compat.IndexLookup):
-        settings = [getattr(layer, name, None) for name in ("salt", "mask_value")]
+        settings = [layer.salt, layer.mask_value] if isinstance(layer, keras.layers.Hashing) else []
         return [layer.num_bins, zlib.crc32(repr([layer.num_bins, *settings]).encode())]
     if layer.lookup_table not in _by_table:  # A new vocabulary replaces the table.
         size = int(layer.vocabulary_size())

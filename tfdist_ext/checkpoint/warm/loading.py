@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import numbers
 import os
 import pathlib
 from collections.abc import Mapping, Sequence
@@ -125,7 +126,7 @@ def _check_arguments(model: object, step: object, rename: object, exclude: objec
     if not isinstance(model, keras.Model):
         raise TypeError(f"Argument `model` must be a Keras model; received {model!r}.")
     for name, value, is_valid, expected in (
-        ("step", step, step is None or hasattr(step, "__index__"), "an integer or None"),
+        ("step", step, step is None or isinstance(step, numbers.Integral), "an integer or None"),
         ("rename", rename, is_rename, 'a dictionary of names, such as {"old_table": "new_table"}'),
         ("exclude", exclude, is_exclude, 'a list of names or patterns, such as ["head"]'),
         ("slots", slots, isinstance(slots, bool), "True or False"),
