@@ -85,7 +85,7 @@ def owning_dataset_functions() -> Iterator[list[Any]]:
     """
     owned: list[Any] = []
     graph = ops.get_default_graph()
-    stored = vars(graph).setdefault("_py_funcs_used_in_graph", [])
+    stored = graph._py_funcs_used_in_graph = getattr(graph, "_py_funcs_used_in_graph", [])
     names, count = set(graph._functions), len(stored)
     yield owned
     if tf.executing_eagerly():

@@ -2,6 +2,8 @@
 
 import json
 
+import json
+
 import pytest
 
 from tests.unit.diagnostics import recorded
@@ -105,5 +107,5 @@ def test_a_run_of_fixed_size_has_no_such_section():
 @pytest.mark.parametrize("name", ["membership_changed", "worker_evicted"])
 def test_the_events_are_recorded(name):
     events.emit(name, task=B)
-    record = LISTENER.recent.pop()
+    record = json.loads(LISTENER.recent.pop())
     assert (record["kind"], record["task"]) == (name, B)

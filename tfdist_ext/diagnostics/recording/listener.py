@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import collections
+import json
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -32,7 +33,7 @@ class Listener:
     """Makes records of events.
 
     Attributes:
-        recent: The last records.
+        recent: The last records as JSON, which takes a fraction of the memory and no work of the garbage collector.
         about: The fields of `strategy_made` of the last strategy, or None.
     """
 
@@ -40,7 +41,7 @@ class Listener:
         self._lock = threading.Lock()
         self._windows = Windows()
         self._receivers: list[Callable[[Record], None]] = []
-        self.recent: collections.deque[Record] = collections.deque(maxlen=_MOST_KEPT)
+        self.recent: collections.deque[str] = collections.deque(maxlen=_MOST_KEPT)
         self.about: dict[str, Any] | None = None
 
     def __call__(self, name: str, fields: Mapping[str, Any]) -> None:
@@ -81,10 +82,10 @@ class Listener:
         """Returns the last records, that of this moment included."""
         with self._lock:
             self._hand_on(self._windows.rest())
-            return list(self.recent)
+            return list(map(json.loads, self.recent))
 
     def _hand_on(self, records: list[Record]) -> None:
-        self.recent.extend(records)
+        self.recent.extend(json.dumps(record, default=str) for record in records)
         for record in records:
             for receive in self._receivers:
                 receive(record)
