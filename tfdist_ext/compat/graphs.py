@@ -66,7 +66,7 @@ def stateful_random_operations(graph) -> list[str]:
     return names
 
 
-def captured_variables(graph: FuncGraph) -> list[tf.Variable]:
+def captured_variables(graph: tf.Graph) -> list[tf.Variable]:
     """Returns the variables that a graph has used so far, in the order of their first use."""
     parts = (part for one in graph._watched_variables for part in getattr(one, "values", [one]))
     by_handle = {id(part.handle): part for part in parts}

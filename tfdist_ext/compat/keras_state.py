@@ -14,8 +14,6 @@ from keras.src.utils import file_utils
 from tensorflow.python.ops import lookup_ops
 from tensorflow.python.saved_model import save
 
-from tfdist_ext.compat.keras_optimizers import replaced
-
 LookupTable = lookup_ops.LookupInterface
 keras_saving = saving_lib
 keras_h5_saving = legacy_h5_format
@@ -81,5 +79,8 @@ def saving_with_orbax_if(callback: keras.callbacks.Callback, is_writer: Callable
             # Reading a sharded variable requires all workers.
             callback.model.get_state_tree(value_format="numpy_array")
 
-    with replaced(callback, _save_checkpoint=save):
+    callback._save_checkpoint = save
+    try:
         yield
+    finally:
+        vars(callback).pop("_save_checkpoint", None)

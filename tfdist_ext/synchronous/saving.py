@@ -109,7 +109,7 @@ def _initialize_subclass(cls: Any, /, **kwargs: Any) -> None:
     _stage_hub_savers(cls)
 
 
-def _stage_hub_savers(cls: type) -> None:
+def _stage_hub_savers(cls: type[object]) -> None:
     for name in _HUB_SAVERS if cls.__module__.startswith("keras_hub.") else ():
         if name in vars(cls) and inspect.unwrap(vars(cls)[name]) is vars(cls)[name]:
             setattr(cls, name, functools.wraps(vars(cls)[name])(_staging(vars(cls)[name])))

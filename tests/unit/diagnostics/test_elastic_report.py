@@ -2,8 +2,6 @@
 
 import json
 
-import json
-
 import pytest
 
 from tests.unit.diagnostics import recorded
