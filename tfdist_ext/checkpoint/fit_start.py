@@ -116,7 +116,7 @@ class Start:
                 passes = ((self._python["input"] or {}).get("asked") or [])[position.num_opened :]
         position.skip_fit(dataset, passes, may_postpone=state.calls.ahead is None)
         self._model.stop_training = record.is_stopped if record else self._python.get("stopped", False)
-        if record is not None and not self._python.get("callbacks") and hasattr(self._model, "history"):
+        if record is not None and not self._python.get("callbacks"):
             self._model.history.epoch, self._model.history.history = copy.deepcopy(record.history)
         if not self._is_skipped:
             self._explain_end()

@@ -11,7 +11,7 @@ import contextlib
 import copy
 import functools
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import keras
 from absl import logging
@@ -28,9 +28,6 @@ from tfdist_ext.checkpoint.state.epoch_reading import EpochReading, opener
 from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinishedFit
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.tensors import object_graph
-
-if TYPE_CHECKING:
-    from tfdist_ext.checkpoint.manager import TrainingCheckpointManager
 
 Logs = dict[str, Any] | None
 Callbacks = Sequence[keras.callbacks.Callback]
@@ -53,7 +50,7 @@ class CheckpointCallback(keras.callbacks.Callback):
     restart, the completed calls are skipped.
 
     Args:
-        manager: The manager that restores and saves.
+        manager: The `TrainingCheckpointManager` that restores and saves.
         continue_stopped: See `TrainingCheckpointManager.keras_callback`.
     """
 
@@ -61,7 +58,7 @@ class CheckpointCallback(keras.callbacks.Callback):
     _reading: EpochReading
     _states: CallbackStates
 
-    def __init__(self, manager: TrainingCheckpointManager, *, continue_stopped: bool = False):
+    def __init__(self, manager: Any, *, continue_stopped: bool = False):
         super().__init__()
         _install()
         self._manager = manager
@@ -206,13 +203,13 @@ class CheckpointCallback(keras.callbacks.Callback):
 
     def _record(self, *, is_saved: bool) -> FinishedFit:
         assert self.state.position is not None
-        history = getattr(self.model, "history", None)
+        history = self.model.history
         return FinishedFit(
             step=self.state.step,
             epochs=self.params["epochs"],
             is_saved=is_saved,
             is_stopped=bool(self.model.stop_training),
-            history=(list(getattr(history, "epoch", ())), _plain(getattr(history, "history", {}))),
+            history=(list(vars(history).get("epoch", ())), _plain(history.history)),
             logs=self._last_logs and _plain(self._last_logs),
             passes=self.state.position.passes_since(self._num_passes_before),
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import os
 import time
 from collections.abc import Mapping
@@ -112,9 +113,8 @@ class TrainingCheckpointManager:
             savable(state.strategy).elastic_job, self.directory.path, self._writer, id(self)
         )
         self._has_written = False
-        self.resumer = Resumer(
-            state, self.participants, self.directory, lambda: self._joined.sees_directory, self._note_restored
-        )
+        note_restore = functools.partial(_note_restore, self._pace, self._decision)
+        self.resumer = Resumer(state, self.participants, self.directory, note_restore)
         self.ending = FitEnding(state, self.participants)
 
     # --- restoring -------------------------------------------------------------------------------------------------
@@ -161,13 +161,10 @@ class TrainingCheckpointManager:
             joining.require_own(self.participants, self.directory.path, self)
         return self.resumer.restore_once() if restores else None
 
-    def _note_restored(self) -> None:
-        self._pace.restored(self.state.step, time.monotonic())
-        self._decision.next_check = self.state.step
-
     def _join(self) -> None:
         if self._joined is None:
             self._joined = joining.join(self.participants, self.directory.path)
+            self.resumer.sees_directory = self._joined.sees_directory
 
     def _give_directory_back(self) -> None:
         if self.participants.index == 0 and self.leadership.is_writer:
@@ -404,3 +401,9 @@ class TrainingCheckpointManager:
             is_first=is_first,
             done=done,
         )
+
+
+def _note_restore(pace: Pace, decision: SaveDecision, step: int) -> None:
+    # Not a method: the lock of a directory ends with its manager, which must therefore not be in a reference cycle.
+    pace.restored(step, time.monotonic())
+    decision.next_check = step

@@ -43,8 +43,10 @@ class Resumer:
         state: The state to restore into.
         participants: The workers.
         directory: The checkpoints.
-        sees_directory: Returns, by worker, whether it sees the chief's directory.
-        on_restored: Called after each restore.
+        on_restored: Called with the step of each restore.
+
+    Attributes:
+        sees_directory: By worker, whether it sees the chief's directory. Set once the workers have joined.
     """
 
     def __init__(
@@ -52,13 +54,12 @@ class Resumer:
         state: TrainingState,
         participants: Participants,
         directory: AnyDirectory,
-        sees_directory: Callable[[], list[bool]],
-        on_restored: Callable[[], None],
+        on_restored: Callable[[int], None],
     ):
         self._state = state
         self._participants = participants
         self._directory = directory
-        self._sees_directory = sees_directory
+        self.sees_directory: list[bool] = []
         self._on_restored = on_restored
         self._explicit: Restored | None = None
         self._step: int | None = None
@@ -77,7 +78,9 @@ class Resumer:
         )
         try:
             restored = self._read(selection)
-        except errors.CheckpointMismatchError:
+        except (errors.CheckpointCorruptError, errors.CollectiveError):
+            raise
+        except Exception:  # A mismatch, which a worker whose own code has failed raises as that failure.
             restored = self._first_fit_instead()
             if restored is None:
                 raise
@@ -223,7 +226,7 @@ class Resumer:
     def _read(self, selection: Selection, fit: int | None = None) -> Restored | None:
         restored = restoring.restore(self._state, self._participants, selection, fit=fit)
         if restored is not None:
-            self._on_restored()
+            self._on_restored(restored.step)
         return restored
 
     def _newest(self) -> Place | None:
@@ -238,5 +241,5 @@ class Resumer:
         self, step: int | None, accepts: Callable[[CheckpointRecord], bool] = lambda record: True
     ) -> Selection:
         return Selection(
-            self._participants, self._directory, self._sees_directory(), step, accepts, self._unusable
+            self._participants, self._directory, self.sees_directory, step, accepts, self._unusable
         )
