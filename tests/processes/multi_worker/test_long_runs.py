@@ -3,14 +3,30 @@
 import gc
 
 import keras
+import numpy as np
 
 from tests.processes.multi_worker.agreement import linear_model, make_strategy, pairs
+from tfdist_ext import compat
 
 
 def count(kind=object):
     gc.collect()
     gc.collect()  # The finalizers of iterators release further cycles.
     return sum(issubclass(type(one), kind) for one in gc.get_objects())
+
+
+def graphs_after_calls_with_arrays():
+    model, x, counts = linear_model(make_strategy()), np.zeros((4, 1), "float32"), []
+    for _ in range(3):
+        model.fit(x, x, batch_size=2, verbose=0)
+        model.predict(x, verbose=0)
+        counts.append(count(compat.FuncGraph))
+    return counts
+
+
+def test_the_input_pipeline_of_a_call_is_freed(worker_pool):
+    for _, second, third in worker_pool.run(graphs_after_calls_with_arrays):
+        assert third <= second
 
 
 def objects_of_fifty_epochs():

@@ -11,6 +11,7 @@ import weakref
 import numpy as np
 import tensorflow as tf
 
+from tfdist_ext import compat
 from tfdist_ext.data import batches
 from tfdist_ext.data.held_iterator import HeldIterator
 
@@ -30,7 +31,8 @@ class ExchangingPipeline:
         self._extended = extended
         self._next_number = -1
         self._read: HeldIterator | None = None
-        self._dataset = prefetched(self._with_exchange(elements))
+        with compat.owning_dataset_functions() as self._functions:
+            self._dataset = prefetched(self._with_exchange(elements))
 
     @property
     def is_free(self) -> bool:
@@ -51,8 +53,12 @@ class ExchangingPipeline:
         iterator = wrap(self._dataset)
         self._read = iterator.close_when_garbage()
         # What was asked for last comes first: a pipeline that is closed must not wait for the other workers.
-        weakref.finalize(iterator, self._extended.data_group.abandon, _stream(number))
+        weakref.finalize(iterator, self._abandon, number)
         return iterator
+
+    def _abandon(self, number: int) -> None:
+        """Is a method so that the finalizer keeps `_functions` alive as long as the iterator."""
+        self._extended.data_group.abandon(_stream(number))
 
     def _exchange(self, number, index, count, has_data, rows):
         if index != count:
