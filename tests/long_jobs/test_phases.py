@@ -233,10 +233,15 @@ def test_a_custom_loop_after_fit_resumes(tmp_path):
     assert found[0] == 16
 
 
-def test_a_csv_log_ends_as_in_the_uninterrupted_run(tmp_path):
+class CustomLogger(keras.callbacks.CSVLogger):
+    pass
+
+
+@pytest.mark.parametrize("logger", [keras.callbacks.CSVLogger, CustomLogger])
+def test_a_csv_log_ends_as_in_the_uninterrupted_run(logger, tmp_path):
     def script(job, *interrupts, name="cut.csv"):
-        job.fit(keras.callbacks.CSVLogger(tmp_path / name))
-        job.fit(keras.callbacks.CSVLogger(tmp_path / name, append=True), *interrupts)
+        job.fit(logger(tmp_path / name))
+        job.fit(logger(tmp_path / name, append=True), *interrupts)
         return (tmp_path / name).read_text()
 
     interrupted(script, Job(tmp_path / "checkpoints"), steps=7)

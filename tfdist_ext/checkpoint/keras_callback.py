@@ -167,7 +167,8 @@ class CheckpointCallback(keras.callbacks.Callback):
             self._finish(callbacks, logs)
         elif self._metrics:
             self._warn_of_missing_metrics(logs or {})
-            manager.save(state.step, logs)
+            if not manager.save_if_due(state.step, logs):  # It also acts on SIGTERM.
+                manager.save(state.step, logs)
         else:
             manager.save_if_due(state.step, logs)
         manager.interrupted()

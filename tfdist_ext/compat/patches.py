@@ -157,7 +157,6 @@ TABLE: tuple[Patch, ...] = (
     *_all(keras_state.keras_saving, "save_model save_weights_only", "model, filepath, ...", _STAGED),
     Patch(keras_state.keras_h5_saving, "save_model_to_hdf5", "model, filepath, ...", _STAGED),
     *_all(keras_state.keras_saving.H5IOStore, "__init__ close", "self, ...", _STAGED),
-    Patch(keras.Layer, "__init_subclass__", NO_FUNCTION, "The savers of KerasHub classes are staged too."),
     Patch(keras_state.keras_files, "makedirs", "path", _STAGED),
     Patch(keras.Model, "export", "self, filepath, format, ...", _STAGED),
     Patch(keras_state.saved_model_saving, "save_and_return_nodes", "obj, export_dir, ...", _STAGED),

@@ -130,6 +130,7 @@ class SynchronousHooks:
 
     def check_compiled(self, model) -> None:
         """See `KerasHooks`."""
+        saving.stage_hub_savers()  # KerasHub may have been imported after the strategy was created.
 
     @contextlib.contextmanager
     def running(self, loop: str, model, callbacks=None):

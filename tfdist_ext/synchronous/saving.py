@@ -33,8 +33,7 @@ def install() -> None:
     compat.replace(compat.saved_model_saving, "save_and_return_nodes", _staging)
     compat.replace(compat.keras_saving.H5IOStore, "__init__", _opening_staged)
     compat.replace(compat.keras_saving.H5IOStore, "close", _publishing)
-    _stage_hub_savers(keras.Layer)
-    keras.Layer.__init_subclass__ = classmethod(_initialize_subclass)
+    stage_hub_savers()
     compat.replace(keras.callbacks.RemoteMonitor, "on_epoch_end", callback_writers.unless_muted)
     compat.replace(keras.Model, "export", _staging_other_formats)
     compat.replace(keras.callbacks.BackupAndRestore, "on_train_begin", _rejecting_shards, outermost=True)
@@ -104,17 +103,13 @@ def _publishing(original: _Function) -> _Function:
     return close
 
 
-def _initialize_subclass(cls: Any, /, **kwargs: Any) -> None:
-    super(keras.Layer, cls).__init_subclass__(**kwargs)
-    _stage_hub_savers(cls)
-
-
-def _stage_hub_savers(cls: type[object]) -> None:
+def stage_hub_savers(cls: type[object] = keras.Layer) -> None:
+    """Stages the savers of the KerasHub classes that have been imported so far."""
     for name in _HUB_SAVERS if cls.__module__.startswith("keras_hub.") else ():
         if name in vars(cls) and inspect.unwrap(vars(cls)[name]) is vars(cls)[name]:
             setattr(cls, name, functools.wraps(vars(cls)[name])(_staging(vars(cls)[name])))
     for subclass in cls.__subclasses__():
-        _stage_hub_savers(subclass)
+        stage_hub_savers(subclass)
 
 
 def _staging_other_formats(original: _Function) -> _Function:

@@ -152,6 +152,7 @@ def save_with_other_savers(directory):
                 group.barrier("both files are open")
                 json.dump({"name": "x" * (9 - 8 * group.rank)}, file)
 
+    linear_model(strategy)
     Backbone().save_to_preset(preset)
     return seen
 

@@ -192,6 +192,20 @@ def test_sigterm_saves_and_ends_with_143(tmp_path):
     assert checkpoints.steps() == [4]
 
 
+def test_sigterm_is_honored_when_every_step_ends_an_epoch_that_is_ranked(tmp_path):
+    class Terminate(jobs.Interrupt):
+        def on_epoch_begin(self, epoch, logs=None):
+            if epoch == 1:
+                os.kill(os.getpid(), signal.SIGTERM)
+
+    checkpoints = jobs.manager(
+        tmp_path, dataset=jobs.data(rows=4), save=EverySteps(500), keep=BestN("loss", 9)
+    )
+    with pytest.raises(SystemExit):
+        jobs.fit(checkpoints, Terminate(), epochs=9)
+    assert checkpoints.steps() == [1, 2]
+
+
 def test_restore_of_one_step_and_of_one_that_is_not_there(tmp_path):
     checkpoints = counter_manager(tmp_path, keep=LatestN(9))
     for step in (1, 2):

@@ -21,6 +21,8 @@ import tensorflow as tf
 
 # What Keras sets on every callback.
 _OF_EVERY_CALLBACK = frozenset({"model", "_model", "params", "validation_data"})
+# The file of a `CSVLogger`, or of a subclass, is continued by `log_files`.
+_OF_CSV_LOGGER = frozenset({"append", "append_header", "csv_file", "filename", "keys", "writer"})
 # All that Keras' own callbacks remember; the rest is settings, and what they open or show.
 _OF_KERAS = {
     "BackupAndRestore": ("_current_epoch", "_last_batch_seen", "_batches_seen_since_last_saving"),
@@ -65,7 +67,9 @@ VARIABLES = (keras.Variable, tf.Variable)
 
 def of_others(callback: Any, name: str) -> bool:
     """Whether an attribute is Keras', and nobody's state."""
-    if name in _OF_EVERY_CALLBACK:
+    if name in _OF_EVERY_CALLBACK or (
+        name in _OF_CSV_LOGGER and isinstance(callback, keras.callbacks.CSVLogger)
+    ):
         return True
     return name == _SET_WHEN_FIRST_ASKED and _is_monitor(callback)
 
