@@ -2,12 +2,14 @@
 
 import shutil
 
+import numpy as np
 import pytest
 import tensorflow as tf
 
 from tests.long_jobs.counting import NUM_IDS, restart, train, write_files
 from tests.tiers import short
 from tfdist_ext.checkpoint import TrainingCheckpointManager, TrainingState
+from tfdist_ext.checkpoint.state.input_description import describe
 
 
 def counts(*runs):
@@ -109,6 +111,42 @@ def test_daily_files_need_no_warning(repeat, tmp_path):
         )
         assert not warnings
     assert found == counts((1, 48))
+
+
+def loaded(number, folder):
+    path = folder / f"day-{number}"
+    if not path.exists():
+        tf.data.Dataset.range(number, 20).save(str(path))
+    return tf.data.Dataset.load(str(path))
+
+
+def filtered_by_table(number, folder):
+    table = tf.lookup.StaticHashTable(
+        tf.lookup.KeyValueTensorInitializer(np.int64([number]), np.int64([1])), 0
+    )
+    return tf.data.Dataset.range(9).filter(lambda one: table.lookup(one) > 0)
+
+
+slices = tf.data.Dataset.from_tensor_slices
+PIPELINES = {
+    "load": loaded,
+    "table": filtered_by_table,
+    "rebatch": lambda number, _: tf.data.Dataset.range(24).batch(12).rebatch(number).repeat(),
+    "gather": lambda number, _: (
+        slices(np.arange(9)).batch(3).map(lambda i: tf.gather(np.arange(9) * number, i))
+    ),
+    "ragged": lambda number, _: slices(tf.ragged.constant([[number], [2, 3]])),
+    "sparse": lambda number, _: slices(tf.sparse.from_dense([[number, 0], [0, 3]])),
+    "choose": lambda number, _: tf.data.Dataset.choose_from_datasets(
+        [slices(np.arange(40)), slices(-np.arange(40))], slices(np.int64([0, number % 2])).repeat(9)
+    ),
+}
+
+
+@pytest.mark.parametrize("name", PIPELINES)
+def test_a_description_changes_with_the_examples_and_only_then(name, tmp_path):
+    first, same, other = (describe(PIPELINES[name](number, tmp_path)) for number in (1, 1, 2))
+    assert first == same and set(other.changes_since(first)) - {"length", "values"}
 
 
 def custom_loop(directory, dataset, epochs, last_step=None):

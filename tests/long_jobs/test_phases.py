@@ -202,6 +202,21 @@ def test_a_new_state_for_an_unchanged_model_continues_the_epochs(tmp_path):
     assert job.manager.steps() == [12]
 
 
+def test_a_phase_that_starts_from_the_best_checkpoint_resumes(tmp_path):
+    def script(job, *interrupts):
+        job.manager.keep_policy = LatestN(4)
+        job.fit()
+        job.manager.restore_or_initialize(6)
+        job.manager.keep_policy = LatestN(1)
+        job.unfreeze()
+        return job.fit(*interrupts).history, job.weights
+
+    interrupted(script, Job(tmp_path / "cut"), steps=7)
+    seen = Seen()
+    np.testing.assert_equal(script(Job(tmp_path / "cut"), seen), script(Job(tmp_path / "whole")))
+    assert seen.batches == [2, 3]
+
+
 def test_a_call_that_is_repeated_after_an_error_keeps_its_number(tmp_path):
     job = Job(tmp_path)
     for steps in (3, 6):

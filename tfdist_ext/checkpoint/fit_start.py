@@ -141,7 +141,7 @@ class Start:
         else:
             logging.warning(
                 "The checkpoint of step %d is the end of these %d epochs: nothing is left to train in this `fit`. "
-                "Raise `epochs`, or choose another directory for a new run.",
+                "If it is the last one, raise `epochs` or choose another directory for a new run.",
                 step, self._epochs,
             )  # fmt: skip
 

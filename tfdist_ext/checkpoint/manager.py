@@ -383,7 +383,8 @@ class TrainingCheckpointManager:
     def _kept(self) -> KeepPolicy:
         if object_graph.matches(EARLIER_FITS, self.state.allow_missing):
             return self.keep_policy
-        return KeepUnion((self.keep_policy, FinalStates(self.state.calls.saved_steps())))
+        calls = self.state.calls
+        return KeepUnion((self.keep_policy, FinalStates(calls.saved_steps() | calls.restored_steps)))
 
     def _job(self, part: save_part.Part, pieces: list[Piece], metrics, done) -> save_job.SaveJob:
         self._num_attempts += 1

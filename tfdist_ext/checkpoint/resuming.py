@@ -69,7 +69,7 @@ class Resumer:
         """Restores a checkpoint at the request of the script."""
         state, calls = self._state, self._state.calls
         # Between skipped calls, the newest checkpoint is the one that was the newest at this point of the script.
-        latest_fit = len(calls.finished) if calls.ahead is not None and step is None else None
+        latest_fit = len(calls.finished) if calls.ahead is not None else None
         self._explicit = None
         if latest_fit is None:
             self._step, calls.ahead = step, None
@@ -94,6 +94,8 @@ class Resumer:
             state.batch = resumed.first_step
         if restored is not None and not state.fit:
             calls.may_resume = True
+        elif restored is not None and len(calls.finished) == state.fit:
+            calls.restored_steps.add(restored.step)
         return restored
 
     def _first_fit_instead(self) -> Restored | None:
@@ -130,6 +132,9 @@ class Resumer:
         place = Place.of(explicit.python) if explicit else self._newest() if calls.may_resume else None
         is_first_skip, calls.ahead = calls.ahead is None, None
         if place is None or (place.fit < number and (place.fit or number > 1)):
+            if explicit is not None and (saved := explicit.python["input"]) is not None:
+                new_pass = resumed_input.ResumedInput(state=saved, within=False, first_step=0)
+                explicit.go_to_input(state.position, new_pass)
             return FitStart()
         if place.fit < number:  # Saved by a custom loop, whose state the first call continues.
             if explicit is None:

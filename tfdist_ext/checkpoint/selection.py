@@ -152,7 +152,7 @@ class Selection:
                 + "\nChoose another directory, or move this one away to train from the beginning."
             )
         if self._step is not None:
-            steps = [record.step for record in self._directory.records()]
+            steps = sorted({record.step for record in self._directory.records()})
             return f"There is no checkpoint of step {self._step} in {path}; available steps: {steps}."
         return None
 

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 import tensorflow as tf
 
-from tfdist_ext.compat.datasets import dataset_functions, dataset_inputs, dataset_nodes, dataset_type_name
+from tfdist_ext.compat.datasets import (
+    dataset_functions,
+    dataset_inputs,
+    dataset_nodes,
+    dataset_type_name,
+    serialized_graph,
+)
 
 # Tokenizers fill their caches in conditional branches.
 _MAY_WRITE = frozenset({"LookupTableInsertV2", "If", "Case", "While"})
@@ -89,7 +96,15 @@ _ORDER_SETTINGS = (
 def dataset_settings(node: tf.data.Dataset) -> dict[str, int]:
     """Returns the integer arguments of one transformation that can affect the order of examples, by name."""
     values = {name[1:]: vars(node).get(name) for name in (*_ORDER_SETTINGS, "_batch_size", "_seed", "_seed2")}
+    if "_batch_sizes" in vars(node):  # Of `rebatch`.
+        values["batch_size"] = tf.reduce_sum(node._batch_sizes)
     return {name: int(value) for name, value in values.items() if value is not None}
+
+
+def saved_dataset_file(node: tf.data.Dataset) -> bytes | None:
+    """Returns the metadata file of the directory that `Dataset.load` reads; None for other datasets."""
+    path = vars(node).get("_path" if dataset_type_name(node) == "_LoadDataset" else "_snapshot_path")
+    return None if path is None else tf.constant(path).numpy() + b"/snapshot.metadata"
 
 
 def source_tensors(node: tf.data.Dataset) -> list[tf.Tensor]:
@@ -101,8 +116,18 @@ def source_tensors(node: tf.data.Dataset) -> list[tf.Tensor]:
 def function_contents(graph: tf.Graph) -> Iterator[bytes]:
     """Yields the type, constant and seeds of each operation of a graph and its library, without generated names."""
     library = (node for function in graph._functions.values() for node in function.cached_definition.node_def)
-    for node in (*(operation.node_def for operation in graph.get_operations()), *library):
-        values = (
-            node.attr[name].SerializeToString() for name in ("value", "seed", "seed2") if name in node.attr
-        )
-        yield b"/".join([node.op.encode(), *values])
+    return map(_content, (*(operation.node_def for operation in graph.get_operations()), *library))
+
+
+def hidden_contents(node: tf.data.Dataset) -> list[bytes] | None:
+    """Like `function_contents` for a pipeline that TensorFlow has rewritten; None if it cannot be serialized."""
+    try:
+        graph = tf.compat.v1.GraphDef.FromString(serialized_graph(node).numpy())
+    except (tf.errors.OpError, ValueError, TypeError):
+        return None
+    return [_content(one) for one in graph.node if one.attr["dtype"].type != tf.resource.as_datatype_enum]
+
+
+def _content(node: Any) -> bytes:
+    values = (node.attr[name].SerializeToString() for name in ("value", "seed", "seed2") if name in node.attr)
+    return b"/".join([node.op.encode(), *values])

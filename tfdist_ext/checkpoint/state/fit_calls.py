@@ -77,7 +77,7 @@ class Place:
 
 @dataclasses.dataclass(frozen=True)
 class FinalStates:
-    """A keep policy for the checkpoints with which calls have ended."""
+    """A keep policy for the checkpoints that a restart needs to repeat the script."""
 
     steps: set[int]
 
@@ -94,11 +94,13 @@ class FitCalls:
         finished: One record per call that has ended.
         may_resume: False once this process has trained or saved, so that no checkpoint is ahead of it.
         ahead: The checkpoint that a later call will resume from, or None.
+        restored_steps: The steps that the script has restored between calls, and will restore again after a restart.
     """
 
     finished: list[Record] = dataclasses.field(default_factory=list)
     may_resume: bool = True
     ahead: Place | None = None
+    restored_steps: set[int] = dataclasses.field(default_factory=set)
 
     def to_plain(self) -> list[dict[str, Any] | None]:
         """Returns the records as plain data."""

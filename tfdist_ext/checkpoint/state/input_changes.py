@@ -58,7 +58,7 @@ class InputDescription:
         files: A fingerprint of the files.
         data: A fingerprint of the ranges, of the shapes of the source tensors, and of tensors that functions capture.
         values: A fingerprint of the source tensors.
-        examples: A fingerprint of each of a few evenly spaced examples in them.
+        examples: For each source tensor, the fingerprints of a few evenly spaced examples.
         transformations: A fingerprint of the transformations that select and order examples.
         is_opaque: Whether the examples also depend on something that cannot be inspected, such as a generator.
     """
@@ -71,7 +71,7 @@ class InputDescription:
     files: str
     data: str
     values: str
-    examples: list[str]
+    examples: list[list[str]]
     transformations: str
     is_opaque: bool
 
@@ -93,8 +93,7 @@ class InputDescription:
             changes[LENGTH] = f"the length ({_change(saved.lengths, self.lengths)} batches)"
         if self.files != saved.files:
             changes[FILES] = f"the files ({saved.num_files} before, {self.num_files} now)"
-        num_unchanged = sum(one == other for one, other in zip(self.examples, saved.examples, strict=False))
-        if self.data != saved.data or num_unchanged < _UNCHANGED_SHARE * len(self.examples):
+        if self.data != saved.data or any(map(_is_replaced, self.examples, saved.examples)):
             changes[DATA] = "the data"
         elif self.values != saved.values:
             changes[VALUES] = "the values of a few examples"
@@ -153,6 +152,12 @@ def num_leading_batches(leases: Mapping[str, Any]) -> int:
     shards = leases["shards"]
     unread = [*((number, shard["position"]) for number, shard in enumerate(shards)), *leases["pending"]]
     return min(position * len(shards) + number for number, position in unread)
+
+
+def _is_replaced(examples: Sequence[str], saved: Sequence[str]) -> bool:
+    return sum(one == other for one, other in zip(examples, saved, strict=True)) < _UNCHANGED_SHARE * len(
+        saved
+    )
 
 
 def _change(before: Sequence[int], now: Sequence[int]) -> str:

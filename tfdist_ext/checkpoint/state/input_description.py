@@ -5,7 +5,6 @@ Settings that affect only speed or preprocessing, such as `prefetch` or a final 
 
 from __future__ import annotations
 
-import collections
 import os
 from collections.abc import Iterable
 
@@ -31,6 +30,8 @@ def describe(dataset: object) -> InputDescription:
     for pipeline in pipelines:
         walk.reads_files = compat.reads_files(pipeline)
         walk.visit(pipeline, frozenset())
+        if walk.uses_resources:
+            walk.data += [fingerprints.of_table(*table) for table in compat.dataset_tables(pipeline)]
     return InputDescription(
         batch_sizes=walk.batch_sizes,
         batching=_batching(pipelines[0]) if len(pipelines) == 1 else None,
@@ -40,7 +41,7 @@ def describe(dataset: object) -> InputDescription:
         files=_digest(walk.files),
         data=_digest(walk.data),
         values=_digest(walk.values),
-        examples=[_digest(parts) for parts in walk.examples.values()],
+        examples=walk.examples,
         transformations=_digest(walk.transformations),
         is_opaque=walk.is_opaque or not pipelines,
     )
@@ -55,10 +56,10 @@ class _Walk:
         self.files: list[object] = []
         self.data: list[object] = []
         self.values: list[object] = []
-        self.examples: dict[int, list[str]] = collections.defaultdict(list)
+        self.examples: list[list[str]] = []
         self.transformations: list[object] = []
         self.num_files = 0
-        self.reads_files = self.is_opaque = False
+        self.reads_files = self.uses_resources = self.is_opaque = False
 
     def visit(self, node: tf.data.Dataset, readers: frozenset[str]) -> bool:
         """Adds a dataset that is read by transformations of the given kinds; returns whether it yields indices."""
@@ -74,33 +75,45 @@ class _Walk:
             self.data.append(settings)
         elif kind not in _NO_EFFECT | {"Map"}:
             self.transformations.append((kind, settings))
-        for tensor in compat.source_tensors(node):
+        if kind == "Variant":  # Such as the selector of `choose_from_datasets`.
+            contents = compat.hidden_contents(node)
+            self.is_opaque |= contents is None
+            self.transformations.append(sorted(map(fingerprints.of_bytes, contents or [])))
+        tensors = compat.source_tensors(node)
+        for tensor in tensors:
             self._add_source(tensor)
+        if (file := compat.saved_dataset_file(node)) is not None:
+            self.num_files += 1
+            self.files.append(_of_files([file]))
         of_inputs = [self.visit(source, readers | {kind}) for source in compat.reader_inputs(node)]
         reads_indices = bool(of_inputs) and all(of_inputs)
         # A `map` selects examples if it loads them by index, or if a later transformation looks at its results.
         if kind != "Map" or reads_indices or not readers <= _IGNORES_VALUES:
             for function in compat.dataset_functions(node):
                 self._add_function(function.graph)
-        return kind == "Range" or (reads_indices and kind in _IGNORES_VALUES - {"Map"})
+        holds_indices = len(tensors) == 1 and tensors[0].dtype.is_integer and tensors[0].shape.rank == 1
+        return kind == "Range" or holds_indices or (reads_indices and kind in _IGNORES_VALUES - {"Map"})
 
     def _add_source(self, tensor: tf.Tensor) -> None:
         if tensor.dtype == tf.string and self.reads_files:
             names = tf.reshape(tensor, [-1]).numpy().tolist()
             self.num_files += len(names)
             self.files.append(_of_files(names))
-        elif tensor.dtype == tf.variant or not tensor.shape.num_elements() or not tensor.shape.rank:
+        elif tensor.dtype == tf.variant and tensor.shape.rank:  # Ragged or sparse examples.
+            numbers = range(0, len(tensor), -(-len(tensor) // _NUM_SAMPLED_EXAMPLES) or 1)
+            self.data += [len(tensor), *(_of_tensor(tf.io.serialize_tensor(tensor[n])) for n in numbers)]
+        elif not tensor.shape.num_elements() or not tensor.shape.rank:
             self.data.append(_of_tensor(tensor))
         else:
             self.data.append(tensor.shape.as_list())
             self.values.append(_of_tensor(tensor))
             rows = tf.gather(tensor, tf.range(0, len(tensor), -(-len(tensor) // _NUM_SAMPLED_EXAMPLES)))
-            for number, fingerprint in enumerate(tf.fingerprint(rows).numpy()):
-                self.examples[number].append(fingerprint.tobytes().hex())
+            self.examples.append([row.tobytes().hex() for row in tf.fingerprint(rows).numpy()])
 
     def _add_function(self, graph: tf.Graph) -> None:
         self.transformations.append(sorted(map(fingerprints.of_bytes, compat.function_contents(graph))))
         self.data += map(_of_tensor, graph.external_captures)
+        self.uses_resources |= any(tensor.dtype == tf.resource for tensor in graph.external_captures)
         self.is_opaque |= any(tensor.dtype == tf.variant for tensor in graph.external_captures)
         self.is_opaque |= any(
             part in name for name in compat.operation_types(graph) for part in _OPAQUE_OPERATIONS

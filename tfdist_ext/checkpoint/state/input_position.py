@@ -347,7 +347,7 @@ class InputPosition:
         if not saved_iterator:
             _assign(self._variables, state["variables_at_opening"])
         self._at_opening = state["variables_at_opening"]
-        self.num_opened, self.num_batches = state["num_opened"], state["num_batches"]
+        self.num_opened, self.num_batches = self.num_opened + 1, state["num_batches"]
         self._index_of_iterator = len(self._asked)
         self._asked.append(self.num_batches)
         leases = state["leases"]
