@@ -69,13 +69,13 @@ REPEATED = {
 }
 
 
-@pytest.mark.parametrize("case", EXACT)
+@pytest.mark.parametrize("case", short(["smaller batches", "unknown length", "repeated examples"], EXACT))
 def test_training_continues_at_the_same_example(case, tmp_path):
     step, before, after, both = EXACT[case]
     assert restart(tmp_path, step, before, after, **both) == (TWICE, [])
 
 
-@pytest.mark.parametrize("case", REPEATED)
+@pytest.mark.parametrize("case", short(["no common boundary", "more examples", "longer generator"], REPEATED))
 def test_other_changes_warn_once_and_skip_nothing(case, tmp_path):
     step, before, after, expected, change = REPEATED[case]
     found, (warning,) = restart(tmp_path, step, before, after)

@@ -6,7 +6,7 @@ from tests.long_jobs import scripts
 from tests.tiers import short
 
 
-@pytest.mark.parametrize("seed", short([3, 11], range(40)))
+@pytest.mark.parametrize("seed", short([7], range(40)))
 def test_one_device(seed, tmp_path):
     scripts.check(seed, "one device", tmp_path)
 

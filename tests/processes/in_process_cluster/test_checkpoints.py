@@ -70,11 +70,13 @@ def test_c15_every_kind_of_input_goes_on_where_it_was(chief, tmp_path, kind, ste
     assert sorted(set(result["counts"].tolist())) == [1.0, 2.0]
 
 
-def test_c15_workers_with_datasets_of_their_own_cannot_become_more(chief, chief_of_four, tmp_path):
+def test_more_workers_with_their_own_datasets_replay_the_epoch(chief, chief_of_four, tmp_path):
     arguments = {"policy": "asynchronous", "directory": str(tmp_path), "kind": "function"}
-    chief(checkpoint_programs.row_counts, cut=9, **arguments)
+    first_iterations = chief(checkpoint_programs.row_counts, cut=9, **arguments)["iterations"]
     result = chief_of_four(checkpoint_programs.row_counts, cut=0, lengths=(6, 6, 6, 6), **arguments)
-    assert "with 2 per-worker datasets, but this run has 4 workers" in result["error"]
+    # The examples that were saved as read count three times in two epochs, and none is skipped.
+    assert set(result["counts"].tolist()) == {2.0, 3.0}
+    assert result["counts"].sum() == result["iterations"] == first_iterations + 2 * 24
 
 
 def test_c15_a_custom_loop_of_scheduled_steps_goes_on_with_other_workers(chief, chief_of_four, tmp_path):

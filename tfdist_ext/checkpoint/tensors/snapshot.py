@@ -230,15 +230,11 @@ class VariableList:
         """Whether reading a damaged file can leave variables partly overwritten."""
         return bool(self._shards or self._on_servers.keys)
 
-    def read(
-        self,
-        prefix: str,
-        skipped: Sequence[str] = (),
-        source_of: Callable[[str], str | None] = str,
-        path_of: Mapping[str, str] | None = None,
-    ) -> None:
-        """Gives all variables that a file has their values; see `restore`. Without `path_of`, by position."""
-        self.assign(prefix, matching.match(*self.beside(prefix, path_of or {}), skipped).sources, source_of)
+    def read(self, prefix: str, skipped: Sequence[str] = ()) -> None:
+        """Gives all variables that a file has their values, by position; see `restore`."""
+        self.assign(
+            prefix, object_graph.matched(object_graph.without(saved_graph(prefix), skipped), self.graph)
+        )
 
     def assign(
         self, prefix: str, sources: Mapping[str, str], source_of: Callable[[str], str | None] = str
