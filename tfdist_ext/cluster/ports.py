@@ -48,8 +48,7 @@ class ReservedPorts:
         if port in self.ports:
             return
         # All interfaces, where TensorFlow's servers bind: a port that is free only on loopback will not do.
-        holder = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder = socket_of_both_families()
         name = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         try:
             if sys.platform == "linux":
@@ -63,6 +62,17 @@ class ReservedPorts:
         self.ports.append(port)
         self._sockets.append(holder)
         _NAMES.append(name)
+
+
+def socket_of_both_families() -> socket.socket:
+    """Returns a TCP socket that binds as TensorFlow's servers do: to IPv4 and IPv6, with SO_REUSEADDR."""
+    if socket.has_dualstack_ipv6():
+        opened = socket.socket(socket.AF_INET6, socket.SOCK_STREAM)
+        opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+    else:
+        opened = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+    opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return opened
 
 
 def _first_ephemeral_port() -> int:

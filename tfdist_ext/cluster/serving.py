@@ -10,7 +10,6 @@ import dataclasses
 import enum
 import os
 import queue
-import socket
 import threading
 import time
 from typing import Any
@@ -18,6 +17,7 @@ from typing import Any
 from tfdist_ext.cluster import completion, environment
 from tfdist_ext.cluster.addresses import split_address, words_if_elsewhere
 from tfdist_ext.cluster.control import TOKEN, Control, ShutdownNotice
+from tfdist_ext.cluster.ports import socket_of_both_families
 from tfdist_ext.cluster.reachability import QUIET_SECONDS, Listening, how_it_listens, to_standard_error
 from tfdist_ext.cluster.server import keep_freed_memory, start_server
 from tfdist_ext.cluster.specification import ClusterSpecification, Task
@@ -319,9 +319,7 @@ def _start_once(specification: ClusterSpecification, control: Control) -> None:
 def _check_free(task: Task, address: str) -> None:
     """Says in one sentence what TensorFlow would say in many."""
     _, port = split_address(address)
-    with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as attempt:
-        # As the server does: a port whose last connections are not quite over yet is free.
-        attempt.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    with socket_of_both_families() as attempt:
         try:
             attempt.bind(("", port))
         except OSError as error:

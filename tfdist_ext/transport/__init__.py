@@ -1,4 +1,4 @@
-"""How do bytes move?
+"""Connections between the tasks of a process group.
 
 A full mesh of links between the N tasks of a group. Every task binds one address and connects to all
 the others; a link carries bytes one way, so there are two between each pair. One engine thread a group

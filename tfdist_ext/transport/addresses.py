@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import ipaddress
 import socket
 
@@ -37,21 +36,10 @@ class Address:
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if self.ipv6 else f"{self.host}:{self.port}"
 
-    @functools.cached_property
+    @property
     def uses_ipv6(self) -> bool:
-        """True for an IPv6 literal, and for a name that has addresses of that kind only."""
-        if self.ipv6 or self.is_loopback:
-            return self.ipv6
-        return not self._resolved(socket.AF_INET) and bool(self._resolved(socket.AF_INET6))
-
-    def _resolved(self, family) -> list[str]:
-        try:
-            return [
-                str(info[4][0])
-                for info in socket.getaddrinfo(self.host, self.port, family, socket.SOCK_STREAM)
-            ]
-        except OSError:
-            return []
+        """True for an IPv6 literal, and for a name that currently has addresses of that kind only."""
+        return family_of(self) == socket.AF_INET6
 
     @property
     def is_loopback(self) -> bool:
@@ -73,10 +61,34 @@ class Address:
         """
         if self.is_loopback:
             return [self.connect_endpoint]
-        resolved = self._resolved(socket.AF_INET6 if self.uses_ipv6 else socket.AF_INET)
+        resolved = _preferred_hosts(self)
+        if not resolved and not self.ipv6:
+            # The name of a new pod appears later, with either family. ZeroMQ's IPv6 wildcard accepts both.
+            return [f"tcp://[::]:{self.port}", f"tcp://0.0.0.0:{self.port}"]
         # ZeroMQ binds to numeric addresses only. A name of this host may resolve to 127.0.1.1 (Debian's
         # /etc/hosts), where no other machine could reach it.
         hosts = dict.fromkeys(host for host in resolved if not ipaddress.ip_address(host).is_loopback)
-        if self.uses_ipv6:
+        if self.ipv6 or ":" in resolved[0]:
             return [f"tcp://[{host}]:{self.port}" for host in hosts] + [f"tcp://[::]:{self.port}"]
         return [f"tcp://{host}:{self.port}" for host in hosts] + [f"tcp://0.0.0.0:{self.port}"]
+
+
+def family_of(address: Address) -> socket.AddressFamily | None:
+    """Returns the family by which an address is reached, or None while its name does not resolve."""
+    if address.ipv6 or address.is_loopback:
+        return socket.AF_INET6 if address.ipv6 else socket.AF_INET
+    hosts = _preferred_hosts(address)
+    if not hosts:
+        return None
+    return socket.AF_INET6 if ":" in hosts[0] else socket.AF_INET
+
+
+def _preferred_hosts(address: Address) -> list[str]:
+    """Returns the IPv4 addresses of the host, or its IPv6 addresses if it has none."""
+    # One query: a name that appeared between two would seem to have only the second family.
+    try:
+        found = socket.getaddrinfo(address.host, address.port, socket.AF_UNSPEC, socket.SOCK_STREAM)
+    except OSError:
+        return []
+    hosts = [str(info[4][0]) for info in found]
+    return [host for host in hosts if ":" not in host] or hosts

@@ -105,7 +105,8 @@ class Sender(_End):
         self._queue: queue.SimpleQueue[tuple[bytes, memoryview, threading.Event] | None] = queue.SimpleQueue()
         self._unsent: set[threading.Event] = set()
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._listener = socket.create_server((host, 0), family=family)
+        both_families = host == "::" and socket.has_dualstack_ipv6()
+        self._listener = socket.create_server((host, 0), family=family, dualstack_ipv6=both_families)
         port = self._listener.getsockname()[1]
         self.offer = {"port": port, "secret": self._secret.hex(), "token": self._token.hex()}
         self.num_sent = 0

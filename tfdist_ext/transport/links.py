@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import socket
 import threading
 from collections.abc import Iterator
 
@@ -11,12 +12,13 @@ import zmq.utils.monitor
 
 from tfdist_ext import errors
 from tfdist_ext.transport import framing
-from tfdist_ext.transport.addresses import Address
+from tfdist_ext.transport.addresses import Address, family_of
 from tfdist_ext.transport.security import Curve
 
 # Below this, copying is cheaper than telling Python, through pyzmq's collector thread, that a buffer is free
 # again.
 ZERO_COPY_BYTES = 64 * 1024
+_MAX_CONNECT_MILLISECONDS = 5000
 
 # Its `wait` returns once the payload of a message may be changed again.
 Tracker = zmq.MessageTracker | threading.Event
@@ -52,7 +54,8 @@ class Link:
         # Unlimited: the layer above decides what is in flight, and a full queue here would block the only
         # thread.
         self._socket.sndhwm = 0
-        self._socket.ipv6 = address.uses_ipv6
+        self._address, self._family = address, family_of(address)
+        self._socket.ipv6 = self._family == socket.AF_INET6
         self._socket.reconnect_ivl = 50
         self._socket.reconnect_ivl_max = 400
         timeout_ms = max(1, round(1000 * peer_timeout_seconds))
@@ -62,9 +65,13 @@ class Link:
         # while it was being sent to. This sets TCP_USER_TIMEOUT, with which the kernel itself gives such a
         # connection up.
         self._socket.setsockopt(zmq.TCP_MAXRT, timeout_ms)
+        # ZeroMQ resolves a name again only after an attempt has failed, which takes the kernel two minutes if the
+        # name still points to a host that is gone.
+        self._socket.connect_timeout = min(timeout_ms, _MAX_CONNECT_MILLISECONDS)
         if curve is not None:
             curve.protect_connector(self._socket)
-        self.monitor = self._socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED)
+        retries = zmq.EVENT_CONNECT_RETRIED if self._family is None else 0
+        self.monitor = self._socket.get_monitor_socket(sum(_EVENTS) | retries)
         self._socket.connect(address.connect_endpoint)
 
     def restart_sequence(self) -> None:
@@ -88,12 +95,19 @@ class Link:
         return self._socket.send(payload, zmq.NOBLOCK, copy=False, track=track)
 
     def events(self) -> list[LinkEvent]:
-        """What happened since the last call; never blocks."""
+        """What happened since the last call. Blocks only to look up a name that has never resolved."""
         happened = []
         while self.monitor.poll(0):
             event = zmq.utils.monitor.recv_monitor_message(self.monitor)
             if event["event"] in _EVENTS:
                 happened.append(_EVENTS[event["event"]])
+        if self._family is None:
+            self._family = socket.AF_INET if happened else family_of(self._address)
+            if self._family == socket.AF_INET6:
+                # ZeroMQ's IPv6 mode is not the default because it prefers IPv6 where a name has both families.
+                self._socket.disconnect(self._address.connect_endpoint)
+                self._socket.ipv6 = True
+                self._socket.connect(self._address.connect_endpoint)
         return happened
 
     def close(self, linger_seconds: float = 0.0) -> None:
@@ -148,12 +162,12 @@ def open_listener(context: zmq.Context, address: Address, task_name: str, curve:
     listener.linger = 0
     listener.rcvhwm = 0
     listener.maxmsgsize = framing.MAX_PAYLOAD_BYTES
-    listener.ipv6 = address.uses_ipv6
     if curve is not None:
         curve.protect_listener(listener)
     failure: zmq.ZMQError | None = None
     for endpoint in address.bind_endpoints():
         try:
+            listener.ipv6 = endpoint.startswith("tcp://[")
             listener.bind(endpoint)
             return listener
         except zmq.ZMQError as error:
