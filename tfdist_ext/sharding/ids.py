@@ -42,7 +42,8 @@ def checked(table: keras.Variable, ids: Any) -> Any:
         return ids
     # Raw operations, because the analysis of custom steps counts the calls of `tf.reduce_max`.
     flat = tf.cast(tf.reshape(ids, [-1]), tf.int64)
-    lowest, highest = tf.raw_ops.Min(input=flat, axis=0), tf.raw_ops.Max(input=flat, axis=0)
+    # `Min` has no GPU kernel for int64. Unlike `-flat`, `-1 - flat` cannot overflow.
+    lowest, highest = -1 - tf.raw_ops.Max(input=-1 - flat, axis=0), tf.raw_ops.Max(input=flat, axis=0)
     is_low = lowest < -table.shape[0]
     assertion = tf.raw_ops.Assert(
         condition=~is_low & (highest < table.shape[0]),
