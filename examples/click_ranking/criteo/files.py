@@ -2,6 +2,7 @@
 
 import pathlib
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import tensorflow as tf
@@ -13,7 +14,8 @@ Features = dict[str, tf.Tensor]
 def features_of(counts: tf.Tensor, categories: tf.Tensor, table_rows: int) -> Features:
     """Returns the model's inputs. Training and the exported model share this function."""
     return {
-        "counts": tf.math.log1p(tf.maximum(counts, 0.0)),
+        # NaN, which pandas writes for a missing number, also becomes 0.
+        "counts": tf.math.log1p(tf.where(counts > 0, counts, 0.0)),
         "ids": tf.strings.to_hash_bucket_fast(categories, table_rows),
     }
 
@@ -54,7 +56,7 @@ def _parse_lines(lines: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
 
 
 def _row_groups(paths: Sequence[str], shard: tuple[int, int]) -> tf.data.Dataset:
-    from pyarrow import parquet
+    from pyarrow import compute, parquet, types
 
     groups = []
     for path in paths:
@@ -65,15 +67,24 @@ def _row_groups(paths: Sequence[str], shard: tuple[int, int]) -> tf.data.Dataset
             )
         groups += [(path, index) for index in range(metadata.num_row_groups)]
 
+    def as_bytes(column: Any) -> np.ndarray:
+        kind = column.type.value_type if types.is_dictionary(column.type) else column.type
+        if types.is_floating(kind):
+            column = compute.if_else(compute.is_nan(column), None, column)
+        # Binary categories need not be UTF-8, so only other types are converted to text.
+        if not (types.is_binary(kind) or types.is_large_binary(kind) or types.is_fixed_size_binary(kind)):
+            column = column.cast("string")
+        return column.cast("binary").fill_null(b"").to_numpy()
+
     def load(position: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         path, index = groups[int(position)]
         label, *columns = parquet.ParquetFile(path).read_row_group(index, use_threads=False).columns
-        if label.null_count:
+        if compute.any(label.is_null(nan_is_null=True)).as_py():
             raise ValueError(f"{path} has examples without a label.")
         numbers = [
             c.cast("float32", safe=False).fill_null(0).to_numpy() for c in (label, *columns[:NUM_COUNTS])
         ]
-        words = [c.cast("string").cast("binary").fill_null(b"").to_numpy() for c in columns[NUM_COUNTS:]]
+        words = [as_bytes(column) for column in columns[NUM_COUNTS:]]
         return np.stack(numbers, 1), np.stack(words, 1)
 
     def columns_of(position: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:

@@ -7,7 +7,9 @@ import subprocess
 import sys
 
 import numpy as np
+import pyarrow.parquet
 import pytest
+import tensorflow as tf
 
 from examples.click_ranking import quality
 from examples.click_ranking.criteo import files
@@ -39,6 +41,21 @@ def test_all_formats_and_their_shards_hold_the_same_examples(tmp_path):
         np.testing.assert_array_equal(examples_of(path), expected)
         ids = np.vstack([examples_of(path, (2, index)) for index in range(2)])[:, 14:]
         assert sorted(ids.tolist()) == sorted(expected[:, 14:].tolist())
+
+
+def test_parquet_columns_may_hold_nan_and_bytes_that_are_not_utf8(tmp_path):
+    def examples(labels):
+        words = pyarrow.array([b"\xff\xfe", None])
+        categories = [words, words.dictionary_encode(), words.cast(pyarrow.binary(2)), [7.0, np.nan]]
+        columns = [labels, *[[3.0, np.nan]] * 13, *categories, *[[7, None]] * 22]
+        pyarrow.parquet.write_table(pyarrow.table(columns, list(map(str, range(40)))), tmp_path / "a.parquet")
+        return examples_of(tmp_path / "a.parquet")
+
+    binary, seven, missing = tf.strings.to_hash_bucket_fast([b"\xff\xfe", b"7", b""], 997).numpy()
+    expected = [[1, *[np.log(4)] * 13, *[binary] * 3, *[seven] * 23], [0, *[0] * 13, *[missing] * 26]]
+    np.testing.assert_allclose(examples([1, 0]), expected, rtol=1e-6)
+    with pytest.raises(tf.errors.InvalidArgumentError, match="without a label"):
+        examples([1.0, np.nan])
 
 
 @pytest.mark.parametrize(
