@@ -280,3 +280,25 @@ def test_an_evaluator_that_times_out_is_reported(script):
     done = run(command, "--evaluator", "--grace-seconds", "0.1", "--evaluator-timeout-seconds", "0.2")
     assert "waiting up to 0.2 s for the evaluator" in done.stderr
     assert "the evaluator timed out" in done.stderr and "--evaluator-timeout-seconds" in done.stderr
+
+
+def test_tensorflows_startup_lines_are_shown_once_and_logged_for_every_task(script, tmp_path):
+    once = [
+        "WARNING: All log messages before absl::InitializeLog() is called are written to STDERR",
+        "I0000 00:00:1766735000.{pid} {pid:7} cudart_stub.cc:31] Could not find cuda drivers on your machine.",
+        "2025-12-26 07:43:20.{pid}: I tensorflow/core/util/port.cc:153] oneDNN custom operations are on.",
+        "To enable the following instructions: AVX2, rebuild TensorFlow with the appropriate compiler flags.",
+    ]
+    always = [
+        "I0000 00:00:1766735000.{pid} {pid:7} gpu_device.cc:2020] Created device for {task}",
+        "E0000 00:00:1766735000.{pid} {pid:7} cuda_diagnostics.cc:5] An error.",
+        "W0000 00:00:1766735000.{pid} {pid:7} cache_dataset_ops.cc:9] A warning about the program.",
+        "The program's own line.",
+    ]
+    body = f"for line in {once + always}: print(line.format(pid=os.getpid(), task=task), file=sys.stderr)"
+    done = run(script(body), "--workers", "3", "--log-dir", str(tmp_path / "logs"))
+    endings = [line.removesuffix("{task}")[-9:] for line in once + always]
+    counts = [sum(ending in line for line in done.stderr.splitlines()) for ending in endings]
+    assert (done.returncode, counts) == (0, [1] * 4 + [3] * 4), done.stderr
+    logs = [path.read_text() for path in (tmp_path / "logs").glob("worker*")]
+    assert len(logs) == 3 and all(ending in log for log in logs for ending in endings)

@@ -84,6 +84,7 @@ class PrefixedPrinter:
     Args:
         stream: Text file that gets the lines.
         hidden: Lines that begin like this are left out.
+        is_repeated: Called with each other line, from one thread at a time; True leaves it out.
         on_loss: Called once with a sentence when the stream takes no more (a full disk, a terminal that was closed).
             The lines that follow are dropped: the tasks must not stall on full pipes because of that.
 
@@ -100,10 +101,12 @@ class PrefixedPrinter:
         stream: BinaryIO,
         *,
         hidden: re.Pattern[str] | None = None,
+        is_repeated: Callable[[str], bool] = lambda line: False,
         on_loss: Callable[[str], None] | None = None,
     ):
         self._stream = stream
         self._hidden = hidden
+        self._is_repeated = is_repeated
         self._on_loss = on_loss
         # Held for whole lines: the threads of all tasks write to one stream.
         self._lock = threading.Lock()
@@ -117,8 +120,8 @@ class PrefixedPrinter:
             lines: Text without line ends.
         """
         shown = [line for line in lines if not (self._hidden and self._hidden.match(line))]
-        text = "".join(f"[{name}] {line}\n" for line in shown)
         with self._lock:
+            text = "".join(f"[{name}] {line}\n" for line in shown if not self._is_repeated(line))
             if text and not self._closed:
                 try:
                     self._stream.write(text.encode("utf-8", "replace"))

@@ -29,6 +29,7 @@ from tfdist_ext.launch.supervision.decisions import (
 )
 from tfdist_ext.launch.supervision.output import LogFile, PrefixedPrinter
 from tfdist_ext.launch.supervision.restarts import FailedAttempt, GroupRestarts, RestartRules
+from tfdist_ext.launch.supervision.startup_lines import StartupLines
 
 _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _OUTPUT_SECONDS = 2.0
@@ -98,7 +99,7 @@ class Supervisor:
         self._has_lost_logs = False
         self._printers = (
             PrefixedPrinter(sys.stdout.buffer, on_loss=self._say),
-            PrefixedPrinter(sys.stderr.buffer, hidden=hidden),
+            PrefixedPrinter(sys.stderr.buffer, hidden=hidden, is_repeated=StartupLines().is_repeated),
         )
 
     def run(self) -> int:
