@@ -1,4 +1,4 @@
-"""How do replicas agree on one value?
+"""Collective operations between workers, such as all-reduce, all-gather and broadcast.
 
 `ProcessGroup` is the public class. Below it, each collective is a state machine over NumPy buffers that
 knows neither sockets nor threads (`ring.py`, `direct.py`, `exchange.py`), and `streams.py` matches the

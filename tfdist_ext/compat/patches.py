@@ -1,7 +1,7 @@
 """Which functions of TensorFlow and Keras are replaced, by what they must take, and why?
 
-Nothing else is. Each replacement asks whether it is about one of our strategies, and else calls the original. It is
-checked against the installed release when it is made: what takes other arguments there is an error and no wrong number.
+A replacement lasts for the whole process. Most call the original unless one of our strategies is involved;
+docs/installation.md lists the effects on other code. Each is checked against the installed signature when it is made.
 `tfdist-ext doctor --patches` prints the table.
 """
 

@@ -1,6 +1,6 @@
-"""Who reads which row?
+"""Input sharding, tools to inspect it, and a small sample dataset.
 
-Names are loaded when they are first used: the digits need no strategy, and the arithmetic no TensorFlow.
+Names are loaded on first use, so that those that need no TensorFlow do not import it.
 """
 
 from __future__ import annotations

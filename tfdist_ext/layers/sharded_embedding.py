@@ -21,8 +21,8 @@ from tfdist_ext.sharding.variable import is_sharded
 class ShardedEmbedding(keras.layers.Embedding, ids.StrictIds):
     """An embedding whose table is split by rows over parameter servers or synchronous workers.
 
-    Only the unique rows that a batch looks up, and their summed gradients, are transferred. SGD and Adagrad update
-    only those rows. As in Keras, Adam and momentum update every row in every step, unless `lazy` is set.
+    Only the unique rows that a batch looks up, and their summed gradients, are transferred. Plain SGD and Adagrad
+    update only those rows. As in Keras, Adam and momentum update every row unless `lazy` is set.
 
     Without a strategy it holds the whole table, with the same initial values and the same checkpoints. An evaluator
     task keeps a table of 16 MiB or more on its local disk.

@@ -105,7 +105,8 @@ class MirroredStrategy(SynchronousStrategy, tf.distribute.MirroredStrategy):
 
     Runs on: a single process. Keras `fit`, `evaluate`, `predict` and `train_on_batch` match single-device results,
     including partial batches, multiple losses, clipping, loss scaling, accumulation and metrics. Random layers and
-    unsynchronized batch normalization differ.
+    unsynchronized batch normalization differ. So do Adam, Adagrad and clipping with repeated embedding IDs, whose
+    gradients are summed before the update on several replicas.
 
     Args:
         devices: Device names, or objects of `tf.config.LogicalDevice`; all GPUs by default, else all (logical) CPUs.

@@ -27,7 +27,9 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
     """Synchronous training on many hosts; a drop-in for `tf.distribute.MultiWorkerMirroredStrategy`.
 
     Runs on: the chief and every worker, with the same script. Training is data-parallel and matches a single device
-    on the same global batches, apart from random layers and unsynchronized batch normalization.
+    on the same global batches, apart from random layers, unsynchronized batch normalization and repeated embedding
+    IDs, whose gradients are summed before the update. That changes Adam, Adagrad and clipping. By default, TFRecord
+    and text input is sharded by file, which changes the order of examples; `AutoShardPolicy.DATA` keeps it.
 
     Args:
         cluster_resolver: A `tf.distribute.cluster_resolver.ClusterResolver` or `tfdist_ext.cluster.

@@ -1,9 +1,9 @@
-"""How do I break it on purpose?
+"""Tools for testing distributed programs and injecting faults.
 
-`WorkerPool` runs functions on groups of worker processes that are already started; `start_processes` starts a
-group of its own for a test that kills or stops one of them. `check_update_policy` runs an update policy of one's own
-against what workers may do to it. `lab` makes several hosts of one machine, whose network can be cut. Importing this
-folder does not import TensorFlow. Worker processes are forked by a process that has imported it, which needs Linux.
+`WorkerPool` runs functions on reusable worker processes, and `start_processes` starts a separate group for a test that
+kills or stops one. `check_update_policy` tests a custom update policy against simulated workers. `lab` simulates hosts
+and network partitions. Importing this package does not import TensorFlow. Worker processes are forked, which requires
+Linux.
 """
 
 from tfdist_ext.testing.ledger_chaos import LedgerChaos, PolicyConformanceError

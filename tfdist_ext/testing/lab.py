@@ -1,7 +1,7 @@
-"""How does one machine become several hosts, so that the network between them can be broken?
+"""Simulates several hosts on one machine, so that tests can partition the network between them.
 
-Each host is a network namespace of Linux with a name of its own, and so is the router that joins them: nothing is
-changed in the network of the machine, and nothing is left when the process that made them ends, however it ends.
+Each host, and the router that joins them, is a Linux network namespace. The machine's own network is not changed, and
+the namespaces are removed when the process that created them ends.
 """
 
 from __future__ import annotations
