@@ -24,6 +24,7 @@ HEADER = (
     + "|---" * 8
     + "|"
 )
+_SERIES = {"synchronous": "#0b5cad", "servers": "#79b4ec", "stock": "#e8923a"}
 _PROJECTED_WORKERS = (8, 32, 256)
 _BYTES_PER_SECOND, _LATENCY_SECONDS = 10e9 / 8, 100e-6
 
@@ -61,38 +62,30 @@ def projection(rows: Sequence[dict[str, Any]]) -> str:
 
 
 def plot(rows: Sequence[dict[str, Any]], path: str) -> None:
-    """Draws the runs on two cores: their speed-up, or for ranking their throughput."""
+    """Draws the speed-up of two workers over plain Keras, with the range of the rounds.
+
+    Ranking workloads are omitted: there plain Keras copies whole tables, so the ratio does not measure scaling.
+    """
     from matplotlib.figure import Figure
 
-    colors = {
-        "synchronous": "#0b5cad",
-        "sharded": "#1a9988",
-        "servers": "#79b4ec",
-        "stock": "#e8923a",
-        "ddp": "#8c62aa",
-        "torchrec": "#d4a5d9",
-        "limit": "#c4c4c4",
-    }
-    panels: dict[bool, dict[str, list[dict[str, Any]]]] = {}
-    for row in rows:
-        workload = WORKLOADS[row["workload"]]
-        group = panels.setdefault(bool(workload.table_rows), {}).setdefault(workload.title, [])
-        group += [row] if row["kind"] in colors else []
-    figure, legend = Figure(figsize=(12, 4), layout="constrained"), {}
-    (grid,) = figure.subplots(1, len(panels), squeeze=False, width_ratios=list(map(len, panels.values())))
-    for axes, (is_ranking, groups) in zip(grid, panels.items(), strict=True):
-        for center, group in enumerate(groups.values()):
-            for index, row in enumerate(group):
-                height = row["examples_per_second"] / 1000 if is_ranking else row["speedup"]
-                bar = axes.bar(
-                    center + 0.18 * (index - (len(group) - 1) / 2), height, 0.17, color=colors[row["kind"]]
-                )
-                axes.bar_label(bar, fmt="%.0f" if is_ranking else "%.1f", fontsize=8)
-                legend[TITLES[row["kind"]]] = bar
-        axes.set_xticks(range(len(groups)), [textwrap.fill(title, 14) for title in groups])
-        axes.set_ylabel(
-            "Thousand examples per second" if is_ranking else "Throughput of 2 workers / plain Keras"
-        )
-        axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(list(legend.values()), list(legend), loc="outside upper center", ncols=4, frameon=False)
+    rows = [row for row in rows if not WORKLOADS[row["workload"]].table_rows]
+    names = list(dict.fromkeys(row["workload"] for row in rows))
+    figure = Figure(figsize=(10, 4), layout="constrained")
+    axes = figure.subplots()
+    for index, (kind, color) in enumerate(_SERIES.items()):
+        series = [row for row in rows if row["kind"] == kind]
+        places = [names.index(row["workload"]) + 0.26 * (index - 1) for row in series]
+        bars = axes.bar(places, [row["speedup"] for row in series], 0.24, color=color, label=TITLES[kind])
+        for bar, place, row in zip(bars, places, series, strict=True):
+            low, high = min(row["speedups"]), max(row["speedups"])
+            axes.plot([place, place], [low, high], color="#222222", linewidth=1, marker="_")
+            ink = "white" if kind == "synchronous" else "black"
+            axes.text(place, 0.05, f"{bar.get_height():.1f}", color=ink, ha="center")
+    axes.axhline(2, color="#666666", linestyle="--", linewidth=1, zorder=0, label="Linear scaling")
+    axes.axhline(1, color="#cccccc", linewidth=1, zorder=0)
+    axes.set_xticks(range(len(names)), [textwrap.fill(WORKLOADS[name].title, 14) for name in names])
+    axes.set_xlabel("Bars: medians. Whiskers: lowest and highest round.")
+    axes.set_ylabel("Throughput of 2 workers / Keras on 1 core")
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(loc="outside upper center", ncols=4, frameon=False)
     figure.savefig(path, dpi=100)
