@@ -1,6 +1,5 @@
 """Writes `docs/guides/what-is-equal.md` from the catalogue and the tables: what must hold, not what once was seen."""
 
-import json
 import pathlib
 import textwrap
 
@@ -9,7 +8,6 @@ from tests.conformance.datasets.page import datasets_section
 from tests.conformance.known_differences import EVERYWHERE, KNOWN, REPLICAS, SERVERS, SUMMED, known
 from tests.conformance.places import DISTRIBUTED, PLACES
 from tests.conformance.programs import PROGRAMS
-from tests.peers.__main__ import RESULTS
 
 PATH = pathlib.Path(__file__).parents[2] / "docs" / "guides" / "what-is-equal.md"
 WIDTH = 120
@@ -49,18 +47,11 @@ For multi-output models, Keras 3.16 logs each output's mean loss over examples, 
 example if the dataset has no static batch size. tfdist_ext weights it by its size, as for `loss`.
 """
 OTHERS = """
-Keras {keras}'s own tests of losses, optimizers, callbacks and trainers run unchanged in the scope of a strategy
-(`python -m tests.peers`). TensorFlow's own tests of strategies on two devices pass under `MirroredStrategy`.
+`python -m tests.peers` runs Keras' own tests of losses, optimizers, callbacks and trainers, unchanged, under
+`MirroredStrategy` and `ParameterServerStrategy`. `tests/peers/known.py` gives the reason for each expected failure: for
+example, a test creates its model outside the scope, clears Keras' session, or mocks methods that a strategy does not
+call. TensorFlow's own tests of strategies on two devices pass under `MirroredStrategy`.
 """
-PEERS = {
-    "mirrored": PLACES["mirrored 2"].title,
-    "parameter_servers": PLACES["one at a time"].title,
-}
-WORDS_OF_PEERS = {
-    "passed": "pass",
-    "skipped": "skipped, mostly because they need another backend",
-    "fails on one device too": "fail on one device too, mostly because of a missing package",
-}
 WHERE = {
     EVERYWHERE: "",
     SUMMED: " where several replicas or batches form one step",
@@ -132,20 +123,6 @@ def _entries(kind):
     return "\n".join(lines) + "\n"
 
 
-def _peers():
-    """Returns a table of what became of Keras' own tests, as `python -m tests.peers --write` last counted them."""
-    kept = json.loads(RESULTS.read_text())
-    counts = kept["counts"]
-    first = ("passed", "skipped", "fails on one device too")
-    reasons = dict.fromkeys([*first, *(reason for place in counts.values() for reason in place)])
-    reasons.pop("wrong", None)
-    lines = ["| | " + " | ".join(PEERS[place] for place in counts) + " |", "|---" * (1 + len(counts)) + "|"]
-    for reason in reasons:
-        cells = [str(place.get(reason, 0)) for place in counts.values()]
-        lines.append(f"| {WORDS_OF_PEERS.get(reason, 'fail. ' + reason)} | " + " | ".join(cells) + " |")
-    return _filled(OTHERS.format(keras=kept["keras"]).strip()) + "\n\n" + "\n".join(lines) + "\n"
-
-
 def _filled(text, **options):
     return textwrap.fill(text, WIDTH, break_on_hyphens=False, break_long_words=False, **options)
 
@@ -164,8 +141,7 @@ def page():
             reading,
             "\n## Known differences\n",
             _entries("differs"),
-            "## Unsupported classes\n",
-            _entries("refused") if _entries("refused").strip() else "No class is unsupported.\n",
+            *(["## Unsupported classes\n", _entries("refused")] if _entries("refused").strip() else []),
             "## Not tested\n",
             _entries("not run"),
             "## Defects of single-device Keras\n",
@@ -173,6 +149,6 @@ def page():
             "## Input pipelines\n",
             datasets_section(),
             "## Upstream test suites\n",
-            _peers(),
+            OTHERS.lstrip(),
         ]
     )

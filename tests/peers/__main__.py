@@ -1,13 +1,12 @@
 """Runs Keras' own tests under the strategies of this package, and says what fails that passes on one device.
 
 `python -m tests.peers [--places mirrored parameter_servers] [--folders losses optimizers callbacks trainers]`. Some
-minutes; ends with 1 where a test fails for no reason that `known.py` has. `--write` keeps the counts for the page
-`docs/guides/what-is-equal.md`. Keras' package brings its tests up to version 3.15.
+minutes; ends with 1 where a test fails for no reason that `known.py` has.
+Keras' package brings its tests up to version 3.15.
 """
 
 import argparse
 import collections
-import importlib.metadata
 import json
 import os
 import pathlib
@@ -18,7 +17,6 @@ import tempfile
 from tests.peers.known import reason_of
 
 FOLDERS = ("losses", "optimizers", "callbacks", "trainers")
-RESULTS = pathlib.Path(__file__).parent / "results.json"
 PLACES = ("mirrored", "parameter_servers")
 _MOST_SECONDS = 1800
 
@@ -71,18 +69,11 @@ def compared(place, results, expected):
     return dict(counts), unknown
 
 
-def kept(before, version, table):
-    """Returns what is to be kept: the counts of other places stay as long as Keras is the same."""
-    counts = before["counts"] if before["keras"] == version else {}
-    return {"keras": version, "counts": {**counts, **table}}
-
-
 def main():
     """Prints one line of JSON for each place, and what is wrong; returns the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.peers", description=__doc__)
     parser.add_argument("--places", nargs="+", choices=PLACES, default=PLACES)
     parser.add_argument("--folders", nargs="+", default=FOLDERS, help="Folders of Keras' source.")
-    parser.add_argument("--write", action="store_true", help=f"Keep the counts in {RESULTS.name}.")
     arguments = parser.parse_args()
     expected = results_at("one_device", arguments.folders)
     failures, table = {}, {}
@@ -90,9 +81,6 @@ def main():
         table[place], unknown = compared(place, results_at(place, arguments.folders), expected)
         print(json.dumps({"place": place, **table[place]}), flush=True)
         failures.update({f"{place} {name}": words for name, words in unknown.items()})
-    if arguments.write:
-        found = kept(json.loads(RESULTS.read_text()), importlib.metadata.version("keras"), table)
-        RESULTS.write_text(json.dumps(found, indent=2) + "\n")
     for name, words in failures.items():
         print(f"{name}: {words}")
     return 1 if failures else 0

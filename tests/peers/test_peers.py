@@ -1,6 +1,6 @@
 """Keras' own tests of losses and of compiled losses, under two replicas: those that fail have a known reason."""
 
-from tests.peers.__main__ import compared, kept
+from tests.peers.__main__ import compared
 from tests.peers.known import reason_of
 
 
@@ -15,15 +15,6 @@ def test_what_fails_without_a_known_reason_is_wrong():
     counts, unknown = compared("mirrored", results, expected)
     assert counts == {"passed": 1, "fails on one device too": 1, "wrong": 1, "skipped": 1}
     assert unknown == {"c": "1 != 2"}
-
-
-def test_places_are_run_one_by_one_and_kept_together():
-    before = {"keras": "3.15.1", "counts": {"mirrored": {"passed": 7}}}
-    both = {"mirrored": {"passed": 7}, "parameter_servers": {"passed": 5}}
-    assert kept(before, "3.15.1", {"parameter_servers": {"passed": 5}})["counts"] == both
-    assert kept(before, "3.15.2", {"parameter_servers": {"passed": 5}})["counts"] == {
-        "parameter_servers": {"passed": 5}
-    }
 
 
 def test_a_reason_holds_at_its_place():
