@@ -11,10 +11,11 @@ VERSION = re.search(r'^__version__ = "([^"]+)"', (ROOT / "tfdist_ext/__init__.py
 ]
 # The builds of TensorFlow write the same files, so that two of them in one environment break each other: whoever
 # installs this package says which one, or has one.
-CPU = ["tensorflow>=2.20,<2.22"]
-CUDA = ["tensorflow[and-cuda]>=2.20,<2.22"]
+CPU = ["tensorflow>=2.20,<2.23"]
+CUDA = ["tensorflow[and-cuda]>=2.20,<2.23"]
+# tensorflow-tpu has no release after 2.20.
 # libtpu 0.0.52 ends every process of this TensorFlow: "ConfigureDistributedTpuOp_DoWork not available".
-TPU = ["tensorflow-tpu>=2.20,<2.22", "libtpu>=0.0.14,<0.0.22"]
+TPU = ["tensorflow-tpu>=2.20,<2.21", "libtpu>=0.0.14,<0.0.22"]
 PLACEMENT = ["scipy>=1.11"]
 # `tfdist-ext top`, and scalars for TensorBoard.
 REPORT = ["rich>=13.0", "tensorboard>=2.18"]
@@ -64,7 +65,7 @@ setuptools.setup(
     },
     python_requires=">=3.11",
     install_requires=[
-        "absl-py>=2.0",
+        "absl-py>=1.4",
         "cryptography>=47.0",
         "keras>=3.15,<3.17",
         "numpy>=1.26",
@@ -95,6 +96,7 @@ setuptools.setup(
         "Programming Language :: Python :: 3.11",
         "Programming Language :: Python :: 3.12",
         "Programming Language :: Python :: 3.13",
+        "Programming Language :: Python :: 3.14",
         "Topic :: Scientific/Engineering :: Artificial Intelligence",
     ],
 )

@@ -5,8 +5,8 @@ from __future__ import annotations
 import atexit
 import contextlib
 import ctypes
-import os
 import re
+import warnings
 from collections.abc import Callable, Iterator
 
 import tensorflow as tf
@@ -18,8 +18,8 @@ from tensorflow.python.framework import constant_op
 from tensorflow.python.framework import function as framework_function
 from tensorflow.python.ops import script_ops
 
-from tfdist_ext.compat import patches
-from tfdist_ext.compat.versions import is_tested_tensorflow
+from tfdist_ext import errors
+from tfdist_ext.compat import c_api, patches
 
 _REMOTE = re.compile("/job:(ps|worker)/")
 
@@ -71,14 +71,12 @@ def _sending_functions_named_by_content() -> Iterator[None]:
 # lock meanwhile, so that beside one stopped task no thread of Python runs, not even the one that cuts its connections.
 def _let_threads_run_while_functions_are_sent() -> None:
     """Sends new functions to the tasks, and has them forget old ones, without the interpreter's lock."""
-    if not is_tested_tensorflow():
-        return  # What is read past the header of a Python object below is known of these releases only.
     try:
-        library = ctypes.CDLL(os.path.join(tf.sysconfig.get_lib(), "libtensorflow_cc.so.2"))
-        add, remove = library.TFE_ContextAddFunction, library.TFE_ContextRemoveFunction
-    except (OSError, AttributeError):
-        return  # Another build of TensorFlow, which is taken as it is.
-    library.TF_NewStatus.restype, library.TF_Message.restype = ctypes.c_void_p, ctypes.c_char_p
+        library = c_api.load()
+    except errors.UnsupportedReleaseError as error:
+        warnings.warn(str(error), stacklevel=1)
+        return
+    add, remove = library.TFE_ContextAddFunction, library.TFE_ContextRemoveFunction
     context = eager_context.context()
 
     def call(function, argument) -> None:

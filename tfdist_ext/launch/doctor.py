@@ -7,7 +7,6 @@ import dataclasses
 import sys
 from collections.abc import Sequence
 
-from tfdist_ext import builds
 from tfdist_ext.cluster import ClusterSpecification, environment, from_tf_config, json_input, listeners
 from tfdist_ext.cluster.addresses import SERVERS_LISTEN_EVERYWHERE, is_loopback, split_address
 from tfdist_ext.cluster.engines import engines
@@ -46,7 +45,8 @@ def main(argv: Sequence[str]) -> int:
     arguments = _parser().parse_args(list(argv))
     if arguments.patches:
         return _tell(Diagnosis(*map(tuple, patches_report.lines())))
-    about_builds = _problems_with_builds()
+    # A readiness probe must not wait for TensorFlow's import.
+    installed, about_builds = ([], []) if arguments.ready else patches_report.about_installation()
     try:
         text = _tf_config(arguments.tf_config)
     except (OSError, ValueError) as error:
@@ -66,7 +66,7 @@ def main(argv: Sequence[str]) -> int:
     diagnosis = diagnose(cluster, has_secret=secret is not None)
     missing = (engine.problem for engine in around if engine.problem is not None)
     diagnosis = Diagnosis(
-        (*(engine.fact for engine in around), *diagnosis.facts, *listeners.proxy_facts()),
+        (*installed, *(engine.fact for engine in around), *diagnosis.facts, *listeners.proxy_facts()),
         (*diagnosis.problems, *missing, *_problems_with_secret(secret), *about_builds),
     )
     if arguments.connect and cluster is not None:
@@ -135,11 +135,6 @@ def _about_users(has_secret: bool) -> str:
         f"Other local users can join unless the tasks share a {environment.CLUSTER_SECRET}; `tfdist-ext run` "
         "generates one for its tasks."
     )
-
-
-def _problems_with_builds() -> tuple[str, ...]:
-    problem = builds.MISSING if builds.is_missing() else builds.problem_with(builds.installed_builds())
-    return (problem,) if problem else ()
 
 
 def _problems_with_secret(secret: str | None) -> tuple[str, ...]:

@@ -1,16 +1,26 @@
-"""`tfdist-ext doctor --patches`: which functions of TensorFlow and Keras does this package replace, and do they fit?"""
+"""The part of `tfdist-ext doctor` that checks the installed TensorFlow and Keras against the patches."""
 
 from __future__ import annotations
 
+import contextlib
+import importlib.metadata
 import textwrap
+
+from tfdist_ext import builds, errors, releases
 
 _WIDTH = 110
 
 
 def lines() -> tuple[list[str], list[str]]:
-    """Returns the table of replaced functions, and a sentence for each that the installed release has otherwise."""
+    """Returns the table of patched functions, and a message for each patch that cannot be applied."""
     # TensorFlow takes seconds.
-    from tfdist_ext.compat import patches, versions
+    try:
+        from tfdist_ext.compat import c_api, patches, versions
+    except (ImportError, AttributeError) as error:
+        tested = " and ".join(map(releases.requirement, releases.TESTED))
+        return [], [
+            f"No strategy can be created: loading the patches failed with {error!r}. Install {tested}."
+        ]
 
     table, problems = [], []
     for patch in patches.TABLE:
@@ -20,5 +30,32 @@ def lines() -> tuple[list[str], list[str]]:
         table += textwrap.wrap(patch.because, _WIDTH, initial_indent="    ", subsequent_indent="    ")
         difference = patch.difference()
         if difference is not None:
-            problems.append(f"`{patch.path}` {difference}. Install {versions.tested()}.")
+            problems.append(
+                f"`{patch.path}` {difference}, so its patch cannot be applied, and a feature that needs it raises "
+                f"UnsupportedReleaseError. Install {versions.tested()}."
+            )
+    try:
+        c_api.load()
+    except errors.UnsupportedReleaseError as error:
+        problems.append(str(error))
     return table, problems
+
+
+def about_installation() -> tuple[list[str], list[str]]:
+    """Returns the installed versions and their problems.
+
+    TensorFlow is imported to check the patches only if its version or build, or the version of Keras, is untested.
+    """
+    if builds.is_missing():
+        return [], [builds.MISSING]
+    found = builds.installed_builds()
+    if problem := builds.problem_with(found):
+        return [], [problem]
+    versions = {"TensorFlow": next(iter(found.values()))} if found else {}
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        versions["Keras"] = importlib.metadata.version("keras")
+    facts = [f"Installed: {', '.join(f'{name} {version}' for name, version in versions.items())}."]
+    problems = releases.problems(versions)
+    if problems or "tensorflow" not in found or len(versions) < len(releases.TESTED):
+        problems += lines()[1]
+    return facts if versions else [], problems

@@ -1,0 +1,45 @@
+"""Loads the C functions with which the chief sends functions to tasks without holding the GIL."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+
+import tensorflow as tf
+
+from tfdist_ext import errors, releases
+
+_LIBRARY = "libtensorflow_cc.so.2"
+_FUNCTIONS = (
+    "TFE_ContextAddFunction TFE_ContextRemoveFunction TF_NewStatus TF_DeleteStatus TF_GetCode TF_Message"
+).split()
+
+
+def load() -> ctypes.CDLL:
+    """Returns TensorFlow's C library.
+
+    Raises:
+        UnsupportedReleaseError: The patches that need it cannot be applied. The message names them and the consequence.
+    """
+    # The patch reads a pointer from a pybind11 object. With another layout, that would crash the process.
+    if not releases.is_tested("TensorFlow", tf.__version__):
+        raise _not_applied(
+            f"they depend on the memory layout of TensorFlow, and {tf.__version__} is untested"
+        )
+    try:
+        library = ctypes.CDLL(os.path.join(tf.sysconfig.get_lib(), _LIBRARY))
+        for name in _FUNCTIONS:
+            library[name]
+    except (OSError, AttributeError) as error:
+        raise _not_applied(f"this build of TensorFlow lacks {_LIBRARY} or its C API ({error})") from error
+    library.TF_NewStatus.restype, library.TF_Message.restype = ctypes.c_void_p, ctypes.c_char_p
+    return library
+
+
+def _not_applied(reason: str) -> errors.UnsupportedReleaseError:
+    return errors.UnsupportedReleaseError(
+        "The patches of `Context.add_c_function`, `Context.remove_function` and `_DefinedFunctionDeleter.__del__` "
+        f"cannot be applied: {reason}. As a result, a worker or parameter server that freezes can hang the chief of "
+        "a ParameterServerStrategy, with no timeout. Other strategies are unaffected. Install an official build of "
+        f"{releases.requirement('TensorFlow')}."
+    )
