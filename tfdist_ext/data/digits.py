@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-from tfdist_ext.data.digits_file import MAX_PIXEL, NUM_IMAGES
+from tfdist_ext.data.digits_file import MAX_PIXEL, NUM_IMAGES, read_digits, rows_of_split
 
 if TYPE_CHECKING:
     import tensorflow as tf
@@ -18,7 +18,7 @@ def load_digits(
     shuffle_seed: int | None = None,
     data_dir: str | os.PathLike[str] | None = None,
 ) -> tf.data.Dataset:
-    """Opens the handwritten digits through TensorFlow Datasets; needs no network.
+    """Opens the bundled handwritten digits; needs no network.
 
     Runs on: every worker. All workers get the same rows in the same order, and divide each batch by rows.
 
@@ -26,8 +26,8 @@ def load_digits(
         split: `"train"` (1,437 images) or `"test"` (360 images); the splits are fixed.
         batch_size: Rows of a (global) batch; None leaves single images. The last batch may be smaller.
         shuffle_seed: Shuffles all rows, in another order each epoch; None keeps the order of the source.
-        data_dir: Where TensorFlow Datasets prepares its files; by default a folder of this user's under the
-            system's directory for temporary files.
+        data_dir: If given, TensorFlow Datasets prepares files there and reads the same examples from them. By
+            default they are read from memory.
 
     Returns:
         Dataset of `(image, label)`: float32 `[8, 8, 1]` from 0 to 1 in steps of 1/16 (exact in float32), and
@@ -40,11 +40,17 @@ def load_digits(
         raise ValueError(f"Argument `split` must be 'train' or 'test'; received {split!r}.")
     import tensorflow as tf
 
-    from tfdist_ext.data.uci_digits import UciDigits
+    if data_dir is None:
+        # TensorFlow Datasets cannot be imported beside some versions of protobuf, such as Colab's.
+        images, labels = read_digits()
+        rows = rows_of_split(labels, split)
+        dataset = tf.data.Dataset.from_tensor_slices((images[rows], labels[rows]))
+    else:
+        from tfdist_ext.data.uci_digits import UciDigits
 
-    builder = UciDigits(data_dir=data_dir)
-    builder.download_and_prepare()
-    dataset = builder.as_dataset(split=split, as_supervised=True, shuffle_files=False)
+        builder = UciDigits(data_dir=data_dir)
+        builder.download_and_prepare()
+        dataset = builder.as_dataset(split=split, as_supervised=True, shuffle_files=False)
     if shuffle_seed is not None:
         dataset = dataset.shuffle(NUM_IMAGES[split], seed=shuffle_seed)
     if batch_size is not None:

@@ -101,6 +101,15 @@ def test_load_digits_scales_batches_and_shuffles(source, data_dir):
     assert [int(label) for _, label in again.as_numpy_iterator()] == first
 
 
+def test_the_default_needs_no_tensorflow_datasets_and_gives_the_same_batches(data_dir, monkeypatch):
+    expected = list(digits.load_digits("test", 100, shuffle_seed=1, data_dir=data_dir).as_numpy_iterator())
+    for module in ("tensorflow_datasets", "tfdist_ext.data.uci_digits"):
+        monkeypatch.setitem(sys.modules, module, None)
+    np.testing.assert_equal(
+        list(digits.load_digits("test", 100, shuffle_seed=1).as_numpy_iterator()), expected
+    )
+
+
 def test_an_unknown_split_is_named():
     with pytest.raises(ValueError, match="'train' or 'test'; received 'validation'"):
         digits.load_digits("validation")
@@ -117,8 +126,9 @@ def test_several_processes_prepare_at_once_and_leave_the_home_alone(tmp_path, mo
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.setenv("TMPDIR", str(tmp_path / "temporary"))
     program = (
-        "from tfdist_ext.data.digits import load_digits\n"
-        "print(sum(int(label) for _, label in load_digits('test').as_numpy_iterator()))"
+        "from tfdist_ext.data import digits_file, load_digits\n"
+        "dataset = load_digits('test', data_dir=digits_file.cache_directory())\n"
+        "print(sum(int(label) for _, label in dataset.as_numpy_iterator()))"
     )
     processes = [
         subprocess.Popen(
