@@ -1,6 +1,7 @@
 """Operations on the global batch, and declarations for custom steps.
 
-All of them also work without a strategy, so one model runs everywhere. See the guide to custom steps.
+All of them also work without a strategy and under TensorFlow's own strategies, including `TPUStrategy`. See the guide
+to custom steps.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.batch import stock_replicas
 from tfdist_ext.keras_seams import adjustments, known_code, replica_collectives, replica_state
 from tfdist_ext.step_analysis import annotate, call_sites
 from tfdist_ext.step_analysis import trace as trace_lib
@@ -28,6 +30,7 @@ def _across_replicas(
     tensor: Any,
     local: Callable[[tf.Tensor], tf.Tensor],
     distributed: Callable[[replica_state.ReplicaState, tf.Tensor], tf.Tensor],
+    stock: Callable[[tf.distribute.ReplicaContext, tf.Tensor], tf.Tensor],
 ) -> tf.Tensor:
     if isinstance(tensor, keras.KerasTensor):
         raise TypeError(f"`{name}` received a KerasTensor. Call it inside a layer, a loss or a step.")
@@ -40,7 +43,7 @@ def _across_replicas(
         if replica is None:
             context = tf.distribute.get_replica_context()
             if context is not None and context.num_replicas_in_sync > 1:
-                raise NotImplementedError(f"`{name}` needs a tfdist_ext strategy, or no strategy.")
+                return stock(context, tensor)
             return local(tensor)
         if replica.has_whole_batch or site in call_sites.verdict().unweighted:
             return local(tensor)
@@ -75,7 +78,11 @@ def global_sum(
     _check_reduces_batch("global_sum", tensor, axis)
     local = functools.partial(tf.reduce_sum, axis=axis, keepdims=keepdims)
     return _across_replicas(
-        "global_sum", tensor, local, lambda replica, x: replica_collectives.sums(replica, [local(x)])[0]
+        "global_sum",
+        tensor,
+        local,
+        lambda replica, x: replica_collectives.sums(replica, [local(x)])[0],
+        lambda context, x: stock_replicas.total(context, local(x)),
     )
 
 
@@ -104,7 +111,10 @@ def global_mean(
             return replica_collectives.sums(replica, [x], power=1)[0]
         return adjustments.global_mean(replica, x, axis, keepdims)
 
-    return _across_replicas("global_mean", tensor, lambda x: tf.reduce_mean(x, axis, keepdims), distributed)
+    stock = functools.partial(stock_replicas.mean, axis=axis, keepdims=keepdims)
+    return _across_replicas(
+        "global_mean", tensor, lambda x: tf.reduce_mean(x, axis, keepdims), distributed, stock
+    )
 
 
 def gather(tensors: Any) -> Any:
@@ -114,6 +124,7 @@ def gather(tensors: Any) -> Any:
 
     In a Keras step, compute the loss on the result exactly as on one device. In a custom loop the replicas' gradients
     are summed, so multiply it by `local_batch_size / global_batch_size`, unless it is a Keras loss that averages.
+    TensorFlow's own strategies sum the gradients in Keras steps too. A Keras loss that averages is right everywhere.
 
     Args:
         tensors: A dense tensor `[local_batch_size, ...]`, or a nested structure of them.
@@ -134,7 +145,7 @@ def gather(tensors: Any) -> Any:
             raise ValueError(
                 "`gather` needs a batch axis; received a scalar. Use `global_sum` or `global_mean`."
             )
-        result = _across_replicas("gather", tensor, lambda x: x, distributed)
+        result = _across_replicas("gather", tensor, lambda x: x, distributed, stock_replicas.gathered)
         if result is not tensor:
             compat.attach(result, {name: gather_one(x) for name, x in compat.attachments_of(tensor).items()})
         return result
