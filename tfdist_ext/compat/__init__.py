@@ -78,6 +78,7 @@ from tfdist_ext.compat.datasets import (
     differs_by_pass,
     draws_while_it_is_read,
     drops_remainder,
+    move_to_current_job,
     next_element,
     ordered_options,
     serialized_graph,

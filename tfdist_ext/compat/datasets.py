@@ -160,6 +160,16 @@ def dataset_variant(dataset) -> tf.Tensor:
     return dataset._variant_tensor
 
 
+def move_to_current_job(dataset: tf.data.Dataset) -> None:
+    """Makes the stages of a dataset that were created before connecting to a cluster usable again.
+
+    Connecting renames the local job, and TensorFlow places iterators and options on the device of their stage.
+    """
+    for node in dataset_nodes(dataset):
+        if node._variant_tensor.device.startswith("/job:localhost/"):
+            node._variant_tensor_attr = tf.raw_ops.Identity(input=node._variant_tensor)
+
+
 def dataset_type_name(dataset) -> str:
     """Returns the class name of a dataset node, for instance `TFRecordDatasetV2`."""
     return type(dataset).__name__

@@ -143,6 +143,7 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
             raise ValueError(
                 f"Argument `dataset` must be a tf.data.Dataset; received {type(dataset).__name__}."
             )
+        compat.move_to_current_job(dataset)
         policy = dataset.options().experimental_distribute.auto_shard_policy
         everything = policy == tf.data.experimental.AutoShardPolicy.OFF
         number = int(dataset.cardinality())
