@@ -8,7 +8,8 @@ import statistics
 
 from examples.click_ranking import clicks
 from examples.click_ranking.train import MARGIN, NUM_TEST_ROWS
-from examples.time_to_quality import own_process, report, train
+from examples.time_to_quality import train
+from tfdist_ext.diagnostics import PolicyComparison
 
 FORMER_POLICY_NAMES = {"bounded": "bounded 16, waiting", "bounded, late dropped": "bounded 16, dropping"}
 
@@ -50,40 +51,27 @@ def main():
     )
     parser.add_argument("--plot", type=pathlib.Path, help="where to write a PNG")
     flags = parser.parse_args()
-    job = train.Job(
-        num_workers=flags.workers,
-        num_pushes=flags.pushes,
-        delay_seconds=flags.delay_ms / 1000,
-        slow_factor=float(flags.slow_worker.removesuffix("x")),
-        measure_every_seconds=flags.measure_every,
-    )
-    alone = _runs("one device", job, flags.seeds)
-    one_device = [run["curve"][-1][-1] for run in alone]
-    results = {
-        "job": dataclasses.asdict(job),
-        "one_device": statistics.median(one_device),
-        "one_device_spread": max(one_device) - min(one_device),
-        "best_log_loss": clicks.Clicks().best_log_loss(NUM_TEST_ROWS),
-        "target": statistics.median(one_device) + MARGIN if flags.target is None else flags.target,
-        "runs": [],
+    options = {
+        "num_workers": flags.workers,
+        "step_seconds": flags.delay_ms / 1000,
+        "straggler_factor": float(flags.slow_worker.removesuffix("x")),
+        "evaluate_every_seconds": flags.measure_every,
     }
-    for policy in flags.policies:
-        print(f"Training: {policy}", flush=True)
-        results["runs"] += _runs(policy, job, flags.seeds if policy.startswith("bounded") else 1)
-        flags.json.write_text(json.dumps(results, indent=1))
+    names = ["one device", *flags.policies]
+    runs = train.compare(names, flags.pushes, **options).runs
+    if flags.seeds > 1:
+        repeated = [name for name in names if name.startswith(("one device", "bounded"))]
+        runs += train.compare(repeated, flags.pushes, seeds=range(2, flags.seeds + 1), **options).runs
+    comparison = PolicyComparison(runs)
+    one_device = statistics.median(run.curve[-1].loss for run in comparison.by_label()["one device"])
+    target = one_device + MARGIN if flags.target is None else flags.target
+    flags.json.write_text(json.dumps({"target": target, **dataclasses.asdict(comparison)}, indent=1))
     print(
-        f"One device {results['one_device']:.4f}, {results['one_device_spread']:.4f} between its best and worst of "
-        f"{flags.seeds} runs; best reachable {results['best_log_loss']:.4f}, target {results['target']:.4f}"
+        f"Target log-loss {target:.4f}; a perfect model has {clicks.Clicks().best_log_loss(NUM_TEST_ROWS):.4f}."
     )
-    print(report.table(results))
+    print(comparison.table(target))
     if flags.plot is not None:
-        report.plot(results, flags.plot)
-
-
-def _runs(policy: str, job: train.Job, number: int) -> list[dict]:
-    """Trains from other first weights each time."""
-    jobs = [dataclasses.replace(job, seed=seed) for seed in range(1, number + 1)]
-    return [own_process.train_in_own_process([policy], one)[0] for one in jobs]
+        comparison.plot(target).savefig(flags.plot, dpi=80)
 
 
 if __name__ == "__main__":

@@ -18,18 +18,24 @@ if TYPE_CHECKING:
     from tfdist_ext.diagnostics.equivalence.check import check_equivalence as check_equivalence
     from tfdist_ext.diagnostics.equivalence.report import Difference as Difference
     from tfdist_ext.diagnostics.equivalence.report import EquivalenceReport as EquivalenceReport
+    from tfdist_ext.diagnostics.policies.compare import compare_policies as compare_policies
+    from tfdist_ext.diagnostics.policies.results import PolicyComparison as PolicyComparison
+    from tfdist_ext.diagnostics.policies.run import PolicyRun as PolicyRun
     from tfdist_ext.diagnostics.so_far import find_stragglers as find_stragglers
     from tfdist_ext.diagnostics.so_far import time_split as time_split
 
 _HOMES = {
     "Difference": "equivalence.report",
     "EquivalenceReport": "equivalence.report",
+    "PolicyComparison": "policies.results",
+    "PolicyRun": "policies.run",
     "Run": "analysis.run",
     "RunRecorder": "callback",
     "Straggler": "analysis.straggler",
     "TaskSplit": "analysis.split",
     "TimeSplit": "analysis.split",
     "check_equivalence": "equivalence.check",
+    "compare_policies": "policies.compare",
     "find_stragglers": "so_far",
     "time_split": "so_far",
 }

@@ -41,6 +41,7 @@ def new_driver(
         strategy.patience_seconds,
         merges=merges, warm_start_steps=strategy.warm_start_steps, active=strategy.active_workers,
         evictor=elastic_setup.evictor(strategy.elastic, strategy.active_workers, policy, strategy.too_few_workers),
+        make_push_job=strategy.extended.make_push_job,
     )  # fmt: skip
 
 

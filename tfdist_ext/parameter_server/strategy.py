@@ -10,6 +10,7 @@ import contextlib
 import functools
 import sys
 import threading
+from collections.abc import Callable
 from typing import Any
 
 import tensorflow as tf
@@ -31,6 +32,7 @@ from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.parameter_server import arguments, elastic_setup, keras_loop
 from tfdist_ext.parameter_server.connection import connect, require_one_cluster
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
+from tfdist_ext.parameter_server.engine.push_job import PushJob
 from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
 from tfdist_ext.parameter_server.saved_ledger import SavedLedger
 from tfdist_ext.parameter_server.variables import FULL_PS_BYTES, VariablePlacer, device_of_task
@@ -58,6 +60,7 @@ class ParameterServerExtended(compat.ParameterServerExtended):
             self._num_ps, variable_partitioner, FULL_PS_BYTES if full is None else full
         )
         self._applying = _Applying()
+        self.make_push_job: Callable[..., PushJob] = PushJob
 
     @contextlib.contextmanager
     def applying(self):
@@ -136,7 +139,8 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
 
     Each batch produces one push of gradients. `update_policy` decides which pushes are applied, when, and at what
     staleness. Dropped pushes are counted in `statistics` and emitted as events. No update is applied while the
-    callbacks of `fit` run.
+    callbacks of `fit` run. Gradients of repeated embedding IDs are summed before the update, which changes Adam,
+    Adagrad and clipping compared with one device.
 
     TensorFlow's servers have neither authentication nor encryption. They belong on a trusted network.
 
@@ -160,7 +164,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         delay_compensation: `tfdist_ext.DelayCompensation`, or None.
         startup_timeout_seconds: Timeout for all tasks to start. Defaults to TFDIST_EXT_START_TIMEOUT_SECONDS, or
             600. The argument also sets the timeouts for a step, an unresponsive ps and an unreachable chief (600 by
-            default), so both sides of a network partition exit after this time.
+            default), so both sides of a network partition exit after at most this time.
         elastic: A `tfdist_ext.Elastic`. Workers beyond `max_workers` are spares, `evict` replaces slow workers, and
             training pauses for up to `timeout_seconds` with fewer than `min_workers`. Defaults to the range of
             `tfdist-ext run --elastic`, or else to using every available worker.

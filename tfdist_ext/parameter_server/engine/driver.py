@@ -11,7 +11,7 @@ import dataclasses
 import functools
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import tensorflow as tf
@@ -51,6 +51,7 @@ class Driver:
         warm_start_steps: Number of initial updates that a single worker computes.
         active: The selection of an elastic job, or None to use all workers.
         evictor: Evicts slow workers from that selection, or None.
+        make_push_job: Creates the job that computes a push.
     """
 
     def __init__(
@@ -65,8 +66,10 @@ class Driver:
         warm_start_steps: int = 0,
         active: ActiveWorkers | None = None,
         evictor: Evictor | None = None,
+        make_push_job: Callable[..., PushJob] = PushJob,
     ):
         self._active, self._evictor = active, evictor
+        self._make_push_job = make_push_job
         # Workers that were reported lost, although `members` may still list them, as during a retry.
         self._away: set[int] = set()
         self._threads = threads
@@ -435,7 +438,7 @@ class Driver:
             )
             return
         for dispatch in started:
-            job = PushJob(self, dispatch, self._data, self._program, self._epoch, self._arguments)
+            job = self._make_push_job(self, dispatch, self._data, self._program, self._epoch, self._arguments)
             self._threads.submit(dispatch.worker, job)
         self._announce_drops()
 

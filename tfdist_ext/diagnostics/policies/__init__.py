@@ -1,0 +1,1 @@
+"""Compares update policies by training one model under each of them."""

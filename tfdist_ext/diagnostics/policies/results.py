@@ -1,0 +1,88 @@
+"""The results of `compare_policies` and their table."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import statistics
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from tfdist_ext.diagnostics.policies import figure
+from tfdist_ext.diagnostics.policies.run import PolicyRun
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+
+@dataclasses.dataclass(frozen=True, repr=False)
+class PolicyComparison:
+    """The result of `compare_policies`. It prints as a table, and `dataclasses.asdict` converts it for JSON.
+
+    Attributes:
+        runs: One run per policy and seed.
+    """
+
+    runs: tuple[PolicyRun, ...]
+
+    def by_label(self) -> dict[str, list[PolicyRun]]:
+        """Returns the runs of each policy."""
+        labels = dict.fromkeys(run.label for run in self.runs)
+        return {label: [run for run in self.runs if run.label == label] for label in labels}
+
+    def table(self, target: float | None = None) -> str:
+        """Returns a Markdown table. With several seeds, a cell has their median and range.
+
+        Args:
+            target: Adds the time that each policy needed to reach this loss.
+        """
+        rows = [{"policy": label, **_cells(runs, target)} for label, runs in self.by_label().items()]
+        widths = {name: max(len(name), *(len(row[name]) for row in rows)) for name in rows[0]}
+        header = [{name: name for name in widths}, {name: "-" * width for name, width in widths.items()}]
+        return "\n".join(
+            f"| {' | '.join(row[name].ljust(width) for name, width in widths.items())} |"
+            for row in header + rows
+        )
+
+    def plot(self, target: float | None = None) -> Figure:
+        """Draws the loss against time and steps, the staleness, and the applied and dropped pushes. Needs Matplotlib.
+
+        Args:
+            target: Adds a line at this loss.
+
+        Returns:
+            A figure, which a notebook displays and `savefig` writes.
+        """
+        return figure.draw(self.by_label(), target)
+
+    def __repr__(self) -> str:
+        return self.table()
+
+    def _repr_markdown_(self) -> str:
+        return self.table()
+
+
+def _cells(runs: list[PolicyRun], target: float | None) -> dict[str, str]:
+    cells = {}
+    if target is not None:
+        reached = [seconds for run in runs if (seconds := run.seconds_to(target)) is not None]
+        missed = "not always" if reached else "not reached"
+        cells["seconds to target"] = _spread(reached, ".1f") if len(reached) == len(runs) else missed
+    cells["seconds"] = _spread((run.curve[-1].seconds for run in runs), ".1f")
+    cells["updates"] = _spread((run.curve[-1].steps for run in runs), ".0f")
+    cells["final loss"] = _spread((run.curve[-1].loss for run in runs), "#.4g")
+    cells["largest rise"] = _spread((run.largest_rise for run in runs), ".2g")
+    totals = [run.statistics["total"] for run in runs if run.statistics is not None]
+    cells["staleness p50 / p95 / max"] = " / ".join(
+        str(max((total[name] for total in totals), default=0)) for name in ("age_p50", "age_p95", "age_max")
+    )
+    cells["dropped pushes"] = _spread([total["dropped"] for total in totals] or [0], ".0f")
+    return cells
+
+
+def _spread(values: Iterable[float], spec: str) -> str:
+    ordered = sorted(values)
+    if num_diverged := sum(not math.isfinite(value) for value in ordered):
+        return f"not finite in {num_diverged} of {len(ordered)}"
+    low, middle, high = (format(one, spec) for one in (ordered[0], statistics.median(ordered), ordered[-1]))
+    return middle if low == high else f"{middle} ({low} to {high})"
