@@ -43,7 +43,9 @@ class TensorFlowAllReduce(RingAllReduce):
         # Without `timeout_seconds`: see `Watchdog`.
         options = compat.CommunicationOptions(options.bytes_per_pack, None, options.implementation)
         return self._watchdog.watch(
-            per_replica, lambda: sum_on_devices(self._operations, options, per_replica, self._devices, self)
+            self._host,
+            per_replica,
+            lambda: sum_on_devices(self._operations, options, per_replica, self._devices, self),
         )
 
     def batch_reduce_implementation(
@@ -78,10 +80,7 @@ class TensorFlowAllReduce(RingAllReduce):
 
 
 class FirstDeviceCollectives:
-    """TensorFlow's collectives over the first device of some workers; see `DeviceCollectives`.
-
-    They run in the order of `host`'s collectives, because NCCL requires one order across communicators.
-    """
+    """TensorFlow's collectives over the first device of some workers; see `DeviceCollectives`."""
 
     def __init__(
         self,
@@ -96,20 +95,14 @@ class FirstDeviceCollectives:
 
     def sum(self, tensor: tf.Tensor) -> tf.Tensor:
         """Returns the sum over the workers."""
-        ((total,),) = self._all_reduce.sum_on_devices([[self._in_order(tensor)]], self._options)
-        self._host.continue_after(total)
+        ((total,),) = self._all_reduce.sum_on_devices([[tensor]], self._options)
         return total
 
     def gather(self, tensor: tf.Tensor) -> tf.Tensor:
         """Concatenates the workers' vectors."""
-        own = self._in_order(tf.cast(tensor, tf.float32) if tensor.dtype == tf.bfloat16 else tensor)
+        own = tf.cast(tensor, tf.float32) if tensor.dtype == tf.bfloat16 else tensor
         whole = self._watchdog.watch(
-            own, lambda: compat.collective_gather(self._operations, own, self._options)
+            self._host, own, lambda: compat.collective_gather(self._operations, own, self._options)
         )
         compat.allow_calls_from_control_flow()
-        self._host.continue_after(whole)
         return tf.cast(whole, tensor.dtype)
-
-    def _in_order(self, tensor: tf.Tensor) -> tf.Tensor:
-        with self._host.after_earlier_collectives():
-            return tf.identity(tensor)

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 import tensorflow as tf
 
 from tfdist_ext import compat, errors
+from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.process_group import ProcessGroup
 
 NAME_SCOPE = "collective_watchdog"
@@ -52,13 +53,24 @@ class Watchdog:
         # A thread that returns from TensorFlow during interpreter shutdown aborts the process.
         atexit.register(self._stop)
 
-    def watch(self, inputs: Any, launch: Callable[[], _Result]) -> _Result:
-        """Runs or traces collectives, whose deadline starts when `inputs` are computed."""
-        with tf.name_scope(NAME_SCOPE), tf.device(_HOST), tf.control_dependencies(_tensors(inputs)):
-            number = tf.convert_to_tensor(self._started.assign_add(1))
-        results = launch()
+    def watch(self, host: HostCollectives, inputs: Any, launch: Callable[[], _Result]) -> _Result:
+        """Runs or traces collectives in program order. Their deadline starts when `inputs` are computed.
+
+        NCCL can deadlock unless all workers use their communicators in one order, and TensorFlow orders only the
+        collectives of one communicator. `tf.function` runs the read of a counter after its last assignment, which
+        extends the order across branches, loops and nested functions.
+        """
+        with tf.name_scope(NAME_SCOPE), tf.device(_HOST):
+            with host.after_earlier_collectives():
+                turn = self._finished.read_value()
+            with tf.control_dependencies([turn, *_tensors(inputs)]):
+                number = tf.convert_to_tensor(self._started.assign_add(1))
+        # Not after `number`, so that the first gradients can be summed while the others are computed.
+        with tf.control_dependencies([turn]):
+            results = launch()
         with tf.name_scope(NAME_SCOPE), tf.device(_HOST), tf.control_dependencies(_tensors(results)):
             self._finished.assign(number, read_value=False)
+            host.continue_after(number)
         return results
 
     def find_cause(self, error: tf.errors.OpError) -> errors.CollectiveError | None:
