@@ -1,5 +1,7 @@
 """Fused updates and XLA are used where they should be, and give the single-device result."""
 
+from unittest import mock
+
 import keras
 import pytest
 import tensorflow as tf
@@ -58,6 +60,32 @@ def test_fused_update(name, monkeypatch):
     nodes = nodes_of(two["model"].train_function)
     used = {node.op for node in nodes if node.op.startswith("ResourceApply")}
     assert used | {"XLA" for _ in marked(nodes, "_XlaMustCompile")} == {expected} - {None}
+
+
+@pytest.mark.parametrize("in_place", short([False], [False, True]))
+def test_jit_compile_false_keeps_xla_out_of_the_update(in_place, monkeypatch):
+    monkeypatch.setattr(fused_updates, "_MIN_KERNEL_ELEMENTS", 10)
+    monkeypatch.setattr(fused_updates, "_MIN_XLA_ELEMENTS", 10)
+
+    class TwoUpdates(keras.Sequential):
+        def train_step(self, data):
+            super().train_step(data)
+            return super().train_step(data)
+
+    with oracle.mirrored(2).scope():
+        model = (TwoUpdates if in_place else keras.Sequential)([keras.Input((4,)), keras.layers.Dense(4)])
+        for jit_compile in (False, "auto"):
+            model.compile("adagrad", "mse", jit_compile=jit_compile)
+            model.fit(tf.ones((4, 4)), tf.ones((4, 4)), verbose=0)
+            assert bool(marked(nodes_of(model.train_function), "_XlaMustCompile")) == bool(jit_compile)
+
+
+@pytest.mark.parametrize(("size", "uses_kernel"), [(2**30, True), (2**31, False)])
+def test_adams_kernel_gets_no_size_that_overflows_int32(size, uses_kernel):
+    variable = mock.Mock(shape=tf.TensorShape([size]), dtype=tf.float32)
+    with mock.patch.object(fused_updates, "_adam") as kernel:
+        fused_updates._update(optimizers.Adam(), keras_rule := mock.Mock(), False, None, variable, None)
+    assert (kernel.called, keras_rule.called) == (uses_kernel, not uses_kernel)
 
 
 def test_each_replica_is_one_xla_program():

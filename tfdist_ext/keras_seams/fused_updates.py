@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import functools
+import weakref
 from collections.abc import Callable, Iterator
 
 import keras
@@ -17,7 +19,29 @@ _Update = Callable[[tf.Tensor, tf.Variable, tf.Tensor], None]
 _MIN_KERNEL_ELEMENTS = 2**12
 # Compiling costs tens of milliseconds per variable.
 _MIN_XLA_ELEMENTS = 2**18
+# TensorFlow's GPU kernel of Adam indexes with an int32, which passes the size by up to one grid of threads.
+_MAX_ADAM_ELEMENTS = 2**31 - 2**24
 _ELEMENTWISE = ("Adadelta", "Adagrad", "Adam", "Adamax", "Ftrl", "Lion", "Nadam", "RMSprop")
+_allows_xla = contextvars.ContextVar("allows_xla", default=True)
+_models_without_xla: weakref.WeakSet[keras.Model] = weakref.WeakSet()
+
+
+def note_jit_compile(model: keras.Model, jit_compile: bool | str) -> None:
+    """Records the argument of `compile`. `model.jit_compile` does not tell False from `"auto"` on CPUs."""
+    if jit_compile:
+        _models_without_xla.discard(model)
+    else:
+        _models_without_xla.add(model)
+
+
+@contextlib.contextmanager
+def in_step_of(model: keras.Model) -> Iterator[None]:
+    """Keeps XLA out of the updates in the block if the model was compiled with `jit_compile=False`."""
+    token = _allows_xla.set(model not in _models_without_xla)
+    try:
+        yield
+    finally:
+        _allows_xla.reset(token)
 
 
 @contextlib.contextmanager
@@ -26,7 +50,7 @@ def fusing(optimizer: keras.Optimizer, use_xla: bool = True) -> Iterator[None]:
     if isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
         optimizer = optimizer.inner_optimizer
     is_stock = "update_step" not in vars(optimizer) and type(optimizer).__module__.startswith("keras.")
-    update = functools.partial(_update, optimizer, optimizer.update_step, use_xla)
+    update = functools.partial(_update, optimizer, optimizer.update_step, use_xla and _allows_xla.get())
     with compat.replaced(optimizer, update_step=update) if is_stock else contextlib.nullcontext():
         yield
 
@@ -42,7 +66,8 @@ def _update(
     rule, size = type(optimizer).update_step, variable.shape.num_elements()
     if size < _MIN_KERNEL_ELEMENTS or variable.dtype not in (tf.float32, tf.float64):
         return original(gradient, variable, learning_rate)
-    if rule is keras.optimizers.Adam.update_step and _fits_adam_kernel(optimizer, variable.dtype):
+    is_adam = rule is keras.optimizers.Adam.update_step
+    if is_adam and size <= _MAX_ADAM_ELEMENTS and _fits_adam_kernel(optimizer, variable.dtype):
         return _adam(optimizer, gradient, variable, learning_rate)
     if isinstance(gradient, tf.IndexedSlices):
         return original(gradient, variable, learning_rate)

@@ -20,6 +20,7 @@ from tfdist_ext.keras_seams import (
     adjustments,
     belonging,
     building,
+    fused_updates,
     global_seeds,
     loops,
     losses,
@@ -96,6 +97,8 @@ def _compiling(original):
         with compat.strategy_of(self).scope():
             # What is given by name is then made here, wherever the user calls `compile`.
             original(self, *args, **kwargs)
+        given = inspect.signature(original).bind_partial(self, *args, **kwargs).arguments
+        fused_updates.note_jit_compile(self, given.get("jit_compile", "auto"))
         belonging.check_compiled(self)
         hooks.check_compiled(self)
 

@@ -15,7 +15,7 @@ from tfdist_ext.cluster import environment
 from tfdist_ext.contracts import SavableStrategy
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.elastic.active_group import CUSTOM_LOOP
-from tfdist_ext.keras_seams import replica_state
+from tfdist_ext.keras_seams import fused_updates, replica_state
 from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.synchronous import keras_loop
 from tfdist_ext.synchronous.consistency import model_state
@@ -91,7 +91,7 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
 
     def _run(self, fn: Any, args: Any, kwargs: Any, options: tf.distribute.RunOptions | None) -> Any:
         if isinstance(fn, DistributedStep):
-            with self.scope():
+            with self.scope(), fused_updates.in_step_of(fn.model):
                 return fn.run_distributed(self, args)
         if self.extended.regroups:
             raise NotImplementedError(CUSTOM_LOOP)

@@ -40,7 +40,7 @@ class PipelineStep(DistributedStep):
 
     def __init__(self, model: PipelineModel, method: str, clock: step_clock.StepClock | None = None):
         support.check_model(model)
-        self._model, self._method, self._clock = model, method, clock
+        self.model, self._method, self._clock = model, method, clock
         self._extended = model.distribute_strategy.extended
         self._stages, self._copies = self._extended.groups.model, self._extended.groups.data
         self._stage, self._links = self._stages.group.rank, Links(self._stages)
@@ -51,7 +51,7 @@ class PipelineStep(DistributedStep):
 
     def run_distributed(self, strategy: tf.distribute.Strategy, args: tuple[Any]) -> Any:
         """Returns the logs or the predictions of the global batch, on every worker."""
-        model = self._model
+        model = self.model
         if self._clock is not None:
             self.marks = self._clock.new_step(model.steps_per_execution > 1 or model.run_eagerly)
         data, rows, _ = step_batches.as_replica_batches(strategy, self.marks.begin_on(args[0]))
@@ -90,7 +90,7 @@ class PipelineStep(DistributedStep):
         return boundary.pack(self._extended.gather_replicas([[output] for output in outputs]))
 
     def _prepare(self, data: Any, rows: tf.Tensor) -> tuple[MicroBatches, Plan]:
-        model, specs = self._model, tf.nest.map_structure(step_batches.spec_of_rows, data)
+        model, specs = self.model, tf.nest.map_structure(step_batches.spec_of_rows, data)
         if repr(specs) not in self._verdicts:
             with tf.init_scope():
                 build_for(model, keras.utils.unpack_x_y_sample_weight(specs)[0])
@@ -106,7 +106,7 @@ class PipelineStep(DistributedStep):
 
     def _run_schedule(self, batch: MicroBatches, plan: Plan, variables: list[keras.Variable]) -> loop.State:
         """Returns the state after all passes, with the loss divided as in the global batch and regularized."""
-        model, own = self._model, plan.stages[self._stage]
+        model, own = self.model, plan.stages[self._stage]
         scale = optimizers.loss_scale_of(model.optimizer) if batch.trains else None
         scale = 1.0 if scale is None else scale
         penalized = [
@@ -174,7 +174,7 @@ class PipelineStep(DistributedStep):
         rows: tf.Tensor,
         digest: tf.Tensor,
     ) -> list[tf.Tensor]:
-        optimizer = self._model.optimizer if batch.trains else None
+        optimizer = self.model.optimizer if batch.trains else None
         counted = tf.cast(tf.stack([batch.num_rows, digest, tf.ones_like(digest)]), tf.float64)
         *totals, (counted,) = self._extended.sum_step(
             [[value] for value in (*sums, counted)],
@@ -190,9 +190,9 @@ class PipelineStep(DistributedStep):
         if not plan.trained:
             warnings.warn("The model does not have any trainable weights.", stacklevel=1)
             return
-        optimizer, trained = self._model.optimizer, set(map(id, plan.trained))
+        optimizer, trained = self.model.optimizer, set(map(id, plan.trained))
         missing_gradients.warn_once(
-            optimizer, [v for v in self._model.trainable_weights if id(v) not in trained]
+            optimizer, [v for v in self.model.trainable_weights if id(v) not in trained]
         )
         gradients = [
             own[id(v)] if id(v) in own else tf.zeros(local_part(v).shape, v.dtype) for v in plan.trained
@@ -203,7 +203,7 @@ class PipelineStep(DistributedStep):
         self._num_timed += 1
         events.emit(
             "pipeline_timed", task=self._extended.task_name, step=self._num_timed, stage=self._stage,
-            num_stages=self._stages.num_workers, num_micro_batches=int(count), schedule=self._model.schedule,
+            num_stages=self._stages.num_workers, num_micro_batches=int(count), schedule=self.model.schedule,
             spans=self._links.spans,
         )  # fmt: skip
         return [count]

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import abc
 
+import keras
+
 
 class DistributedStep(abc.ABC):
     """A function for `strategy.run` that computes on every replica, sums, and applies once."""
+
+    model: keras.Model
 
     @abc.abstractmethod
     def run_distributed(self, strategy, args):
