@@ -9,18 +9,18 @@ from absl import logging
 from tfdist_ext.cluster import environment, slurm
 
 SHARE = "TFDIST_EXT_GPU_SHARE"
-_VISIBLE = "CUDA_VISIBLE_DEVICES"
+VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 
 
 def share_variable(index: int, num_tasks: int, inherited: Mapping[str, str]) -> dict[str, str]:
     """Returns the variable that gives a task its share, unless its program selects GPUs itself."""
-    return {SHARE: f"{index}/{num_tasks}/{inherited.get(_VISIBLE, '')}"}
+    return {SHARE: f"{index}/{num_tasks}/{inherited.get(VISIBLE_DEVICES, '')}"}
 
 
 def own_gpus(num_gpus: int, environ: Mapping[str, str] | None = None) -> range | None:
     """Returns the indices of this task's GPUs, or None to keep all of them."""
     match (environment.variable(SHARE, environ) or "").split("/", 2):
-        case [index, num_tasks, visible] if visible == (environment.variable(_VISIBLE, environ) or ""):
+        case [index, num_tasks, visible] if visible == (environment.variable(VISIBLE_DEVICES, environ) or ""):
             count = max(1, num_gpus // int(num_tasks))
             first = int(index) * count % num_gpus
             return None if count == num_gpus else range(first, first + count)

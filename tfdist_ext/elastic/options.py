@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 import math
 
+from tfdist_ext.cluster import environment
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class EvictStragglers:
@@ -40,8 +42,8 @@ class Elastic:
         timeout_seconds: How long a worker waits without a group that trains before it raises `WorkersLostError`.
         evict: An `EvictStragglers` rule, or None to keep slow workers.
         restart: Whether to leave recovery to the launcher, which restarts the remaining workers from the last
-            checkpoint. Custom loops and per-worker input require this. It is implied by TensorFlow's collectives,
-            sharded state and compressed gradients.
+            checkpoint. Custom loops, per-worker input and tables sharded over workers require this. It is implied by
+            TensorFlow's collectives (the default on GPUs), `shard_optimizer`, `layout` and lossy gradient transfer.
 
     Example:
         >>> Elastic(min_workers=2).max_workers is None
@@ -63,6 +65,16 @@ class Elastic:
             raise ValueError(
                 f"Argument `evict` must be a `tfdist_ext.EvictStragglers` or None; received {self.evict!r}."
             )
+
+
+def of_launcher(min_workers: int, max_workers: int | None = None) -> Elastic:
+    """Returns the options of a program that passes none.
+
+    A replacement may take as long to start as the first workers, so a longer startup timeout applies to it too.
+    """
+    default = Elastic.timeout_seconds
+    timeout_seconds = max(default, environment.start_timeout_seconds(default))
+    return Elastic(min_workers=min_workers, max_workers=max_workers, timeout_seconds=timeout_seconds)
 
 
 def _require_count(name: str, value: object, lowest: int) -> None:

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from tfdist_ext.cluster import Task
+from tfdist_ext.cluster import Task, gpus
 from tfdist_ext.errors import StartupTimeoutError, TaskFailedError
 from tfdist_ext.launch.plan import (
     INTRA_OP,
@@ -192,6 +192,9 @@ class _Places:
         for task, variables in environments.items():
             own_cpus = max(1, int(self._needs[task].get("CPU", 1)))
             variables |= {INTRA_OP: str(own_cpus), OPEN_MP: str(own_cpus)}
+            if not self._needs[task].get("GPU"):
+                # Recent versions of Ray leave all GPUs of the node visible to an actor that requests none.
+                variables[gpus.VISIBLE_DEVICES] = ""
         return environments
 
     def start(self, task: Task, environment: Mapping[str, str], *, printers, on_exit) -> _Followed:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from tfdist_ext.cluster import elastic_launch
-from tfdist_ext.elastic.options import Elastic
+from tfdist_ext.elastic.options import Elastic, of_launcher
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
 from tfdist_ext.parameter_server.engine.evictor import Evictor
 from tfdist_ext.update_policies import Synchronous
@@ -19,7 +19,7 @@ def resolve(elastic: Elastic | None) -> Elastic | None:
     """
     if elastic is None:
         bounds = elastic_launch.requested()
-        return None if bounds is None else Elastic(min_workers=bounds[0], max_workers=bounds[1])
+        return None if bounds is None else of_launcher(*bounds)
     if not isinstance(elastic, Elastic):
         raise ValueError(f"Argument `elastic` must be a `tfdist_ext.Elastic` or None; received {elastic!r}.")
     if elastic.restart:

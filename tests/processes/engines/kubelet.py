@@ -1,6 +1,6 @@
 """What Kubernetes does with the Jobs of a manifest, done on this machine: a pod is a process, its name a port.
 
-Of the controller of Jobs there are the pods' numbers, `podFailurePolicy`, `backoffLimit` and the number of a
+Of the controller of Jobs there are the pods' numbers, `podFailurePolicy`, `backoffLimitPerIndex` and the number of a
 `successPolicy`, and of the kubelet the environment, the readiness probe, and SIGTERM. Images, volumes, quotas and
 the network policy are not played.
 """
@@ -66,7 +66,8 @@ class Pod:
             counted = self._job.setdefault("failures", [])
             if action == "Count":
                 counted.append(self.name)
-            self.is_failed = action == "FailJob" or len(counted) > self._job["spec"]["backoffLimit"]
+            is_exhausted = counted.count(self.name) > self._job["spec"]["backoffLimitPerIndex"]
+            self.is_failed = action == "FailJob" or is_exhausted
             if action == "Complete" and "successPolicy" in self._job["spec"]:
                 for pod in self._job["pods"]:
                     pod.remove()

@@ -30,7 +30,9 @@ def ray(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HOME", str(home))
         patch.setenv("RAY_USAGE_STATS_ENABLED", "0")
-        ray.init(num_cpus=4, include_dashboard=False, runtime_env={"env_vars": secret})
+        patch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+        # Ray's GPUs are only numbers; none has to exist.
+        ray.init(num_cpus=4, num_gpus=1, include_dashboard=False, runtime_env={"env_vars": secret})
     yield ray
     ray.shutdown()
 
@@ -140,3 +142,8 @@ def test_no_room_is_an_error_that_says_what_is_needed(ray):
 
 def test_memory_can_be_requested(ray):
     assert ray_launcher.run(abs, [-1], workers=1, resources={"CPU": 1, "memory": 64 * 2**20}) == 1
+
+
+@pytest.mark.parametrize(("resources", "visible"), [({"CPU": 1}, ""), ({"CPU": 1, "GPU": 1}, "0")])
+def test_a_task_sees_only_the_gpus_that_it_requests(ray, resources, visible):
+    assert ray_launcher.run(os.getenv, ["CUDA_VISIBLE_DEVICES"], workers=1, resources=resources) == visible

@@ -12,6 +12,8 @@ from tests.processes.engines import kubelet
 from tests.processes.launch.arguments import ARGUMENTS
 from tfdist_ext.cluster import from_slurm, from_tf_config
 from tfdist_ext.launch import manifest
+from tfdist_ext.parameter_server import elastic_setup
+from tfdist_ext.synchronous.elastic import setup as synchronous_setup
 
 SCRIPT = ["--", "python", "train.py", "--name", "a b"]
 FULL = ["--workers", "3", "--ps", "2", "--evaluator", "--gpus", "2", "--memory", "8Gi", "--cpus", "4"]
@@ -280,9 +282,13 @@ def test_one_secret_for_all_tasks_and_none_in_the_script(printed):
     assert told.stdout.strip() not in script
 
 
-def worker_container(text):
+def worker_pod(text):
     spec = list(yaml.safe_load_all(text))[-1]["spec"]
-    return spec.get("tfReplicaSpecs", {"Worker": spec})["Worker"]["template"]["spec"]["containers"][0]
+    return spec.get("tfReplicaSpecs", {"Worker": spec})["Worker"]["template"]["spec"]
+
+
+def worker_container(text):
+    return worker_pod(text)["containers"][0]
 
 
 @pytest.mark.parametrize("kind", ["job", "tfjob"])
@@ -294,16 +300,18 @@ def test_kubernetes_passes_arguments_unchanged(printed, kind):
     assert "command" in bare and not bare & set(ARGUMENTS)
 
 
-def output_of_task(script, folder):
+def output_of_task(script, folder, **of_slurm):
     """Runs a batch script with an `srun` that starts one task, and returns the output."""
     assert "\r" not in script
     srun = """srun() {
-      while [[ $1 == --* ]]; do shift; done
+      local export=${SLURM_EXPORT_ENV:-ALL}
+      while [[ $1 == --* ]]; do if [[ $1 == --export=* ]]; then export=${1#*=}; fi; shift; done
+      if [[ $export != ALL ]]; then set -- -i "PATH=$PATH" "$@"; fi
       for word; do if [[ $word == : ]]; then return 2; fi; done
       env "$@"
     }
     """
-    variables = {"PATH": os.environ["PATH"], "SLURM_JOB_ID": "7", "SLURM_PROCID": "1"}
+    variables = {"PATH": os.environ["PATH"], "SLURM_JOB_ID": "7", "SLURM_PROCID": "1", **of_slurm}
     return subprocess.check_output(["bash", "-c", srun + script], env=variables, cwd=folder, timeout=60)
 
 
@@ -391,3 +399,43 @@ def test_unsupported_elastic_jobs_are_rejected(capsys, flags, message):
     with pytest.raises(SystemExit, match="2"):
         manifest.main([*flags, "--elastic", "2:3", *SCRIPT])
     assert message in capsys.readouterr().err
+
+
+def test_slurms_tasks_get_their_variables_after_sbatch_export_none(printed, tmp_path):
+    script = printed("slurm", "--ps", "1", "--", "printenv", "TFDIST_EXT_SLURM_JOBS")
+    assert output_of_task(script, tmp_path, SLURM_EXPORT_ENV="NONE") == b"chief=1,worker=2,ps=1\n"
+
+
+@pytest.mark.parametrize(
+    ("flags", "dispensable"),
+    [
+        (["--workers", "4"], [0]),
+        (["--elastic", "2:5"], [3]),
+        (FULL, [0, 2, 0, 0]),
+        (["--ps", "1", "--elastic", "3:4"], [0, 1, 0]),
+    ],
+)
+def test_restarts_are_counted_per_pod_and_a_job_fails_when_training_cannot_continue(
+    printed, flags, dispensable
+):
+    jobs = list(yaml.safe_load_all(printed(*KUBERNETES, "--max-restarts", "5", *flags, *SCRIPT)))[3:]
+    assert [job["spec"]["maxFailedIndexes"] for job in jobs] == dispensable
+    for job in jobs:
+        assert job["spec"]["backoffLimitPerIndex"] == 5 and "backoffLimit" not in job["spec"]
+
+
+def test_elastic_workers_wait_longer_than_kubernetes_delays_a_pod(printed, monkeypatch):
+    variables = values(worker_container(printed(*KUBERNETES, "--elastic", "2:3", *SCRIPT)), 0)
+    for name in ("TFDIST_EXT_ELASTIC", "TFDIST_EXT_START_TIMEOUT_SECONDS"):
+        monkeypatch.setenv(name, variables[name])
+    # The Job controller's longest delay is 600 s.
+    assert elastic_setup.resolve(None).timeout_seconds == 1800
+    assert synchronous_setup.options_to_regroup(None, 3, {}).timeout_seconds == 1800
+
+
+@pytest.mark.parametrize("kind", ["job", "tfjob"])
+def test_pods_receive_sigterm_and_see_only_the_gpus_that_they_request(printed, kind):
+    for gpus, visible in (("0", ""), ("1", None)):
+        text = printed(*KUBERNETES, "--kind", kind, "--gpus", gpus, *SCRIPT)
+        assert values(worker_container(text), 0).get("CUDA_VISIBLE_DEVICES") == visible
+        assert worker_pod(text)["shareProcessNamespace"] is True

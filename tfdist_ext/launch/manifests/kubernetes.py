@@ -11,6 +11,7 @@ import json
 from typing import Any
 
 from tfdist_ext.cluster import environment as environment_lib
+from tfdist_ext.cluster import gpus as gpus_lib
 from tfdist_ext.cluster.completion import COMPLETION_FILE
 from tfdist_ext.launch.manifests.request import Request
 
@@ -114,8 +115,9 @@ def _job(request: Request, pods: Pods, job: str, count: int) -> dict[str, Any]:
         "spec": {
             "completionMode": "Indexed", "completions": count, "parallelism": count,
             **({"successPolicy": {"rules": [{"succeededCount": 1}]}} if serves else {}),
-            # When one task fails, all of them come back.
-            "backoffLimit": request.max_restarts * count,
+            # Under the Job-wide `backoffLimit`, every pod that ends, even an ignored one, doubles the delay of all.
+            "backoffLimitPerIndex": request.max_restarts,
+            "maxFailedIndexes": count - _num_required(request, job, count),
             "podFailurePolicy": {
                 "rules": [
                     {"action": "FailJob", "onExitCodes": _exit_codes(_WRONG_COMMAND)},
@@ -127,6 +129,15 @@ def _job(request: Request, pods: Pods, job: str, count: int) -> dict[str, Any]:
             "template": {"metadata": {"labels": labels}, "spec": pod},
         },
     }  # fmt: skip
+
+
+def _num_required(request: Request, job: str, count: int) -> int:
+    """Returns the number of a Job's pods without which training cannot continue."""
+    if job != "worker":
+        return count
+    if request.elastic is not None:
+        return request.elastic.min_workers
+    return 1 if "ps" in request.counts else count
 
 
 def _from_field(name: str, field: str) -> dict[str, Any]:
@@ -178,6 +189,9 @@ def pod_spec(request: Request, pods: Pods, job: str, *, container: str = _CONTAI
         "resources": {"requests": {**amounts, **gpus}, **({"limits": limits} if limits else {})},
         "securityContext": {"allowPrivilegeEscalation": False},
     }  # fmt: skip
+    if not gpus:
+        # With NVIDIA's images, a container that requests no GPU sees all GPUs of its node.
+        main["env"].append({"name": gpus_lib.VISIBLE_DEVICES, "value": ""})
     if request.trusted_network:
         main["env"].append({"name": environment_lib.TRUSTED_NETWORK, "value": "1"})
     if job != "evaluator":
@@ -185,6 +199,8 @@ def pod_spec(request: Request, pods: Pods, job: str, *, container: str = _CONTAI
         main["readinessProbe"] = {"exec": probe, "periodSeconds": 30, "timeoutSeconds": 20}
     spec: dict[str, Any] = {
         "automountServiceAccountToken": False, "enableServiceLinks": False,
+        # Otherwise the command is process 1, for which Linux drops SIGTERM unless it has a handler.
+        "shareProcessNamespace": True,
         "terminationGracePeriodSeconds": request.grace_seconds, "containers": [main],
     }  # fmt: skip
     if pods.volume is not None:

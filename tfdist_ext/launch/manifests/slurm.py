@@ -108,6 +108,8 @@ def _step_options(request: Request) -> list[str]:
     options = [
         "--distribution=block",
         "--kill-on-bad-exit=0",
+        # srun inherits `sbatch --export=NONE`, and would drop the variables and the function that the script exports.
+        "--export=ALL",
         # From Slurm 22.05 to 23.11, srun does not inherit this from sbatch.
         f'--cpus-per-task="${{SLURM_CPUS_PER_TASK:-{request.cpus}}}"',
     ]

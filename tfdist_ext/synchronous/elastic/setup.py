@@ -17,7 +17,7 @@ from tfdist_ext import compat
 from tfdist_ext.cluster import completion, elastic_launch, environment
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.elastic.generation import Generation, Limits
-from tfdist_ext.elastic.options import Elastic
+from tfdist_ext.elastic.options import Elastic, of_launcher
 from tfdist_ext.elastic.rendezvous import Rendezvous
 from tfdist_ext.elastic.session import Session
 from tfdist_ext.elastic.waiting import Waiting
@@ -57,7 +57,7 @@ def options_to_regroup(
     if not isinstance(given, Elastic | None):
         raise ValueError(f"Argument `elastic` must be a `tfdist_ext.Elastic` or None; received {given!r}.")
     requested = elastic_launch.requested()
-    elastic = given or (requested and Elastic(min_workers=requested[0]))
+    elastic = given or (requested and of_launcher(requested[0]))
     if not elastic or num_workers == 1:
         return None
     if elastic.min_workers > num_workers:
