@@ -1,7 +1,11 @@
 # Who may import whom: one py_library per folder of tfdist_ext, those below first.
 # tests/architecture compares every `deps` with the imports that the folder really makes.
 
-package(default_visibility = ["//visibility:public"])
+load("@rules_python//python:defs.bzl", "py_binary", "py_library", "py_test")
+load("//:bazel/unit_test.bzl", "unit_test")
+
+# Importing any module runs tfdist_ext/__init__.py, so only the targets that include it are public.
+package(default_visibility = ["//visibility:private"])
 
 py_library(
     name = "base",
@@ -16,6 +20,7 @@ py_library(
         "tfdist_ext/graph_times.py",
         "tfdist_ext/html_page.py",
         "tfdist_ext/lazy.py",
+        "tfdist_ext/releases.py",
     ],
 )
 
@@ -52,6 +57,7 @@ py_library(
     data = glob([
         "tfdist_ext/data/*.csv.gz",
         "tfdist_ext/data/*.npz",
+        "tfdist_ext/data/*.txt",
     ], allow_empty = True),
     deps = [
         ":base",
@@ -143,7 +149,8 @@ py_library(
     ],
 )
 
-# The part of diagnostics that strategies use during training.
+# The part of diagnostics that strategies use during training. The rest of that folder imports parameter_server,
+# which imports this part, so one target for the whole folder would form a cycle.
 py_library(
     name = "run_records",
     srcs = glob([
@@ -210,11 +217,13 @@ py_library(
     srcs = glob([
         "tfdist_ext/diagnostics/*.py",
         "tfdist_ext/diagnostics/equivalence/**/*.py",
+        "tfdist_ext/diagnostics/policies/**/*.py",
         "tfdist_ext/diagnostics/report/**/*.py",
     ]),
     deps = [
         ":base",
         ":checkpoint",
+        ":cluster",
         ":compat",
         ":parameter_server",
         ":run_records",
@@ -273,6 +282,7 @@ py_library(
         "tfdist_ext/coordinator.py",
     ],
     data = ["tfdist_ext/py.typed"],
+    visibility = ["//visibility:public"],
     deps = [
         ":base",
         ":batch",
@@ -299,6 +309,7 @@ py_library(
 py_library(
     name = "launch",
     srcs = glob(["tfdist_ext/launch/**/*.py"]),
+    visibility = ["//visibility:public"],
     deps = [
         ":base",
         ":checkpoint",
@@ -309,5 +320,151 @@ py_library(
         ":keras_seams",
         ":run_records",
         ":tfdist_ext",
+    ],
+)
+
+py_binary(
+    name = "tfdist-ext",
+    srcs = ["bazel/run_command.py"],
+    legacy_create_init = False,
+    main = "bazel/run_command.py",
+    visibility = ["//visibility:public"],
+    deps = [":launch"],
+)
+
+# The fixtures of all tests, and the least with which `import tfdist_ext` works.
+py_library(
+    name = "test_support",
+    testonly = True,
+    srcs = [
+        "conftest.py",
+        "tests/__init__.py",
+        "tests/fake_time.py",
+        "tests/four_devices.py",
+        "tests/tiers.py",
+        "tests/unit/__init__.py",
+        "tfdist_ext/__init__.py",
+        "tfdist_ext/diagnostics/__init__.py",
+    ] + glob(["tests/preloaded/**/*.py"]),
+    data = ["pyproject.toml"],
+    deps = [
+        ":base",
+        ":cluster",
+        ":run_records",
+    ],
+)
+
+py_test(
+    name = "sandbox_test",
+    size = "small",
+    srcs = ["bazel/sandbox_test.py"],
+    legacy_create_init = False,
+    deps = [":test_support"],
+)
+
+unit_test(
+    name = "checkpoint_test",
+    helpers = glob([
+        "tests/compatibility/__init__.py",
+        "tests/compatibility/golden/**",
+        "tests/compatibility/test_golden_checkpoints.py",
+        "tests/single_host/__init__.py",
+        "tests/single_host/conftest.py",
+    ]),
+    deps = [":tfdist_ext"],
+)
+
+unit_test(
+    name = "cluster_test",
+    deps = [":launch"],
+)
+
+unit_test(
+    name = "collectives_test",
+    deps = [":collectives"],
+)
+
+unit_test(
+    name = "compat_test",
+    deps = [":compat"],
+)
+
+unit_test(
+    name = "data_test",
+    deps = [
+        ":checkpoint",
+        ":data",
+        ":parameter_server",
+    ],
+)
+
+unit_test(
+    name = "diagnostics_test",
+    deps = [":launch"],
+)
+
+unit_test(
+    name = "elastic_test",
+    deps = [":elastic"],
+)
+
+unit_test(
+    name = "keras_seams_test",
+    deps = [":keras_seams"],
+)
+
+unit_test(
+    name = "parameter_server_test",
+    helpers = ["tests/unit/elastic/test_eviction.py"],
+    deps = [":parameter_server"],
+)
+
+unit_test(
+    name = "placement_test",
+    deps = [":placement"],
+)
+
+unit_test(
+    name = "sharding_test",
+    deps = [
+        ":layers",
+        ":sharding",
+    ],
+)
+
+unit_test(
+    name = "step_analysis_test",
+    deps = [
+        ":batch",
+        ":step_analysis",
+    ],
+)
+
+unit_test(
+    name = "strategies_test",
+    deps = [":strategies"],
+)
+
+unit_test(
+    name = "synchronous_test",
+    deps = [":synchronous"],
+)
+
+unit_test(
+    name = "testing_test",
+    deps = [":testing"],
+)
+
+unit_test(
+    name = "transport_test",
+    deps = [":transport"],
+)
+
+unit_test(
+    name = "update_policies_test",
+    helpers = ["benchmarks/ledger_simulation.py"],
+    deps = [
+        ":testing",
+        ":update_policies",
     ],
 )

@@ -9,14 +9,19 @@ ROOT = pathlib.Path(__file__).parents[2]
 PACKAGE = ROOT / "tfdist_ext"
 
 
-def read_build():
-    """Reads each py_library: name to (patterns of its files, deps)."""
-    libraries = {}
+def targets_of(rule):
+    """Yields the arguments of each target of a rule in BUILD, as syntax trees."""
     for statement in ast.parse((ROOT / "BUILD").read_text()).body:
-        call = statement.value
-        if call.func.id != "py_library":
+        if statement.value.func.id == rule:
+            yield {keyword.arg: keyword.value for keyword in statement.value.keywords}
+
+
+def read_build():
+    """Reads each py_library of the package: name to (patterns of its files, deps)."""
+    libraries = {}
+    for arguments in targets_of("py_library"):
+        if "testonly" in arguments:
             continue
-        arguments = {keyword.arg: keyword.value for keyword in call.keywords}
         sources = arguments["srcs"]
         patterns = ast.literal_eval(sources.args[0] if isinstance(sources, ast.Call) else sources)
         deps = ast.literal_eval(arguments["deps"]) if "deps" in arguments else []
@@ -66,6 +71,12 @@ def test_every_module_is_in_exactly_one_library():
 def test_every_folder_has_a_library_of_its_name():
     folders = {path.parent.name for path in PACKAGE.glob("*/*.py")}
     assert folders == set(LIBRARIES) - {"base", "run_records", "tfdist_ext"}
+
+
+def test_every_folder_of_unit_tests_has_a_test_target():
+    folders = {path.relative_to(ROOT).parts[2] for path in ROOT.glob("tests/unit/**/test_*.py")}
+    targets = {ast.literal_eval(arguments["name"]) for arguments in targets_of("unit_test")}
+    assert targets == {f"{folder}_test" for folder in folders}
 
 
 def test_the_graph_has_no_cycle():
