@@ -61,6 +61,12 @@ def make_model():
     return model
 
 
+def make_model_without_call():
+    model = keras.Model()
+    model.compile("sgd", "mse")
+    return model
+
+
 def test_one_device_follows_gradient_descent_by_hand():
     (found,) = compare_policies(make_model, DATASET(), [None], num_batches=5).runs
     weight, expected = 0.0, []
@@ -78,6 +84,7 @@ def test_one_device_follows_gradient_descent_by_hand():
         (lambda: {"model_fn": keras.Sequential}, ValueError, "not compiled"),
         (lambda: {"model_fn": lambda: None}, TypeError, "must return a Keras model"),
         (lambda: {"model_fn": (lambda one: lambda: one)(make_model())}, ValueError, "same model twice"),
+        (lambda: {"model_fn": make_model_without_call}, ValueError, "Build the model"),
         (lambda: {"dataset": (X, X)}, TypeError, "from_tensor_slices"),
         (lambda: {"dataset": DATASET().take(0)}, ValueError, "`dataset` is empty"),
         (lambda: {"dataset": DATASET().repeat()}, ValueError, "Pass `num_batches`"),

@@ -191,7 +191,13 @@ def _built(model_fn: Callable[[], keras.Model], dataset: tf.data.Dataset) -> ker
         raise ValueError("Argument `model_fn` returned a model that is not compiled. Call `compile` in it.")
     if not model.built:
         features, _, _ = keras.utils.unpack_x_y_sample_weight(dataset.element_spec)
-        model(tf.nest.map_structure(_symbolic, features))
+        try:
+            model(tf.nest.map_structure(_symbolic, features))
+        except Exception as error:
+            raise ValueError(
+                "Argument `model_fn` returned a model without weights, and calling it on the first component of "
+                "`dataset` failed. Build the model in `model_fn`."
+            ) from error
     return model
 
 

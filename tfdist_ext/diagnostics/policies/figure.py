@@ -90,7 +90,14 @@ def _draw_pushes(axes: Axes, runs: Sequence[PolicyRun]) -> None:
     axes.barh(rows, applied - last, 0.6, color="#C8C8C8", label="other workers")
     axes.barh(rows, last, 0.6, left=applied - last, color="#555555", label="last worker")
     axes.barh(
-        rows, dropped, 0.6, left=applied, color="white", edgecolor="#B00020", hatch="///", label="dropped"
+        rows,
+        np.where(dropped, dropped, np.nan),
+        0.6,
+        left=applied,
+        color="white",
+        edgecolor="#B00020",
+        hatch="///",
+        label="dropped",
     )
     axes.set(title="Applied and dropped pushes", xlabel="pushes")
     axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
