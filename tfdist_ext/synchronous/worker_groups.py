@@ -55,7 +55,9 @@ class WorkerGroups:
         data = [leaves[index] for index in positions]
         tensors = tf.nest.flatten(data, expand_composites=True)
         own = [tf.constant("") if self.model.group.rank else tf.io.serialize_tensor(t) for t in tensors]
-        received = self.model.call(functools.partial(_from_first, self.model.group), own, own)
+        # The other workers send nothing, but must not start the collective if their input has ended.
+        with tf.control_dependencies(tensors):
+            received = self.model.call(functools.partial(_from_first, self.model.group), own, own)
         shared = [
             tf.ensure_shape(tf.io.parse_tensor(text, tensor.dtype), tensor.shape)
             for text, tensor in zip(received, tensors, strict=True)
