@@ -156,7 +156,7 @@ def _for_all(run: Run, split: TimeSplit, named: set[str]) -> list[Advice]:
             f"Steps wait for the network {network:.0%} of the time. Larger batches need less communication per "
             "example; "
             + (
-                "`compression=tfdist_ext.TopK(0.01)` "
+                "`compression=tfdist_ext.TopK(fraction=0.01)` "
                 if run.kind == "steps"
                 else '`transfer_dtype="bfloat16"` '
             )

@@ -9,13 +9,17 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import cluster as cluster_lib
-from tfdist_ext import compat
+from tfdist_ext import compat, errors
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.elastic.session import RECOVERABLE
 from tfdist_ext.synchronous.elastic.dataset import ElasticDataset, reject_input
 from tfdist_ext.synchronous.elastic.job import Job
 from tfdist_ext.synchronous.multi_worker_extended import MultiWorkerExtended
 from tfdist_ext.synchronous.tables import variable as tables
+
+
+class _UnsupportedTableError(errors.TfdistError, NotImplementedError):
+    """Survives a build by `fit`, which unwraps a `TfdistError`; `keras.Sequential` swallows the first error."""
 
 
 class ElasticExtended(MultiWorkerExtended):
@@ -46,7 +50,7 @@ class ElasticExtended(MultiWorkerExtended):
 
     def _create_variable(self, next_creator: Callable[..., tf.Variable], **kwargs: Any) -> tf.Variable:
         if tables.is_requested(kwargs.get("initial_value"), kwargs.get("colocate_with")):
-            raise NotImplementedError(
+            raise _UnsupportedTableError(
                 "A lost worker takes its shard of a table with it, so `shard_over_workers=True` is unsupported when "
                 "elastic workers regroup in place. Pass `Elastic(..., restart=True)`."
             )
