@@ -1,0 +1,38 @@
+"""The table of feature combinations shows what the code does. `python -m tests.combinations` regenerates it."""
+
+import itertools
+
+import pytest
+
+from tests import tiers
+from tests.combinations import cells, page
+from tests.combinations.features import COLUMNS, ROWS, job_of
+
+TABLE = page.read()
+# Checks of the constructor and of layers, and two jobs that train.
+IN_CI = [
+    ("`compression`", "Sharded optimizer"),
+    ("`compression`", "16-bit"),
+    ("`transfer_dtype`", "Pipeline"),
+    ("`Layout(tensor=2)`", "Pipeline"),
+    ("Sharded table", "Tensor parallel"),
+    ("Weight regularizers", "Sharded table"),
+    ("`model.save`", "Sharded optimizer"),
+    ("`FILE` sharding", "Tensor parallel"),
+]
+
+
+@pytest.fixture(scope="module")
+def running(worker_pool):
+    with cells.Cells(worker_pool) as running:
+        yield running
+
+
+def test_the_page_has_a_result_for_every_pair():
+    assert list(TABLE) == list(itertools.product(ROWS, COLUMNS))
+    assert "?" not in TABLE.values()
+
+
+@pytest.mark.parametrize("pair", tiers.short(IN_CI, itertools.product(ROWS, COLUMNS)), ids=" / ".join)
+def test_cell(pair, running):
+    assert running.result(job_of(*pair)) == TABLE[pair]
