@@ -1,7 +1,7 @@
 """Every block of code of README and docs runs."""
 
-import os
 import pathlib
+import re
 import shlex
 import subprocess
 import sys
@@ -105,10 +105,28 @@ def test_commands_are_split_from_their_comments():
     ]
 
 
-def test_links_between_pages_lead_somewhere():
-    import re
+def anchors(path):
+    """Returns the anchors of a page's headings, as GitHub derives them."""
+    text = re.sub(r"(?ms)^```.*?^```$", "", path.read_text())
+    return {
+        re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in re.findall(r"(?m)^#+ (.*)", text)
+    }
 
-    for path in PAGES:
-        for target in re.findall(r"\]\((?!https?:|#)([^)#\s]+)", path.read_text()):
-            assert (path.parent / target).exists(), f"{path}: {target}"
-    assert os.path.exists(ROOT / "docs/guides")
+
+def test_links_between_pages_lead_somewhere():
+    broken = []
+    for path in {*PAGES, *ROOT.glob("*.md"), *ROOT.glob("examples/*/README.md")}:
+        for name, anchor in re.findall(r"\]\((?!https?:)([^)#\s]*)#?([^)\s]*)\)", path.read_text()):
+            target = path.parent / (name or path.name)
+            if not target.exists() or (anchor and anchor not in anchors(target)):
+                broken.append(f"{path.relative_to(ROOT)}: {name}#{anchor}")
+    assert broken == []
+    assert "supported-versions" in anchors(ROOT / "docs/installation.md")
+
+
+def test_the_paths_in_the_architecture_page_exist():
+    paths = re.findall(r"`([\w/]+(?:/|\.py))`", (ROOT / "docs/design/path-of-a-step.md").read_text())
+    assert len(paths) > 30
+    assert [
+        path for path in paths if not (ROOT / "tfdist_ext" / path.removeprefix("tfdist_ext/")).exists()
+    ] == []

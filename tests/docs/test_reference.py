@@ -9,6 +9,7 @@ import sys
 import pytest
 
 import tfdist_ext
+from tests.docs import api_pages
 from tfdist_ext import deprecated
 from tfdist_ext.cluster import environment
 from tfdist_ext.diagnostics.analysis import trace
@@ -39,6 +40,15 @@ def test_the_documentation_builds_without_warnings(tmp_path):
     assert set(missing) == folders
 
 
+@pytest.mark.parametrize("path", api_pages.PAGES, ids=lambda path: path.name)
+def test_the_lists_of_names_are_current(path):
+    text = path.read_text()
+    assert text == api_pages.updated(text), "Run `python -m tests.docs.api_pages`."
+    assert not re.findall(r"(?m)^\| .*\? \|$", text), (
+        "A docstring starts with a question instead of a summary."
+    )
+
+
 def test_every_variable_of_the_environment_is_in_the_reference():
     page = (ROOT / "docs/api/environment-variables.md").read_text()
     values = [value for name, value in vars(environment).items() if name.isupper()]
@@ -66,3 +76,9 @@ def test_every_event_is_in_the_reference_and_those_that_a_report_hears_are_emitt
     assert {name: fields - listed[name] for name, fields in found.items() if fields - listed[name]} == {}
     assert listed.keys() == {*listener.SUMMED, *listener.TOLD, *deprecated.EVENTS}
     assert {*summary.FAILURES, *trace.MARKS} <= listed.keys()
+
+
+def test_the_compression_that_pages_and_messages_suggest_can_be_constructed():
+    paths = [*(ROOT / "docs").rglob("*.md"), *(ROOT / "tfdist_ext").rglob("*.py")]
+    calls = {call for path in paths for call in re.findall(r"tfdist_ext\.TopK\(.*?\)", path.read_text())}
+    assert calls and all(eval(call).fraction > 0 for call in calls)
