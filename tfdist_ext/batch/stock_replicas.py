@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Sequence
+from typing import TypeAlias
 
 import tensorflow as tf
 
-Context = tf.distribute.ReplicaContext
+Context: TypeAlias = tf.distribute.ReplicaContext
 
 
 def total(context: Context, tensor: tf.Tensor) -> tf.Tensor:
