@@ -7,14 +7,30 @@ no array that was cut from it is referenced any more.
 
 from __future__ import annotations
 
-import sys
 import threading
+import weakref
 
 import numpy as np
 
 ALIGNMENT_BYTES = 64
-# References that an unused buffer has while it is looked at: the list, the loop variable, and the call's argument.
-_UNUSED_REFERENCES = 3
+
+
+class _Buffer:
+    """Memory that has one borrower at a time."""
+
+    def __init__(self, num_bytes: int):
+        self.raw = np.empty(num_bytes, np.uint8)
+        self._loan: weakref.ref[np.ndarray] | None = None
+
+    @property
+    def is_free(self) -> bool:
+        return self._loan is None or self._loan() is None
+
+    def lend(self) -> np.ndarray:
+        # NumPy makes each view refer to the last array in its chain of bases. The memoryview ends the chain at `loan`.
+        loan = np.frombuffer(self.raw.data, np.uint8)
+        self._loan = weakref.ref(loan)
+        return loan
 
 
 class BufferPool:
@@ -33,7 +49,7 @@ class BufferPool:
 
     def __init__(self, max_buffers_of_a_size: int = 4, max_bytes: int = 256 * 1024 * 1024):
         self._max_buffers_of_a_size, self._max_bytes = max_buffers_of_a_size, max_bytes
-        self._buffers: dict[int, list[np.ndarray]] = {}
+        self._buffers: dict[int, list[_Buffer]] = {}
         # Held while a buffer is looked for: training takes them, and the engine thread of the transport.
         self._lock = threading.Lock()
 
@@ -49,27 +65,26 @@ class BufferPool:
         """
         num_bytes = length * dtype.itemsize
         with self._lock:
-            raw = self._unused(num_bytes)
+            raw = self._unused(num_bytes).lend()
         offset = -raw.ctypes.data % ALIGNMENT_BYTES
         return raw[offset : offset + num_bytes].view(dtype)
 
-    def _unused(self, num_bytes: int) -> np.ndarray:
+    def _unused(self, num_bytes: int) -> _Buffer:
         # Those that were asked for last stand last.
         buffers = self._buffers[num_bytes] = self._buffers.pop(num_bytes, [])
-        for raw in buffers:
-            # A view keeps a reference to the array that owns the memory, never to another view.
-            if sys.getrefcount(raw) <= _UNUSED_REFERENCES:
-                return raw
-        raw = np.empty(num_bytes + ALIGNMENT_BYTES, np.uint8)
+        for buffer in buffers:
+            if buffer.is_free:
+                return buffer
+        buffer = _Buffer(num_bytes + ALIGNMENT_BYTES)
         if len(buffers) < self._max_buffers_of_a_size:
-            buffers.append(raw)
+            buffers.append(buffer)
             self._forget_old_sizes()
-        return raw
+        return buffer
 
     def _forget_old_sizes(self) -> None:
         """Lets go of buffers until few enough bytes are kept; one that is in use lives on where it is used."""
-        kept = sum(raw.nbytes for buffers in self._buffers.values() for raw in buffers)
+        kept = sum(buffer.raw.nbytes for buffers in self._buffers.values() for buffer in buffers)
         for num_bytes in list(self._buffers):
             if kept <= self._max_bytes:
                 return
-            kept -= sum(raw.nbytes for raw in self._buffers.pop(num_bytes))
+            kept -= sum(buffer.raw.nbytes for buffer in self._buffers.pop(num_bytes))

@@ -300,7 +300,8 @@ def _only_its_layer_knows(variable) -> bool:
     """Returns True where nobody holds the `tf.Variable` of a Keras variable, and no graph has captured it."""
     if pulled.is_sharded(variable):
         return False
-    value = compat.stored(variable)
-    # Two of the references are those of this function and of the call of `getrefcount` itself. A graph that captures a
-    # variable holds its handle.
-    return sys.getrefcount(value) <= 3 and sys.getrefcount(value.handle) <= 2
+    # The two references are the owner and the argument. A local variable would add one only before Python 3.14.
+    # A graph that captures a variable holds its handle.
+    return (
+        sys.getrefcount(compat.stored(variable)) <= 2 and sys.getrefcount(compat.stored(variable).handle) <= 2
+    )

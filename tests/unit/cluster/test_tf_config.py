@@ -1,6 +1,7 @@
 """TF_CONFIG becomes a specification and back; every mistake is told with its fix."""
 
 import json
+import sys
 
 import hypothesis
 import pytest
@@ -125,7 +126,8 @@ def test_M12_a_job_like_nothing_known_lists_the_jobs():
 
 def test_not_json_shows_the_position():
     text = error_of('{"cluster": {"worker": ["a:1"]}, }')
-    assert "line 1 column 34" in text and "An example:" in text
+    # From 3.13 on, Python points at the comma instead of the brace.
+    assert f"line 1 column {32 if sys.version_info >= (3, 13) else 34}" in text and "An example:" in text
     assert "double quotes" in error_of("{'cluster': {}}")
 
 

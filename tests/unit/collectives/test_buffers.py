@@ -62,7 +62,7 @@ def test_h10_many_sizes_keep_a_bounded_number_of_bytes():
     pool = BufferPool(max_bytes=1 << 20)
     for size in range(1000, 200_000, 1000):  # 199 sizes, 20 MB in all.
         pool.take(size, np.dtype("uint8"))
-    kept = sum(raw.nbytes for buffers in pool._buffers.values() for raw in buffers)
+    kept = sum(buffer.raw.nbytes for buffers in pool._buffers.values() for buffer in buffers)
     assert kept <= 1 << 20
     # The sizes that were asked for last are still there.
     assert list(pool._buffers)[-1] == 199_000
