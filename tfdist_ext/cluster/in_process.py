@@ -62,8 +62,8 @@ def in_process(
         num_ps: Number of ps, at least 1.
         worker_threads: Inter-op threads. TensorFlow makes them once for all servers of a process, so that the
             larger of this and `ps_threads` counts for all. At least one for each server: workers that wait for
-            a ps hold a thread, and with fewer the job hangs. None takes one for each core, and at least one
-            more than there are servers.
+            a ps hold a thread, and with fewer the job hangs. None takes one for each core, and at least enough
+            for every policy: two for each worker, one for each ps, and two more.
         ps_threads: As `worker_threads`.
 
     Returns:
@@ -101,7 +101,8 @@ def _shape(num_workers: int, num_ps: int, worker_threads: int | None, ps_threads
     asked = {"worker_threads": worker_threads, "ps_threads": ps_threads}
     given = {name: value for name, value in asked.items() if value is not None}
     _check_at_least(num_servers, **given)
-    num_threads = max(given.values(), default=max(num_cpus(), num_servers + 1))
+    # A call holds a thread while other threads run its operations. A worker can compute and send at the same time.
+    num_threads = max(given.values(), default=max(num_cpus(), 2 * num_workers + num_ps + 2))
     return _Shape(num_workers=num_workers, num_ps=num_ps, num_threads=num_threads)
 
 

@@ -15,6 +15,8 @@ from typing import Any
 from tfdist_ext.cluster import environment, gpus, listeners
 
 _MIN_THREADS = 2
+# A worker's two calls, to compute and to send, each hold a thread while another one runs their operations.
+_MIN_INTER_OP_THREADS = 3
 # Options of glibc's `mallopt`, from its header malloc.h.
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
 # What a heap may hold unused at its end; from which size a tensor has pages of its own, the largest that glibc takes.
@@ -49,8 +51,9 @@ def start_server(cluster: Any, job: str, index: int, protocol: str, num_threads:
     import tensorflow as tf
 
     threading = tf.config.threading
-    between = num_threads or _num_threads(
-        threading.get_inter_op_parallelism_threads(), "TF_NUM_INTEROP_THREADS"
+    between = num_threads or max(
+        _MIN_INTER_OP_THREADS,
+        _num_threads(threading.get_inter_op_parallelism_threads(), "TF_NUM_INTEROP_THREADS"),
     )
     within = (
         0

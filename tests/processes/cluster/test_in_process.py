@@ -1,5 +1,6 @@
 """A cluster inside one process: started once, found again, and it trains."""
 
+import importlib
 import re
 
 import pytest
@@ -18,6 +19,14 @@ def test_a_cluster_needs_workers_and_ps(name):
 def test_there_is_a_thread_for_each_server(name):
     with pytest.raises(ValueError, match=f"`{name}` must be an integer of at least 3; received 2"):
         in_process(2, 1, **{name: 2})
+
+
+@pytest.mark.parametrize("num_workers", [1, 4, 40])
+def test_by_default_a_thread_is_free_while_every_worker_computes_and_sends(num_workers, monkeypatch):
+    module = importlib.import_module("tfdist_ext.cluster.in_process")
+    monkeypatch.setattr(module, "num_cpus", lambda: 2)
+    num_blocking_calls = 2 * num_workers + 1  # The last one applies an update.
+    assert module._shape(num_workers, 1, None, None).num_threads > num_blocking_calls
 
 
 def test_it_trains_is_found_again_and_refuses_another_shape(worker_pool):

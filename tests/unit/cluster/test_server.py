@@ -1,9 +1,11 @@
 """Servers keep the memory of dropped tensors, unless the user's environment says otherwise."""
 
+import contextlib
 import ctypes
 import os
 
 import pytest
+import tensorflow as tf
 
 from tfdist_ext.cluster import environment, server
 
@@ -68,3 +70,11 @@ def test_bytes_that_are_no_number_are_refused_with_the_name_of_the_variable():
         ValueError, match="TFDIST_EXT_FULL_PS_BYTES must be a whole number of bytes; it is '4MB'"
     ):
         environment.full_ps_bytes({environment.FULL_PS: "4MB"})
+
+
+def test_a_worker_on_one_core_has_a_thread_beside_its_two_calls(monkeypatch):
+    monkeypatch.setattr(server, "_num_threads", lambda configured, variable: 2)
+    monkeypatch.setattr(server.listeners, "starting", lambda *addresses: contextlib.nullcontext())
+    monkeypatch.setattr(tf.distribute, "Server", lambda *arguments, config, **options: config)
+    config = server.start_server(tf.train.ClusterSpec({"worker": ["127.0.0.1:1"]}), "worker", 0, "grpc")
+    assert (config.inter_op_parallelism_threads, config.intra_op_parallelism_threads) == (3, 2)
