@@ -12,11 +12,14 @@ KNOWN = (
     ),
     *(
         (
-            "parameter_servers",
+            place,
             *words,
             "It watches the optimizer's methods, and the touched rows are updated by another object.",
         )
-        for words in (("test_fit_sparse", "False is not true"), ("OptimizerSparseTest", "False != True"))
+        for place, *words in (
+            (None, "test_fit_sparse", "False is not true"),
+            ("parameter_servers", "OptimizerSparseTest", "False != True"),
+        )
     ),
     (
         "parameter_servers",
