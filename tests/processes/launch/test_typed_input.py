@@ -23,7 +23,7 @@ def path(tmp_path):
 
 @pytest.fixture
 def diagnose(path, capsys, monkeypatch):
-    monkeypatch.setattr(doctor, "_problems_with_builds", tuple)
+    monkeypatch.setattr(doctor.patches_report, "about_installation", lambda: ([], []))
     return lambda: (doctor.main(["--tf-config", str(path)]), capsys.readouterr().out)
 
 
