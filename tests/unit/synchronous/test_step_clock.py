@@ -1,10 +1,14 @@
 """Steps are counted one by one where the graph of a call takes no times: on GPUs, with several steps a call."""
 
+import itertools
 import types
 
+import keras
+import numpy as np
 import pytest
 import tensorflow as tf
 
+import tfdist_ext
 from tfdist_ext import events
 from tfdist_ext.synchronous.steps import step_clock
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
@@ -105,3 +109,29 @@ def test_workers_that_began_apart_look_at_their_times_after_the_same_steps(told,
     # The first call of each is told at once.
     assert looked[0] == [100.25, 102.0, 104.0, 106.0, 108.0, 110.0]
     assert looked[1] == [101.5, 102.0, 104.0, 106.0, 108.0, 110.0]
+
+
+def test_a_train_function_can_be_called_inside_a_tf_function(told, monkeypatch):
+    monkeypatch.setattr(step_clock, "_MOST_CALLS", 1)  # Reads the times after every call.
+    examples = np.arange(48.0).reshape(24, 2) / 48, np.ones((24, 1))
+    dataset = tf.data.Dataset.from_tensor_slices(examples).batch(8)
+
+    def create_model():
+        model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1, kernel_initializer="zeros")])
+        model.compile("sgd", "mse")
+        return model
+
+    reference = create_model()
+    reference.fit(dataset, shuffle=False, verbose=0)
+    with tfdist_ext.MirroredStrategy(["CPU:0"]).scope():
+        model = create_model()
+        model.make_train_function()
+    step = model.train_function
+    functions = itertools.cycle(
+        [tf.function(step, autograph=False), step, tf.function(step, autograph=False)]
+    )
+    model.train_function = lambda iterator: next(functions)(iterator)
+    model.fit(dataset, shuffle=False, verbose=0)
+    for actual, expected in zip(model.get_weights(), reference.get_weights(), strict=True):
+        np.testing.assert_allclose(actual, expected, rtol=1e-5)
+    assert [len(fields["began"]) for fields in told] == [1]  # Only the eager call is timed.

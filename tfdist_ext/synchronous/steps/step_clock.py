@@ -84,6 +84,10 @@ class StepClock:
 
         def call(iterator):
             nonlocal is_met
+            if (
+                not tf.executing_eagerly()
+            ):  # Inside the caller's graph, no step runs and the times are symbolic.
+                return function(iterator)
             if not is_met:  # Asking each time would cost more than all the rest here.
                 self._meet(model)
                 is_met = True
