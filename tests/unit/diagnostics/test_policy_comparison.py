@@ -1,7 +1,9 @@
 """The table, figure and argument checks of `compare_policies`."""
 
 import dataclasses
+import gc
 import json
+import types
 
 import keras
 import numpy as np
@@ -10,6 +12,7 @@ import tensorflow as tf
 
 import tfdist_ext
 from tfdist_ext.diagnostics import PolicyComparison, PolicyRun, compare_policies
+from tfdist_ext.diagnostics.policies import loss_curve
 from tfdist_ext.diagnostics.policies.run import Point
 
 STATISTICS = {
@@ -75,6 +78,27 @@ def test_one_device_follows_gradient_descent_by_hand():
         expected.append(np.mean(((weight - 2) * X) ** 2))
     assert [(point.steps, point.batches) for point in found.curve] == [(step, step) for step in range(1, 6)]
     np.testing.assert_allclose([point.loss for point in found.curve], expected, rtol=1e-5)
+
+
+def test_garbage_of_earlier_runs_is_freed_before_the_clock_starts(monkeypatch):
+    clock = types.SimpleNamespace(now=0.0, perf_counter=lambda: clock.now, sleep=lambda _: None)
+    monkeypatch.setattr(loss_curve, "time", clock)
+
+    class SlowToFree:
+        def __init__(self):
+            self.cycle = self
+
+        def __del__(self):
+            clock.now += 20.0
+
+    gc.disable()
+    try:
+        SlowToFree()
+        (found,) = compare_policies(make_model, DATASET(), [None]).runs
+        assert clock.now == 20.0
+    finally:
+        gc.enable()
+    assert [point.seconds for point in found.curve] == [0.0] * 3
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import dataclasses
+import gc
 import time
 from typing import Any
 
@@ -97,6 +98,9 @@ class LossCurve(keras.callbacks.Callback):
         else:
             self.statistics = self._strategy.statistics
             self._num_applied = self.statistics["total"]["applied"] * self._strategy.push_every_steps
+        if not self.points:
+            # Freeing the graphs of earlier runs takes seconds, in which it would block one worker's thread.
+            gc.collect()
         now = time.perf_counter()
         if not self.points:
             self._origin = now
