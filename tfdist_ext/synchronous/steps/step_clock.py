@@ -84,9 +84,8 @@ class StepClock:
 
         def call(iterator):
             nonlocal is_met
-            if (
-                not tf.executing_eagerly()
-            ):  # Inside the caller's graph, no step runs and the times are symbolic.
+            # Inside the caller's graph, no step runs and the times are symbolic.
+            if not tf.executing_eagerly():
                 return function(iterator)
             if not is_met:  # Asking each time would cost more than all the rest here.
                 self._meet(model)
