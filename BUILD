@@ -18,6 +18,7 @@ py_library(
         "tfdist_ext/events.py",
         "tfdist_ext/format_versions.py",
         "tfdist_ext/graph_times.py",
+        "tfdist_ext/graph_walk.py",
         "tfdist_ext/html_page.py",
         "tfdist_ext/lazy.py",
         "tfdist_ext/releases.py",
@@ -246,6 +247,7 @@ py_library(
     name = "memory",
     srcs = glob(["tfdist_ext/memory/**/*.py"]),
     deps = [
+        ":base",
         ":compat",
         ":layers",
         ":sharding",

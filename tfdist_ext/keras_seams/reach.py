@@ -7,6 +7,8 @@ from typing import Any
 
 import tensorflow as tf
 
+from tfdist_ext.graph_walk import producers, reachable
+
 # The operations below a tensor, and how many the graph had when they were counted.
 _below: weakref.WeakKeyDictionary[Any, dict] = weakref.WeakKeyDictionary()
 
@@ -23,16 +25,8 @@ def depends_on(tensor, source) -> bool:
 
 
 def _operations_below(source) -> set[str]:
-    found: set[str] = set()
-    pending = list(source.consumers())
-    while pending:
-        operation = pending.pop()
-        if operation.name in found:
-            continue
-        found.add(operation.name)
-        for output in operation.outputs:
-            pending.extend(output.consumers())
-    return found
+    below = reachable(source.consumers(), lambda op: [one for out in op.outputs for one in out.consumers()])
+    return {operation.name for operation in below}
 
 
 def sources(tensor, stops=()) -> list[tf.Operation]:
@@ -42,16 +36,7 @@ def sources(tensor, stops=()) -> list[tf.Operation]:
         tensor: Tensor of a graph.
         stops: Names of operations whose own inputs are not looked at.
     """
-    found: dict[str, tf.Operation] = {}
-    pending = [tensor.op]
-    while pending:
-        operation = pending.pop()
-        if operation.name in found:
-            continue
-        found[operation.name] = operation
-        if operation.name not in stops:
-            pending.extend(value.op for value in operation.inputs)
-    return list(found.values())
+    return reachable([tensor.op], lambda op: () if op.name in stops else producers(op))
 
 
 def is_computed_from_the_batch(tensor) -> bool:

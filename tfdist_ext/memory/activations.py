@@ -10,6 +10,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.graph_walk import producers, reachable
 
 _VIEWS = ("ExpandDims", "Identity", "IdentityN", "Reshape", "Squeeze", "StopGradient")
 _USES_ONLY_SHAPE = ("OnesLike", "Rank", "Shape", "ShapeN", "Size", "ZerosLike")
@@ -72,18 +73,15 @@ class Activations:
     def split_bytes(self, axis_of_kernel: Mapping[int, int]) -> int:
         """Returns the bytes between a kernel that is split by columns and the next one that is split by rows."""
         axes = {op: axis_of_kernel[key] for op, key in self._weights.items() if key in axis_of_kernel}
-        after_columns, pending, split = set(), [], set()
+        after_columns, before_rows = set(), []
         for op in self._forward:
-            sources = [tensor.op for tensor in op.inputs]
+            sources = producers(op)
             axis = next((axes[source] for source in sources if source in axes), None)
             if op not in self._batched:
                 axes.update({} if axis is None else {op: axis})
             elif axis == 0:
-                pending += sources
+                before_rows += sources
             elif axis or any(source in after_columns for source in sources):
                 after_columns.add(op)
-        while pending:
-            if (op := pending.pop()) in after_columns and op not in split:
-                split.add(op)
-                pending += [tensor.op for tensor in op.inputs]
+        split = set(reachable(before_rows, producers, excluded=set(self._forward) - after_columns))
         return sum(_num_bytes(tensor) for tensor in self._kept if tensor.op in split)

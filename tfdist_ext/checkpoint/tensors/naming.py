@@ -17,6 +17,7 @@ import keras
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.tensors import names, object_graph
 from tfdist_ext.checkpoint.tensors.names import Name
+from tfdist_ext.graph_walk import reachable
 
 _BY_LAYER_NUMBER = ("in_containers", "in_objects")
 _generated_name = functools.cache(compat.generated_name)
@@ -33,13 +34,8 @@ class NamedLayer(NamedTuple):
 
 def known_classes() -> set[str]:
     """Returns the names that Keras generates for the classes that this process has defined."""
-    pending = [keras.Layer, keras.Metric, keras.Variable, keras.random.SeedGenerator]
-    found = set()
-    while pending:
-        kind = pending.pop()
-        found.add(_generated_name(kind.__name__))
-        pending += kind.__subclasses__()
-    return found
+    bases = [keras.Layer, keras.Metric, keras.Variable, keras.random.SeedGenerator]
+    return {_generated_name(kind.__name__) for kind in reachable(bases, lambda kind: kind.__subclasses__())}
 
 
 def _named_layers(root: keras.Layer, name: Name) -> list[NamedLayer]:

@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from tfdist_ext.compat import GraphEdges
+from tfdist_ext.graph_walk import reachable
 
 _BY_INDEX = (GraphEdges.OPTIMIZER_VARIABLES, GraphEdges.TRAINED_VARIABLES, "more", "in_containers")
 
@@ -98,12 +99,8 @@ def without(graph: Any, paths: Collection[str]) -> Any:
         return graph
     pruned = copy.deepcopy(graph)
     cut = {children_at(graph, parent).get(name) for parent, _, name in (p.rpartition("/") for p in paths)}
-    reachable, pending = {0}, [0]
-    while pending:
-        found = {child.node_id for child in graph.nodes[pending.pop()].children} - cut - reachable
-        reachable |= found
-        pending += found
+    kept = set(reachable([0], lambda number: {child.node_id for child in graph.nodes[number].children} - cut))
     for number, node in enumerate(pruned.nodes):
-        if number not in reachable:
+        if number not in kept:
             node.Clear()
     return pruned

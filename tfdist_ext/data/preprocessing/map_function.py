@@ -6,12 +6,13 @@ then run later, on any subset of the elements.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.graph_walk import producers, reachable
 
 # Registered as stateful, but independent of earlier calls. The bodies of control flow are checked separately.
 _REPEATABLE = frozenset(
@@ -78,8 +79,8 @@ class MapFunction:
                     if op in dependent or not ("seed2" in node.attr or node.op in _VARIABLE_ACCESS):
                         raise NotDeferrableError(_describe(node))
                 stateful.add(op)
-        early = _ancestors(stateful, set())
-        late = _ancestors([op for op in operations if op not in early], stateful)
+        early = set(reachable(stateful, producers))
+        late = set(reachable([op for op in operations if op not in early], producers, excluded=stateful))
         self._early = [op for op in operations if op in early]
         self._late = [op for op in operations if op in late]
         self.draws = [tensor for op in operations if op in stateful for tensor in op.outputs]
@@ -114,16 +115,6 @@ class MapFunction:
 
 def _has_state(node: Any) -> bool:
     return node.op not in _REPEATABLE and compat.is_stateful_type(node.op)
-
-
-def _ancestors(operations: Iterable[tf.Operation], boundary: set[tf.Operation]) -> set[tf.Operation]:
-    found, pending = set(), list(operations)
-    while pending:
-        op = pending.pop()
-        if op not in found and op not in boundary:
-            found.add(op)
-            pending.extend(tensor.op for tensor in op.inputs)
-    return found
 
 
 def _describe(node: Any) -> str:

@@ -11,6 +11,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.rounded_sums import RoundedSums
+from tfdist_ext.graph_walk import producers, reachable
 from tfdist_ext.sharding import exchange
 from tfdist_ext.sharding.partition import Partition
 
@@ -105,10 +106,6 @@ class EarlyBuckets:
 
 def _add_ancestors(known: set[tf.Operation], operations: Iterable[tf.Operation]) -> list[tf.Operation]:
     """Adds operations and all that they depend on to a set, and returns those that are new."""
-    added, pending = [], list(operations)
-    while pending:
-        if (op := pending.pop()) not in known:
-            known.add(op)
-            added.append(op)
-            pending += [*(tensor.op for tensor in op.inputs), *op.control_inputs]
+    added = reachable(operations, lambda op: [*producers(op), *op.control_inputs], excluded=known)
+    known.update(added)
     return added

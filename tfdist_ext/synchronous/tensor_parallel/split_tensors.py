@@ -20,6 +20,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.collectives.host_ops import HostCall, HostCollectives
+from tfdist_ext.graph_walk import producers, reachable
 from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.sharding import fusion
 from tfdist_ext.sharding.variable import along, resized
@@ -96,35 +97,19 @@ def deferring_gathers(step: Callable[[], _Result]) -> _Result:
     return results
 
 
-def _ancestors(pending: list[tf.Operation], trace: _Trace) -> set[tf.Operation]:
+def _ancestors(roots: list[tf.Operation], trace: _Trace) -> set[tf.Operation]:
     """Returns the operations on whose values the given ones depend."""
-    found: set[tf.Operation] = set()
-    shapes: set[tf.Operation] = set()
 
-    def need_shape(tensor: tf.Tensor) -> None:
-        ops = [tensor.op]
-        while ops:
-            if (op := ops.pop()) in shapes:
-                continue
-            shapes.add(op)
-            if op in trace.gathers:
-                ops.append(trace.gathers[op].part.op)
-            elif op.type in _ELEMENTWISE:
-                ops += [operand.op for operand in op.inputs]
-            else:
-                pending.append(op)  # Its shape may depend on values.
+    def needs(node: tuple[tf.Operation, str]) -> list[tuple[tf.Operation, str]]:
+        op, what = node
+        if what == "shape" and op not in trace.gathers and op.type not in _ELEMENTWISE:
+            return [(op, "value")]  # Its shape may depend on values.
+        inputs = [trace.gathers[op].part.op] if op in trace.gathers else producers(op)
+        of_inputs = "shape" if op.type in _USES_ONLY_SHAPE else what
+        controls = op.control_inputs if what == "value" else []
+        return [(one, of_inputs) for one in inputs] + [(one, "value") for one in controls]
 
-    while pending:
-        if (op := pending.pop()) in found:
-            continue
-        found.add(op)
-        for tensor in [trace.gathers[op].part] if op in trace.gathers else op.inputs:
-            if op.type in _USES_ONLY_SHAPE:
-                need_shape(tensor)
-            else:
-                pending.append(tensor.op)
-        pending += op.control_inputs
-    return found
+    return {op for op, what in reachable([(root, "value") for root in roots], needs) if what == "value"}
 
 
 def summed(partial: tf.Tensor, host: HostCollectives) -> tf.Tensor:
