@@ -10,13 +10,13 @@ from absl import logging
 
 from tfdist_ext import errors
 from tfdist_ext.checkpoint import restoring
+from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.restoring import Restored
 from tfdist_ext.checkpoint.selection import Selection
 from tfdist_ext.checkpoint.state import resumed_input
 from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinishedFit, Place, Record
 from tfdist_ext.checkpoint.state.training_state import TrainingState
-from tfdist_ext.checkpoint.stores.opening import AnyDirectory
 from tfdist_ext.checkpoint.tensors import object_graph
 from tfdist_ext.checkpoint.workers.participants import Participants
 
@@ -53,7 +53,7 @@ class Resumer:
         self,
         state: TrainingState,
         participants: Participants,
-        directory: AnyDirectory,
+        directory: Directory,
         on_restored: Callable[[int], None],
     ):
         self._state = state

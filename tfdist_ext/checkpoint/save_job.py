@@ -22,11 +22,10 @@ from absl import logging
 from tfdist_ext import errors, events
 from tfdist_ext.checkpoint.format import owner_lock
 from tfdist_ext.checkpoint.format.bundle_index import stored_slices
-from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
+from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.format.draft import Draft
 from tfdist_ext.checkpoint.format.manifest import FileRecord, Manifest, Piece, TensorRecord
 from tfdist_ext.checkpoint.policies.keep_policies import KeepPolicy
-from tfdist_ext.checkpoint.stores.opening import AnyDirectory
 from tfdist_ext.checkpoint.tensors import server_tensors
 from tfdist_ext.checkpoint.tensors.snapshot import Snapshot
 from tfdist_ext.checkpoint.workers import relay
@@ -48,7 +47,7 @@ class SaveJob:
         part: Of this worker.
         manifest: As far as it is known before writing; the chief's counts.
         attempt: Token that all workers share.
-        directory: `CheckpointDirectory` that gets the checkpoint.
+        directory: `Directory` that gets the checkpoint.
         directory_is_shared: Whether all workers see it. If not, the chief writes everybody's part.
         participants: `Participants`, the processes that save together.
         keep: What to keep.
@@ -59,7 +58,7 @@ class SaveJob:
     part: Part
     manifest: Manifest
     attempt: str
-    directory: AnyDirectory
+    directory: Directory
     directory_is_shared: bool
     participants: Participants
     keep: KeepPolicy
@@ -179,7 +178,7 @@ class SaveJob:
                     )
             if self.part.spans_workers:
                 files = _merge_shards(draft, files, len(reports))
-            if isinstance(self.directory, CheckpointDirectory):  # A store confirms the lock when it uploads.
+            if self.directory.is_local:  # A store confirms the lock when it uploads.
                 owner_lock.confirm(self.directory.path)
             record = draft.commit(dataclasses.replace(self.manifest, files=tuple(files)))
         self.directory.retain(self.keep.keeps)

@@ -15,8 +15,8 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import errors, events
+from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
-from tfdist_ext.checkpoint.stores.opening import AnyDirectory
 from tfdist_ext.checkpoint.workers import relay
 from tfdist_ext.checkpoint.workers.participants import Participants
 from tfdist_ext.checkpoint.workers.save_part import text_of
@@ -42,7 +42,7 @@ class Selection:
     def __init__(
         self,
         participants: Participants,
-        directory: AnyDirectory,
+        directory: Directory,
         sees_directory: list[bool],
         step: int | None = None,
         accepts: Callable[[CheckpointRecord], bool] = lambda record: True,

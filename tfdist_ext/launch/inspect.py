@@ -9,10 +9,9 @@ import sys
 import time
 from collections.abc import Sequence
 
-from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
+from tfdist_ext.checkpoint.format.directory import CheckpointDirectory, Directory
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
-from tfdist_ext.checkpoint.stores.opening import AnyDirectory, open_directory
-from tfdist_ext.checkpoint.stores.store_directory import StoreDirectory
+from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.errors import CheckpointError
 from tfdist_ext.launch.inspect_report import Inspected, as_json, details, overview
 
@@ -43,19 +42,16 @@ def main(argv: Sequence[str]) -> int:
     return 1 if any(one.problem is not None for one in found) else 0
 
 
-def _problem_of(directory: AnyDirectory, record: CheckpointRecord, *, deep: bool) -> str | None:
-    if isinstance(directory, StoreDirectory) and not deep:
-        return directory.look(record)
-    return directory.check(record, deep=deep)
+def _problem_of(directory: Directory, record: CheckpointRecord, *, deep: bool) -> str | None:
+    return directory.check(record, deep=True) if deep else directory.look(record)
 
 
-def _wanted(directory: AnyDirectory, step: int | None) -> list[CheckpointRecord]:
-    is_folder = isinstance(directory, CheckpointDirectory)
-    if is_folder and not os.path.exists(directory.path):
+def _wanted(directory: Directory, step: int | None) -> list[CheckpointRecord]:
+    if directory.is_local and not os.path.exists(directory.path):
         raise CheckpointError(f"{directory.path} does not exist. Is the path spelled right?")
     records = directory.records()
     if not records:
-        hint = _hint(directory.path) if is_folder else ""
+        hint = _hint(directory.path) if directory.is_local else ""
         raise CheckpointError(f"{directory.path} holds no checkpoint.{hint}")
     wanted = [record for record in records if step in (None, record.step)]
     if not wanted:
@@ -75,7 +71,7 @@ def _hint(path: str) -> str:
     return ""
 
 
-def _text(directory: AnyDirectory, found: Sequence[Inspected], arguments: argparse.Namespace) -> str:
+def _text(directory: Directory, found: Sequence[Inspected], arguments: argparse.Namespace) -> str:
     now = time.time()
     if arguments.json:
         rows = [as_json(one, now, with_details=arguments.step is not None) for one in found]

@@ -7,6 +7,7 @@ changed in between.
 
 from __future__ import annotations
 
+import abc
 import contextlib
 import os
 import time
@@ -41,10 +42,85 @@ from tfdist_ext.checkpoint.format.manifest import (
 from tfdist_ext.errors import CheckpointError
 
 _MOST_LOOKS = 10
+# Returns the steps to keep, given the readable checkpoints.
+Keeps = Callable[[Sequence[CheckpointRecord]], Collection[int]]
 
 
-class CheckpointDirectory:
-    """A directory of checkpoints; many tasks may have one open on the same path.
+class Directory(abc.ABC):
+    """The checkpoints at one location, which many tasks may have open.
+
+    Methods raise `CheckpointError` if the location cannot be read or changed.
+
+    Attributes:
+        path: The absolute path, or the URL.
+        is_local: Whether it is a local or mounted directory rather than an object store.
+    """
+
+    path: str
+    is_local: bool
+
+    @abc.abstractmethod
+    def begin(self, step: int, attempt: str | None = None) -> Draft:
+        """Begins a checkpoint. All writers of one save pass the same `attempt`; None creates a new one."""
+
+    @abc.abstractmethod
+    def finish(self) -> None:
+        """Returns when all committed checkpoints have reached the location."""
+
+    @abc.abstractmethod
+    def records(self) -> list[CheckpointRecord]:
+        """Lists the committed checkpoints by step, then date. One with an unreadable manifest has a `problem`."""
+
+    @abc.abstractmethod
+    def has(self, record: CheckpointRecord) -> bool:
+        """Returns whether a checkpoint still exists, intact or not."""
+
+    @abc.abstractmethod
+    def check(self, record: CheckpointRecord, *, deep: bool = False) -> str | None:
+        """Returns the first mismatch between a checkpoint's files and its manifest. `deep` also reads all tensors."""
+
+    @abc.abstractmethod
+    def delete(self, record: CheckpointRecord) -> None:
+        """Deletes a checkpoint, if it exists. Readers never see a part of it."""
+
+    @abc.abstractmethod
+    def retain(self, keeps: Keeps) -> None:
+        """Deletes expired checkpoints. One that cannot be deleted is left for a later call."""
+
+    @abc.abstractmethod
+    def set_aside(self, record: CheckpointRecord) -> None:
+        """Hides a checkpoint from readers, and keeps its files."""
+
+    @abc.abstractmethod
+    def sweep(self, *, older_than_seconds: float = 3600.0, keep_attempts: Collection[str] = ()) -> list[str]:
+        """Removes what interrupted saves and deletions left behind, and returns the names. Runs on: chief.
+
+        Args:
+            older_than_seconds: A draft that was written to more recently may be another task's, and stays.
+            keep_attempts: Attempts that are known to be alive.
+        """
+
+    def look(self, record: CheckpointRecord) -> str | None:
+        """Like `check`, as far as that is possible without a download."""
+        return self.check(record)
+
+    def newest_first(self) -> list[CheckpointRecord]:
+        """Lists the checkpoints in the order in which to try to restore them: by date, whatever their steps.
+
+        Training may have returned to an earlier step. Unreadable ones may be the newest, so they come first.
+        """
+        records = self.records()
+        return [*(record for record in records[::-1] if record.manifest is None), *newest_first(records)]
+
+    @staticmethod
+    def _expired(records: Sequence[CheckpointRecord], keeps: Keeps) -> list[CheckpointRecord]:
+        readable = [record for record in sorted(records, key=age_order) if record.manifest is not None]
+        kept = keeps(readable)
+        return [record for record in readable if record.step not in kept]
+
+
+class CheckpointDirectory(Directory):
+    """Checkpoints in a local or mounted directory.
 
     Args:
         path: The directory, local or mounted. It need not exist; the first save makes it.
@@ -55,10 +131,9 @@ class CheckpointDirectory:
 
     Raises:
         ValueError: If the path is a URL.
-
-    Attributes:
-        path: The directory, from the root.
     """
+
+    is_local = True
 
     def __init__(
         self,
@@ -79,18 +154,7 @@ class CheckpointDirectory:
         self._clock = clock
 
     def begin(self, step: int, attempt: str | None = None) -> Draft:
-        """Begins a checkpoint, or joins the task that did.
-
-        Args:
-            step: Updates applied.
-            attempt: The token of the save, which all its writers share; None makes a new one.
-
-        Returns:
-            The draft to write to.
-
-        Raises:
-            CheckpointError: If the directory cannot be made or written.
-        """
+        """See `Directory`."""
         draft = Draft(self._file_system, self.path, step, new_attempt() if attempt is None else attempt)
         try:
             make_folders(self._file_system, self.path)
@@ -100,15 +164,7 @@ class CheckpointDirectory:
         return draft
 
     def records(self) -> list[CheckpointRecord]:
-        """Lists the committed checkpoints.
-
-        Returns:
-            One record each, by step, and by date where one step was saved twice. What has no readable manifest is
-            listed with its problem. What vanishes while this looks is left out.
-
-        Raises:
-            CheckpointError: If the path is no directory, or may not be read. A missing one holds no checkpoints.
-        """
+        """See `Directory`. A missing directory holds no checkpoints."""
         for _ in range(_MOST_LOOKS):
             names = [name for name in self._names() if (parse_name(name) or ("",))[0] == COMMITTED]
             read = [read_record(self._file_system, self.path, name) for name in names]
@@ -118,27 +174,8 @@ class CheckpointDirectory:
                 break
         return sorted(found, key=age_order)
 
-    def newest_first(self) -> list[CheckpointRecord]:
-        """Lists the committed checkpoints in the order in which to try to restore them.
-
-        Returns:
-            `records()`, the one that was committed last first, whatever its step: training may have gone back to an
-            older one. What has no readable date may be the newest; it comes before all, so that somebody hears of it.
-        """
-        records = self.records()
-        unreadable = [record for record in records if record.manifest is None]
-        return [*unreadable[::-1], *newest_first(records)]
-
     def check(self, record: CheckpointRecord, *, deep: bool = False) -> str | None:
-        """Compares the files of a checkpoint with its manifest.
-
-        Args:
-            record: A checkpoint.
-            deep: Whether to read the data files of TensorFlow too; their sizes are compared anyway.
-
-        Returns:
-            The first problem as one sentence, or None if there is none.
-        """
+        """See `Directory`."""
         if record.manifest is None:
             return record.problem
         for file in record.manifest.files:
@@ -153,71 +190,34 @@ class CheckpointDirectory:
         return None
 
     def has(self, record: CheckpointRecord) -> bool:
-        """Returns whether a checkpoint is still there, intact or not.
-
-        Args:
-            record: A checkpoint.
-        """
+        """See `Directory`."""
         return os.path.isdir(record.path)
 
     def delete(self, record: CheckpointRecord) -> None:
-        """Deletes a checkpoint; nobody sees half of it meanwhile.
-
-        Args:
-            record: The checkpoint; it may be gone already.
-
-        Raises:
-            CheckpointError: If it cannot be deleted.
-        """
+        """See `Directory`."""
         try:
             delete_folder(self._file_system, self.path, os.path.basename(record.path))
         except OSError as error:
             raise explain(error, self.path) from error
 
-    def retain(self, keeps: Callable[[Sequence[CheckpointRecord]], Collection[int]]) -> None:
-        """Deletes expired checkpoints. One that cannot be deleted is left for a later call.
-
-        Args:
-            keeps: Returns the steps to keep, given the readable checkpoints.
-        """
-        records = [record for record in self.records() if record.manifest is not None]
-        kept = keeps(records)
-        for record in records:
-            if record.step not in kept:
-                with contextlib.suppress(CheckpointError):
-                    self.delete(record)
+    def retain(self, keeps: Keeps) -> None:
+        """See `Directory`."""
+        for record in self._expired(self.records(), keeps):
+            with contextlib.suppress(CheckpointError):
+                self.delete(record)
 
     def set_aside(self, record: CheckpointRecord) -> None:
-        """Gives a checkpoint a name that no reader takes for one.
-
-        Args:
-            record: The checkpoint.
-
-        Raises:
-            CheckpointError: If it cannot be renamed.
-        """
+        """See `Directory`."""
         try:
             set_folder_aside(self._file_system, self.path, os.path.basename(record.path))
         except OSError as error:
             raise explain(error, self.path) from error
 
     def finish(self) -> None:
-        """Returns when all that was committed is where it belongs, as it is here at once."""
+        """Does nothing, because a commit is already final."""
 
     def sweep(self, *, older_than_seconds: float = 3600.0, keep_attempts: Collection[str] = ()) -> list[str]:
-        """Removes what dead attempts left: drafts, half-done deletions, and what a newer save of its step replaced.
-
-        Only what bears our names is touched, and no link. A deletion goes whatever its age.
-
-        Runs on: chief
-
-        Args:
-            older_than_seconds: A draft in which something was written since then may be another task's, and stays.
-            keep_attempts: Attempts that are known to be alive.
-
-        Returns:
-            The names that were removed.
-        """
+        """See `Directory`. Also removes replaced checkpoints, but never links or files with other names."""
         removed = [
             name for name in self._names() if self._is_leftover(name, older_than_seconds, keep_attempts)
         ]
@@ -286,15 +286,23 @@ def age_order(record: CheckpointRecord) -> tuple[int, float, str]:
     return record.step, created, record.attempt
 
 
+def problem_of_size(file: FileRecord, num_bytes: int | None) -> str | None:
+    """Compares the size of a file, None if it is missing, with its record in the manifest."""
+    if num_bytes is None:
+        return f"{file.name} is missing."
+    if num_bytes != file.num_bytes:
+        return f"{file.name} has {num_bytes:,} bytes instead of {file.num_bytes:,}."
+    return None
+
+
 def _problem_of_file(path: str, file: FileRecord) -> str | None:
     try:
-        num_bytes = os.path.getsize(path)
-        if num_bytes != file.num_bytes:
-            return f"{file.name} has {num_bytes:,} bytes instead of {file.num_bytes:,}."
+        if problem := problem_of_size(file, os.path.getsize(path)):
+            return problem
         if file.checksum != CRC32C_PER_TENSOR and checksum_of_file(path) != file.checksum:
             return f"{file.name} is damaged: its checksum is not the one that was written."
     except FileNotFoundError:
-        return f"{file.name} is missing."
+        return problem_of_size(file, None)
     except OSError as error:
         return f"{file.name} cannot be read: {error.strerror}."
     return None

@@ -26,7 +26,7 @@ BUNDLE_DATA = re.compile(r"(.+)\.data-\d{5}-of-\d{5}")
 
 
 class Draft:
-    """A checkpoint that is being written. `CheckpointDirectory.begin` makes one.
+    """A checkpoint that is being written. `Directory.begin` makes one.
 
     Several tasks may write different files of the same draft; each seals its own and tells the chief what it sealed,
     and the chief alone commits. Leaving a `with` block by an exception abandons the draft.

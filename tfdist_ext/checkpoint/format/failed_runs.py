@@ -17,7 +17,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.format.bundle_index import stored_slices
-from tfdist_ext.checkpoint.stores.opening import AnyDirectory
+from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.tensors import shards
 from tfdist_ext.checkpoint.workers.participants import of_strategy
 from tfdist_ext.checkpoint.workers.save_part import SHARED
@@ -61,7 +61,7 @@ def _is_finite_shard(shard: shards.Shard) -> bool:
         return all(tf.reduce_all(tf.math.is_finite(part.read())) for part in shard.entry("").slices())
 
 
-def set_aside(state, participants, directory: AnyDirectory) -> tuple[list[int], int | None]:
+def set_aside(state, participants, directory: Directory) -> tuple[list[int], int | None]:
     """Sets the newest checkpoints aside, down to the first whose trained variables are finite.
 
     Runs on: every worker, when nothing is being written.
@@ -69,7 +69,7 @@ def set_aside(state, participants, directory: AnyDirectory) -> tuple[list[int], 
     Args:
         state: `TrainingState`.
         participants: Who saves together.
-        directory: `CheckpointDirectory` that gets the note.
+        directory: `Directory` that gets the note.
 
     Returns:
         Steps that were set aside, and the step that the next start goes on from, or None.

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import os
 
-from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
+from tfdist_ext.checkpoint.format.directory import CheckpointDirectory, Directory
 from tfdist_ext.checkpoint.format.owner_lock import OwnerLock
 from tfdist_ext.checkpoint.stores.store_directory import StoreDirectory
 from tfdist_ext.checkpoint.stores.store_lock import StoreLock
-
-AnyDirectory = CheckpointDirectory | StoreDirectory
 
 
 def lock_of(directory: str, task: str) -> OwnerLock:
@@ -22,7 +20,7 @@ def lock_of(directory: str, task: str) -> OwnerLock:
     return StoreLock(directory, task) if "://" in directory else OwnerLock(directory, task)
 
 
-def open_directory(path: str | os.PathLike[str]) -> CheckpointDirectory | StoreDirectory:
+def open_directory(path: str | os.PathLike[str]) -> Directory:
     """Opens a folder, or a place in a store, with checkpoints.
 
     Args:

@@ -15,18 +15,24 @@ import contextlib
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from absl import logging
 
 from tfdist_ext import events
 from tfdist_ext.checkpoint.format import owner_lock
-from tfdist_ext.checkpoint.format.directory import CheckpointDirectory, age_order
+from tfdist_ext.checkpoint.format.directory import (
+    CheckpointDirectory,
+    Directory,
+    Keeps,
+    age_order,
+    problem_of_size,
+)
 from tfdist_ext.checkpoint.format.draft import Draft
 from tfdist_ext.checkpoint.format.file_system import FileSystem, LocalFileSystem
 from tfdist_ext.checkpoint.format.layout import COMMITTED, SET_ASIDE, parse_name
-from tfdist_ext.checkpoint.format.manifest import FILE_NAME, CheckpointRecord, Manifest, newest_first
+from tfdist_ext.checkpoint.format.manifest import FILE_NAME, CheckpointRecord, Manifest
 from tfdist_ext.checkpoint.stores.object_store import FsspecStore, ObjectStore
 from tfdist_ext.checkpoint.stores.spill import fetched_folder, forget_what_the_dead_fetched, own_spill
 from tfdist_ext.errors import CheckpointError
@@ -34,8 +40,8 @@ from tfdist_ext.errors import CheckpointError
 _FILES_AT_ONCE = 4
 
 
-class StoreDirectory:
-    """Checkpoints in a store of objects; has the methods of `CheckpointDirectory`.
+class StoreDirectory(Directory):
+    """Checkpoints in an object store.
 
     Args:
         url: Where, for instance `"s3://bucket/run"`.
@@ -46,10 +52,9 @@ class StoreDirectory:
 
     Raises:
         CheckpointError: Nothing here speaks with such a store, or the spill is somebody else's.
-
-    Attributes:
-        path: The URL.
     """
+
+    is_local = False
 
     def __init__(
         self,
@@ -70,7 +75,7 @@ class StoreDirectory:
 
     # --- writing ---------------------------------------------------------------------------------------------------
     def begin(self, step: int, attempt: str | None = None) -> StoreDraft:
-        """Begins a checkpoint; see `CheckpointDirectory.begin`."""
+        """Begins a checkpoint; see `Directory.begin`."""
         draft = self._waiting.begin(step, attempt)
         return StoreDraft(self._file_system, self._waiting.path, draft, self)
 
@@ -129,7 +134,7 @@ class StoreDirectory:
 
     # --- reading ---------------------------------------------------------------------------------------------------
     def records(self) -> list[CheckpointRecord]:
-        """Lists the checkpoints that are stored, and those that wait for it; see `CheckpointDirectory.records`.
+        """Lists the checkpoints that are stored, and those that wait for it; see `Directory.records`.
 
         The files of those in the store are here only after `check`.
         """
@@ -138,13 +143,8 @@ class StoreDirectory:
         stored = [record for record in self._stored() if os.path.basename(record.path) not in names]
         return sorted([*stored, *waiting], key=age_order)
 
-    def newest_first(self) -> list[CheckpointRecord]:
-        """See `CheckpointDirectory.newest_first`."""
-        records = self.records()
-        return [*(record for record in records if record.manifest is None), *newest_first(records)]
-
     def check(self, record: CheckpointRecord, *, deep: bool = False) -> str | None:
-        """Fetches a checkpoint and compares its files with its manifest; see `CheckpointDirectory.check`."""
+        """Fetches a checkpoint and compares its files with its manifest; see `Directory.check`."""
         if record.manifest is None:
             return record.problem
         if not os.path.isdir(record.path):
@@ -157,32 +157,17 @@ class StoreDirectory:
         return self._waiting.check(record, deep=deep)
 
     def has(self, record: CheckpointRecord) -> bool:
-        """See `CheckpointDirectory.has`."""
+        """See `Directory.has`."""
         name = os.path.basename(record.path)
         return self._waiting.has(record) or f"{name}/{FILE_NAME}" in self._sizes()
 
     def look(self, record: CheckpointRecord) -> str | None:
-        """Compares sizes alone, and fetches nothing.
-
-        Args:
-            record: A checkpoint.
-
-        Returns:
-            The first problem as one sentence, or None if there is none.
-        """
+        """Compares only the sizes of the files, unless they are on this machine."""
         if record.manifest is None or os.path.isdir(record.path):
             return self.check(record)
         name, sizes = os.path.basename(record.path), self._sizes()
-        for file in record.manifest.files:
-            num_bytes = sizes.get(f"{name}/{file.name}")
-            if num_bytes != file.num_bytes:
-                found = (
-                    "is missing"
-                    if num_bytes is None
-                    else f"has {num_bytes:,} bytes instead of {file.num_bytes:,}"
-                )
-                return f"{file.name} {found}."
-        return None
+        problems = (problem_of_size(file, sizes.get(f"{name}/{file.name}")) for file in record.manifest.files)
+        return next(filter(None, problems), None)
 
     def _fetch(self, record: CheckpointRecord) -> None:
         assert record.manifest is not None
@@ -255,14 +240,14 @@ class StoreDirectory:
 
     # --- throwing away ---------------------------------------------------------------------------------------------
     def delete(self, record: CheckpointRecord) -> None:
-        """Deletes a checkpoint, in the store and here; see `CheckpointDirectory.delete`."""
+        """Deletes a checkpoint, in the store and here; see `Directory.delete`."""
         name = os.path.basename(record.path)
         self._explained(lambda: self._remove(name))
         self._waiting.delete(record)
         shutil.rmtree(os.path.join(self._fetched, name), ignore_errors=True)
 
-    def retain(self, keeps: Callable[[Sequence[CheckpointRecord]], Collection[int]]) -> None:
-        """Deletes expired checkpoints; see `CheckpointDirectory.retain`.
+    def retain(self, keeps: Keeps) -> None:
+        """Deletes expired checkpoints; see `Directory.retain`.
 
         While uploads are pending, only staged checkpoints expire: they are lost with this machine, so they never
         displace one in the store.
@@ -275,16 +260,14 @@ class StoreDirectory:
             stored = [record for record in self._stored() if record.manifest is not None]
         if not stored:
             return
-        kept = keeps(sorted(stored, key=age_order))
-        for record in stored:
-            if record.step not in kept:
-                with self._optional_cleanup():
-                    self.delete(record)
+        for record in self._expired(stored, keeps):
+            with self._optional_cleanup():
+                self.delete(record)
         if self._needs_sweep:
             self._sweep_store(())
 
     def set_aside(self, record: CheckpointRecord) -> None:
-        """Has no reader take a checkpoint for one; its files stay. See `CheckpointDirectory.set_aside`."""
+        """Has no reader take a checkpoint for one; its files stay. See `Directory.set_aside`."""
         name = os.path.basename(record.path)
         self.finish()
 
@@ -298,7 +281,7 @@ class StoreDirectory:
         self._explained(move)
 
     def sweep(self, *, older_than_seconds: float = 3600.0, keep_attempts: Collection[str] = ()) -> list[str]:
-        """Removes what dead attempts left, here and in the store; see `CheckpointDirectory.sweep`.
+        """Removes what dead attempts left, here and in the store; see `Directory.sweep`.
 
         Runs on: chief. If the store is unavailable, `retain` sweeps it later.
         """

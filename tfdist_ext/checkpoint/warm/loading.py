@@ -14,10 +14,11 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors
+from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.selection import Selection
 from tfdist_ext.checkpoint.state.held_variables import held_variables
-from tfdist_ext.checkpoint.stores.opening import AnyDirectory, open_directory
+from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.checkpoint.tensors import contents
 from tfdist_ext.checkpoint.tensors.snapshot import VariableList
 from tfdist_ext.checkpoint.warm import changed_ids, renaming
@@ -157,7 +158,7 @@ def _variables_of(model: keras.Model) -> VariableList:
     return VariableList(tf.train.Checkpoint(**children, in_objects=held))
 
 
-def _who_sees(workers: participants.Participants, directory: AnyDirectory) -> list[bool]:
+def _who_sees(workers: participants.Participants, directory: Directory) -> list[bool]:
     """Returns whether each worker sees the chief's checkpoints. Unlike `joining.join`, this needs no write access."""
     own: list[str] = []
     if len(workers.task_names) > 1 and "://" not in directory.path:
