@@ -347,6 +347,7 @@ py_library(
         "tests/unit/__init__.py",
         "tfdist_ext/__init__.py",
         "tfdist_ext/diagnostics/__init__.py",
+        "tfdist_ext/testing/fork_server.py",
     ] + glob(["tests/preloaded/**/*.py"]),
     data = ["pyproject.toml"],
     deps = [

@@ -11,15 +11,18 @@ import contextlib
 import functools
 import os
 import pathlib
+import socket
 import subprocess
 import sys
 import tempfile
 
 import pytest
 
+import tfdist_ext
 from tfdist_ext.cluster import environment
 
 FOLDER = pathlib.Path(__file__).parent
+_FORK_SERVER = pathlib.Path(tfdist_ext.__file__).parent / "testing" / "fork_server.py"
 # Programs hash texts differently, as when each is started by itself: what depends on the order of a set shows.
 _HASH_SEEDS = ("1", "2")
 _SHARED = "PRELOADED_PYTHON_SERVERS"
@@ -70,14 +73,17 @@ def _start(path, hash_seed):
         "OPENBLAS_NUM_THREADS": "1",
     }
     variables.pop("PYTHONPATH", None)
-    process = subprocess.Popen(
-        [sys.executable, str(FOLDER / "server.py"), path],
-        env=variables,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        start_new_session=True,
-    )
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as requests:
+        requests.bind(path)
+        process = subprocess.Popen(
+            [sys.executable, FOLDER / "server.py", _FORK_SERVER, str(requests.fileno())],
+            env=variables,
+            pass_fds=[requests.fileno()],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
     # It ends when this pipe does, so also when this process is killed.
     atexit.register(process.communicate)
     return path

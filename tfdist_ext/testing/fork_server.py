@@ -1,123 +1,116 @@
-"""Which process, with TensorFlow imported once, forks a worker as soon as it is asked?
+"""Imports TensorFlow once, then forks a process for each request on a socket.
 
-Started as `python -m tfdist_ext.testing.fork_server SOCKET`; SOCKET is the number of an inherited file descriptor.
-Forking is safe here: the process has one thread, and TensorFlow starts its own only when it is first used, which is
-in the workers. (`OMP_NUM_THREADS=1` keeps NumPy from starting some.) It ends when the other end of the socket does.
+A request is one message: a JSON object, with file descriptors. The first of them receives the lines `pid N`, once the
+fork has its own session, and `code N`, after its exit. Forking is safe because the server has one thread: TensorFlow
+starts its own on first use, in the forks, and `OMP_NUM_THREADS=1` keeps NumPy from starting any.
 
-Not `multiprocessing`'s forkserver: its children have the environment and the output of the server and no group of
-their own to signal, and it takes functions by pickle.
+`multiprocessing`'s fork server does not fit: its children have the server's environment, output and process group, and
+it pickles functions. This file does not import the package, so that a server can load it by path and leave that import
+to its forks.
 """
 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import gc
 import json
 import os
-import selectors
+import select
 import signal
 import socket
 import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
-from tfdist_ext.cluster import environment
-from tfdist_ext.testing import worker
-
-_MAX_REQUEST_BYTES = 65_536
+_MAX_REQUEST_BYTES = 1 << 18
+_MAX_DESCRIPTORS = 64
 
 
-@dataclasses.dataclass(frozen=True)
-class _Order:
-    """What a worker is to be.
+class Request(NamedTuple):
+    """The JSON object of a request, the descriptor for its status, and its other descriptors."""
 
-    Attributes:
-        job: File descriptor of the socket from which it takes its jobs.
-        output: File descriptor of what it writes to.
-        status: File descriptor of the pipe that takes its number and its exit code.
-        num_devices: Its logical CPU devices.
-        variables: Its own environment variables, beside those of the fork server; None unsets one.
-    """
-
-    job: int
-    output: int
+    fields: dict[str, Any]
     status: int
-    num_devices: int
-    variables: dict[str, str | None]
+    descriptors: list[int]
 
 
-def main() -> None:
-    """Forks until the other end of the socket is closed."""
-    control = socket.socket(fileno=int(sys.argv[1]))
-    worker.import_tensorflow()
-    # What is imported is not looked at by any collection of any worker, and stays one copy in memory.
+def serve(
+    descriptor: int, *, attached: bool = False, on_exit: Callable[[Request], None] = lambda _: None
+) -> Request | None:
+    """Forks until the other end of the socket is closed.
+
+    Args:
+        descriptor: The socket, which must preserve message boundaries.
+        attached: Whether to kill a fork's process group when the fork exits, its client closes the status socket, or
+            the server's standard input ends. The latter also ends the server.
+        on_exit: Called in the server when a fork has exited, before its client is notified.
+
+    Returns:
+        In each fork, its request; in the server, None.
+    """
+    import keras  # noqa: F401
+    import tensorflow  # noqa: F401
+
+    # Garbage collections in the forks skip frozen objects, whose memory therefore stays shared.
     gc.collect()
     gc.freeze()
-    order = _fork_on_request(control)
-    if order is not None:
-        _become(order)
-        worker.serve(order.job, order.num_devices)
-
-
-def _fork_on_request(control: socket.socket) -> _Order | None:
-    """Returns in each worker, with what it is to be; in the fork server itself only at its end."""
-    running: dict[int, int] = {}
+    running: dict[int, Request] = {}
+    watched: dict[int, int] = {}  # Process IDs by status descriptor.
     woken, wakes = socket.socketpair()
-    woken.setblocking(False)
     wakes.setblocking(False)
-    # A handler has to be there for the wake-up to be sent.
+    # Python writes to the wake-up descriptor only for signals that have a handler.
     signal.signal(signal.SIGCHLD, lambda number, frame: None)
     signal.set_wakeup_fd(wakes.fileno(), warn_on_full_buffer=False)
-    with selectors.DefaultSelector() as selector, control, woken, wakes:
-        selector.register(control, selectors.EVENT_READ)
-        selector.register(woken, selectors.EVENT_READ)
+    with socket.socket(fileno=descriptor) as control, woken, wakes:
         while True:
-            ready = [key.fileobj for key, _ in selector.select()]
+            ready, _, _ = select.select(
+                [control, woken, *([sys.stdin, *watched] if attached else [])], [], []
+            )
+            for pid in (
+                running if sys.stdin in ready else [watched.pop(one) for one in ready if one in watched]
+            ):
+                # A new fork may not have its own group yet.
+                _kill(os.kill, pid)
+                _kill(os.killpg, pid)
+            if sys.stdin in ready:
+                return None
             if woken in ready:
                 woken.recv(4096)
-                _report_ends(running)
+                for pid in list(running):
+                    has_exited, code = os.waitpid(pid, os.WNOHANG)
+                    if has_exited:
+                        request = running.pop(pid)
+                        watched.pop(request.status, None)
+                        if attached:
+                            _kill(os.killpg, pid)
+                        on_exit(request)
+                        _report(request, f"code {os.waitstatus_to_exitcode(code)}")
             if control not in ready:
                 continue
-            text, descriptors, _, _ = socket.recv_fds(control, _MAX_REQUEST_BYTES, 3)
+            text, descriptors, _, _ = socket.recv_fds(control, _MAX_REQUEST_BYTES, _MAX_DESCRIPTORS)
             if not text:
                 return None
-            job, output, status = descriptors
-            order = _Order(job=job, output=output, status=status, **json.loads(text))
-            pid = os.fork()
-            if pid == 0:
+            request = Request(json.loads(text), descriptors[0], descriptors[1:])
+            if (pid := os.fork()) == 0:
                 signal.set_wakeup_fd(-1)
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-                for status in running.values():
-                    os.close(status)
-                return order
-            os.close(order.job)
-            os.close(order.output)
-            running[pid] = order.status
+                for other in running.values():
+                    os.close(other.status)
+                os.setsid()
+                _report(request, f"pid {os.getpid()}")
+                return request
+            for one in request.descriptors:
+                os.close(one)
+            running[pid], watched[request.status] = request, pid
 
 
-def _report_ends(running: dict[int, int]) -> None:
-    """Writes the exit codes of the workers that have ended, and forgets them."""
-    for pid in list(running):
-        ended, code = os.waitpid(pid, os.WNOHANG)
-        if ended:
-            status = running.pop(pid)
-            # Where the other end was closed, nobody wants to know.
-            with contextlib.suppress(BrokenPipeError):
-                os.write(status, f"code {os.waitstatus_to_exitcode(code)}\n".encode())
-            os.close(status)
+def _report(request: Request, line: str) -> None:
+    """Writes this process's only status line. The client may have exited."""
+    with contextlib.suppress(ConnectionError):
+        os.write(request.status, f"{line}\n".encode())
+    os.close(request.status)
 
 
-def _become(order: _Order) -> None:
-    """Makes a process of its own of what was forked: session, output, variables, and random streams."""
-    os.setsid()
-    for number in (1, 2):
-        os.dup2(order.output, number)
-    os.close(order.output)
-    for name, value in order.variables.items():
-        environment.set_variable(name, value)
-    worker.forget_seeds()
-    os.write(order.status, f"pid {os.getpid()}\n".encode())
-    os.close(order.status)
-
-
-if __name__ == "__main__":
-    main()
+def _kill(send: Callable[[int, int], None], pid: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        send(pid, signal.SIGKILL)

@@ -50,7 +50,7 @@ class ForkedProcess:
         self._status, its_status = os.pipe()
         self.stdout = os.fdopen(output, errors="replace")
         try:
-            _NURSERIES.send(num_devices, variables, [job.fileno(), its_output, its_status])
+            _NURSERIES.send(num_devices, variables, [its_status, job.fileno(), its_output])
         finally:
             os.close(its_output)
             os.close(its_status)
@@ -175,7 +175,7 @@ def _start(variables: dict[str, str]) -> tuple[subprocess.Popen, socket.socket]:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         process = subprocess.Popen(
-            [sys.executable, "-m", "tfdist_ext.testing.fork_server", str(theirs.fileno())],
+            [sys.executable, "-m", "tfdist_ext.testing.worker", str(theirs.fileno())],
             env=variables,
             pass_fds=[theirs.fileno()],
             stdin=subprocess.DEVNULL,

@@ -19,16 +19,24 @@ from typing import Any
 import numpy as np
 
 from tfdist_ext.cluster import environment
-from tfdist_ext.testing import messages
+from tfdist_ext.testing import fork_server, messages
 from tfdist_ext.testing.outcomes import Failure
 
 _ORPHAN_SECONDS = 10.0
 
 
-def import_tensorflow() -> None:
-    """Imports what takes seconds; nothing of it starts a thread."""
-    import keras  # noqa: F401
-    import tensorflow as tf  # noqa: F401
+def main() -> None:
+    """Runs a fork server on the socket whose descriptor is the program's argument; its forks become workers."""
+    if (request := fork_server.serve(int(sys.argv[1]))) is None:
+        return
+    job, output = request.descriptors
+    for number in (1, 2):
+        os.dup2(output, number)
+    os.close(output)
+    for name, value in request.fields["variables"].items():
+        environment.set_variable(name, value)
+    forget_seeds()
+    serve(job, request.fields["num_devices"])
 
 
 def serve(descriptor: int, num_devices: int) -> None:
@@ -112,3 +120,7 @@ def _load(path: str) -> Any:
     for part in name.split("."):
         found = getattr(found, part)
     return found
+
+
+if __name__ == "__main__":
+    main()

@@ -7,8 +7,7 @@ import os
 import sys
 
 # These are light, or set up Matplotlib before it is imported.
-_STAY_HERE = ("tfdist_ext.launch.command", "tfdist_ext.testing.fork_server", "ipykernel_launcher")
-_START_SECONDS = 20
+_STAY_HERE = ("tfdist_ext.launch.command", "tfdist_ext.testing.worker", "ipykernel_launcher")
 
 
 def _program(arguments):
@@ -18,24 +17,6 @@ def _program(arguments):
     if not arguments or (arguments[0].startswith("-") and arguments[0] not in ("-m", "-c")):
         return None
     return None if arguments[0] == "-m" and arguments[1] in _STAY_HERE else arguments
-
-
-def _connect(path):
-    """Returns a connection; None if there is nobody."""
-    import socket
-    import time
-
-    connection = socket.socket(socket.AF_UNIX)
-    deadline = time.monotonic() + _START_SECONDS
-    while time.monotonic() < deadline:
-        try:
-            connection.connect(path)
-            return connection
-        except FileNotFoundError:
-            time.sleep(0.05)
-        except OSError:
-            break
-    return None
 
 
 def _open_descriptors():
@@ -56,9 +37,6 @@ def _hand_over(arguments, path):
     import socket
 
     descriptors = _open_descriptors()
-    connection = _connect(path)
-    if connection is None:
-        return
     signals = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
     ignored = {number for number in signals if signal.getsignal(number) is signal.SIG_IGN}
     early, pids = [], []
@@ -71,23 +49,33 @@ def _hand_over(arguments, path):
         except ProcessLookupError:
             pass
 
-    for number in signals - ignored:
-        signal.signal(number, forward)
+    handlers = {number: signal.signal(number, forward) for number in signals - ignored}
     order = {
         "arguments": arguments,
+        "client": os.getpid(),
+        "record": f"{path}-{os.getpid()}",
         "directory": os.getcwd(),
         "variables": dict(os.environ),
         "descriptors": descriptors,
         "ignored": sorted(ignored),
     }
-    text = json.dumps(order).encode()
-    socket.send_fds(connection, [len(text).to_bytes(4, "little")], descriptors)
-    connection.sendall(text)
-    answers = connection.makefile()
-    pids.append(int(answers.readline()))
-    for number in early:
-        forward(number, None)
-    _end(int(answers.readline() or 1))
+    status, its_status = socket.socketpair()
+    try:
+        with its_status, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as server:
+            server.connect(path)
+            socket.send_fds(server, [json.dumps(order).encode()], [its_status.fileno(), *descriptors])
+    except OSError:
+        status.close()
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        return
+    for what, value in map(str.split, status.makefile()):
+        if what == "code":
+            _end(int(value))
+        pids.append(int(value))
+        for number in early:
+            forward(number, None)
+    _end(1)
 
 
 def _end(code):
