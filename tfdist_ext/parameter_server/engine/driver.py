@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-import threading
 import time
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -19,6 +18,7 @@ import tensorflow as tf
 from tfdist_ext import compat, deprecated, errors, events
 from tfdist_ext.diagnostics.recording.listener import LISTENER
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
+from tfdist_ext.parameter_server.engine.dispatcher import POLL_SECONDS, Dispatcher
 from tfdist_ext.parameter_server.engine.evictor import Evictor
 from tfdist_ext.parameter_server.engine.half_push import tell_each_other
 from tfdist_ext.parameter_server.engine.interrupts import interrupts_afterwards
@@ -26,7 +26,6 @@ from tfdist_ext.parameter_server.engine.leases_of_pass import leases_of
 from tfdist_ext.parameter_server.engine.push import ComputedPush, TrainingCounts, TransferredBytes, send_all
 from tfdist_ext.parameter_server.engine.push_job import PushJob
 from tfdist_ext.parameter_server.engine.roster import Roster
-from tfdist_ext.parameter_server.engine.waiting import LOOK_AROUND_SECONDS, Waiting
 from tfdist_ext.parameter_server.engine.warm_start import WarmStart
 from tfdist_ext.parameter_server.engine.worker import Worker
 from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
@@ -37,7 +36,7 @@ from tfdist_ext.update_policies import Apply, Batch, Dispatch, ResumableLedger, 
 _MOST_TRIES = 20
 
 
-class Driver:
+class Driver(Dispatcher):
     """Trains one model: dispatches, applies, and keeps going when workers die.
 
     Args:
@@ -68,33 +67,27 @@ class Driver:
         evictor: Evictor | None = None,
         make_push_job: Callable[..., PushJob] = PushJob,
     ):
-        self._active, self._evictor = active, evictor
+        super().__init__(threads, timeout_seconds, patience_seconds, active)
+        self._evictor = evictor
         self._make_push_job = make_push_job
         # Workers that were reported lost, although `members` may still list them, as during a retry.
         self._away: set[int] = set()
-        self._threads = threads
         self._program = program
         self.ledger: ResumableLedger = make_ledger(version)
         self._merges = merges
         self._start = WarmStart(warm_start_steps)
         # Held by whoever asks or tells the ledger: the thread that trains, the workers', and who saves.
-        # Not held while a worker computes or sends, which may take for ever.
-        self._changed = self.lock = threading.Condition()
+        self.lock = self._changed
         self._pushes: dict[int, ComputedPush] = {}
         self._ready: Apply | None = None
         self._epoch = 0
         self._arguments: list = []
         self._data: Any = None
-        self._error: Exception | None = None
         self._roster = Roster()
         self._to_release: set[int] = set()
-        self._is_open = False
-        self._is_suspended = False
         self._num_drops_seen = 0
         self._bytes = TransferredBytes(len(threads.workers))
         self.counts = TrainingCounts(self.ledger, self.lock, self._bytes)
-        self._timeout_seconds = timeout_seconds
-        self._patience_seconds = patience_seconds
         self._executor = compat.synchronous_executor()
         self._last_read: Any = None
         with tf.device(FIRST_PS):
@@ -110,7 +103,7 @@ class Driver:
         """
         # A pass that is open was left for this one in its midst: its batches are read again.
         self._end(reads_again=True)
-        self._threads.take_over(self, self._timeout_seconds, self._patience_seconds)
+        self._take_over()
         self._is_suspended = False
         leases, data.lock = leases_of(data), self._changed
         self._program.trace(data.feed is not None)
@@ -128,15 +121,10 @@ class Driver:
                 LISTENER.add_receiver(self._evictor.receive)
             self._dispatch()
 
-    def _go_on(self) -> None:
-        """Takes the workers back from whoever had them in the meantime."""
-        if self._is_suspended and self._is_open:
-            self._threads.take_over(self, self._timeout_seconds, self._patience_seconds)
-            with self._changed:
-                self._is_suspended = False
-                self._away.clear()
-                self._note_members()
-                self._dispatch()
+    def _restart(self) -> None:
+        self._away.clear()
+        self._note_members()
+        self._dispatch()
 
     def is_open_on(self, data) -> bool:
         """Returns True while an epoch on this pass over the data is open."""
@@ -156,20 +144,20 @@ class Driver:
         if not self.is_open_on(data):
             # The same model was trained on something else in the meantime: whoever asks for the step begins again.
             return data.max_steps != 0 and leases_of(data).has_unread
-        self._go_on()
+        self._resume()
         with self._changed:
             return self._wait_for_step() is not None
 
     def allow(self, num_steps: int) -> None:
         """Raises the number of steps after which the open epoch ends."""
-        self._go_on()
+        self._resume()
         with self._changed:
             self.ledger.allow_steps(num_steps)
             self._dispatch()
 
     def is_ready(self) -> bool:
         """Returns True when a step can be applied at once."""
-        self._go_on()
+        self._resume()
         with self._changed:
             if self._error is None and self._ready is None:
                 self._ready = self.ledger.next_apply()
@@ -190,7 +178,7 @@ class Driver:
             ParameterServerLostError: A ps died.
             WorkersLostError: No worker is left, and none came back in time.
         """
-        self._go_on()
+        self._resume()
         self._evict_straggler()
         while True:
             with self._changed:
@@ -252,7 +240,7 @@ class Driver:
                     return lost_ps
                 # One that cannot be reached at all is waited for until `behind` gives it up.
                 tries += self._threads.servers.are_reached()
-                time.sleep(LOOK_AROUND_SECONDS)
+                time.sleep(POLL_SECONDS)
         return error
 
     def _settle(self, apply: Apply) -> bool:
@@ -296,21 +284,14 @@ class Driver:
         self._threads.let_go(self)
 
     def _wait_for_step(self) -> Apply | None:
-        waiting = Waiting(
-            self._threads,
-            self._patience_seconds,
-            "No step could be applied",
-            self.ledger.waiting_for,
-            self._active,
-        )
-        while True:
+        def is_done() -> bool:
             self._check()
             if self._ready is None:
                 self._ready = self.ledger.next_apply()
-            if self._ready is not None or self.ledger.epoch_finished:
-                return self._ready
-            self._changed.wait(LOOK_AROUND_SECONDS)
-            waiting.look_around(self.ledger.version)
+            return self._ready is not None or self.ledger.epoch_finished
+
+        self._wait_until(is_done, "No step could be applied", self.ledger.waiting_for, self.ledger.version)
+        return self._ready
 
     def _check(self) -> None:
         if isinstance(self._error, errors.ParameterServerLostError):
@@ -411,11 +392,6 @@ class Driver:
     def _let_train(self, workers: list[int]) -> None:
         for index in workers:
             self.ledger.joined(index)
-
-    def suspend(self) -> None:
-        """See `worker.Owner`: what is on its way arrives, and nothing is begun."""
-        with self._changed:
-            self._is_suspended = True
 
     # --- called under the lock ---------------------------------------------------------------------------------
     def _release(self, batches) -> None:
@@ -582,13 +558,6 @@ class Driver:
             elif incarnation is not None and self._roster.joined(index, incarnation):
                 self._let_train(self._start.joined(index, self.ledger.version))
             self._dispatch()
-
-    def failed(self, error: Exception) -> None:
-        """See `worker.Owner`."""
-        with self._changed:
-            if self._error is None:
-                self._error = error
-            self._changed.notify_all()
 
 
 def _distinct(pushes: Iterable[ComputedPush]) -> list[ComputedPush]:

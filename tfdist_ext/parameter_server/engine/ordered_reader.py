@@ -6,7 +6,6 @@ is asked. A batch of a worker that died is computed by another.
 
 from __future__ import annotations
 
-import threading
 import time
 from typing import Any
 
@@ -14,8 +13,8 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
+from tfdist_ext.parameter_server.engine.dispatcher import POLL_SECONDS, Dispatcher
 from tfdist_ext.parameter_server.engine.lateness import Lateness
-from tfdist_ext.parameter_server.engine.waiting import LOOK_AROUND_SECONDS, Waiting
 from tfdist_ext.parameter_server.engine.worker import Worker
 from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
 from tfdist_ext.update_policies import Batch, Leases
@@ -40,7 +39,7 @@ class _BatchJob:
         self._reader._job_failed(worker.index, self, error)
 
 
-class OrderedReader:
+class OrderedReader(Dispatcher):
     """Computes a pass over the data on the workers.
 
     Args:
@@ -60,28 +59,23 @@ class OrderedReader:
         self, threads: WorkerThreads, data, compute, timeout_seconds: float, patience_seconds: float,
         is_repeated: bool = False, active: ActiveWorkers | None = None,
     ):  # fmt: skip
-        self._active = active
+        super().__init__(threads, timeout_seconds, patience_seconds, active)
         self._selected: list[int] = []
-        self._threads, self._data, self._on_worker = threads, data, compute
-        self._patience_seconds = patience_seconds
+        self._data, self._on_worker = data, compute
         self._lateness = Lateness() if is_repeated else None
-        # Held by whoever reads or changes what follows: the caller's thread and the workers' ones.
-        self._changed = threading.Condition()
         most_ahead = _AHEAD // 2 if is_repeated else None
         self._leases = Leases(data.dataset.num_shards, data.dataset.lengths, most_ahead)
         self._results: dict[int, Any] = {}
         self._jobs: dict[int, _BatchJob] = {}
         self._next = 0
-        self._error: Exception | None = None
-        self._closed = self._is_suspended = False
-        self._timeout_seconds = timeout_seconds
-        threads.take_over(self, timeout_seconds, patience_seconds)
+        self._is_open = True
+        self._take_over()
         with self._changed:
-            self._lease()
+            self._restart()
 
     def has_next(self, data=None) -> bool:
         """Waits until the next batch is there, or the data have ended."""
-        self._go_on()
+        self._resume()
         with self._changed:
             return self._wait()
 
@@ -91,7 +85,7 @@ class OrderedReader:
         Raises:
             StopIteration: The data have ended.
         """
-        self._go_on()
+        self._resume()
         with self._changed:
             if not self._wait():
                 raise StopIteration
@@ -109,40 +103,30 @@ class OrderedReader:
     def close(self, data=None) -> None:
         """Stops; what is being computed is not used. There is no other pass than its own that `data` could mean."""
         with self._changed:
-            self._closed = True
+            self._is_open = False
             self._results.clear()
         self._threads.let_go(self)
 
-    def suspend(self) -> None:
-        """See `worker.Owner`: what is on its way arrives, and nothing is begun."""
-        with self._changed:
-            self._is_suspended = True
-
-    def _go_on(self) -> None:
-        """Takes the workers back from whoever had them in the meantime."""
-        if self._is_suspended and not self._closed:
-            self._threads.take_over(self, self._timeout_seconds, self._patience_seconds)
-            with self._changed:
-                self._is_suspended = False
-                self._lease()
-
     def _wait(self) -> bool:
-        waiting = Waiting(self._threads, self._patience_seconds, "No batch", self._waiting_for, self._active)
-        while True:
-            if self._error is not None:
-                raise self._error
-            if self._next in self._results:
-                return True
-            if not self._leases.has_unread and not self._is_waited_for() and not self._results:
+        self._wait_until(self._has_result_or_ended, "No batch", self._waiting_for)
+        return self._next in self._results
+
+    def _has_result_or_ended(self) -> bool:
+        if self._error is not None:
+            raise self._error
+        while self._next not in self._results and (
+            self._leases.has_unread or self._is_waited_for() or self._results
+        ):
+            if not self._skips_missing():
                 return False
-            if self._skips_missing():
-                continue
-            if self._lateness is None:
-                self._changed.wait(LOOK_AROUND_SECONDS)
-            else:
-                self._changed.wait(min(LOOK_AROUND_SECONDS, self._lateness.usual_seconds))
-                self._start()
-            waiting.look_around()
+        return True
+
+    def _pause(self) -> None:
+        if self._lateness is None:
+            super()._pause()
+        else:
+            self._changed.wait(min(POLL_SECONDS, self._lateness.usual_seconds))
+            self._start()
 
     def _waiting_for(self) -> str:
         busy = ", ".join(f"worker:{index}" for index in sorted(self._jobs)) or "a worker"
@@ -173,7 +157,7 @@ class OrderedReader:
     def _start(self) -> None:
         """Gives free workers their next batches, not too far ahead; called under the lock."""
         self._changed.notify_all()
-        if self._closed or self._is_suspended or self._error is not None:
+        if not self._is_open or self._is_suspended or self._error is not None:
             return
         limit = self._next + _AHEAD * len(self._threads.workers)
         present = self._threads.members.present()
@@ -205,7 +189,7 @@ class OrderedReader:
 
     # --- from the workers' threads -------------------------------------------------------------------------------
     def _compute(self, worker: Worker, job: _BatchJob) -> None:
-        if self._closed:
+        if not self._is_open:
             return
         batch, began = job.batch, time.monotonic()
         result, exists = self._result_of(worker, batch)
@@ -253,20 +237,14 @@ class OrderedReader:
             others = [other.batch for other in self._jobs.values()]
             if job is not None and self._is_outstanding(job.batch) and job.batch not in others:
                 self._leases.give_back(job.batch)
-            self._lease()
+            self._restart()
 
     def worker_joined(self, index: int) -> None:
         """See `worker.Owner`."""
         with self._changed:
-            self._lease()
+            self._restart()
 
-    def failed(self, error: Exception) -> None:
-        """See `worker.Owner`."""
-        with self._changed:
-            self._error = self._error or error
-            self._changed.notify_all()
-
-    def _lease(self) -> None:
+    def _restart(self) -> None:
         members = self._threads.members
         if self._active is None:
             self._leases.set_workers(members.present(), len(self._threads.workers))
