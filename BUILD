@@ -150,14 +150,9 @@ py_library(
     ],
 )
 
-# The part of diagnostics that strategies use during training. The rest of that folder imports parameter_server,
-# which imports this part, so one target for the whole folder would form a cycle.
 py_library(
     name = "run_records",
-    srcs = glob([
-        "tfdist_ext/diagnostics/analysis/**/*.py",
-        "tfdist_ext/diagnostics/recording/**/*.py",
-    ]),
+    srcs = glob(["tfdist_ext/run_records/**/*.py"]),
     deps = [
         ":base",
         ":cluster",
@@ -215,12 +210,7 @@ py_library(
 
 py_library(
     name = "diagnostics",
-    srcs = glob([
-        "tfdist_ext/diagnostics/*.py",
-        "tfdist_ext/diagnostics/equivalence/**/*.py",
-        "tfdist_ext/diagnostics/policies/**/*.py",
-        "tfdist_ext/diagnostics/report/**/*.py",
-    ]),
+    srcs = glob(["tfdist_ext/diagnostics/**/*.py"]),
     deps = [
         ":base",
         ":checkpoint",
@@ -346,7 +336,6 @@ py_library(
         "tests/tiers.py",
         "tests/unit/__init__.py",
         "tfdist_ext/__init__.py",
-        "tfdist_ext/diagnostics/__init__.py",
         "tfdist_ext/testing/fork_server.py",
     ] + glob(["tests/preloaded/**/*.py"]),
     data = ["pyproject.toml"],
@@ -425,6 +414,11 @@ unit_test(
 unit_test(
     name = "placement_test",
     deps = [":placement"],
+)
+
+unit_test(
+    name = "run_records_test",
+    deps = [":run_records"],
 )
 
 unit_test(

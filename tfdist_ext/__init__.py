@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from tfdist_ext import builds, deprecated, lazy
-from tfdist_ext.diagnostics.recording import listener
+from tfdist_ext.run_records.recording import listener
 
 if TYPE_CHECKING:
     from tfdist_ext import batch as batch

@@ -22,7 +22,7 @@ def public_names(
 
     Args:
         package: Its dotted name.
-        homes: Each public name, and the module below the package that has it.
+        homes: Each public name, and the module below the package that has it; with a leading dot, beside the package.
 
     Example:
         >>> load, names = public_names("tfdist_ext.data", {"rows_per_replica": "sharding"})
@@ -35,7 +35,7 @@ def public_names(
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         if homes[name] == MODULE:
             return importlib.import_module(f"{package}.{name}")
-        value = getattr(importlib.import_module(f"{package}.{homes[name]}"), name)
+        value = getattr(importlib.import_module(f".{homes[name]}", package), name)
         setattr(sys.modules[package], name, value)
         return value
 

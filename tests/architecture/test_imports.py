@@ -70,7 +70,7 @@ def test_every_module_is_in_exactly_one_library():
 
 def test_every_folder_has_a_library_of_its_name():
     folders = {path.parent.name for path in PACKAGE.glob("*/*.py")}
-    assert folders == set(LIBRARIES) - {"base", "run_records", "tfdist_ext"}
+    assert folders == set(LIBRARIES) - {"base", "tfdist_ext"}
 
 
 def test_every_folder_of_unit_tests_has_a_test_target():

@@ -13,7 +13,7 @@ import pytest
 
 import tfdist_ext
 from tfdist_ext import deprecated, events, transport, update_policies
-from tfdist_ext.diagnostics.recording.listener import Listener
+from tfdist_ext.run_records.recording.listener import Listener
 from tfdist_ext.testing import LedgerChaos
 from tfdist_ext.update_policies import (
     Asynchronous,

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.unit.diagnostics import recorded
-from tfdist_ext.diagnostics.analysis.advice import advice
-from tfdist_ext.diagnostics.analysis.split import split_of
+from tfdist_ext.run_records.analysis.advice import advice
+from tfdist_ext.run_records.analysis.split import split_of
 from tfdist_ext.testing import LedgerChaos
 from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, Policy
 

@@ -5,9 +5,9 @@ import pathlib
 
 import pytest
 
-from tfdist_ext.diagnostics.recording.files import read_records
 from tfdist_ext.launch import command
 from tfdist_ext.placement import PlacementTable, Plan
+from tfdist_ext.run_records.recording.files import read_records
 
 pytestmark = pytest.mark.quick
 

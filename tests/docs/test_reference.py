@@ -12,9 +12,9 @@ import tfdist_ext
 from tests.docs import api_pages
 from tfdist_ext import deprecated
 from tfdist_ext.cluster import environment
-from tfdist_ext.diagnostics.analysis import trace
-from tfdist_ext.diagnostics.recording import listener
 from tfdist_ext.diagnostics.report import summary
+from tfdist_ext.run_records.analysis import trace
+from tfdist_ext.run_records.recording import listener
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 

@@ -13,8 +13,8 @@ from tests.model_parallel import programs
 from tests.model_parallel.programs import LENGTH, VOCABULARY, WIDTH
 from tests.single_host import oracle
 from tfdist_ext import PeerLostError, PipelineModel, events
-from tfdist_ext.diagnostics.recording.listener import LISTENER
 from tfdist_ext.layers import VocabularyParallelEmbedding
+from tfdist_ext.run_records.recording.listener import LISTENER
 
 
 class Block(keras.Layer):

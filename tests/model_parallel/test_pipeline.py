@@ -9,8 +9,8 @@ import pytest
 from tests.model_parallel import pipelines
 from tests.single_host import oracle
 from tests.tiers import short
-from tfdist_ext.diagnostics.analysis.run import Run
-from tfdist_ext.diagnostics.analysis.trace import trace
+from tfdist_ext.run_records.analysis.run import Run
+from tfdist_ext.run_records.analysis.trace import trace
 from tfdist_ext.synchronous.pipeline import schedule
 from tfdist_ext.testing import WorkerJobError
 

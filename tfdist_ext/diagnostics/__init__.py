@@ -10,10 +10,6 @@ from typing import TYPE_CHECKING
 from tfdist_ext import lazy
 
 if TYPE_CHECKING:
-    from tfdist_ext.diagnostics.analysis.run import Run as Run
-    from tfdist_ext.diagnostics.analysis.split import TaskSplit as TaskSplit
-    from tfdist_ext.diagnostics.analysis.split import TimeSplit as TimeSplit
-    from tfdist_ext.diagnostics.analysis.straggler import Straggler as Straggler
     from tfdist_ext.diagnostics.callback import RunRecorder as RunRecorder
     from tfdist_ext.diagnostics.equivalence.check import check_equivalence as check_equivalence
     from tfdist_ext.diagnostics.equivalence.report import Difference as Difference
@@ -23,17 +19,21 @@ if TYPE_CHECKING:
     from tfdist_ext.diagnostics.policies.run import PolicyRun as PolicyRun
     from tfdist_ext.diagnostics.so_far import find_stragglers as find_stragglers
     from tfdist_ext.diagnostics.so_far import time_split as time_split
+    from tfdist_ext.run_records.analysis.run import Run as Run
+    from tfdist_ext.run_records.analysis.split import TaskSplit as TaskSplit
+    from tfdist_ext.run_records.analysis.split import TimeSplit as TimeSplit
+    from tfdist_ext.run_records.analysis.straggler import Straggler as Straggler
 
 _HOMES = {
     "Difference": "equivalence.report",
     "EquivalenceReport": "equivalence.report",
     "PolicyComparison": "policies.results",
     "PolicyRun": "policies.run",
-    "Run": "analysis.run",
+    "Run": ".run_records.analysis.run",
     "RunRecorder": "callback",
-    "Straggler": "analysis.straggler",
-    "TaskSplit": "analysis.split",
-    "TimeSplit": "analysis.split",
+    "Straggler": ".run_records.analysis.straggler",
+    "TaskSplit": ".run_records.analysis.split",
+    "TimeSplit": ".run_records.analysis.split",
     "check_equivalence": "equivalence.check",
     "compare_policies": "policies.compare",
     "find_stragglers": "so_far",

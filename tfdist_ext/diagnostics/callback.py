@@ -6,8 +6,8 @@ import pathlib
 
 import keras
 
-from tfdist_ext.diagnostics.recording.listener import LISTENER
-from tfdist_ext.diagnostics.recording.run_record import RunRecord
+from tfdist_ext.run_records.recording.listener import LISTENER
+from tfdist_ext.run_records.recording.run_record import RunRecord
 
 
 class RunRecorder(keras.callbacks.Callback):

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from tfdist_ext.diagnostics.analysis import split, stragglers
-from tfdist_ext.diagnostics.analysis.run import Run
-from tfdist_ext.diagnostics.analysis.straggler import Straggler
-from tfdist_ext.diagnostics.recording.listener import LISTENER
+from tfdist_ext.run_records.analysis import split, stragglers
+from tfdist_ext.run_records.analysis.run import Run
+from tfdist_ext.run_records.analysis.straggler import Straggler
+from tfdist_ext.run_records.recording.listener import LISTENER
 
 
 def time_split() -> split.TimeSplit:

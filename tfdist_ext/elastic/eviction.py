@@ -5,11 +5,11 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable
 
-from tfdist_ext.diagnostics.analysis import stragglers
-from tfdist_ext.diagnostics.analysis.run import Run
-from tfdist_ext.diagnostics.analysis.straggler import Straggler
-from tfdist_ext.diagnostics.recording.windows import Record
 from tfdist_ext.elastic.options import EvictStragglers
+from tfdist_ext.run_records.analysis import stragglers
+from tfdist_ext.run_records.analysis.run import Run
+from tfdist_ext.run_records.analysis.straggler import Straggler
+from tfdist_ext.run_records.recording.windows import Record
 
 
 def find_straggler(rule: EvictStragglers, records: Iterable[Record], *, has_spare: bool) -> Straggler | None:

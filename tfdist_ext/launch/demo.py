@@ -17,8 +17,6 @@ import numpy as np
 from tfdist_ext import builds
 from tfdist_ext.cluster import environment
 from tfdist_ext.cluster.ports import ReservedPorts
-from tfdist_ext.diagnostics.analysis.scaling import OneDevice
-from tfdist_ext.diagnostics.recording.files import files_of
 from tfdist_ext.launch import demo_report
 from tfdist_ext.launch.machine import describe_machine
 from tfdist_ext.launch.plan import JobShape, plan_environments
@@ -26,6 +24,8 @@ from tfdist_ext.launch.report import write
 from tfdist_ext.launch.run import secret_of_job
 from tfdist_ext.launch.supervision.decisions import Rules
 from tfdist_ext.launch.supervision.supervisor import Supervisor
+from tfdist_ext.run_records.analysis.scaling import OneDevice
+from tfdist_ext.run_records.recording.files import files_of
 
 # What TensorFlow's libraries say while they are loaded, whatever TF_CPP_MIN_LOG_LEVEL is.
 _NOISE = re.compile(r"WARNING: All log messages before absl::InitializeLog|I0000 00:00:")

@@ -9,13 +9,13 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tfdist_ext.diagnostics.analysis.costs import read_prices
-from tfdist_ext.diagnostics.analysis.run import Run
-from tfdist_ext.diagnostics.analysis.scaling import OneDevice
-from tfdist_ext.diagnostics.analysis.trace import trace
-from tfdist_ext.diagnostics.recording.files import read_records
 from tfdist_ext.diagnostics.report import comparison, membership, run_page
 from tfdist_ext.diagnostics.report.summary import summary_of
+from tfdist_ext.run_records.analysis.costs import read_prices
+from tfdist_ext.run_records.analysis.run import Run
+from tfdist_ext.run_records.analysis.scaling import OneDevice
+from tfdist_ext.run_records.analysis.trace import trace
+from tfdist_ext.run_records.recording.files import read_records
 
 _EPILOG = """\
 DIR is the directory passed to `tfdist-ext run --report` or `tfdist_ext.diagnostics.RunRecorder`. The command writes

@@ -14,7 +14,6 @@ from tfdist_ext.cluster import Task, elastic_launch
 from tfdist_ext.cluster import environment as environment_lib
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.cluster.server import num_cpus
-from tfdist_ext.diagnostics.recording.files import files_of
 from tfdist_ext.launch import report
 from tfdist_ext.launch.defaults import Default, given
 from tfdist_ext.launch.local_hosts import LocalHosts
@@ -25,6 +24,7 @@ from tfdist_ext.launch.supervision.elastic_supervisor import DEFAULT_MAX_RESTART
 from tfdist_ext.launch.supervision.output import say
 from tfdist_ext.launch.supervision.restarts import RestartRules
 from tfdist_ext.launch.supervision.supervisor import Supervisor
+from tfdist_ext.run_records.recording.files import files_of
 
 _EPILOG = """\
 Every task runs the same command with its own TF_CONFIG. Output lines are prefixed with the task name.

@@ -8,8 +8,8 @@ import sys
 import time
 from collections.abc import Sequence
 
-from tfdist_ext.diagnostics.recording.files import Follower
-from tfdist_ext.diagnostics.recording.windows import Record
+from tfdist_ext.run_records.recording.files import Follower
+from tfdist_ext.run_records.recording.windows import Record
 
 
 def main(argv: Sequence[str]) -> int:

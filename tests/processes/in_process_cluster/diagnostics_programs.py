@@ -10,9 +10,9 @@ import tensorflow as tf
 from tests import timestamps
 from tests.processes.in_process_cluster import models
 from tfdist_ext import diagnostics, events
-from tfdist_ext.diagnostics.recording.listener import LISTENER
 from tfdist_ext.parameter_server.engine.push import ComputedPush
 from tfdist_ext.parameter_server.engine.push_times import PushTimes
+from tfdist_ext.run_records.recording.listener import LISTENER
 
 
 def recorded_phases(cluster, directory, policy, num_batches, loss="mse"):

@@ -7,9 +7,9 @@ import pytest
 
 from tests.unit.diagnostics import recorded
 from tfdist_ext.cluster import from_tf_config, json_input, tf_config
-from tfdist_ext.diagnostics.analysis import costs
 from tfdist_ext.errors import ClusterSpecError
 from tfdist_ext.launch import doctor, report
+from tfdist_ext.run_records.analysis import costs
 
 
 def config(index=1, workers=("127.0.0.1:1", "127.0.0.1:2")):

@@ -11,9 +11,9 @@ import tfdist_ext
 from tests import timestamps
 from tests.processes.multi_worker.agreement import linear_model, logged, make_strategy, pairs
 from tfdist_ext import data, diagnostics
-from tfdist_ext.diagnostics.analysis.run import Run
-from tfdist_ext.diagnostics.recording.files import read_records
 from tfdist_ext.diagnostics.report.summary import summary_of
+from tfdist_ext.run_records.analysis.run import Run
+from tfdist_ext.run_records.recording.files import read_records
 
 
 def train_and_record(directory, num_steps):

@@ -21,9 +21,9 @@ from tfdist_ext.checkpoint import (
 )
 from tfdist_ext.checkpoint.workers import background
 from tfdist_ext.checkpoint.workers.background import BackgroundWriter
-from tfdist_ext.diagnostics.analysis.run import Run
-from tfdist_ext.diagnostics.recording.listener import LISTENER
 from tfdist_ext.diagnostics.report.summary import summary_of
+from tfdist_ext.run_records.analysis.run import Run
+from tfdist_ext.run_records.recording.listener import LISTENER
 
 
 def counter_manager(directory, **arguments):

@@ -2,8 +2,8 @@
 
 import random
 
-from tfdist_ext.diagnostics.analysis.run import Run
-from tfdist_ext.diagnostics.recording.windows import Windows
+from tfdist_ext.run_records.analysis.run import Run
+from tfdist_ext.run_records.recording.windows import Windows
 from tfdist_ext.update_policies.records import AdmittedPush, Batch
 
 STEP = {"input": 0.002, "compute": 0.02, "communication": 0.004, "apply": 0.001, "other": 0.0005}

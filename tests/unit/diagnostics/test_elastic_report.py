@@ -6,13 +6,13 @@ import pytest
 
 from tests.unit.diagnostics import recorded
 from tfdist_ext import events
-from tfdist_ext.diagnostics.analysis.run import Run
-from tfdist_ext.diagnostics.recording.files import LinesFile
-from tfdist_ext.diagnostics.recording.listener import LISTENER
-from tfdist_ext.diagnostics.recording.windows import Windows
 from tfdist_ext.diagnostics.report import membership
 from tfdist_ext.diagnostics.report.summary import summary_of
 from tfdist_ext.launch import report
+from tfdist_ext.run_records.analysis.run import Run
+from tfdist_ext.run_records.recording.files import LinesFile
+from tfdist_ext.run_records.recording.listener import LISTENER
+from tfdist_ext.run_records.recording.windows import Windows
 
 A, B = "worker:0", "worker:1"
 

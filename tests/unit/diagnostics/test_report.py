@@ -9,14 +9,14 @@ import pytest
 
 from tests.unit.diagnostics import recorded
 from tests.unit.diagnostics.trace_processor import NODE, TraceProcessor
-from tfdist_ext.diagnostics.analysis import clocks, costs
-from tfdist_ext.diagnostics.analysis.run import Run
-from tfdist_ext.diagnostics.analysis.scaling import OneDevice, scaling_of
-from tfdist_ext.diagnostics.analysis.split import split_of
-from tfdist_ext.diagnostics.analysis.trace import trace
-from tfdist_ext.diagnostics.recording.windows import Windows
 from tfdist_ext.diagnostics.report import comparison, live, run_page
 from tfdist_ext.diagnostics.report.summary import summary_of
+from tfdist_ext.run_records.analysis import clocks, costs
+from tfdist_ext.run_records.analysis.run import Run
+from tfdist_ext.run_records.analysis.scaling import OneDevice, scaling_of
+from tfdist_ext.run_records.analysis.split import split_of
+from tfdist_ext.run_records.analysis.trace import trace
+from tfdist_ext.run_records.recording.windows import Windows
 
 RUNS = {
     "synchronous": lambda: recorded.steps(slow=1, factor=3.0),

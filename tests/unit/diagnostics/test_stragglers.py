@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 
 from tests.unit.diagnostics import recorded
 from tfdist_ext.diagnostics import find_stragglers
-from tfdist_ext.diagnostics.analysis.advice import advice
-from tfdist_ext.diagnostics.analysis.split import split_of
-from tfdist_ext.diagnostics.analysis.stragglers import stragglers
-from tfdist_ext.diagnostics.recording.listener import LISTENER
 from tfdist_ext.diagnostics.report.summary import summary_of
+from tfdist_ext.run_records.analysis.advice import advice
+from tfdist_ext.run_records.analysis.split import split_of
+from tfdist_ext.run_records.analysis.stragglers import stragglers
+from tfdist_ext.run_records.recording.listener import LISTENER
 from tfdist_ext.transport.arrivals import Arrivals
 
 # What the estimate of a median over a run may be off: the noise of a record over the root of their number is far less.

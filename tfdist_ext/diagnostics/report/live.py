@@ -11,11 +11,11 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from tfdist_ext.diagnostics.analysis.run import Run
-from tfdist_ext.diagnostics.analysis.split import split_of
-from tfdist_ext.diagnostics.analysis.straggler import Straggler
-from tfdist_ext.diagnostics.analysis.stragglers import stragglers
-from tfdist_ext.diagnostics.recording.windows import AFTERWARDS, Record
+from tfdist_ext.run_records.analysis.run import Run
+from tfdist_ext.run_records.analysis.split import split_of
+from tfdist_ext.run_records.analysis.straggler import Straggler
+from tfdist_ext.run_records.analysis.stragglers import stragglers
+from tfdist_ext.run_records.recording.windows import AFTERWARDS, Record
 
 # What is shown is the mean over this time; a worker that says nothing for so long is called silent.
 RECENT_SECONDS = 10.0

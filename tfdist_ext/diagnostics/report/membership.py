@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from tfdist_ext.diagnostics.analysis.run import Run, membership_changes
 from tfdist_ext.diagnostics.report import charts
 from tfdist_ext.html_page import table
+from tfdist_ext.run_records.analysis.run import Run, membership_changes
 
 # The terminal shows only the latest entries.
 _MOST_LINES = 20

@@ -7,14 +7,14 @@ import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from tfdist_ext.diagnostics.analysis.advice import advice
-from tfdist_ext.diagnostics.analysis.costs import cost_of
-from tfdist_ext.diagnostics.analysis.run import Run, epochs_of, fits_of, startup_seconds, training_seconds
-from tfdist_ext.diagnostics.analysis.scaling import OneDevice, rows_per_second, scaling_of
-from tfdist_ext.diagnostics.analysis.split import split_of
-from tfdist_ext.diagnostics.analysis.stragglers import stragglers
-from tfdist_ext.diagnostics.recording.windows import Record
 from tfdist_ext.diagnostics.report import membership
+from tfdist_ext.run_records.analysis.advice import advice
+from tfdist_ext.run_records.analysis.costs import cost_of
+from tfdist_ext.run_records.analysis.run import Run, epochs_of, fits_of, startup_seconds, training_seconds
+from tfdist_ext.run_records.analysis.scaling import OneDevice, rows_per_second, scaling_of
+from tfdist_ext.run_records.analysis.split import split_of
+from tfdist_ext.run_records.analysis.stragglers import stragglers
+from tfdist_ext.run_records.recording.windows import Record
 
 _MOST_POINTS = 200
 FAILURES = (

@@ -16,7 +16,6 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat, deprecated, errors, events
-from tfdist_ext.diagnostics.recording.listener import LISTENER
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
 from tfdist_ext.parameter_server.engine.dispatcher import POLL_SECONDS, Dispatcher
 from tfdist_ext.parameter_server.engine.evictor import Evictor
@@ -30,6 +29,7 @@ from tfdist_ext.parameter_server.engine.warm_start import WarmStart
 from tfdist_ext.parameter_server.engine.worker import Worker
 from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
 from tfdist_ext.parameter_server.program.layout import FIRST_PS
+from tfdist_ext.run_records.recording.listener import LISTENER
 from tfdist_ext.update_policies import Apply, Batch, Dispatch, ResumableLedger, TooFewWorkers
 
 # A ps that answers, but cannot be asked, is asked so often.

@@ -10,10 +10,10 @@ from collections.abc import Callable, Mapping
 from absl import logging
 
 from tfdist_ext import events
-from tfdist_ext.diagnostics.recording.windows import Record
 from tfdist_ext.elastic.eviction import find_straggler
 from tfdist_ext.elastic.options import EvictStragglers
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
+from tfdist_ext.run_records.recording.windows import Record
 
 _CHECKS_PER_WINDOW = 10
 # A worker produces 10 to 20 records per second, and more at the ends of short epochs.

@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import NamedTuple
 
-from tfdist_ext.diagnostics.analysis.run import Run, training_seconds
-from tfdist_ext.diagnostics.analysis.split import split_of
+from tfdist_ext.run_records.analysis.run import Run, training_seconds
+from tfdist_ext.run_records.analysis.split import split_of
 
 
 @dataclasses.dataclass(frozen=True)

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from absl import logging
 
-from tfdist_ext.diagnostics.recording.windows import Record
+from tfdist_ext.run_records.recording.windows import Record
 
 _PAUSE_SECONDS = 0.5
 _MOST_AT_ONCE = 1000

@@ -7,9 +7,9 @@ import pytest
 import tensorflow as tf
 
 from tfdist_ext import events
-from tfdist_ext.diagnostics.recording import files, scalars, writer
-from tfdist_ext.diagnostics.recording.listener import Listener
-from tfdist_ext.diagnostics.recording.windows import Windows
+from tfdist_ext.run_records.recording import files, scalars, writer
+from tfdist_ext.run_records.recording.listener import Listener
+from tfdist_ext.run_records.recording.windows import Windows
 
 
 def steps(numbers, length):

@@ -9,8 +9,8 @@ from __future__ import annotations
 import collections
 import statistics
 
-from tfdist_ext.diagnostics.analysis.run import Run
-from tfdist_ext.diagnostics.analysis.straggler import Straggler
+from tfdist_ext.run_records.analysis.run import Run
+from tfdist_ext.run_records.analysis.straggler import Straggler
 
 # How many times as long a byte must take, and how many messages must say so: a busy machine answers late as well.
 _SLOW = 2.0

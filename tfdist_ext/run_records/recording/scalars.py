@@ -12,7 +12,7 @@ from typing import Any
 
 from absl import logging
 
-from tfdist_ext.diagnostics.recording.windows import Record
+from tfdist_ext.run_records.recording.windows import Record
 
 
 def can_write_scalars() -> bool:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from tfdist_ext.diagnostics.analysis.run import Run, membership_changes, startup_seconds
-from tfdist_ext.diagnostics.recording.windows import AFTERWARDS
+from tfdist_ext.run_records.analysis.run import Run, membership_changes, startup_seconds
+from tfdist_ext.run_records.recording.windows import AFTERWARDS
 
 MARKS = (
     "checkpoint_committed checkpoint_failed checkpoint_not_stored checkpoint_passed_over checkpoint_restored "

@@ -13,10 +13,10 @@ import math
 import statistics
 from collections.abc import Iterator, Sequence
 
-from tfdist_ext.diagnostics.analysis import slow_links
-from tfdist_ext.diagnostics.analysis.run import OWN_PHASES, Run
-from tfdist_ext.diagnostics.analysis.straggler import Straggler
-from tfdist_ext.diagnostics.recording.windows import Record
+from tfdist_ext.run_records.analysis import slow_links
+from tfdist_ext.run_records.analysis.run import OWN_PHASES, Run
+from tfdist_ext.run_records.analysis.straggler import Straggler
+from tfdist_ext.run_records.recording.windows import Record
 
 LATE = 1.1
 _MOST_STRETCHES = 40

@@ -10,10 +10,10 @@ import re
 import statistics
 import time
 
-from tfdist_ext.diagnostics.analysis.run import Run
-from tfdist_ext.diagnostics.analysis.split import TimeSplit
-from tfdist_ext.diagnostics.analysis.straggler import Straggler
-from tfdist_ext.diagnostics.recording.windows import AFTERWARDS
+from tfdist_ext.run_records.analysis.run import Run
+from tfdist_ext.run_records.analysis.split import TimeSplit
+from tfdist_ext.run_records.analysis.straggler import Straggler
+from tfdist_ext.run_records.recording.windows import AFTERWARDS
 
 # Of the time of a step; below that there is nothing to say.
 _WORTH_A_WORD = 0.1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import collections
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 
-from tfdist_ext.diagnostics.recording.windows import Record
+from tfdist_ext.run_records.recording.windows import Record
 
 
 def occurrences(records: Iterable[Record], key: Callable[[Record], Hashable], by: str) -> list[list[Record]]:

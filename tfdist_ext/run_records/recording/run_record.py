@@ -9,9 +9,9 @@ import sys
 from typing import Any
 
 from tfdist_ext.cluster import environment
-from tfdist_ext.diagnostics.recording.files import FORMAT, LinesFile
-from tfdist_ext.diagnostics.recording.scalars import ScalarFiles, can_write_scalars
-from tfdist_ext.diagnostics.recording.writer import BackgroundWriter
+from tfdist_ext.run_records.recording.files import FORMAT, LinesFile
+from tfdist_ext.run_records.recording.scalars import ScalarFiles, can_write_scalars
+from tfdist_ext.run_records.recording.writer import BackgroundWriter
 
 
 class RunRecord:

@@ -10,7 +10,7 @@ import pathlib
 from collections.abc import Mapping
 
 from tfdist_ext.cluster import json_input
-from tfdist_ext.diagnostics.analysis.run import Run, epochs_of
+from tfdist_ext.run_records.analysis.run import Run, epochs_of
 
 _HOUR = 3600.0
 

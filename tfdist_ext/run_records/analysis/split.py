@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from tfdist_ext.diagnostics.analysis.run import busy_seconds
-from tfdist_ext.diagnostics.recording.windows import AFTERWARDS, Record
+from tfdist_ext.run_records.analysis.run import busy_seconds
+from tfdist_ext.run_records.recording.windows import AFTERWARDS, Record
 
 
 @dataclasses.dataclass(frozen=True)

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from tfdist_ext import format_versions
-from tfdist_ext.diagnostics.recording.windows import Record
+from tfdist_ext.run_records.recording.windows import Record
 
 FOLDER = "records"
 FORMAT = 1

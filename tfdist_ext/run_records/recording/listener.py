@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from tfdist_ext import deprecated, events
-from tfdist_ext.diagnostics.recording.windows import Record, Windows
+from tfdist_ext.run_records.recording.windows import Record, Windows
 
 _MOST_KEPT = 5_000
 # The schedule of a pipeline is recorded for the first steps, and then for one in so many.
@@ -104,7 +104,7 @@ def _begin(task: str) -> None:
     """Does what the environment asks for: at the first strategy, since a process without one has nothing to tell."""
     # Imported here: whoever imports the package waits for none of it.
     from tfdist_ext.cluster import environment
-    from tfdist_ext.diagnostics.recording.run_record import RunRecord
+    from tfdist_ext.run_records.recording.run_record import RunRecord
 
     directory = environment.report_directory()
     if directory and not _recorded:

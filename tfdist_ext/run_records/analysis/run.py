@@ -8,8 +8,8 @@ import dataclasses
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from tfdist_ext.diagnostics.analysis import clocks, merging
-from tfdist_ext.diagnostics.recording.windows import Record
+from tfdist_ext.run_records.analysis import clocks, merging
+from tfdist_ext.run_records.recording.windows import Record
 
 # What a worker does itself, in the order of a step. In the others it waits for somebody, or somebody else works.
 OWN_PHASES = {"steps": ("input", "compute", "apply"), "pushes": ("input", "pull", "compute", "push")}
