@@ -11,6 +11,7 @@ from keras import layers, optimizers
 
 import tfdist_ext
 from tests.single_host import oracle
+from tests.single_host.optimizer_arguments import MixedLossScale
 from tfdist_ext import compat
 from tfdist_ext.layers import ShardedEmbedding
 
@@ -123,7 +124,8 @@ def misuse(name, folder):
     }
     if name in uses:
         options["tie"] = lambda x, table: layers.Lambda(uses[name], (5,), arguments={"table": table})(x)
-    model = ranker(strategy, optimizer=lambda: "lamb" if name == "lamb" else "sgd", **options)
+    optimizers = {"lamb": lambda: "lamb", "loss scale": lambda: MixedLossScale(0.1)}
+    model = ranker(strategy, optimizer=optimizers.get(name, lambda: "sgd"), **options)
     if name == "chief loads" and strategy.process_group.rank == 0:
         model.get_layer("t0").set_weights([np.ones((200, 2))])
     if name == "backup":
@@ -139,6 +141,7 @@ def misuse(name, folder):
         ("tied", "cannot read all of it"),
         ("loop", "Move the lookup out"),
         ("lamb", "`Lamb` may use norms"),
+        pytest.param("loss scale", "`MixedLossScale` may use norms", marks=pytest.mark.full),
         ("chief loads", "load weights on every worker"),
         ("backup", "TrainingCheckpointManager"),
     ],

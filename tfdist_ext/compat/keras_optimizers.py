@@ -14,13 +14,14 @@ from tfdist_ext.compat.keras_models import KerasBaseOptimizer
 from tfdist_ext.compat.strategies import ShardedVariable
 
 
-def apply_loss_scaled(optimizer, gradients, variables) -> None:
-    """Applies a `keras.optimizers.LossScaleOptimizer` outside a replica context.
+def apply_loss_scaled(optimizer: keras.optimizers.LossScaleOptimizer, apply: Callable[[], None]) -> None:
+    """Runs a function that applies gradients with a `LossScaleOptimizer` outside a replica context.
 
     Its own `apply` insists on `merge_call`, which cannot be traced inside the `tf.cond` on finite gradients;
     the backend-neutral body does the same arithmetic.
     """
-    optimizer._common_apply(gradients, variables)
+    with replaced(optimizer, _tf_apply=optimizer._common_apply):
+        apply()
 
 
 def variables_of(optimizer) -> list:

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import fused_updates, replica_state
-from tfdist_ext.keras_seams.hooks import hooks_outside_of_replicas, is_synchronous
+from tfdist_ext.keras_seams import fused_updates, optimizer_calls, replica_state
+from tfdist_ext.keras_seams.hooks import hooks_of, hooks_outside_of_replicas, is_synchronous
 from tfdist_ext.sharding import row_update, sparse_gradients
+
+_Method = Callable[..., object]
 
 
 def apply(optimizer, gradients, variables, method: str = "apply") -> None:
@@ -26,7 +28,7 @@ def apply(optimizer, gradients, variables, method: str = "apply") -> None:
         optimizer: Keras optimizer, built.
         gradients: One gradient for each variable, dense or `tf.IndexedSlices`.
         variables: Keras variables.
-        method: The method of the optimizer that the step called.
+        method: The `OptimizerCall` of the step, or the name of the method that it called.
     """
     # One replica keeps the exact bits of plain Keras.
     is_distributed = _communicates(tf.distribute.get_strategy())
@@ -56,12 +58,11 @@ def _by_rows(optimizer: keras.Optimizer, gradients: Sequence[Any], variables: An
 
 def apply_at_once(optimizer, gradients, variables, method: str = "apply") -> None:
     """Like `apply`, for gradients that are there in any case: nothing waits for all of them."""
+    repeat = functools.partial(optimizer_calls.repeat, method, optimizer, gradients, variables)
     if isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
-        compat.apply_loss_scaled(optimizer, gradients, variables)
-    elif method == "apply_gradients":
-        optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
+        compat.apply_loss_scaled(optimizer, repeat)
     else:
-        optimizer.apply(gradients, variables)
+        repeat()
 
 
 def loss_scale_of(optimizer):
@@ -119,77 +120,100 @@ def build_if_needed(optimizer, variables) -> None:
 
 
 def install() -> None:
-    """Replaces `apply` and `apply_gradients` of every optimizer class that has one of its own, now and later.
+    """Intercepts `apply` and `apply_gradients` of all optimizer classes, including those that are defined later.
 
-    What a subclass makes of gradients before it hands them on is for their sum: the outermost call is recorded.
+    An override must see the gradients of the global batch, so the outermost call is the one that is recorded.
     """
     base = compat.KerasBaseOptimizer
-    compat.replace(base, "apply", dispatch)
-    for subclass in base.__subclasses__():
-        _replace_methods(subclass)
-    inherited = base.__init_subclass__
 
-    def replace_in_subclass(cls, **kwargs):
-        inherited(**kwargs)
-        _replace_methods(cls)
+    def intercept_subclass(cls: type, /, **kwargs: object) -> None:
+        super(base, cls).__init_subclass__(**kwargs)
+        _intercept_overrides(cls)
 
-    base.__init_subclass__ = classmethod(replace_in_subclass)
+    # The base class's `apply_gradients` only calls `apply`.
+    compat.replace(base, "apply", lambda original: _intercepting("apply", original.__get__))
+    for subclass in dict.fromkeys(_subclasses(base)):
+        _intercept_overrides(subclass)
+    base.__init_subclass__ = classmethod(intercept_subclass)
 
 
-def _replace_methods(cls) -> None:
-    """Replaces what a subclass has of its own; `apply_gradients` of the base calls the `apply` of the instance."""
-    for name, make in (("apply", dispatch), ("apply_gradients", dispatch_pairs)):
-        if name in vars(cls):
-            setattr(cls, name, functools.wraps(vars(cls)[name])(make(vars(cls)[name])))
+def _subclasses(cls: type[object]) -> Iterator[type]:
     for subclass in cls.__subclasses__():
-        _replace_methods(subclass)
+        yield subclass
+        yield from _subclasses(subclass)
 
 
-def dispatch_pairs(original):
-    """Returns the `apply_gradients` that optimizer classes with one of their own get.
-
-    Args:
-        original: The unbound method it replaces.
-    """
-
-    def apply_or_record_pairs(self, grads_and_vars, **kwargs):
-        replica = replica_state.current_replica()
-        hooks = hooks_outside_of_replicas()
-        if hooks is None and (replica is None or _applies_alone(replica)):
-            return original(self, grads_and_vars, **kwargs)
-        gradients, variables = zip(*grads_and_vars, strict=True)
-        if hooks is not None:
-            return hooks.apply(self, gradients, variables, "apply_gradients")
-        return _apply_in_step(replica, self, gradients, variables, "apply_gradients")
-
-    return apply_or_record_pairs
+def _intercept_overrides(cls: type) -> None:
+    """Intercepts the methods that a class defines, or inherits from a mixin that is not an optimizer."""
+    for name in ("apply", "apply_gradients"):
+        owner = next(base for base in cls.__mro__ if name in vars(base))
+        if owner is cls:
+            bind = functools.partial(_bind, vars(cls)[name])
+        elif not issubclass(owner, compat.KerasBaseOptimizer):
+            bind = functools.partial(_bind_inherited, cls, name)
+        else:
+            continue
+        setattr(cls, name, functools.wraps(vars(owner)[name])(_intercepting(name, bind)))
 
 
-def dispatch(original):
-    """Returns the `apply` that Keras optimizers get: recorded, in place, or the original.
+def _bind(member: _Method, optimizer: keras.Optimizer) -> _Method:
+    # A `tf.function` keeps separate traces for each instance only if it is bound as a descriptor.
+    return member.__get__(optimizer, type(optimizer)) if hasattr(member, "__get__") else member
 
-    Args:
-        original: The unbound method it replaces.
 
-    Returns:
-        A function with the same signature.
-    """
+def _bind_inherited(cls: type, name: str, optimizer: keras.Optimizer) -> _Method:
+    return getattr(super(cls, optimizer), name)
 
-    def apply_or_record(self, grads, trainable_variables=None):
-        replica = replica_state.current_replica()
-        hooks = hooks_outside_of_replicas()
-        if hooks is not None:
-            return hooks.apply(self, grads, trainable_variables, "apply")
-        trainable_variables = None if trainable_variables is None else list(trainable_variables)
-        if replica is None:
-            with counting_atomically(self), _by_rows(self, grads, trainable_variables) as grads:
-                return original(self, grads, trainable_variables)
-        if _applies_alone(replica):
-            with after(grads), _by_rows(self, grads, trainable_variables) as grads:
-                return original(self, grads, trainable_variables)
-        return _apply_in_step(replica, self, grads, trainable_variables, "apply")
 
-    return apply_or_record
+def _intercepting(name: str, bind: Callable[[keras.Optimizer], _Method]) -> _Method:
+    """Returns the replacement of a method, given a function that binds the original to an optimizer."""
+
+    def method(self: keras.Optimizer, /, *args: object, **kwargs: object) -> object:
+        if replica_state.current_replica() is None and hooks_of(tf.distribute.get_strategy()) is None:
+            return bind(self)(*args, **kwargs)
+        return _call_under_strategy(self, name, bind(self), args, kwargs)
+
+    return method
+
+
+def _call_under_strategy(
+    optimizer: keras.Optimizer,
+    name: str,
+    original: _Method,
+    args: Sequence[object],
+    kwargs: Mapping[str, object],
+) -> object:
+    """Records a call, has the strategy apply it, or runs it if its gradients need no summing."""
+    replica, hooks = replica_state.current_replica(), hooks_outside_of_replicas()
+    runs_here = hooks is None and (replica is None or _applies_alone(replica))
+    if runs_here and name == "apply_gradients":
+        return original(*args, **kwargs)
+    call, gradients, variables = optimizer_calls.parse(optimizer, name, original, args, kwargs)
+    if hooks is not None:
+        hooks.apply(optimizer, gradients, variables, call)
+        return None
+    if replica is None or runs_here:
+        with counting_atomically(optimizer) if replica is None else after(gradients):
+            with _by_rows(optimizer, gradients, variables) as by_rows:
+                return call.run(original, by_rows, variables)
+    _apply_in_step(replica, optimizer, gradients, variables, call)
+    return None
+
+
+# AutoGraph follows the override of a user's class into this package, where it has nothing to convert.
+@tf.autograph.experimental.do_not_convert
+def _apply_in_step(
+    replica: replica_state.ReplicaState,
+    optimizer: keras.Optimizer,
+    gradients: Sequence[optimizer_calls.Gradient],
+    variables: Sequence[keras.Variable] | None,
+    call: optimizer_calls.OptimizerCall,
+) -> None:
+    call.detach_from_replica(optimizer)
+    if replica.recorder is not None and not replica.recorder.in_place:
+        replica.recorder.record_apply(replica, optimizer, gradients, variables, method=call)
+    else:
+        replica.strategy.keras_hooks.apply_in_replica(replica, optimizer, gradients, variables, call)
 
 
 def _communicates(strategy: tf.distribute.Strategy) -> bool:
@@ -198,9 +222,3 @@ def _communicates(strategy: tf.distribute.Strategy) -> bool:
 
 def _applies_alone(replica: replica_state.ReplicaState) -> bool:
     return replica.num_replicas == 1 and replica.recorder is None and not _communicates(replica.strategy)
-
-
-def _apply_in_step(replica, optimizer, gradients, variables, method: str):
-    if replica.recorder is not None and not replica.recorder.in_place:
-        return replica.recorder.record_apply(replica, optimizer, gradients, variables, method=method)
-    return replica.strategy.keras_hooks.apply_in_replica(replica, optimizer, gradients, variables, method)

@@ -9,7 +9,7 @@ import numpy as np
 import tensorflow as tf
 
 from tests.conformance.matrix import analyzed, models
-from tests.single_host import oracle
+from tests.single_host import optimizer_arguments, oracle
 from tests.single_host import programs_of_a_kind as custom
 
 EXAMPLES, BATCH_SIZE = 12, 4
@@ -130,6 +130,13 @@ OPTIMIZERS = {
         custom.with_optimizer,
         custom.OWN_OPTIMIZERS,
         {"own apply in a MultiOptimizer": (MIRRORED, WORKERS)},
+        train=fit,
+    ),
+    **variants(
+        "optimizer arguments",
+        lambda case: optimizer_arguments.model_of(*case),
+        {name: optimizer_arguments.CALLS[name] for name in ("positional", "one entry per variable", "mixin")},
+        {},
         train=fit,
     ),
     # Activations are float16 (2**-11 relative), and weights move by at most 0.1 * gradient in each of 8 steps.

@@ -6,7 +6,7 @@ import tensorflow as tf
 
 import tfdist_ext
 from tests.processes.in_process_cluster import models
-from tests.single_host import oracle
+from tests.single_host import optimizer_arguments, oracle
 
 
 def _counting(optimizer):
@@ -203,6 +203,24 @@ def of_their_own(cluster):
             difference = max(float(np.abs(a - b).max()) for a, b in zip(alone, distributed, strict=True))
             results[name if partitioner is None else f"{name}, shards"] = [difference, steps == others == 8]
     return results
+
+
+def with_further_arguments(cluster, name):
+    """Returns the largest difference from one device after `fit` and one more call on the chief."""
+    optimizer_class, call = optimizer_arguments.CALLS[name]
+
+    def trained(placed):
+        models.in_double_precision()
+        with placed.scope():
+            model = optimizer_arguments.model_of(optimizer_class, call)
+        model.fit(models.batched(oracle.regression_data(6), 3), verbose=0)
+        with placed.scope():
+            variables = model.trainable_variables
+            call(model.optimizer, [tf.ones(v.shape, v.dtype) for v in variables], variables)
+        return np.concatenate([np.ravel(weight) for weight in model.get_weights()])
+
+    alone = trained(tf.distribute.get_strategy())
+    return float(np.abs(trained(models.strategy(cluster, "bounded 0")) - alone).max())
 
 
 def one_for_two_models(cluster):

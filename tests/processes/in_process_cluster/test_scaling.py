@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from tests import tiers
 from tests.processes.in_process_cluster import scaling_programs as programs
 from tests.single_host.oracle import TOLERANCE
 
@@ -49,6 +50,16 @@ def test_h4_optimizers_that_override_apply_train_as_on_one_device(chief):
     for name, (difference, counts) in result.items():
         assert difference < TOLERANCE, (name, difference)
         assert counts, name
+
+
+@pytest.mark.parametrize(
+    "name",
+    tiers.short(
+        ["one entry per variable"], ["positional", "renamed keywords", "one entry per variable", "mixin"]
+    ),
+)
+def test_further_arguments_of_an_optimizer_reach_the_servers(chief, name):
+    assert chief(programs.with_further_arguments, name=name) < TOLERANCE
 
 
 def test_h4_one_optimizer_of_two_models_works_or_is_refused_as_on_one_device(chief):

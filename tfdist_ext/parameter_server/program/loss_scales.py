@@ -13,6 +13,8 @@ import contextlib
 import keras
 import tensorflow as tf
 
+from tfdist_ext.keras_seams import optimizer_calls
+
 
 def scale_at_compute(optimizer):
     """Returns what the optimizer multiplies the loss with; None for nothing.
@@ -58,10 +60,8 @@ def apply_unscaled(call, gradients, variables, scale) -> None:
             return
         # What overrides Keras' methods gets what it would have got on one device, the missing gradients too.
         of = {id(v): g for g, v in zip(gradients, variables, strict=True)}
-        if call.method == "apply_gradients":
-            optimizer.apply_gradients([(of.get(id(v)), v) for v in call.all_variables])
-        else:
-            optimizer.apply([of.get(id(v)) for v in call.all_variables], list(call.all_variables))
+        given = [of.get(id(v)) for v in call.all_variables]
+        optimizer_calls.repeat(call.method, optimizer, given, call.all_variables)
 
 
 @contextlib.contextmanager

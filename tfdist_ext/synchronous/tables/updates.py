@@ -69,7 +69,7 @@ def apply(
     world = tf.distribute.get_strategy().extended.groups.world
     updated = {inner: _updated_by(inner, variables) for inner in inners}
     for inner in inners:
-        _check_optimizer(inner, updated[inner], partitions)
+        _check_optimizer(optimizer, inner, updated[inner], partitions)
     sparse_gradients.report_dense_updates(optimizer, gradients, variables)
     parts = sharded_optimizer.partitions_of(optimizer, variables)
     gradients = from_first_worker(list(map(sharded_optimizer.own_gradient, gradients, parts)), variables)
@@ -139,12 +139,21 @@ def _share_factored_slots(
             slot.assign(value)
 
 
+def _overrides_apply(kind: type[keras.Optimizer]) -> bool:
+    return not (known_code.is_known(kind.apply) and known_code.is_known(kind.apply_gradients))
+
+
 def _check_optimizer(
-    optimizer: keras.Optimizer, variables: Sequence[Any], partitions: Mapping[int, Partition]
+    outer: keras.Optimizer,
+    optimizer: keras.Optimizer,
+    variables: Sequence[Any],
+    partitions: Mapping[int, Partition],
 ) -> None:
-    kind = type(optimizer)
-    has_known_steps = known_code.is_known(kind.apply) and known_code.is_known(kind.apply_gradients)
-    has_known_steps &= not compat.overrides_update_loop(optimizer)
+    overrides_scaling = isinstance(outer, keras.optimizers.LossScaleOptimizer) and _overrides_apply(
+        type(outer)
+    )
+    kind = type(outer if overrides_scaling else optimizer)
+    has_known_steps = not (_overrides_apply(kind) or compat.overrides_update_loop(optimizer))
     for variable in (variable for variable in variables if id(variable) in partitions):
         is_by_rows = sparse_gradients.is_lazy(variable) and not isinstance(
             optimizer, row_update.NOT_ELEMENTWISE
