@@ -13,7 +13,7 @@ from keras.src.backend.common import stateless_scope
 from tensorflow.python.eager import record
 from tensorflow.python.ops import resource_variable_ops
 
-from tfdist_ext.compat import patches
+from tfdist_ext.compat.variable_initialization import initialization
 
 
 class DeferredVariable(resource_variable_ops.ResourceVariable):
@@ -58,15 +58,7 @@ class DeferredVariable(resource_variable_ops.ResourceVariable):
 
 def initialize_variables_within(context_of: Callable[..., AbstractContextManager[None]]) -> None:
     """Has Keras create each `tf.Variable` within `context_of(initializer, shape, dtype, path)`."""
-
-    def wrap(original: Callable[..., None]) -> Callable[..., None]:
-        def initialize(self: keras.Variable, initializer: Callable[..., Any]) -> None:
-            with context_of(initializer, self._shape, self._dtype, self.path):
-                original(self, initializer)
-
-        return initialize
-
-    patches.replace(keras.Variable, "_initialize_with_initializer", wrap, outermost=True)
+    initialization().context_of = context_of
 
 
 def can_read_in_python(variable: keras.Variable) -> bool:

@@ -21,8 +21,10 @@ from tensorflow.python.eager import tape as gradient_tape
 from tensorflow.python.ops import resource_variable_ops
 
 from tfdist_ext.compat import patches
+from tfdist_ext.compat.keras_models import current_stateless_scope
 from tfdist_ext.compat.keras_optimizers import replaced
 from tfdist_ext.compat.strategies import DistributedVariable, ShardedVariable
+from tfdist_ext.compat.variable_initialization import initialization
 
 _keys = itertools.count()
 _by_key: weakref.WeakValueDictionary[int, CustomShardedVariable] = weakref.WeakValueDictionary()
@@ -164,12 +166,8 @@ def stateless_seed(seed: int | keras.random.SeedGenerator) -> tf.Tensor:
 
 
 def describe_initial_values(describe: Callable[..., Callable[[], Any]]) -> None:
-    """Has Keras pass `describe(initializer, shape, dtype, path)` as the `initial_value` of a `tf.Variable`."""
-
-    def initialize(self: keras.Variable, initializer: Callable[..., Any]) -> None:
-        self._initialize(describe(initializer, self._shape, self._dtype, self.path))
-
-    patches.replace(keras.Variable, "_initialize_with_initializer", lambda original: initialize)
+    """Has Keras pass `describe(initializer, shape, dtype, path)` as `initial_value` in the scope of a strategy."""
+    initialization().describe = describe
 
 
 def record_read(variable, value) -> None:
@@ -217,8 +215,7 @@ def no_recording():
 
 def let_keras_variables_be_sharded() -> None:
     """Teaches Keras variables and optimizers that a value may be a `ShardedVariable`."""
-    patches.check(keras.Variable, "handle")
-    keras.Variable.handle = property(_handle)
+    patches.replace_property(keras.Variable, "handle", _stored_handle)
     patches.replace(keras.Variable, "__array__", _as_array)
     patches.replace(keras.Variable, "_serialize_to_tensors", _serializing)
     patches.replace(keras.Variable, "_restore_from_tensors", _restoring)
@@ -228,16 +225,26 @@ def let_keras_variables_be_sharded() -> None:
     )
 
 
-def _handle(variable):
-    value = variable._value
-    return value.variables[0].handle if isinstance(value, ShardedVariable) else value.handle
+def _stored_handle(original: property) -> property:
+    """Returns a `handle` that ignores the tensors which a distributed step shows in place of a variable's value."""
+
+    def handle(variable: keras.Variable) -> tf.Tensor:
+        value = variable._value
+        if isinstance(value, ShardedVariable):
+            return value.variables[0].handle
+        is_in_step = type(current_stateless_scope()).__module__.startswith("tfdist_ext.")
+        if is_in_step or getattr(value, "_distribute_strategy", None) is not None:
+            return value.handle
+        return original.__get__(variable)
+
+    return property(handle)
 
 
 def _as_array(original):
-    def array(self, dtype=None, copy=None):
+    def array(self, dtype=None, **kwargs):
         if isinstance(self._value, ShardedVariable):
             return self._value.numpy() if dtype is None else self._value.numpy().astype(dtype)
-        return original(self, dtype)
+        return original(self, dtype, **kwargs)
 
     return array
 
@@ -254,13 +261,11 @@ def _keyed(original):
 
 def _averaged(original):
     def overwrite_with_average(self, trainable_variables):
-        average_of = dict(
-            zip(map(id, self._trainable_variables), self._model_variables_moving_average, strict=True)
-        )
-        sharded = [v for v in trainable_variables if isinstance(getattr(v, "_value", None), ShardedVariable)]
-        if not sharded:
+        known = self._trainable_variables
+        if not any(isinstance(getattr(v, "_value", None), ShardedVariable) for v in known):
             original(self, trainable_variables)
             return
+        average_of = dict(zip(map(id, known), self._model_variables_moving_average, strict=True))
         for variable in trainable_variables:
             average = average_of[id(variable)]
             if isinstance(variable._value, CustomShardedVariable) and variable._value.spans_workers:
@@ -288,10 +293,10 @@ def _serializing(original):
 
 
 def _restoring(original):
-    def restore_from_tensors(self, restored):
+    def restore_from_tensors(self, restored_tensors):
         if not isinstance(self._value, ShardedVariable):
-            return original(self, restored)
-        self._value.assign(restored["VARIABLE_VALUE"])
+            return original(self, restored_tensors)
+        self._value.assign(restored_tensors["VARIABLE_VALUE"])
         return self._value
 
     return restore_from_tensors

@@ -1,0 +1,48 @@
+"""Lets strategies and evaluators decide how a Keras variable creates its `tf.Variable` from an initializer."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Callable
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext.compat import patches
+
+_Initialize = Callable[[keras.Variable, keras.Initializer], None]
+
+
+@dataclasses.dataclass
+class Initialization:
+    """Functions of a variable's `(initializer, shape, dtype, path)`.
+
+    Attributes:
+        describe: Returns the `initial_value` that a strategy's variable creator receives.
+        context_of: Returns a context in which the `tf.Variable` is created.
+    """
+
+    describe: Callable[..., Callable[[], tf.Tensor]] | None = None
+    context_of: Callable[..., contextlib.AbstractContextManager[None]] | None = None
+
+
+@functools.cache
+def initialization() -> Initialization:
+    """Returns the settings of this process. The first call makes Keras follow them."""
+    settings = Initialization()
+
+    def wrap(original: _Initialize) -> _Initialize:
+        def initialize(self: keras.Variable, initializer: keras.Initializer) -> None:
+            arguments = initializer, self._shape, self._dtype, self.path
+            with settings.context_of(*arguments) if settings.context_of else contextlib.nullcontext():
+                if settings.describe and tf.distribute.has_strategy():
+                    self._initialize(settings.describe(*arguments))
+                else:
+                    original(self, initializer)
+
+        return initialize
+
+    patches.replace(keras.Variable, "_initialize_with_initializer", wrap)
+    return settings
