@@ -6,6 +6,7 @@ import contextlib
 import functools
 import threading
 from collections.abc import Callable, Iterator
+from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -15,7 +16,7 @@ from tensorflow.python.eager.polymorphic_function import function_context
 from tensorflow.python.framework import auto_control_deps, func_graph, ops, tensor_util
 from tensorflow.python.ops import gen_math_ops
 from tensorflow.python.ops.ragged import ragged_math_ops
-from tensorflow.python.util import deprecation, nest
+from tensorflow.python.util import deprecation, dispatch, nest
 
 from tfdist_ext.compat import patches
 
@@ -26,6 +27,7 @@ _STATEFUL_RANDOM = frozenset(
     }
 )  # fmt: skip
 _EARLY = "_returns_early"  # Attribute of a graph.
+_Api = Callable[..., tf.Tensor]
 
 FuncGraph = func_graph.FuncGraph
 math_operations: Any = gen_math_ops
@@ -174,6 +176,14 @@ def flatten_with_path(structure) -> list[tuple[tuple, Any]]:
 def traced_signatures(function) -> list[tuple]:
     """Returns (args, kwargs) as specs of each trace of a tf.function, the oldest first."""
     return [concrete.structured_input_signature for concrete in function._list_all_concrete_functions()]
+
+
+def replace_dispatchable(module: ModuleType, name: str, make: Callable[[_Api], _Api]) -> None:
+    """Like `patches.replace`, for a TensorFlow API that users can extend with `tf.experimental.dispatch_for_api`."""
+    signatures = dispatch._TYPE_BASED_DISPATCH_SIGNATURES
+    registered = signatures[getattr(module, name)]
+    patches.replace(module, name, make)
+    signatures[getattr(module, name)] = registered
 
 
 _making = threading.local()

@@ -13,6 +13,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.compat.graphs import replace_dispatchable
 from tfdist_ext.keras_seams import replica_collectives, replica_state
 from tfdist_ext.keras_seams.replica_state import ReplicaState
 from tfdist_ext.step_analysis import annotate, call_sites
@@ -29,7 +30,7 @@ def install() -> None:
     compat.replace(tf.GradientTape, "gradient", _gradient)
     compat.replace(compat.ragged_math, "ragged_reduce_aggregate", _ragged_reduction)
     for name in ("embedding_lookup_sparse", "safe_embedding_lookup_sparse"):
-        compat.replace(tf.nn, name, _sparse_lookup)
+        replace_dispatchable(tf.nn, name, _sparse_lookup)
 
 
 def _planned(site: Hashable) -> tuple[ReplicaState, Adjustment] | None:

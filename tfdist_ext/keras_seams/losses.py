@@ -17,6 +17,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.compat.graphs import replace_dispatchable
 from tfdist_ext.keras_seams import adjustments, batch_functions, metrics, replica_state, whole_batch
 from tfdist_ext.keras_seams.hooks import hooks_outside_of_replicas
 from tfdist_ext.step_analysis import annotate, call_sites
@@ -36,13 +37,16 @@ def install() -> None:
         (compat.KerasCompileLoss, "call", _compiled_loss),
         (compat.KerasBaseOptimizer, "scale_loss", _weigh_total),
         (keras.optimizers.LossScaleOptimizer, "scale_loss", _weigh_total),
-        (tf.nn, "compute_average_loss", _compute_average_loss),
-        (tf.nn, "scale_regularization_loss", _scale_regularization_loss),
         (keras.metrics.MeanMetricWrapper, "update_state", metrics.update_mean_of_function),
         (keras.metrics.Mean, "update_state", metrics.update_mean),
         (keras.metrics.Sum, "update_state", metrics.update_sum),
     ):
         compat.replace(owner, name, functools.partial(_with_original, replacement))
+    for name, function in (
+        ("compute_average_loss", _compute_average_loss),
+        ("scale_regularization_loss", _scale_regularization_loss),
+    ):
+        replace_dispatchable(tf.nn, name, functools.partial(_with_original, function))
 
 
 def _with_original(replacement, original):
