@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import ctypes
+import functools
 import re
 import warnings
 from collections.abc import Callable, Iterator
@@ -97,13 +98,23 @@ def _let_threads_run_while_functions_are_sent() -> None:
     patches.check(eager_context.Context, "remove_function")
     context.add_c_function = add_c_function
     context.remove_function = lambda name: call(remove, tf.compat.as_bytes(name))
-    # Functions of old kinds (the loops of `tf.nn.ctc_loss`) are named by their content, so two models share a name:
-    # tasks might forget that of a freed model just after they were sent that of a new one. They keep these.
-    patches.replace(framework_function._DefinedFunctionDeleter, "__del__", lambda original: lambda self: None)
+    _keep_functions_named_by_content()
     # When the interpreter has ended there is no thread that could cut connections, and nobody to forget for.
     atexit.register(setattr, context, "remove_function", lambda name: None)
 
 
+@functools.cache
+def _keep_functions_named_by_content() -> None:
+    """Keeps TensorFlow 1 functions, such as the loops of `tf.nn.ctc_loss`, registered after their model is freed.
+
+    They are named by their content, so two models share a name, and a task might remove the function of a freed model
+    just after it received that of a new one. Every function of the process is sent to the tasks, so this includes
+    models of no strategy. It costs the memory of one definition for each distinct function.
+    """
+    patches.replace(framework_function._DefinedFunctionDeleter, "__del__", lambda original: lambda self: None)
+
+
+@functools.cache
 def _let_threads_run_while_constants_are_sent() -> None:
     """Makes each constant of a task here, and sends it by an operation, which gives the interpreter's lock away."""
 
