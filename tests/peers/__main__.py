@@ -1,7 +1,8 @@
 """Runs Keras' own tests under the strategies of this package, and says what fails that passes on one device.
 
-`python -m tests.peers [--places mirrored parameter_servers] [--folders losses optimizers callbacks trainers]`. Some
-minutes; ends with 1 where a test fails for no reason that `known.py` has.
+`python -m tests.peers [--places outside mirrored parameter_servers] [--folders losses optimizers callbacks trainers]`.
+Some minutes; ends with 1 where a test fails for no reason that `known.py` has. At the place `outside`, strategies are
+created but no scope is entered, and every test must have the same outcome as without tfdist_ext.
 Keras' package brings its tests up to version 3.15.
 """
 
@@ -17,7 +18,7 @@ import tempfile
 from tests.peers.known import reason_of
 
 FOLDERS = ("losses", "optimizers", "callbacks", "trainers")
-PLACES = ("mirrored", "parameter_servers")
+PLACES = ("outside", "mirrored", "parameter_servers")
 _MOST_SECONDS = 1800
 
 
@@ -53,8 +54,21 @@ def results_at(place, folders):
         return {name: (outcome, words) for name, outcome, words in json.loads(results.read_text())}
 
 
+def changed_outcomes(results, expected):
+    """Returns the counts of outcomes, and the tests whose outcome differs or that only one of the runs has."""
+    counts, changed = collections.Counter(), {}
+    for name in sorted(results.keys() | expected.keys()):
+        (outcome, words), (before, _) = (run.get(name, ("missing", "")) for run in (results, expected))
+        counts[outcome if outcome == before else "wrong"] += 1
+        if outcome != before:
+            changed[name] = f"{outcome}, but {before} without tfdist_ext. {words}".strip()
+    return dict(counts), changed
+
+
 def compared(place, results, expected):
     """Returns the counts of a place, with those of each known reason, and what fails there for no known reason."""
+    if place == "outside":
+        return changed_outcomes(results, expected)
     counts, unknown = collections.Counter(), {}
     for name, (outcome, words) in results.items():
         if outcome != "failed":

@@ -1,9 +1,10 @@
-"""Runs every test of Keras inside of a strategy's scope, entered after the test's own `setUp`; a plugin of pytest."""
+"""A pytest plugin that creates strategies before Keras' tests, and enters a scope after each test's own `setUp`."""
 
 import importlib.util
 import json
 import os
 import sys
+import tempfile
 import types
 import unittest
 
@@ -26,7 +27,31 @@ def _parameter_servers():
     return tfdist_ext.ParameterServerStrategy(cluster, update_policy=tfdist_ext.BoundedStaleness(0))
 
 
-PLACES = {"one_device": None, "mirrored": _mirrored, "parameter_servers": _parameter_servers}
+def _outside():
+    """Uses each feature that patches Keras or TensorFlow, and returns no strategy."""
+    import keras
+
+    import tfdist_ext
+
+    _parameter_servers()
+    _mirrored()
+    tfdist_ext.MultiWorkerMirroredStrategy()
+    model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+    with tempfile.TemporaryDirectory() as folder:
+        state = tfdist_ext.checkpoint.TrainingState(model=model, dataset=tf.data.Dataset.range(1))
+        tfdist_ext.checkpoint.TrainingCheckpointManager(state, folder).keras_callback()
+    with tfdist_ext.placement.on("/CPU:0"):
+        keras.layers.Dense(1)
+    tf.function(tfdist_ext.placement.on("/CPU:0")(lambda: tf.constant(1.0)))()
+
+
+# Each returns the strategy in whose scope the tests run, or None. The first does not import tfdist_ext.
+PLACES = {
+    "one_device": lambda: None,
+    "outside": _outside,
+    "mirrored": _mirrored,
+    "parameter_servers": _parameter_servers,
+}
 
 
 def _pretend_to_have(*names):
@@ -55,10 +80,9 @@ def pytest_configure(config):
     (cpu,) = tf.config.list_physical_devices("CPU")
     tf.config.set_logical_device_configuration(cpu, [tf.config.LogicalDeviceConfiguration()] * 2)
     config.peers_results, config.peers_file = [], settings["results"]
-    make = PLACES[settings["place"]]
-    if make is None:
+    strategy = PLACES[settings["place"]]()
+    if strategy is None:
         return
-    strategy = make()
     call = unittest.TestCase._callTestMethod
 
     def in_scope(case, method):

@@ -17,6 +17,15 @@ def test_what_fails_without_a_known_reason_is_wrong():
     assert unknown == {"c": "1 != 2"}
 
 
+def test_outside_of_a_scope_every_changed_outcome_is_wrong():
+    passed, failed = ("passed", ""), ("failed", "The model was created outside the scope")
+    expected = {"::a": passed, "::b": failed, "::c": passed, "::d": passed, "::e": passed, "::f": failed}
+    results = {"::a": passed, "::b": failed, "::c": failed, "::d": ("skipped", "why"), "::f": passed}
+    counts, changed = compared("outside", results, expected)
+    assert counts == {"passed": 1, "failed": 1, "wrong": 4}
+    assert list(changed) == ["::c", "::d", "::e", "::f"]
+
+
 def test_a_reason_holds_at_its_place():
     test, words = "LayerTest::test_rng_updated_during_predict", "AssertionError: 2 not greater than 2"
     assert reason_of("parameter_servers", test, words)
