@@ -6,7 +6,6 @@ To rename something public, add the old name to a table here. Decorate its class
 
 from __future__ import annotations
 
-import csv
 import functools
 import importlib
 import importlib.machinery
@@ -417,32 +416,9 @@ def add_old_log_keys(logs: MutableMapping[str, Any]) -> None:
     logs.update({old: logs[new] for old, new in LOG_KEYS.items()})
 
 
-def _without_old_log_keys(logs: Mapping[str, Any]) -> dict[str, Any]:
+def without_old_log_keys(logs: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the logs without the copies that `add_old_log_keys` added."""
     return {key: value for key, value in logs.items() if LOG_KEYS.get(key) not in logs}
-
-
-def hide_old_log_keys(original: Callable[..., None]) -> Callable[..., None]:
-    """Wraps `ProgbarLogger.on_epoch_end` so that each count is displayed once."""
-
-    def on_epoch_end(self: object, epoch: int, logs: Mapping[str, Any] | None = None) -> None:
-        original(self, epoch, logs and _without_old_log_keys(logs))
-
-    return on_epoch_end
-
-
-def keep_csv_columns(original: Callable[..., None], open_file: Callable[..., Any]) -> Callable[..., None]:
-    """Wraps `CSVLogger.on_epoch_end` so that rows appended to the file of an earlier release match its header."""
-
-    def on_epoch_end(self: Any, epoch: int, logs: Mapping[str, Any] | None = None) -> None:
-        if logs and LOG_KEYS.keys() <= logs.keys() and self.keys is None and not self.append_header:
-            with open_file(self.filename, "r") as file:
-                header = next(csv.reader([file.readline()], delimiter=self.sep))
-            if {*LOG_KEYS, *LOG_KEYS.values()}.intersection(header):
-                self.keys = header[1:]
-        original(self, epoch, logs)
-
-    return on_epoch_end
 
 
 def complete_history(history: MutableMapping[str, list[Any]]) -> None:

@@ -30,7 +30,9 @@ def is_ours(value):
     if isinstance(value, functools.partial):
         value = value.func
     code = getattr(value, "__code__", None)
-    where = type(value).__module__ if code is None else code.co_filename
+    where = (
+        (value if inspect.isclass(value) else type(value)).__module__ if code is None else code.co_filename
+    )
     return "tfdist_ext" in where
 
 

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import keras
@@ -22,28 +21,20 @@ from tfdist_ext.checkpoint.fit_start import Start
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.format.failed_runs import why_failed
 from tfdist_ext.checkpoint.policies.keep_policies import metrics_of
-from tfdist_ext.checkpoint.state import fit_numbers, log_files
+from tfdist_ext.checkpoint.state import epoch_reading, fit_numbers, log_files
 from tfdist_ext.checkpoint.state.callback_states import CallbackStates
-from tfdist_ext.checkpoint.state.epoch_reading import EpochReading, opener
+from tfdist_ext.checkpoint.state.epoch_reading import EpochReading
 from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinishedFit
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.tensors import object_graph
+from tfdist_ext.loop import epochs
+from tfdist_ext.loop.callbacks import ParticipatingCallback
+from tfdist_ext.loop.participant import Logs, Participant, Stage
 
-Logs = dict[str, Any] | None
-Callbacks = Sequence[keras.callbacks.Callback]
 _MANY_FITS = 10
 
 
-@functools.cache
-def _install() -> None:
-    compat.watch_epochs(opener, lambda position: position.reading)
-    compat.call_around_callbacks("on_train_begin", before="before_train_begin", after="after_train_begin")
-    compat.call_around_callbacks("on_train_batch_end", after="after_train_batch_end")
-    compat.call_around_callbacks("on_epoch_end", after="after_epoch_end")
-    compat.surround_train_end("around_train_end")
-
-
-class CheckpointCallback(keras.callbacks.Callback):
+class CheckpointCallback(ParticipatingCallback):
     """Restores at the beginning of `fit`, and saves between steps and at the ends of epochs.
 
     Create it with `TrainingCheckpointManager.keras_callback()`. It can be used in several `fit` calls; after a
@@ -54,26 +45,57 @@ class CheckpointCallback(keras.callbacks.Callback):
         continue_stopped: See `TrainingCheckpointManager.keras_callback`.
     """
 
-    _start: Start
-    _reading: EpochReading
-    _states: CallbackStates
-
     def __init__(self, manager: Any, *, continue_stopped: bool = False):
         super().__init__()
-        _install()
+        epochs.track_input_with(epoch_reading.track)
         self._manager = manager
         self._continue_stopped = continue_stopped
-        self._metrics = metrics_of(manager.keep_policy)
         self._has_warned = False
-        self._has_final_state = False
-        self._num_passes_before = 0
-        self._last_logs: Logs = None
-        self._save_at_end: Callable[[bool], None] | None = None
 
     @property
     def state(self) -> TrainingState:
         """The state that is saved."""
         return self._manager.state
+
+    def participant(self, callbacks: keras.callbacks.CallbackList) -> CheckpointedFit:
+        """See `ParticipatingCallback`."""
+        return CheckpointedFit(self, callbacks)
+
+    def on_train_begin(self, logs: Logs = None) -> None:
+        """Rejects a loop that is not Keras' `fit`, in which nothing would be saved."""
+        if self.state.position is None or self.state.position.reading is None:
+            raise ValueError(
+                "The checkpoint callback works only in the `callbacks` of Keras' `fit`. In a custom loop, call the "
+                "manager's `restore_or_initialize` and `save_if_due`."
+            )
+
+
+class CheckpointedFit(Participant):
+    """The part of a `CheckpointCallback` in one `fit`.
+
+    Args:
+        callback: The callback.
+        callbacks: The list that contains it. The state of its other callbacks is saved.
+
+    Attributes:
+        state: The state that is saved.
+    """
+
+    stage = Stage.CHECKPOINTS
+    _start: Start
+    _reading: EpochReading
+    _states: CallbackStates
+
+    def __init__(self, callback: CheckpointCallback, callbacks: keras.callbacks.CallbackList):
+        self.state = callback.state
+        self._callback, self._list, self._manager = callback, callbacks, callback._manager
+        self._model: keras.Model = callback.model
+        self._params: dict[str, Any] = callback.params
+        self._metrics = metrics_of(self._manager.keep_policy)
+        self._has_final_state = False
+        self._num_passes_before = 0
+        self._last_logs: Logs = None
+        self._save_at_end: Callable[[bool], None] | None = None
 
     def exit_if_requested(self, *, may_save: bool) -> None:
         """Exits if SIGTERM has arrived; saves first if `may_save`, which requires being between two steps."""
@@ -86,53 +108,54 @@ class CheckpointCallback(keras.callbacks.Callback):
             if restored is not None:
                 self._states.load(restored.python["callbacks"] or {})
 
-    def before_train_begin(self, callbacks: Callbacks, logs: Logs = None) -> None:
-        """Restores the checkpoint that belongs to this call, if there is one."""
-        manager, state = self._manager, self.state
-        _require_state_of(self.model, state)
+    @contextlib.contextmanager
+    def beginning(self) -> Iterator[None]:
+        """Restores the checkpoint of this call, and then goes to its step as if no `on_train_begin` had run."""
+        manager, state, callbacks = self._manager, self.state, list(self._list.callbacks)
+        _require_state_of(self._model, state)
         position = state.position
         assert position is not None
         dataset = position.begin_fit()
-        self._reading = position.reading = EpochReading(position, lambda: _applied(self.model))
+        self._reading = position.reading = EpochReading(position, lambda: _applied(self._model))
         self._reading.on_step_end = self._after_step
-        self._num_passes_before, self._last_logs, self._save_at_end = position.num_opened, None, None
+        self._num_passes_before = position.num_opened
         state.stopped_within = None
         state.ends_fit = False
         manager.begin_fit(restores=False)
         fit_numbers.begin(state, manager.directory.path, manager.participants)
-        start = manager.resumer.begin_fit(self.params["epochs"])
+        start = manager.resumer.begin_fit(self._params["epochs"])
         self._states = state.callbacks = CallbackStates(
-            callbacks, own=[self], baselines=state.callback_baselines
+            callbacks, own=[self._callback], baselines=state.callback_baselines
         )
-        self._start = Start(state, manager.participants, start, self.params["epochs"], self._continue_stopped)
+        self._start = Start(
+            state, manager.participants, start, self._params["epochs"], self._callback._continue_stopped
+        )
         self._start.before_callbacks(callbacks, dataset)
-
-    def after_train_begin(self, callbacks: Callbacks, logs: Logs = None) -> None:
-        """Goes to the place where training continues, as if no `on_train_begin` had run."""
+        yield
         self._states.begun()
-        self._manager.leadership.lock_if_elastic_leader(self._manager)
+        manager.leadership.lock_if_elastic_leader(manager)
         self._start.after_callbacks(self._reading)
 
-    def on_epoch_begin(self, epoch: int, logs: Logs = None) -> None:
+    def epoch_begins(self, epoch: int) -> None:
         """Notes the epoch."""
-        compat.set_first_epoch(self.model, 0)
+        compat.set_first_epoch(self._model, 0)
         self.state.epoch, self.state.batch = epoch, self._reading.first_step
 
-    def after_train_batch_end(self, callbacks: Callbacks, batch: int, logs: Logs = None) -> None:
+    def step_ended(self) -> None:
         """Notes that a step was done; at the end of data of unknown length Keras begins one that is not."""
         self._require_tracked_input()
         self._reading.step_ends()
         self._manager.resumer.forget_restore()
-        if self.model.stop_training and not self._is_last_step(self._reading.step):
-            metrics = [variable.numpy() for variable in self.model.metrics_variables]
+        if self._model.stop_training and not self._is_last_step(self._reading.step):
+            metrics = [variable.numpy() for variable in self._model.metrics_variables]
             self.state.stopped_within = {
                 "batch": self._reading.step,
                 "metrics": metrics,
-                "log_files": log_files.positions(callbacks),
+                "log_files": log_files.positions(self._list.callbacks),
             }
 
     def _is_last_step(self, batch: int) -> bool:
-        return self.params.get("steps") is not None and batch >= self.params["steps"]
+        return self._params.get("steps") is not None and batch >= self._params["steps"]
 
     def _require_tracked_input(self) -> None:
         if not self._reading.has_begun:
@@ -150,21 +173,23 @@ class CheckpointCallback(keras.callbacks.Callback):
         else:
             self._manager.save_if_due(state.step + num_steps)
 
-    def after_epoch_end(self, callbacks: Callbacks, epoch: int, logs: Logs = None) -> None:
+    @contextlib.contextmanager
+    def ending_epoch(self, epoch: int, logs: Logs) -> Iterator[None]:
         """Saves if that is due, after the last epoch, and after every epoch for `BestN`; never after a failure."""
+        yield
         manager, state = self._manager, self.state
         self._start.end_epoch()
         self._require_tracked_input()
         manager.resumer.forget_restore()
         state.step += self._reading.take_untold_steps()
         state.epoch, state.batch, self._last_logs = epoch + 1, 0, logs
-        stopped = self.model.stop_training
-        reason = why_failed(self.model, logs) if stopped else None
+        stopped = self._model.stop_training
+        reason = why_failed(self._model, logs) if stopped else None
         if reason is not None:
             manager.failed(reason)
-        elif stopped or epoch + 1 >= self.params["epochs"]:
+        elif stopped or epoch + 1 >= self._params["epochs"]:
             self._warn_of_missing_metrics(logs or {})
-            self._finish(callbacks, logs)
+            self._finish(logs)
         elif self._metrics:
             self._warn_of_missing_metrics(logs or {})
             if not manager.save_if_due(state.step, logs):  # It also acts on SIGTERM.
@@ -173,7 +198,7 @@ class CheckpointCallback(keras.callbacks.Callback):
             manager.save_if_due(state.step, logs)
         manager.interrupted()
 
-    def _finish(self, callbacks: Callbacks, logs: Logs) -> None:
+    def _finish(self, logs: Logs) -> None:
         """Saves the final state, or holds the current one if `on_train_end` or the optimizer can still change it."""
         manager, state = self._manager, self.state
         state.calls.finished[state.fit - 1 :] = [self._record(is_saved=True)]
@@ -191,7 +216,7 @@ class CheckpointCallback(keras.callbacks.Callback):
             manager.save(state.step, logs)
             manager.leadership.confirm_save(lambda: manager.save(state.step, logs))
 
-        if not compat.changes_at_train_end(self.model, callbacks):
+        if not compat.changes_at_train_end(self._model, self._list.callbacks):
             return save()
         manager.ending.hold()
 
@@ -204,12 +229,12 @@ class CheckpointCallback(keras.callbacks.Callback):
 
     def _record(self, *, is_saved: bool) -> FinishedFit:
         assert self.state.position is not None
-        history = self.model.history
+        history = self._model.history
         return FinishedFit(
             step=self.state.step,
-            epochs=self.params["epochs"],
+            epochs=self._params["epochs"],
             is_saved=is_saved,
-            is_stopped=bool(self.model.stop_training),
+            is_stopped=bool(self._model.stop_training),
             history=(list(vars(history).get("epoch", ())), _plain(history.history)),
             logs=self._last_logs and _plain(self._last_logs),
             passes=self.state.position.passes_since(self._num_passes_before),
@@ -217,8 +242,8 @@ class CheckpointCallback(keras.callbacks.Callback):
 
     def _warn_of_missing_metrics(self, logs: dict[str, Any]) -> None:
         missing = [name for name in self._metrics if name not in logs]
-        if missing and not self._has_warned:
-            self._has_warned = True
+        if missing and not self._callback._has_warned:
+            self._callback._has_warned = True
             logging.warning(
                 "`BestN` ranks by %s, which this epoch did not log: this checkpoint cannot be kept as one of the "
                 "best. Use one of the logged metrics: %s.",
@@ -226,19 +251,19 @@ class CheckpointCallback(keras.callbacks.Callback):
                 ", ".join(logs) or "no metrics",
             )
 
-    def around_train_end(self, on_train_end: Callable[[Logs], None], logs: Logs) -> None:
-        """Runs `on_train_end` of all callbacks, waits for the last save, and exits if SIGTERM has arrived."""
+    @contextlib.contextmanager
+    def ending(self, logs: Logs) -> Iterator[Logs]:
+        """Saves what `on_train_end` changes, waits for the last save, and exits if SIGTERM has arrived."""
         manager, state, start = self._manager, self.state, self._start
-        compat.set_first_epoch(self.model, 0)
+        compat.set_first_epoch(self._model, 0)
         if len(state.calls.finished) < state.fit:
             is_known = start.is_complete and (start.record is not None or start.restored is None)
             state.calls.finished.append(
                 start.record if is_known else self._record(is_saved=start.is_complete)
             )
         try:
-            self._end(
-                on_train_end, copy.deepcopy(start.record.logs) if start.is_complete and start.record else logs
-            )
+            with self._saving_the_end():
+                yield copy.deepcopy(start.record.logs) if start.is_complete and start.record else logs
         finally:
             assert state.position is not None
             state.position.reading = state.callbacks = state.stopped_within = self._save_at_end = None
@@ -248,9 +273,10 @@ class CheckpointCallback(keras.callbacks.Callback):
         fit_numbers.end(state, manager.directory.path)
         manager.end_fit()
 
-    def _end(self, on_train_end: Callable[[Logs], None], logs: Logs) -> None:
+    @contextlib.contextmanager
+    def _saving_the_end(self) -> Iterator[None]:
         try:
-            on_train_end(logs)
+            yield
         except BaseException:
             # Other workers may be waiting in their own callbacks, so only a single one can still save.
             if self._save_at_end is not None and len(self._manager.participants.task_names) == 1:

@@ -129,10 +129,6 @@ from tfdist_ext.compat.graphs import (
     tracing_inner_functions_anew,
 )
 from tfdist_ext.compat.keras_loops import (
-    Epochs,
-    KerasArrayDataAdapter,
-    KerasEpochIterator,
-    call_around_callbacks,
     changes_at_train_end,
     function_of_steps,
     is_default_callback,
@@ -140,9 +136,6 @@ from tfdist_ext.compat.keras_loops import (
     replace_keras_shuffles,
     set_first_epoch,
     show_metrics_without_steps,
-    specs_of_batches,
-    surround_train_end,
-    watch_epochs,
     without_optionals,
 )
 from tfdist_ext.compat.keras_models import (
@@ -207,6 +200,7 @@ from tfdist_ext.compat.keras_state import (
     saved_model_saving,
     saving_with_orbax_if,
 )
+from tfdist_ext.compat.loop_classes import EpochIterator, use_epoch_iterator, wrap_callback_lists
 from tfdist_ext.compat.model_parallel import (
     collective_gather,
     factored_slots,

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import random
+import threading
 from collections.abc import Callable, Iterator, Mapping
 
 import keras
@@ -15,11 +15,8 @@ from keras.src.utils import python_utils as keras_python_utils
 from tensorflow.python.autograph.impl import api as autograph
 
 from tfdist_ext.compat import patches
-from tfdist_ext.compat.datasets import dataset_nodes
 from tfdist_ext.compat.strategies import global_seed
-from tfdist_ext.contracts import batch_spec_of, position_of
 
-KerasEpochIterator = keras_trainer.TFEpochIterator
 KerasArrayDataAdapter = array_data_adapter.ArrayDataAdapter
 
 
@@ -50,17 +47,18 @@ def replace_keras_shuffles(shuffle_list, permutation_seed) -> None:
 
         return get_tf_dataset
 
-    patches.check(py_dataset_adapter, "random")
-    py_dataset_adapter.random = _Random()
+    patches.assign(py_dataset_adapter, "random", _Random())
     patches.replace(KerasArrayDataAdapter, "get_tf_dataset", agreeing)
 
 
 @contextlib.contextmanager
 def _shuffling_by(draw) -> Iterator[None]:
     """Has Keras, while it makes a dataset, take the order of rows from seeds that `draw` gives when they are read."""
-    stock = tf.random.shuffle
+    stock, thread = tf.random.shuffle, threading.get_ident()
 
     def agreed_shuffle(value, seed=None, name=None):
+        if threading.get_ident() != thread:
+            return stock(value, seed, name)
         seeds = tf.numpy_function(draw, [], tf.int64)
         seeds.set_shape([2])
         return tf.random.experimental.stateless_shuffle(value, seeds)
@@ -116,80 +114,9 @@ def function_of_steps(model, step, fetched=lambda: [], note=lambda values: None)
     return function
 
 
-class Epochs:
-    """What Keras' iterator over the epochs of a loop keeps.
-
-    Args:
-        iterator: Keras' `TFEpochIterator`.
-    """
-
-    def __init__(self, iterator):
-        self.keras = iterator
-
-    @property
-    def dataset(self):
-        """The dataset that each epoch reads, distributed; None before it is."""
-        return getattr(self.keras, "_distributed_dataset", None)
-
-    @property
-    def may_save_iterator(self) -> bool:
-        """Whether checkpoints were asked to contain the state of the dataset's iterator."""
-        position = getattr(self.keras, "_tfdist_position", None)
-        return position is not None and position._requested_how == "iterator"
-
-    @property
-    def steps_per_epoch(self) -> int | None:
-        """Steps of an epoch, as the user gave them."""
-        return self.keras.steps_per_epoch
-
-    @property
-    def open_pass(self):
-        """The iterator of the pass that an epoch of `steps_per_epoch` steps goes on with, or None."""
-        return self.keras._current_iterator
-
-    @open_pass.setter
-    def open_pass(self, iterator):
-        self.keras._current_iterator = iterator
-
-    @property
-    def num_batches(self) -> int | None:
-        """Batches of a pass, once Keras has counted them."""
-        return self.keras._num_batches
-
-    @num_batches.setter
-    def num_batches(self, number):
-        self.keras._num_batches = number
-
-    @property
-    def first_step(self) -> int:
-        """Step at which the epoch begins: not 0 only where a checkpoint was saved in its midst."""
-        return getattr(self.keras, "tfdist_first_step", 0)
-
-    @first_step.setter
-    def first_step(self, step: int):
-        self.keras.tfdist_first_step = step
-
-    def note_steps(self, number: int) -> None:
-        """Has Keras believe that so many steps of the open pass were taken before this epoch."""
-        self.keras._steps_seen = number
-
-    def new_pass(self):
-        """Opens a pass over the data."""
-        return iter(self.keras._get_iterator())
-
-    def warn_of_early_end(self) -> None:
-        """Says that the data ended before the epoch."""
-        self.keras._interrupted_warning()
-
-
 def without_optionals(model, function) -> Callable:
     """Returns a function of a batch that gets None where Keras has put an empty optional into the dataset."""
     return model._autoconvert_optionals(function)
-
-
-def specs_of_batches(iterator):
-    """Returns the structure of specs of a batch that Keras' iterator over epochs reads."""
-    return batch_spec_of(iterator._distributed_dataset)
 
 
 def is_validation(evaluate_kwargs: Mapping[str, object]) -> bool:
@@ -200,48 +127,6 @@ def is_validation(evaluate_kwargs: Mapping[str, object]) -> bool:
 def set_first_epoch(model, epoch: int) -> None:
     """Tells a `fit` that has begun, from `on_train_begin`, at which epoch to start; 0 leaves it to the user."""
     model._initial_epoch = epoch
-
-
-def call_around_callbacks(event: str, *, before: str | None = None, after: str) -> None:
-    """Has Keras call two methods of callbacks, where they have them, with `(all callbacks, *arguments)`.
-
-    Args:
-        event: A method of `CallbackList`.
-        before: Called before any callback has had its `event`.
-        after: Called once every callback has had it.
-    """
-
-    def call(self, method, args):
-        for callback in self.callbacks:
-            if hasattr(callback, method):
-                getattr(callback, method)(list(self.callbacks), *args)
-
-    def calling_all(original):
-        def call_all(self, *args, **kwargs):
-            if before is not None:
-                call(self, before, args)
-            original(self, *args, **kwargs)
-            call(self, after, args)
-
-        return call_all
-
-    patches.replace(keras.callbacks.CallbackList, event, calling_all, outermost=True)
-
-
-def surround_train_end(method: str) -> None:
-    """Has Keras call a method of callbacks, where they have it, with `(on_train_end of all callbacks, logs)`."""
-
-    def surrounding(original):
-        def on_train_end(self, logs=None):
-            call = functools.partial(original, self)
-            for callback in self.callbacks:
-                if hasattr(callback, method):
-                    call = functools.partial(getattr(callback, method), call)
-            call(logs)
-
-        return on_train_end
-
-    patches.replace(keras.callbacks.CallbackList, "on_train_end", surrounding, outermost=True)
 
 
 def changes_at_train_end(model, callbacks) -> bool:
@@ -268,52 +153,3 @@ def show_metrics_without_steps(model) -> Callable[[], None]:
         model.__dict__.pop("_get_metrics_result_or_logs", None)
 
     return undo
-
-
-def _upstream_position(data):
-    """Returns the input position of `data`, or of a dataset that it transforms, or None."""
-    nodes = dataset_nodes(data) if isinstance(data, tf.data.Dataset) else [data]
-    return next(filter(None, map(position_of, nodes)), None)
-
-
-def watch_epochs(opener, reading_of) -> None:
-    """Lets checkpoints know what Keras' loops read.
-
-    Args:
-        opener: Function of Keras' iterator over epochs and of the position of its dataset (the attribute
-            `position` of what `fit` was given); returns what Keras calls `iter` on.
-        reading_of: Function of the position that returns who enumerates the steps, or None.
-    """
-
-    def initializing(original):
-        def initialize(self, *args, **kwargs):
-            self._tfdist_position = _upstream_position(kwargs.get("x"))
-            if self._tfdist_position is not None:
-                kwargs["x"] = self._tfdist_position.pipeline_for_keras(kwargs["x"])
-            original(self, *args, **kwargs)
-            if self._tfdist_position is not None:
-                self._tfdist_position.distributed_by_keras = self._distributed_dataset
-
-        return initialize
-
-    def iterating(original):
-        def iterate(self):
-            position = self._tfdist_position
-            reading = None if position is None else reading_of(position)
-            if reading is None:
-                return original(self)
-            self._epoch_iterator = reading.enumerate(self, lambda epochs: epochs._enumerate_iterator())
-            return self
-
-        return iterate
-
-    def opening(original):
-        def get_iterator(self):
-            position = self._tfdist_position
-            return original(self) if position is None else opener(self, position)
-
-        return get_iterator
-
-    patches.replace(KerasEpochIterator, "__init__", initializing)
-    patches.replace(KerasEpochIterator, "__iter__", iterating)
-    patches.replace(KerasEpochIterator, "_get_iterator", opening)

@@ -50,12 +50,14 @@ class Patch:
         name: Name there.
         takes: Names of its parameters, as the replacement expects them; `...` stands for any others.
         because: Why it is replaced.
+        uses: For a class or module, the attributes of it that the replacement relies on.
     """
 
     owner: Any
     name: str
     takes: str
     because: str
+    uses: str = ""
 
     @property
     def path(self) -> str:
@@ -66,6 +68,10 @@ class Patch:
 
     def difference(self) -> str | None:
         """Returns what the installed release has instead, or None where it has what is expected."""
+        if missing := [
+            one for one in self.uses.split() if not hasattr(getattr(self.owner, self.name, None), one)
+        ]:
+            return f"lacks {', '.join(missing)}"
         if self.takes == NO_FUNCTION:
             return None  # Instances may make it.
         if not hasattr(self.owner, self.name):
@@ -91,7 +97,6 @@ _TRUSTED = "The analysis of a custom step learns that the call treats examples i
 _SHARDED = "A variable can be sharded across parameter servers."
 _LOSS = "Replicas have unequal batch sizes, and summed losses must not be divided by the replica count."
 _METRIC = "A metric that takes one value per batch receives one value for the global batch."
-_CALLBACKS = "Checkpoints are saved after all other callbacks and restored before them."
 _STAGED = "Several workers may save to one path."
 _PLACED = "The devices of operations are chosen while a function is traced."
 
@@ -120,38 +125,14 @@ TABLE: tuple[Patch, ...] = (
     ),
     Patch(TensorFlowTrainer, "compile", "self, ...", "Unsupported configurations raise an error here."),
     Patch(
-        keras_trainer.TFEpochIterator, "_enumerate_iterator", "self",
-        "An epoch ends when all workers have read their input and all updates are applied.",
+        keras_trainer, "TFEpochIterator", NO_FUNCTION,
+        "Strategies decide when an epoch ends, and checkpoints record the input position.",
+        uses="_enumerate_iterator _get_iterator _interrupted_warning",
     ),
     Patch(
-        keras_trainer.TFEpochIterator, "num_batches", NO_FUNCTION,
-        "The progress bar counts updates, and not batches.",
-    ),
-    Patch(
-        keras_trainer.TFEpochIterator, "__init__", "self, ...",
-        "Checkpoints record the input position, and workers can divide the loading of a PyDataset.",
-    ),
-    *_all(
-        keras_trainer.TFEpochIterator, "__iter__ _get_iterator", "self, ...",
-        "Checkpoints record the input position and resume from it.",
-    ),
-    Patch(
-        keras.callbacks.CallbackList, "on_train_batch_end", "self, batch, logs",
-        "Logs are fetched only when they are read. " + _CALLBACKS,
-    ),
-    *_all(keras.callbacks.CallbackList, "on_train_begin on_train_end", "self, logs", _CALLBACKS),
-    Patch(keras.callbacks.CallbackList, "on_epoch_end", "self, epoch, logs", _CALLBACKS),
-    Patch(
-        keras.callbacks.ProgbarLogger, "on_epoch_end", "self, epoch, logs",
-        "The deprecated keys of UpdateLogs are not displayed.",
-    ),
-    Patch(
-        keras.callbacks.CSVLogger, "on_epoch_end", "self, epoch, logs",
-        "Appended rows match a header that has only the old or only the new keys of UpdateLogs.",
-    ),
-    *_all(
-        keras.callbacks.CallbackList, "on_test_begin on_predict_begin", "self, logs",
-        "Workers compare their models after the callbacks have run, as in on_train_begin.",
+        keras_trainer, "callbacks_module", NO_FUNCTION,
+        "Checkpoints, elastic workers and consistency checks run before and after all callbacks.",
+        uses="CallbackList",
     ),
     # --- Saving ---
     *_all(keras_state.keras_saving, "save_model save_weights_only", "model, filepath, ...", _STAGED),
@@ -160,11 +141,6 @@ TABLE: tuple[Patch, ...] = (
     Patch(keras_state.keras_files, "makedirs", "path", _STAGED),
     Patch(keras.Model, "export", "self, filepath, format, ...", _STAGED),
     Patch(keras_state.saved_model_saving, "save_and_return_nodes", "obj, export_dir, ...", _STAGED),
-    *_all(
-        keras.callbacks.BackupAndRestore, "on_train_begin on_train_batch_end on_epoch_end on_train_end", "self, ...",
-        "Only the chief reads, writes and deletes the backup.",
-    ),
-    Patch(keras.callbacks.RemoteMonitor, "on_epoch_end", "self, epoch, logs", "Only one worker sends the logs."),
     Patch(TensorFlowTrainer, "jit_compile", NO_FUNCTION, "Each replica's forward and backward pass can be compiled."),
     Patch(TensorFlowTrainer, "_resolve_auto_jit_compile", "self", "One replica compiles as without a strategy."),
     # --- Data ---
@@ -283,32 +259,38 @@ def replace_property(owner, name: str, make: Callable[[property], property]) -> 
     setattr(owner, name, make(getattr(owner, name)))
 
 
-# For each installed replacement, the function that it wraps and its wrappers with their sort keys.
-_wrappers: dict[Any, tuple[Any, list[tuple[tuple[bool, str], Callable[[Any], Any]]]]] = {}
+def assign(owner: object, name: str, value: object) -> None:
+    """Replaces a class or another attribute that is no function, for the whole process; see `replace`."""
+    check(owner, name)
+    setattr(owner, name, value)
 
 
-def replace(owner, name: str, make: Callable[[Any], Any], *, outermost: bool = False) -> None:
+_Wrap = Callable[[Any], Any]
+# For each replaced function, the original and its wrappers by layer.
+_wrappers: dict[tuple[int, str], tuple[Any, dict[int, _Wrap]]] = {}
+
+
+def replace(owner: object, name: str, make: _Wrap, *, layer: int = 0) -> None:
     """Replaces a function for the whole process.
-
-    Several replacements of one function nest in a fixed order, because workers may install them in different orders.
 
     Args:
         owner: Class or module.
         name: Name there; both are in the table.
         make: Returns the replacement, given the original. May be called again.
-        outermost: Whether it encloses the other replacements.
+        layer: The place among several replacements of one function; a higher layer encloses a lower one. Workers may
+            install them in different orders.
 
     Raises:
         UnsupportedReleaseError: The installed release has another function there.
+        ValueError: The layer is taken.
     """
     check(owner, name)
-    current = getattr(owner, name)
-    original, wrappers = _wrappers.get(current, (current, []))
-    wrappers = sorted([*wrappers, ((outermost, make.__module__), make)], key=lambda pair: pair[0])
-    function = original
-    for _, wrap in wrappers:
+    function, layers = _wrappers.setdefault((id(owner), name), (getattr(owner, name), {}))
+    if layer in layers:
+        raise ValueError(f"`{name}` has been replaced at layer {layer} already.")
+    layers[layer] = make
+    for _, wrap in sorted(layers.items()):
         function = functools.update_wrapper(wrap(function), function)
-    _wrappers[function] = original, wrappers
     setattr(definer(owner, name), name, function)
 
 

@@ -1,19 +1,20 @@
 """What does Keras ask of a strategy whose models it trains?
 
-The replaced functions of Keras (`patches.py`) ask the strategy of the model, or the one in force, for its `KerasHooks`.
-Where there are none they do what they did.
+The replaced functions of Keras ask the strategy of the model, or the one in force, for its `KerasHooks`. Where there
+are none they do what they did.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol
 
 import tensorflow as tf
 
 from tfdist_ext import compat, events
 from tfdist_ext.keras_seams import replica_state
+from tfdist_ext.loop import loop as loops
+from tfdist_ext.loop.participant import Participant
 
 
 class KerasHooks(Protocol):
@@ -57,18 +58,8 @@ class KerasHooks(Protocol):
         """Refuses or mends what the strategy cannot run, at the end of `compile`."""
         ...
 
-    def running(self, loop: str, model, callbacks: Any = None) -> AbstractContextManager[None]:
-        """Returns a context for one of Keras' loops.
-
-        Args:
-            loop: "fit", "evaluate", "predict", or "train_on_batch" and its like.
-            model: Keras model.
-            callbacks: The loop's argument; None for validation, which uses those of `fit`.
-        """
-        ...
-
-    def epoch_ends(self, model) -> None:
-        """An epoch of `fit` has ended, and no callback has heard of it: what it was made of is told now."""
+    def participants(self, loop: loops.Loop) -> Iterable[Participant]:
+        """Returns the strategy's participants in a loop that is about to start."""
         ...
 
     def is_outside_of_replicas(self) -> bool:
@@ -130,6 +121,12 @@ def is_synchronous(strategy: tf.distribute.Strategy | None) -> bool:
 def hooks_of_model(model) -> KerasHooks | None:
     """Returns the hooks of the strategy under whose scope a model was made, or None."""
     return hooks_of(compat.strategy_of(model))
+
+
+def hooks_of_running_loop() -> KerasHooks | None:
+    """Returns the hooks of the model that Keras works on, also on threads of the input; None if it has none."""
+    loop = next(loops.running(), None)
+    return None if loop is None else hooks_of(loop.strategy)
 
 
 def hooks_outside_of_replicas() -> KerasHooks | None:

@@ -9,53 +9,30 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
-import math
 import sys
-import threading
-from typing import Any
+from collections.abc import Iterator
 
 import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat, deprecated
-from tfdist_ext.data.workers.worker_dataset import WorkerDataset
-from tfdist_ext.data.workers.worker_iterator import WorkerIterator
+from tfdist_ext import compat
 from tfdist_ext.keras_seams import batching, building, patches
-from tfdist_ext.parameter_server import lazy_logs
+from tfdist_ext.loop.epochs import ReadingParticipant
+from tfdist_ext.loop.loop import Loop
+from tfdist_ext.loop.participant import Participant
 from tfdist_ext.parameter_server.applying import apply_on_servers
-from tfdist_ext.parameter_server.engine.leases_of_pass import leases_of
+from tfdist_ext.parameter_server.old_log_keys import OldLogKeys
 from tfdist_ext.parameter_server.program import embedding, pulled
-from tfdist_ext.parameter_server.step_functions import (
-    PredictedBatch,
-    PredictFunction,
-    TestFunction,
-    TrainFunction,
-)
-from tfdist_ext.update_policies import BoundedStaleness, Synchronous
-
-
-class _Mode(threading.local):
-    """What Keras' loop on this thread is doing: "fit", "evaluate" or "predict"."""
-
-    name = "fit"
-    model: Any = None
-
-
-_mode = _Mode()
+from tfdist_ext.parameter_server.step_functions import PredictFunction, TestFunction, TrainFunction
+from tfdist_ext.parameter_server.worker_reader import WorkerReader
 
 
 @functools.cache
 def install() -> None:
     """Replaces the functions of Keras that must know of workers and parameter servers; once in a process."""
     patches.install()
-    compat.replace(compat.KerasEpochIterator, "_enumerate_iterator", enumerate_steps)
-    compat.replace_property(compat.KerasEpochIterator, "num_batches", num_batches)
     compat.replace(keras.layers.Embedding, "call", embedding.look_up)
-    compat.replace(keras.callbacks.CallbackList, "on_train_batch_end", lazy_logs.tell_only_listeners)
-    compat.replace(keras.callbacks.ProgbarLogger, "on_epoch_end", deprecated.hide_old_log_keys)
-    keep_columns = functools.partial(deprecated.keep_csv_columns, open_file=tf.io.gfile.GFile)
-    compat.replace(keras.callbacks.CSVLogger, "on_epoch_end", keep_columns)
 
 
 class ParameterServerHooks:
@@ -93,26 +70,9 @@ class ParameterServerHooks:
         if model.jit_compile is True:
             model.jit_compile = False
 
-    @contextlib.contextmanager
-    def running(self, loop: str, model, callbacks=None):
-        """See `KerasHooks`. Notes which loop runs; `evaluate` inside `fit` is the inner one."""
-        before = _mode.name, _mode.model
-        _mode.name, _mode.model = loop, model
-        try:
-            yield
-        except tf.errors.OpError as error:
-            servers = self.strategy.worker_threads.servers
-            lost_ps = servers.behind(error)
-            if lost_ps is None and compat.is_unreachable(error) and compat.server_in(error) is not None:
-                lost_ps = servers.interrupted(error)
-            if lost_ps is not None:
-                raise lost_ps from error
-            raise
-        finally:
-            _mode.name, _mode.model = before
-
-    def epoch_ends(self, model) -> None:
-        """See `KerasHooks`. What is applied is told at once."""
+    def participants(self, loop: Loop) -> list[Participant]:
+        """See `KerasHooks`."""
+        return [_OnServers(self.strategy), OldLogKeys(loop)]
 
     def is_outside_of_replicas(self) -> bool:
         """See `KerasHooks`."""
@@ -131,108 +91,39 @@ class ParameterServerHooks:
         return 0
 
 
-# --- epochs -------------------------------------------------------------------------------------------------------
-def enumerate_steps(original):
-    """Returns Keras' enumeration of the steps of an epoch, for datasets that workers read."""
+class _OnServers(ReadingParticipant):
+    """Lets the workers read a loop's input, and reports a lost parameter server as such."""
 
-    def enumerate_iterator(self):
-        epochs = compat.Epochs(self)
-        if not isinstance(epochs.dataset, WorkerDataset):
-            yield from original(self)
-            return
-        self.data_adapter.on_epoch_begin()
-        skips_a_pass = bool(not self.steps_per_epoch and self.data_adapter.num_batches)
-        epochs.dataset.skips_odd_passes = skips_a_pass
-        data = epochs.open_pass
-        goes_on = data is not None and self.steps_per_epoch and data.leases_state() is not None
-        if not (goes_on and _has_unread(self, data)):
-            data = epochs.open_pass = epochs.new_pass()
-        first = epochs.first_step
-        data.max_steps = None if self.steps_per_epoch is None else _whole_executions(self, first)
-        data.next_for_keras = _next_predicted if _mode.name == "predict" else None
-        step = first
-        try:
-            while self.steps_per_epoch is None or step < self.steps_per_epoch:
-                if step > first and not data.source.has_next(data):
-                    break
-                yield step, step + self.steps_per_execution - 1, data
-                step += self.steps_per_execution
-        finally:
-            if data.source is not None:
-                data.source.close(data)
-        if self.steps_per_epoch and step < self.steps_per_epoch:
-            epochs.warn_of_early_end()
-        if skips_a_pass:
-            # Keras opens an iterator here that it never reads. A dataset that reshuffles counts it.
-            epochs.new_pass()
-        epochs.num_batches = epochs.num_batches or step
-        self.data_adapter.on_epoch_end()
+    def __init__(self, strategy: tf.distribute.Strategy):
+        self._strategy = strategy
 
-    return enumerate_iterator
+    def new_reader(self) -> WorkerReader:
+        return WorkerReader()
+
+    def running(self) -> contextlib.AbstractContextManager[None]:
+        return blaming_lost_servers(self._strategy)
 
 
-def _has_unread(epochs, data: WorkerIterator) -> bool:
-    """Returns whether an epoch may go on in the pass of the one before.
-
-    Of arrays no worker has seen the end then, but Keras knows how many batches there are.
-    """
-    leases, known = leases_of(data), epochs.data_adapter.num_batches
-    return leases.has_unread and (not known or leases.num_applied + leases.num_dropped < known)
-
-
-def _whole_executions(epochs, first: int) -> int:
-    """Returns how many steps the rest of an epoch has: as on one device, the last execution is not cut short."""
-    size = epochs.steps_per_execution
-    return -(-(epochs.steps_per_epoch - first) // size) * size
-
-
-def num_batches(original: property) -> property:
-    """Returns the property that tells the progress bar how many steps an epoch has, None where nobody knows."""
-
-    def count(self):
-        data = compat.Epochs(self).dataset
-        if not isinstance(data, WorkerDataset):
-            return original.fget(self)  # type: ignore[misc]
-        if self.steps_per_epoch:
-            return self.steps_per_epoch
-        return data.num_batches if _mode.name != "fit" else _num_steps(data, data.strategy)
-
-    return property(count)
-
-
-def _num_steps(data: WorkerDataset, strategy) -> int | None:
-    if data.num_batches is None:
-        return None
-    policy, push = strategy.update_policy, strategy.push_every_steps
-    if isinstance(policy, Synchronous):
-        return max(data.lengths) if policy.num_backup_workers == 0 else None
-    is_bounded = isinstance(policy, BoundedStaleness)
-    drops = is_bounded and policy.late == "drop" and not strategy.requeue_dropped
-    # How many pushes an update is made of depends on who is slow.
-    return (
-        None
-        if drops or is_bounded and policy.merges
-        else sum(math.ceil(length / push) for length in data.lengths)
-    )
-
-
-def _next_predicted(data: WorkerIterator):
-    """Returns what Keras' `predict` gets for `next(iterator)`.
-
-    Raises:
-        StopIteration: The data have ended.
-    """
-    function = _mode.model.predict_function
-    if data.source is None:
-        data.source = function.reader(data)
-    return PredictedBatch(function.packed(data.source.next_result()))
+@contextlib.contextmanager
+def blaming_lost_servers(strategy: tf.distribute.Strategy) -> Iterator[None]:
+    """Raises `ParameterServerLostError` in place of the errors of TensorFlow that a lost server causes."""
+    try:
+        yield
+    except tf.errors.OpError as error:
+        servers = strategy.worker_threads.servers
+        lost_ps = servers.behind(error)
+        if lost_ps is None and compat.is_unreachable(error) and compat.server_in(error) is not None:
+            lost_ps = servers.interrupted(error)
+        if lost_ps is not None:
+            raise lost_ps from error
+        raise
 
 
 # --- what Keras calls on the model ---------------------------------------------------------------------------------
 def build(model, strategy, iterator, data_batch) -> None:
     """Builds model and optimizer from the types of a batch, drawing none; variables are placed between the two."""
     if iterator is not None:
-        data_batch = compat.Epochs(iterator).dataset.element_spec
+        data_batch = iterator.dataset.element_spec
         batching.check_batched(model, data_batch)
     optimizer = model.optimizer
     if optimizer is not None and not optimizer.built:

@@ -12,10 +12,10 @@ from tfdist_ext import events
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 from tfdist_ext.keras_seams import building
+from tfdist_ext.loop.lazy_logs import LazyLogs
 from tfdist_ext.parameter_server.drivers import may_merge, new_driver, train_program, use_driver
 from tfdist_ext.parameter_server.engine.driver import Driver
 from tfdist_ext.parameter_server.engine.ordered_reader import OrderedReader
-from tfdist_ext.parameter_server.lazy_logs import UnreadLogs
 from tfdist_ext.parameter_server.program import pulled
 from tfdist_ext.parameter_server.program.predict_program import PredictProgram
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
@@ -52,7 +52,7 @@ class TrainFunction:
             read = following
         if read is None:
             raise StopIteration
-        return UnreadLogs(read) if self._driver.logs_are_named else read()
+        return LazyLogs(read) if self._driver.logs_are_named else read()
 
     def _train_on_batch(self, batch):
         data = _single_batch(batch, self._strategy)

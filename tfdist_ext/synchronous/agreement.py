@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import loops
+from tfdist_ext.keras_seams.hooks import hooks_of_running_loop
 
 # Of all threads: some shuffles run in those of the input.
 _seed_sources: list[Callable[[], np.random.SeedSequence]] = []
@@ -32,7 +32,7 @@ def install() -> None:
 
 def _group_of_running_model():
     """Returns the process group of the model that Keras works on, or None where that is of one process."""
-    hooks = loops.innermost()
+    hooks = hooks_of_running_loop()
     return None if hooks is None else hooks.process_group
 
 

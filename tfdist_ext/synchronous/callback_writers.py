@@ -12,27 +12,39 @@ import copy
 import json
 import os
 import tempfile
-from collections.abc import Callable, Sequence
+import types
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import keras
 
-from tfdist_ext import compat
+from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.state import log_files
 from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.loop.loop import Loop
+from tfdist_ext.loop.participant import Participant, Stage
+from tfdist_ext.synchronous.tables import variable as tables
 
-# The `id` of each `RemoteMonitor` that must not send.
-_muted: set[int] = set()
 
+@contextlib.contextmanager
+def _running_only_if(
+    is_active: Callable[[], bool], callback: keras.callbacks.Callback, base: type
+) -> Iterator[None]:
+    """Skips the event methods that a Keras class defines, but not the code that a subclass adds to them."""
 
-def unless_muted(original: Callable[..., None]) -> Callable[..., None]:
-    """Wraps the method of `RemoteMonitor` that sends."""
+    def guarded(method: Callable[..., None]) -> Callable[..., None]:
+        return lambda *args, **kwargs: method(*args, **kwargs) if is_active() else None
 
-    def send(self: keras.callbacks.Callback, *args: Any, **kwargs: Any) -> None:
-        if id(self) not in _muted:
-            original(self, *args, **kwargs)
-
-    return send
+    methods = {name: guarded(method) for name, method in vars(base).items() if name.startswith("on_")}
+    kind, guard = type(callback), type(base.__name__, (base,), methods)
+    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    callback.__class__ = types.new_class(
+        kind.__name__, (guard,) if kind is base else (kind, guard), exec_body=lambda body: body.update(names)
+    )
+    try:
+        yield
+    finally:
+        callback.__class__ = kind
 
 
 class _Output(contextlib.ExitStack):
@@ -108,9 +120,9 @@ class _Requests(_Output):
     def destination(self) -> str:
         return f"request {self.public}{self.target.path}"
 
-    def _switch(self) -> None:
-        self.callback(_muted.discard, id(self.target))
-        (_muted.discard if self.is_writer else _muted.add)(id(self.target))
+    def __init__(self, target: Any):
+        super().__init__(target)
+        self.enter_context(_running_only_if(lambda: self.is_writer, target, keras.callbacks.RemoteMonitor))
 
 
 class _Orbax(_Output):
@@ -130,30 +142,60 @@ _OUTPUTS = {
 }
 
 
-class CallbackWriters(contextlib.ExitStack):
-    """The outputs of the callbacks of one Keras loop. Closing it restores the callbacks.
+class CallbackWriters(Participant):
+    """Controls the output of the callbacks of one loop, and restores the callbacks afterwards.
 
     Args:
-        callbacks: The `callbacks` argument of the loop.
+        loop: The loop. Validation has no output of its own, because it uses the callbacks of `fit`.
         is_leader: Whether this worker writes until the first `elect`.
-
-    Attributes:
-        is_shared: Whether some worker left a destination to another at the last `elect`.
+        group: The workers, or None if there is one or the caller of `elect` provides them.
     """
 
-    def __init__(self, callbacks: Any, is_leader: bool):
-        super().__init__()
-        is_list = isinstance(callbacks, keras.callbacks.CallbackList)
-        given: Sequence[Any] = callbacks.callbacks if is_list else keras.tree.flatten(callbacks)
-        self._outputs = [
-            self.enter_context(output(callback))
-            for callback in {id(one): one for one in given}.values()
-            for kind, output in _OUTPUTS.items()
-            if isinstance(callback, kind)
-        ]
-        self.is_shared = False
-        if not is_leader:
-            self.resign()
+    stage = Stage.OUTPUT
+
+    def __init__(self, loop: Loop, is_leader: bool, group: ProcessGroup | None):
+        self._loop, self._is_leader, self._group = loop, is_leader, group
+        given: Any = None if loop.is_validation else loop.arguments.get("callbacks")
+        is_list = isinstance(given, keras.callbacks.CallbackList)
+        callbacks = given.callbacks if is_list else keras.tree.flatten(given)
+        self._callbacks = list({id(one): one for one in callbacks}.values())
+        self._backups = list(_backups_in(self._callbacks, set())) if loop.kind == "fit" else []
+        self._outputs: list[_Output] = []
+        self._is_shared = False
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """See `Participant`."""
+        with contextlib.ExitStack() as stack:
+            self._outputs = [
+                stack.enter_context(output(callback))
+                for callback in self._callbacks
+                for kind, output in _OUTPUTS.items()
+                if isinstance(callback, kind)
+            ]
+            stack.callback(self._outputs.clear)
+            if not self._is_leader:
+                self.resign()
+            # The variables and the epoch that the chief restores are broadcast when `fit` begins.
+            for backup in self._backups if self._group is not None and self._group.rank else ():
+                stack.enter_context(_running_only_if(lambda: False, backup, keras.callbacks.BackupAndRestore))
+            yield
+            self._finish()
+
+    def _finish(self) -> None:
+        """Waits for the writers, so that every worker can read the files after the loop."""
+        if self._is_shared and self._group is not None:
+            with contextlib.suppress(errors.PeerLostError):
+                self._group.barrier("callbacks/written")
+
+    @contextlib.contextmanager
+    def beginning(self) -> Iterator[None]:
+        """See `Participant`."""
+        if self._group is not None and not self._loop.is_within_fit:
+            self.elect(self._group)
+        if self._backups:
+            _reject_shards(self._loop.model)
+        yield
 
     def lead(self) -> None:
         """Makes this worker write to all of its destinations."""
@@ -170,6 +212,27 @@ class CallbackWriters(contextlib.ExitStack):
         own = [output.destination for output in self._outputs]
         answers = group.all_gather_bytes(json.dumps(own).encode(), name="callbacks/destinations")
         workers = [set(json.loads(answer)) for answer in answers]
-        self.is_shared = sum(map(len, workers)) > len(set().union(*workers))
+        self._is_shared = sum(map(len, workers)) > len(set().union(*workers))
         for output, destination in zip(self._outputs, own, strict=True):
             output.set_writer(not any(destination in worker for worker in workers[: group.rank]))
+
+
+def _backups_in(values: Iterable[object], seen: set[int]) -> Iterator[keras.callbacks.BackupAndRestore]:
+    """Yields the `BackupAndRestore` callbacks, including those that a list or another callback holds."""
+    for value in values:
+        if isinstance(value, (list, tuple)) and value and isinstance(value[0], keras.callbacks.Callback):
+            yield from _backups_in(value, seen)
+        elif isinstance(value, keras.callbacks.Callback) and id(value) not in seen:
+            seen.add(id(value))
+            if isinstance(value, keras.callbacks.BackupAndRestore):
+                yield value
+            yield from _backups_in(vars(value).values(), seen)
+
+
+def _reject_shards(model: keras.Model) -> None:
+    variables = [*model.variables, *(model.optimizer.variables if model.optimizer else ())]
+    if any(tables.over_workers(variable) is not None for variable in variables):
+        raise NotImplementedError(
+            "`BackupAndRestore` saves on the chief only, which is unsupported for state that is sharded over "
+            "workers. Use `tfdist_ext.checkpoint.TrainingCheckpointManager`."
+        )

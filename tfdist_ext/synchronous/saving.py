@@ -1,4 +1,4 @@
-"""Makes the saving functions and callbacks of Keras and TensorFlow safe for workers that share storage."""
+"""Makes the saving functions of Keras and TensorFlow safe for workers that share storage."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from collections.abc import Callable
 from typing import Any
 
 import keras
+import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams.hooks import hooks_of_model
-from tfdist_ext.synchronous import callback_writers, process_groups, staged_files
+from tfdist_ext.synchronous import process_groups, staged_files
 from tfdist_ext.synchronous.tables import variable as tables
 
 _Function = Callable[..., Any]
@@ -34,12 +35,8 @@ def install() -> None:
     compat.replace(compat.keras_saving.H5IOStore, "__init__", _opening_staged)
     compat.replace(compat.keras_saving.H5IOStore, "close", _publishing)
     stage_hub_savers()
-    compat.replace(keras.callbacks.RemoteMonitor, "on_epoch_end", callback_writers.unless_muted)
     compat.replace(keras.Model, "export", _staging_other_formats)
-    compat.replace(keras.callbacks.BackupAndRestore, "on_train_begin", _rejecting_shards, outermost=True)
     compat.replace(compat.keras_files, "makedirs", _allowing_existing)
-    for name in ("on_train_begin", "on_train_batch_end", "on_epoch_end", "on_train_end"):
-        compat.replace(keras.callbacks.BackupAndRestore, name, _on_chief_only)
 
 
 def _staging(original: _Function) -> _Function:
@@ -54,7 +51,10 @@ def _staging(original: _Function) -> _Function:
         path = call.arguments[parameter]
         if not _needs_staging(path):
             return original(*args, **kwargs)
-        if _is_catching_up(path):
+        saved = next(iter(call.arguments.values()))
+        is_unrelated = isinstance(saved, keras.Model) and hooks_of_model(saved) is None
+        # An existing file may be the leader's, and the weights of any model may have been copied from a trained one.
+        if (not is_unrelated or tf.io.gfile.exists(os.fspath(path))) and _is_catching_up(path):
             return None
         with staged_files.staged(os.fspath(path)) as private:
             call.arguments[parameter] = private
@@ -136,27 +136,3 @@ def _allowing_existing(original: _Function) -> _Function:
                 raise
 
     return makedirs
-
-
-def _on_chief_only(original: _Function) -> _Function:
-    """Wraps a callback method. `fit` broadcasts the variables and the epoch that the chief restores."""
-
-    def method(self: keras.callbacks.Callback, *args: Any, **kwargs: Any) -> None:
-        hooks = hooks_of_model(self.model)
-        if hooks is None or hooks.process_group is None or hooks.process_group.rank == 0:
-            original(self, *args, **kwargs)
-
-    return method
-
-
-def _rejecting_shards(original: _Function) -> _Function:
-    def on_train_begin(self: keras.callbacks.Callback, logs: Any = None) -> None:
-        variables = [*self.model.variables, *(self.model.optimizer.variables if self.model.optimizer else ())]
-        if any(tables.over_workers(variable) is not None for variable in variables):
-            raise NotImplementedError(
-                "`BackupAndRestore` saves on the chief only, which is unsupported for state that is sharded over "
-                "workers. Use `tfdist_ext.checkpoint.TrainingCheckpointManager`."
-            )
-        original(self, logs)
-
-    return on_train_begin

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.state.executions import Executions
-from tfdist_ext.checkpoint.state.input_position import InputPosition
-from tfdist_ext.contracts import ResumablePass
+from tfdist_ext.checkpoint.state.input_position import ITERATOR, InputPosition
+from tfdist_ext.contracts import ResumablePass, position_of
+from tfdist_ext.loop.epochs import Epochs, Execution, Reader
 
 
 class EpochReading:
@@ -54,22 +57,20 @@ class EpochReading:
     def continues(self) -> bool:
         """True where the next epoch goes on with the iterator of this one."""
         epochs = self._epochs
-        return bool(
-            epochs is not None and epochs.steps_per_epoch and compat.Epochs(epochs).open_pass is not None
-        )
+        return bool(epochs is not None and epochs.steps_per_epoch and epochs.open_pass is not None)
 
     @property
     def counted_batches(self) -> int | None:
         """Batches of a pass, once Keras has counted them."""
-        return self.batches_of_pass if self._epochs is None else compat.Epochs(self._epochs).num_batches
+        return self.batches_of_pass if self._epochs is None else self._epochs.batches_per_pass
 
     def open(self, epochs):
         """Returns an iterator for Keras."""
         if epochs is not self._epochs:
             self.position.count_opening()
-            return iter(compat.Epochs(epochs).dataset)
+            return iter(epochs.dataset)
         prepared, self._prepared = self._prepared, None
-        return self.position.open(compat.Epochs(epochs).dataset) if prepared is None else prepared
+        return self.position.open(epochs.dataset) if prepared is None else prepared
 
     def enumerate(self, epochs, original):
         """Wraps Keras' generator of the steps of an epoch."""
@@ -79,16 +80,15 @@ class EpochReading:
         if self.on_begin is not None:
             self.on_begin()
         self._epochs = epochs
-        kept = compat.Epochs(epochs)
-        if kept.num_batches or (self.doubts_length and epochs.steps_per_epoch):
+        if epochs.batches_per_pass or (self.doubts_length and epochs.steps_per_epoch):
             self.batches_of_pass = None
         if self.batches_of_pass is not None:
-            kept.num_batches, self.batches_of_pass = self.batches_of_pass, None
+            epochs.batches_per_pass, self.batches_of_pass = self.batches_of_pass, None
             self._doubted = self.doubts_length
         self.step, self.first_step = self.first_step, 0
         if self.position.is_to_resume_within:
             self._resume_within(epochs)
-        kept.first_step = self.step
+        epochs.first_step = self.step
         try:
             yield from self._steps(epochs, self.step, self._executions_of(epochs, original))
         finally:
@@ -102,20 +102,20 @@ class EpochReading:
             yield begin, end, iterator
         if not self._doubted or end is None or isinstance(iterator, ResumablePass):
             return
-        kept, size, counted = compat.Epochs(epochs), epochs.steps_per_execution, end + 1
+        size, counted = epochs.steps_per_execution, end + 1
         # The first step beyond the data raises, as in an epoch of unknown length.
         for begin in itertools.count(counted, size):
             if begin == counted + size:
                 logging.warning("The input has grown since the checkpoint; epochs now cover all of it.")
-                kept.num_batches, self._doubted = None, False
-            kept.note_steps(begin + size)
+                epochs.batches_per_pass, self._doubted = None, False
+            epochs.set_steps_seen(begin + size)
             yield begin, begin + size - 1, iterator
 
     def _steps(self, epochs, first: int, executions):
         for begin, end, iterator in executions:
             if end < first:
                 continue
-            compat.Epochs(epochs).first_step = 0
+            epochs.first_step = 0
             num_steps = end + 1 - begin
             self._executions.begin(num_steps, self._left(epochs, iterator))
             yield begin, end, self.position.observed(iterator, num_steps)
@@ -143,36 +143,60 @@ class EpochReading:
 
     def _resume_within(self, epochs) -> None:
         """Has Keras go on with an iterator that stands where it stood."""
-        kept = compat.Epochs(epochs)
-        iterator = self.position.open(kept.dataset)
+        iterator = self.position.open(epochs.dataset)
         if (
             not self.position.num_batches
         ):  # The input has ended before the position, and the epoch starts over.
             self.step = 0
         if epochs.steps_per_epoch:
-            kept.open_pass = iterator
-            kept.note_steps(self.position.num_batches - self.step)
+            epochs.open_pass = iterator
+            epochs.set_steps_seen(self.position.num_batches - self.step)
         else:
             self._prepared = iterator
 
 
-class _Opener:
+class _TrackedReader(Reader):
+    """Reads like another reader, and keeps a position up to date."""
+
+    def __init__(self, inner: Reader, position: InputPosition):
+        self._inner, self._position = inner, position
+
+    def prepare(self, arguments: dict[str, Any]) -> None:
+        arguments["x"] = self._position.pipeline_for_keras(arguments["x"])
+        self._inner.prepare(arguments)
+
+    def attach(self, epochs: Epochs) -> None:
+        self._position.distributed_by_keras = epochs.dataset
+        epochs.may_save_iterator = self._position.requested_how == ITERATOR
+        self._inner.attach(epochs)
+
+    def passes(self, epochs: Epochs) -> Iterable[Any]:
+        return _Passes(self._position, epochs)
+
+    def executions(self, epochs: Epochs) -> Iterator[Execution]:
+        reading, original = self._position.reading, self._inner.executions
+        return original(epochs) if reading is None else reading.enumerate(epochs, original)
+
+    def num_steps(self, epochs: Epochs) -> int | None:
+        return self._inner.num_steps(epochs)
+
+
+@dataclasses.dataclass
+class _Passes:
     """Stands for a dataset: `iter` opens a pass and counts it."""
 
-    def __init__(self, open_pass):
-        self._open_pass = open_pass
+    position: InputPosition
+    epochs: Epochs
 
-    def __iter__(self):
-        return self._open_pass()
+    def __iter__(self) -> Iterator[Any]:
+        if self.position.reading is not None:
+            return self.position.reading.open(self.epochs)
+        self.position.count_opening()
+        return iter(self.epochs.dataset)
 
 
-def opener(epochs, position: InputPosition) -> _Opener:
-    """Returns what Keras' iterator over epochs may call `iter` on."""
-    if position.reading is not None:
-        return _Opener(lambda: position.reading.open(epochs))
-
-    def open_pass():
-        position.count_opening()
-        return iter(compat.Epochs(epochs).dataset)
-
-    return _Opener(open_pass)
+def track(reader: Reader, data: object) -> Reader:
+    """Wraps the reader of a loop that received the dataset of a `TrainingState`, or a transformation of it."""
+    nodes = compat.dataset_nodes(data) if isinstance(data, tf.data.Dataset) else [data]
+    position = next(filter(None, map(position_of, nodes)), None)
+    return reader if position is None else _TrackedReader(reader, position)

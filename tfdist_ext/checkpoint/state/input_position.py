@@ -48,6 +48,7 @@ class InputPosition:
         dataset: The dataset for the user's loop or for `fit`; iterating over it counts.
         pipeline: What training reads: the given dataset, or the transformation of it that `fit` received.
         how: "replay" or "iterator"; "replay" if TensorFlow cannot restore the iterator.
+        requested_how: The argument `how`.
         on_first_pass: Called before training opens its first pass, or None.
         num_opened: Iterators opened so far.
         num_batches: Batches taken from the last of them.
@@ -68,7 +69,7 @@ class InputPosition:
             )
         self.plain = dataset
         self.dataset = _counting(dataset, self)
-        self._requested_how = how
+        self.requested_how = how
         self._given_to_keras = dataset
         self._has_several_pipelines = self._has_reordering_pipeline = False
         self.on_first_pass: Callable[[], None] | None = None
@@ -124,7 +125,7 @@ class InputPosition:
         self.pipeline = pipeline
         self._description = None
         self._variables = _captured_variables([*pipelines_of(self.plain), *pipelines_of(pipeline)])
-        self.how = self._requested_how
+        self.how = self.requested_how
         if self.how == ITERATOR and (reason := why_replay_is_needed(pipeline)):
             self.how = REPLAY
             logging.log_first_n(logging.WARNING, 'Using input_position="replay": %s.', 1, reason)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -11,17 +10,18 @@ import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat
 from tfdist_ext.cluster import environment
 from tfdist_ext.data.replicas import sharded_py_dataset
 from tfdist_ext.elastic.active_group import CUSTOM_LOOP
-from tfdist_ext.keras_seams import loops, row_states
-from tfdist_ext.keras_seams.hooks import hooks_of_model
-from tfdist_ext.synchronous import agreement
+from tfdist_ext.keras_seams import row_states
+from tfdist_ext.loop import loop as loops
+from tfdist_ext.loop.epochs import Epochs
+from tfdist_ext.loop.loop import Loop
+from tfdist_ext.loop.participant import Participant
 from tfdist_ext.synchronous.callback_writers import CallbackWriters
 from tfdist_ext.synchronous.elastic.dataset import Pass, fingerprint_of, reject_input
 from tfdist_ext.synchronous.elastic.job import Job
-from tfdist_ext.synchronous.elastic.loop import Loop
+from tfdist_ext.synchronous.elastic.membership import ElasticWriters, Membership
 from tfdist_ext.synchronous.elastic.state_transfer import variables_of
 from tfdist_ext.synchronous.elastic.step_function import StepFunction
 from tfdist_ext.synchronous.keras_loop import SynchronousHooks
@@ -29,40 +29,6 @@ from tfdist_ext.synchronous.steps.predict_step import PredictStep
 from tfdist_ext.synchronous.steps.step import TestStep, TrainStep
 
 _Function = Callable[..., Any]
-_LOOPS = ("fit", "evaluate", "predict")
-
-
-@functools.cache
-def _install() -> None:
-    for name in (*_LOOPS, "train_on_batch", "test_on_batch", "predict_on_batch"):
-        compat.replace(compat.TensorFlowTrainer, name, _running)
-    for name in ("on_train_begin", "on_test_begin", "on_predict_begin"):
-        compat.replace(keras.callbacks.CallbackList, name, _beginning)
-
-
-def _running(original: _Function) -> _Function:
-    def run(self: keras.Model, *args: Any, **kwargs: Any) -> Any:
-        hooks = hooks_of_model(self)
-        if not isinstance(hooks, ElasticHooks):
-            return original(self, *args, **kwargs)
-        given = inspect.signature(original).bind_partial(self, *args, **kwargs).arguments
-        if any(sharded_py_dataset.opts_in(given.get(name)) for name in ("x", "validation_data")):
-            reject_input("`shard_across_workers`", "Remove it")
-        is_validation = compat.is_validation(kwargs)
-        return hooks.run(original.__name__, self, lambda: original(self, *args, **kwargs), is_validation)
-
-    return run
-
-
-def _beginning(original: _Function) -> _Function:
-    def begin(self: keras.callbacks.CallbackList, logs: dict[str, Any] | None = None) -> None:
-        hooks = loops.innermost()
-        if isinstance(hooks, ElasticHooks) and hooks.loop is not None and not hooks.loop.has_begun:
-            hooks.loop.begin(self, hooks.writers, lambda: original(self, logs))
-        else:
-            original(self, logs)
-
-    return begin
 
 
 class ElasticHooks(SynchronousHooks):
@@ -70,81 +36,59 @@ class ElasticHooks(SynchronousHooks):
 
     The loops of the program and their validation are distributed. Loops that callbacks start, and calls on a single
     batch, run on the calling worker alone, because a worker that catches up does not repeat them.
-
-    Attributes:
-        loop: The distributed loop that is running, or None.
     """
 
     def __init__(self, strategy: tf.distribute.Strategy, job: Job):
         super().__init__(strategy)
-        _install()
-        self.loop: Loop | None = None
         self._job = job
-        self._kind = ""
-        self._is_alone = False
 
     @property
     def process_group(self) -> None:
         """None: nothing may communicate outside of transactions."""
 
-    @property
-    def writers(self) -> CallbackWriters:
-        """The callback outputs of the distributed loop."""
-        return self._writers[0]
-
-    def _finish_writing(self, writers: CallbackWriters) -> None:
-        if self.loop is not None and self.loop.kind == "fit" and writers is self.writers:
-            self._job.agree(writers.elect)
-
-    def run(self, kind: str, model: keras.Model, call: Callable[[], Any], is_validation: bool) -> Any:
-        """Runs a method of a model."""
-        if kind == "train_on_batch":
+    def participants(self, loop: Loop) -> list[Participant]:
+        """See `KerasHooks`."""
+        if any(sharded_py_dataset.opts_in(loop.arguments.get(name)) for name in ("x", "validation_data")):
+            reject_input("`shard_across_workers`", "Remove it")
+        if loop.kind == "train_on_batch":
             raise NotImplementedError(CUSTOM_LOOP)
-        if self.loop is not None and kind == "fit":
+        is_nested = self._membership() is not None
+        if is_nested and loop.kind == "fit":
             raise NotImplementedError(
                 "Calling `fit` from a callback is unsupported when elastic workers regroup in place. Pass "
                 "`Elastic(..., restart=True)`."
             )
-        if self.loop is not None or kind not in _LOOPS:
-            with compat.replaced(self, _kind=kind, _is_alone=not is_validation):
-                return call()
-        job, number = self._job, len(self._job.journal)
-        if not any(model is known for known in job.models.values()):
-            job.models[number] = model
-        self.loop = loop = Loop(job, kind)
-        loop.set_model(model)
-        job.is_between_loops, self._kind = False, kind
-        try:
-            with agreement.seeding_shuffles(loop.next_shuffle_seed):
-                result = loop.end(call())
-            job.is_between_loops = True
-            return result
-        finally:
-            if len(job.journal) == number:
-                job.journal.append(None)
-            loop.close()
-            self.loop, self._kind = None, ""
+        if is_nested or loop.kind.endswith("_on_batch"):
+            return super().participants(loop)
+        return [*super().participants(loop), Membership(loop, self._job)]
+
+    def _output(self, loop: Loop) -> CallbackWriters:
+        return ElasticWriters(loop, self._job)
+
+    def _membership(self) -> Membership | None:
+        """Returns the participant of the distributed loop that is running, or None."""
+        return next(filter(None, (loop.find(Membership) for loop in loops.running(self.strategy))), None)
+
+    @property
+    def _kind(self) -> str:
+        return next((loop.kind for loop in loops.running(self.strategy)), "")
+
+    @property
+    def _is_alone(self) -> bool:
+        loop = next(loops.running(self.strategy), None)
+        return loop is not None and not loop.is_validation and loop.find(Membership) is None
 
     def open_context(self) -> tuple[int, bool]:
         """See `ElasticDataset`."""
-        if self.loop is None:
+        if (membership := self._membership()) is None:
             raise NotImplementedError(CUSTOM_LOOP)
-        return int(self.loop.seed(1, self._kind == "fit").generate_state(1)[0]), self._kind != "predict"
+        return int(membership.seed(1, self._kind == "fit").generate_state(1)[0]), self._kind != "predict"
 
-    def build(self, model: keras.Model, iterator: Any, data_batch: Any) -> None:
+    def build(self, model: keras.Model, iterator: Epochs | None, data_batch: Any) -> None:
         """See `KerasHooks`."""
-        if iterator is not None and compat.Epochs(iterator).may_save_iterator:
+        if iterator is not None and iterator.may_save_iterator:
             reject_input('input_position="iterator"', 'Use "replay"')
         super().build(model, iterator, data_batch)
-
-    def synchronize_workers(self) -> None:
-        """Does nothing; see `Loop.begin`."""
-
-    def epoch_ends(self, model: keras.Model) -> None:
-        """See `KerasHooks`."""
-        self._clock.tell(model, ends_epoch=True)
-        if self.loop is not None and self.loop.kind == "fit" and self.loop.model is model:
-            self.loop.end_epoch()
 
     # The functions that Keras calls for each execution.
 
@@ -155,23 +99,24 @@ class ElasticHooks(SynchronousHooks):
         attempt = functools.partial(self._attempt, function)
         timed = attempt if clock is None else clock.timed(attempt, model)
 
-        def first_step(batches: Pass) -> Any:
-            assert self.loop is not None
+        def first_step(membership: Membership, batches: Pass) -> Any:
             self._compare_steps(model, function, batches, batches.fingerprint)
             identity = functools.partial(function.identity, batches.step_input)
-            if not self._job.is_skipping:
-                return self.loop.train(batches, identity, lambda: timed(batches))
-            if not self._job.is_skipping_loop:
+            is_skipping = self._job.is_skipping
+            if is_skipping and not self._job.is_skipping_loop:
                 identity()  # Traces before joining, while the others still train.
-            logs = self.loop.train(batches, identity, lambda: timed(batches))
-            if logs is not None and clock is not None:
+            logs = membership.train(batches, identity, lambda: timed(batches))
+            if is_skipping and logs is not None and clock is not None:
                 clock.count_from_optimizer(model)
             return logs
 
         def train(batches: Pass) -> Any:
-            logs = _execute(model, batches, first_step, lambda _: self._job.run(lambda: timed(batches)))
+            if (membership := self._membership()) is None:
+                raise NotImplementedError(CUSTOM_LOOP)
+            first = functools.partial(first_step, membership)
+            logs = _execute(model, batches, first, lambda _: self._job.run(lambda: timed(batches)))
             if self._job.is_leader:
-                self.writers.lead()
+                membership.writers.lead()
             return logs
 
         return train

@@ -7,11 +7,12 @@ them, they are written into a small variable instead.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import keras
@@ -19,6 +20,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import events, graph_times
+from tfdist_ext.loop.participant import Logs, Participant, Stage
 from tfdist_ext.synchronous.steps import step_times
 
 _HOST = "/device:CPU:0"
@@ -183,6 +185,21 @@ class StepClock:
                 "link_timed", task=group.task_names[group.rank], source=group.task_names[rank],
                 **dataclasses.asdict(times),
             )  # fmt: skip
+
+
+class StepTimes(Participant):
+    """Reports the remaining steps of an epoch before the callbacks see its end."""
+
+    stage = Stage.TIMING
+
+    def __init__(self, clock: StepClock, model: keras.Model):
+        self._clock, self._model = clock, model
+
+    @contextlib.contextmanager
+    def ending_epoch(self, epoch: int, logs: Logs) -> Iterator[None]:
+        """See `Participant`."""
+        self._clock.tell(self._model, ends_epoch=True)
+        yield
 
 
 def _num_taken(model) -> int:

@@ -9,7 +9,7 @@ from tfdist_ext.cluster import ClusterSpecification, Task, reachability
 from tfdist_ext.cluster.reachability import Listening
 from tfdist_ext.errors import ParameterServerLostError
 from tfdist_ext.parameter_server.engine.lost_servers import LostServers
-from tfdist_ext.parameter_server.keras_loop import ParameterServerHooks
+from tfdist_ext.parameter_server.keras_loop import blaming_lost_servers
 
 ADDRESSES = ["10.0.0.1:2222", "10.0.0.2:2222"]
 CUT_OFF = tf.errors.UnavailableError(None, None, "failed to connect to all addresses")
@@ -84,6 +84,5 @@ def test_a_connection_that_breaks_names_whom_it_led_to(servers, found, monkeypat
 def test_only_an_error_that_names_a_ps_is_blamed_on_one(servers, found, monkeypatch, error, told):
     monkeypatch.setattr("tfdist_ext.parameter_server.engine.lost_servers._DYING_SECONDS", 0.01)
     threads = types.SimpleNamespace(servers=servers)
-    hooks = ParameterServerHooks(types.SimpleNamespace(worker_threads=threads))
-    with pytest.raises(told), hooks.running("evaluate", None):
+    with pytest.raises(told), blaming_lost_servers(types.SimpleNamespace(worker_threads=threads)):
         raise error

@@ -1,0 +1,90 @@
+"""The epochs of a loop whose input is read by the workers. An epoch ends when nothing of it is left to apply."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+from tfdist_ext.data.workers.worker_dataset import WorkerDataset
+from tfdist_ext.data.workers.worker_iterator import WorkerIterator
+from tfdist_ext.loop import loop as loops
+from tfdist_ext.loop.epochs import Epochs, Execution, Reader
+from tfdist_ext.parameter_server.engine.leases_of_pass import leases_of
+from tfdist_ext.parameter_server.step_functions import PredictedBatch
+from tfdist_ext.update_policies import BoundedStaleness, Synchronous
+
+
+class WorkerReader(Reader):
+    """Hands Keras a `WorkerIterator`, from which the step functions get the workers' results."""
+
+    def executions(self, epochs: Epochs) -> Iterator[Execution]:
+        """See `Reader`."""
+        return (
+            _executions(epochs) if isinstance(epochs.dataset, WorkerDataset) else super().executions(epochs)
+        )
+
+    def num_steps(self, epochs: Epochs) -> int | None:
+        """See `Reader`. In `fit`, a step is an update and not a batch."""
+        if epochs.steps_per_epoch or not isinstance(epochs.dataset, WorkerDataset):
+            return super().num_steps(epochs)
+        return _num_updates(epochs.dataset) if _current().kind == "fit" else epochs.dataset.num_batches
+
+
+def _current() -> loops.Loop:
+    loop = loops.current()
+    assert loop is not None
+    return loop
+
+
+def _executions(epochs: Epochs) -> Iterator[Execution]:
+    adapter, limit, size = epochs.data_adapter, epochs.steps_per_epoch, epochs.steps_per_execution
+    adapter.on_epoch_begin()
+    epochs.dataset.skips_odd_passes = skips_a_pass = bool(not limit and adapter.num_batches)
+    data = epochs.open_pass
+    if data is None or not limit or data.leases_state() is None or not _has_unread(data, adapter.num_batches):
+        data = epochs.open_pass = iter(epochs.passes())
+    step = first = epochs.first_step
+    # As on one device, the last execution is not cut short.
+    data.max_steps = None if limit is None else math.ceil((limit - first) / size) * size
+    data.next_for_keras = _next_predicted if _current().kind == "predict" else None
+    try:
+        while (limit is None or step < limit) and (step == first or data.source.has_next(data)):
+            yield step, step + size - 1, data
+            step += size
+    finally:
+        if data.source is not None:
+            data.source.close(data)
+    if limit and step < limit:
+        epochs.warn_of_early_end()
+    if skips_a_pass:
+        # Keras opens an iterator here that it never reads, and a dataset that reshuffles counts it.
+        iter(epochs.passes())
+    epochs.batches_per_pass = epochs.batches_per_pass or step
+    adapter.on_epoch_end()
+
+
+def _has_unread(data: WorkerIterator, length: int | None) -> bool:
+    """Returns whether a pass has batches left. Keras knows the length of arrays before a worker sees their end."""
+    leases = leases_of(data)
+    return leases.has_unread and (not length or leases.num_applied + leases.num_dropped < length)
+
+
+def _num_updates(data: WorkerDataset) -> int | None:
+    """Returns the updates of one pass, or None if that depends on the speed of the workers."""
+    if data.num_batches is None:
+        return None
+    strategy, policy = data.strategy, data.strategy.update_policy
+    if isinstance(policy, Synchronous):
+        return max(data.lengths) if policy.num_backup_workers == 0 else None
+    if isinstance(policy, BoundedStaleness):
+        if policy.merges or (policy.late == "drop" and not strategy.requeue_dropped):
+            return None
+    return sum(math.ceil(length / strategy.push_every_steps) for length in data.lengths)
+
+
+def _next_predicted(data: WorkerIterator) -> PredictedBatch:
+    """Returns what Keras' `predict` receives for `next(iterator)`; raises `StopIteration` at the end."""
+    function = _current().model.predict_function
+    if data.source is None:
+        data.source = function.reader(data)
+    return PredictedBatch(function.packed(data.source.next_result()))

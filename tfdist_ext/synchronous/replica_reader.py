@@ -1,0 +1,70 @@
+"""How a Keras loop reads its input under a synchronous strategy."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext import events
+from tfdist_ext.contracts import position_of
+from tfdist_ext.data.replicas import sharded_py_dataset
+from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
+from tfdist_ext.loop.epochs import Epochs, Execution, Reader
+
+# An epoch that covers the data this many times gets a warning.
+_LONG_EPOCH = 1.5
+
+
+class ReplicaReader(Reader):
+    """Divides the loading of a `PyDataset`, chooses prefetching, and reads epochs of varying length to their end."""
+
+    def __init__(self, strategy: tf.distribute.Strategy):
+        self._strategy = strategy
+        self._sharded: sharded_py_dataset.ShardedPyDataset | None = None
+
+    def prepare(self, arguments: dict[str, Any]) -> None:
+        """See `Reader`."""
+        # Keras rejects these arguments for a `PyDataset`, but would ignore them for an adapter.
+        is_valid = arguments.get("y") is None and arguments.get("sample_weight") is None
+        if is_valid and sharded_py_dataset.is_requested(arguments.get("x"), self._strategy):
+            self._sharded = arguments["x"] = sharded_py_dataset.ShardedPyDataset(
+                arguments["x"], self._strategy, arguments.get("class_weight"), arguments.get("shuffle", False)
+            )
+
+    def attach(self, epochs: Epochs) -> None:
+        """See `Reader`. Prefetches to devices if Keras distributed the input, unless the iterator is saved."""
+        if isinstance(epochs.dataset, DistributedDataset):
+            position = position_of(epochs.given)
+            if epochs.may_save_iterator:
+                epochs.dataset.fetch_to_device = False
+            elif epochs.dataset is not (epochs.given if position is None else position.plain):
+                epochs.dataset.fetch_to_device = True
+        if self._sharded is not None and epochs.steps_per_epoch and epochs.steps_per_epoch > 0:
+            num_executions = math.ceil(epochs.steps_per_epoch / epochs.steps_per_execution)
+            self._sharded.batches_per_epoch = num_executions * epochs.steps_per_execution
+
+    def executions(self, epochs: Epochs) -> Iterator[Execution]:
+        """See `Reader`."""
+        if isinstance(epochs.dataset, DistributedDataset) and epochs.dataset.length_varies:
+            # Keras would end this epoch after as many steps as the first one had.
+            epochs.batches_per_pass = epochs.data_adapter.num_batches
+        return super().executions(epochs)
+
+
+def warn_of_long_epochs(epochs: Epochs) -> None:
+    """Warns if `steps_per_epoch` covers the data several times, as it does when the batch grew with the workers."""
+    steps = epochs.steps_per_epoch
+    length = epochs.dataset.batches_a_pass if isinstance(epochs.dataset, DistributedDataset) else None
+    if not steps or not length or steps < _LONG_EPOCH * length:
+        return
+    text = (
+        f"An epoch of steps_per_epoch={steps} covers the data {steps / length:.1f} times: {math.ceil(length)} batches "
+        "of this size hold all of it. If the batch has grown with the workers, write "
+        f"steps_per_epoch={math.ceil(length)}."
+    )
+    logging.warning("%s", text)
+    events.emit("epoch_covers_more", text=text)
