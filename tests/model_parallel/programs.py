@@ -153,14 +153,14 @@ def resume(strategy, folder, step=None, epochs=2, **options):
     }
 
 
-def strategy_of(tensor=1, pipeline=1, shard_optimizer=False, all_reduce=None, floatx="float64"):
+def strategy_of(tensor=1, pipeline=1, shard_optimizer=False, floatx="float64", **arguments):
     keras.config.set_floatx(floatx)
     # Small buckets, so that some are sent during backpropagation.
     return tfdist_ext.MultiWorkerMirroredStrategy(
         communication_options=tf.distribute.experimental.CommunicationOptions(bytes_per_pack=1024),
         layout=tfdist_ext.Layout(tensor=tensor, pipeline=pipeline),
         shard_optimizer=shard_optimizer,
-        all_reduce=all_reduce,
+        **arguments,
     )
 
 

@@ -51,6 +51,24 @@ def test_fit_evaluate_and_predict(name, worker_pool):
 
 
 @pytest.mark.parametrize(
+    ("dtype", "layout", "of_workers"),
+    [
+        ("bfloat16", ZERO, {}),
+        pytest.param("float16", ZERO, {"optimizer": "everything"}, marks=pytest.mark.full),
+        pytest.param("bfloat16", TENSOR | ZERO, FOUR, marks=pytest.mark.full),
+    ],
+)
+def test_sharding_does_not_change_16_bit_transfer(dtype, layout, of_workers, worker_pool):
+    options = {"model": "convolutions", "optimizer": of_workers.get("optimizer", "adam")}
+    run = functools.partial(worker_pool.run, programs.on_workers, timeout_seconds=400)
+    expected, _ = run(strategy={"transfer_dtype": dtype}, **options)
+    assert 1e-9 < oracle.largest_difference(expected, reference(**options)) < 0.02
+    for result in run(strategy={"transfer_dtype": dtype, **layout}, **options | of_workers):
+        oracle.assert_same_run(result, expected, 1e-12)
+        assert result["num_slots"] <= 0.55 * expected["num_slots"]
+
+
+@pytest.mark.parametrize(
     "name", short(["tensor transformer"], ["tensor transformer", "zero adam", "zero lamb"])
 )
 def test_resume_is_exact_and_works_on_one_device(name, worker_pool, tmp_path):

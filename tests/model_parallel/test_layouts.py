@@ -26,7 +26,9 @@ pytestmark = pytest.mark.quick
             "must be a `tfdist_ext.Layout`",
         ),
         (
-            lambda: tfdist_ext.MultiWorkerMirroredStrategy(shard_optimizer=True, transfer_dtype="float16"),
+            lambda: tfdist_ext.MultiWorkerMirroredStrategy(
+                shard_optimizer=True, compression=tfdist_ext.TopK(0.1)
+            ),
             "unsupported",
         ),
     ],

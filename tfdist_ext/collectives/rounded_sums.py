@@ -10,7 +10,8 @@ the loss scale, and non-finite ones stay non-finite for `LossScaleOptimizer` to 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import dataclasses
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import tensorflow as tf
@@ -19,6 +20,32 @@ from tfdist_ext.collectives import local
 from tfdist_ext.collectives.host_ops import HostCollectives
 
 _FLOAT32_EXPONENT_MASK = 0x7F800000
+
+
+@dataclasses.dataclass(frozen=True)
+class Encoded:
+    """Gradients in the form in which they are sent.
+
+    Attributes:
+        values: What is sent.
+        name: The name of the collective.
+        dtypes: The original dtype of each value that was rounded, by position.
+        units: What each was divided by first, if anything.
+    """
+
+    values: Sequence[tf.Tensor]
+    name: str
+    dtypes: Mapping[int, tf.DType] = dataclasses.field(default_factory=dict)
+    units: Mapping[int, tf.Tensor] = dataclasses.field(default_factory=dict)
+
+    def restore(self, index: int, received: tf.Tensor) -> tf.Tensor:
+        """Converts a sum of one of the values, or a part of that sum, to the gradient's dtype and scale."""
+        received = tf.cast(received, self.dtypes.get(index, received.dtype))
+        return received * self.units[index] if index in self.units else received
+
+    def restored(self, received: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        """Like `restore`, for all values."""
+        return [self.restore(*pair) for pair in enumerate(received)]
 
 
 class RoundedSums:
@@ -31,84 +58,72 @@ class RoundedSums:
         dtype: `tf.bfloat16` or `tf.float16`.
 
     Attributes:
-        can_overlap: Whether `begin_sum` is available. float16 needs an exchange of scales first.
+        can_overlap: Whether `encode` needs no communication. float16 needs an exchange of scales.
     """
 
     def __init__(self, host: HostCollectives, dtype: tf.DType):
-        self._host, self._dtype = host, dtype
+        self.host, self._dtype = host, dtype
         self.can_overlap = dtype == tf.bfloat16
-        self.after_earlier_collectives = host.after_earlier_collectives
 
-    def sum_step(self, per_replica: Sequence[Sequence[Any]], name: str, num_gradients: int) -> list[Any]:
-        """Sums what one training step computed.
+    def encode(self, gradients: Sequence[tf.Tensor], name: str, counts_step: bool = False) -> Encoded:
+        """Rounds the gradients that have more than 16 bits.
+
+        Args:
+            gradients: This worker's dense gradients, or the values of sparse ones.
+            name: Name for messages.
+            counts_step: Whether the exchange of scales, if there is one, counts a step; see `HostCollectives.sum`.
+        """
+        # Names are compared across workers, so a mismatch raises an error that shows the argument.
+        name = f"{name} with transfer_dtype={self._dtype.name}"
+        wide = {i: g for i, g in enumerate(gradients) if g.dtype in (tf.float32, tf.float64)}
+        units = {}
+        if wide and self._dtype == tf.float16:
+            units = dict(zip(wide, self._agree_on_units(list(wide.values()), name, counts_step), strict=True))
+        values = list(gradients)
+        for i, gradient in wide.items():
+            values[i] = tf.cast(gradient * (1 / units[i]) if units else gradient, self._dtype)
+        return Encoded(values, name, {i: gradient.dtype for i, gradient in wide.items()}, units)
+
+    def sum_step(
+        self, per_replica: Sequence[Sequence[Any]], name: str, num_gradients: int, counts_step: bool = True
+    ) -> list[Any]:
+        """Sums what one step computed.
 
         Args:
             per_replica: For each value, the local replicas' tensors or `tf.IndexedSlices`.
             name: Name for messages.
             num_gradients: How many of the leading values are gradients.
+            counts_step: See `HostCollectives.sum`.
 
         Returns:
             The sums in their original dtypes; sparse ones have unique indices.
         """
-        name = self._labelled(name)
         sums = [local.sum_replicas(values) for values in per_replica]
         sparse = {
             i: local.sum_duplicate_rows(v) for i, v in enumerate(sums) if isinstance(v, tf.IndexedSlices)
         }
         values = [sparse[i].values if i in sparse else tf.convert_to_tensor(v) for i, v in enumerate(sums)]
-        dtypes = [value.dtype for value in values]
-        rounded = [i for i in range(num_gradients) if _is_wide(values[i])]
-        units = {}
-        if rounded and self._dtype == tf.float16:
-            units = dict(zip(rounded, self._agree_on_units([values[i] for i in rounded], name), strict=True))
-        for i in rounded:
-            values[i] = self._round(values[i] * (1 / units[i]) if units else values[i])
-
-        def restore(i: int, received: tf.Tensor) -> tf.Tensor:
-            received = tf.cast(received, dtypes[i])
-            return received * units[i] if i in units else received
-
+        sent = self.encode(values[:num_gradients], name, counts_step)
+        values[:num_gradients] = sent.values
         dense = [i for i in range(len(values)) if i not in sparse]
-        totals = self._host.sum([values[i] for i in dense], name, counts_step=not units) if dense else []
+        counts_step &= not sent.units
+        totals = self.host.sum([values[i] for i in dense], sent.name, counts_step) if dense else []
         for i, total in zip(dense, totals, strict=True):
-            sums[i] = restore(i, total)
+            sums[i] = sent.restore(i, total)
         own = [tf.IndexedSlices(values[i], rows.indices, rows.dense_shape) for i, rows in sparse.items()]
-        for i, rows in zip(sparse, self._host.gather_rows(own, f"{name}/rows"), strict=True):
-            restored = tf.IndexedSlices(restore(i, rows.values), rows.indices, rows.dense_shape)
+        for i, rows in zip(sparse, self.host.gather_rows(own, f"{sent.name}/rows"), strict=True):
+            restored = tf.IndexedSlices(sent.restore(i, rows.values), rows.indices, rows.dense_shape)
             sums[i] = local.sum_duplicate_rows(restored)
         return sums
 
-    def plan(self, tensors: Sequence[tf.Tensor]) -> list[list[int]]:
-        """See `HostCollectives.plan`."""
-        return self._host.plan(tensors)
-
-    def begin_sum(self, tensors: Sequence[tf.Tensor], name: str, begins_step: bool) -> tf.Tensor:
-        """Rounds one bucket of gradients and starts its sum; see `HostCollectives.begin_sum`."""
-        return self._host.begin_sum([self._round(t) for t in tensors], self._labelled(name), begins_step)
-
-    def finish_sum(self, handle: tf.Tensor, specs: Sequence[tf.TensorSpec]) -> list[tf.Tensor]:
-        """Waits for the result of `begin_sum`, and returns it in the dtypes of `specs`."""
-        sent = [tf.TensorSpec(spec.shape, self._dtype) if _is_wide(spec) else spec for spec in specs]
-        totals = self._host.finish_sum(handle, sent)
-        return [tf.cast(total, spec.dtype) for total, spec in zip(totals, specs, strict=True)]
-
-    def _labelled(self, name: str) -> str:
-        # Names are compared across workers, so a mismatch raises an error that shows the argument.
-        return f"{name} with transfer_dtype={self._dtype.name}"
-
-    def _round(self, gradient: tf.Tensor) -> tf.Tensor:
-        return tf.cast(gradient, self._dtype) if _is_wide(gradient) else gradient
-
-    def _agree_on_units(self, gradients: Sequence[tf.Tensor], name: str) -> list[tf.Tensor]:
+    def _agree_on_units(
+        self, gradients: Sequence[tf.Tensor], name: str, counts_step: bool
+    ) -> list[tf.Tensor]:
         """Returns the power of two by which all workers divide each gradient."""
         largest = [tf.cast(tf.maximum(tf.reduce_max(g), -tf.reduce_min(g)), tf.float32) for g in gradients]
         # The maximum of an empty tensor is minus infinity.
-        (bounds,) = self._host.sum([tf.maximum(tf.stack(largest), 0.0)], f"{name}/scales", counts_step=True)
+        (bounds,) = self.host.sum([tf.maximum(tf.stack(largest), 0.0)], f"{name}/scales", counts_step)
         # Unlike a logarithm, the mask gives the same result on every CPU. It turns NaN into infinity.
         exponents = tf.bitwise.bitwise_and(tf.bitcast(bounds, tf.int32), _FLOAT32_EXPONENT_MASK)
         units = tf.clip_by_value(tf.bitcast(exponents, tf.float32), 2.0**-110, 2.0**127) * 2.0**-14
         return [tf.cast(unit, g.dtype) for unit, g in zip(tf.unstack(units), gradients, strict=True)]
-
-
-def _is_wide(value: tf.Tensor | tf.TensorSpec) -> bool:
-    return value.dtype in (tf.float32, tf.float64)

@@ -7,6 +7,7 @@ the local replicas, how variables are created and updated, and how a dataset bec
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import tensorflow as tf
@@ -14,11 +15,11 @@ from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.collectives import StreamAbandoned
-from tfdist_ext.collectives.host_ops import HostCollectives
-from tfdist_ext.collectives.rounded_sums import RoundedSums
 from tfdist_ext.data.replicas import datasets_of_functions, distributed_dataset
 from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.synchronous import local_devices
+from tfdist_ext.synchronous.features import StepFeature
+from tfdist_ext.synchronous.gradients.routes import Exact, Route
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
 from tfdist_ext.synchronous.worker_groups import WorkerGroups
@@ -52,6 +53,8 @@ class SynchronousExtended(_Extended):
     _creates_plain_variables = False
     process_group: Any = None
     groups = WorkerGroups()
+    # What takes part in each step, outermost first.
+    features: Sequence[StepFeature] = ()
     shards_optimizer = False
     # Whether workers can be absent, and a step that loses one is repeated.
     regroups = False
@@ -181,27 +184,17 @@ class SynchronousExtended(_Extended):
         raise NotImplementedError
 
     @property
-    def overlapping_collectives(self) -> HostCollectives | RoundedSums | None:
-        """The collectives through which a replica can send gradients during backpropagation, if any."""
+    def gradient_routes(self) -> Sequence[Route]:
+        """How the values of a step are summed, in the order of the collectives. The last route takes everything."""
+        return [Exact(self.sum_over_replicas)]
+
+    def replicas_for_single_batch(self) -> tf.Tensor | None:
+        """Returns a mask of the replicas that divide a batch which each worker was given whole; None for all."""
         return None
 
-    def sum_step(self, per_replica, name: str, variables=(), loss_scale=lambda: None, partitions=()) -> list:
-        """Sums what one step computed: gradients, and whatever else the replicas hand over.
-
-        Runs on: every worker, in cross-replica context.
-
-        Args:
-            per_replica: See `sum_over_replicas`; gradients come first.
-            name: Name for messages.
-            variables: The variable of each gradient; none where the call is no training step.
-            loss_scale: Returns by how much the gradients are too large, or None; for those who keep some of them.
-            partitions: A `Partition` or None for each gradient. With one, only this worker's part may be returned.
-
-        Returns:
-            See `sum_over_replicas`.
-        """
-        del loss_scale, partitions
-        return self.sum_over_replicas(per_replica, name, counts_step=bool(variables))
+    def replica_for_whole_batch(self, rows: tf.Tensor) -> tf.Tensor | int:
+        """Returns the replica that computes a batch which cannot be divided, given the rows of each."""
+        return 0
 
     # --- Running a function on every local replica ---------------------------------------------------------
     def _use_merge_call(self):

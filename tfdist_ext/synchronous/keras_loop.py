@@ -23,11 +23,12 @@ from tfdist_ext.loop.participant import Participant
 from tfdist_ext.synchronous import agreement, process_groups, saving, sharded_optimizer
 from tfdist_ext.synchronous.callback_writers import CallbackWriters
 from tfdist_ext.synchronous.consistency.participant import Consistency
+from tfdist_ext.synchronous.gradients import applying
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.pipeline import support as pipeline
 from tfdist_ext.synchronous.pipeline.step import PipelineStep
 from tfdist_ext.synchronous.replica_reader import ReplicaReader, warn_of_long_epochs
-from tfdist_ext.synchronous.steps import applying, xla
+from tfdist_ext.synchronous.steps import xla
 from tfdist_ext.synchronous.steps.predict_step import PredictStep
 from tfdist_ext.synchronous.steps.step import TestStep, TrainStep
 from tfdist_ext.synchronous.steps.step_clock import StepClock, StepTimes

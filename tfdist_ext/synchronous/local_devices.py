@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import tensorflow as tf
 
@@ -84,3 +85,8 @@ def _short(name) -> str | None:
 
 def _with_slash(name: str) -> str:
     return name if name.startswith("/") else f"/{name}"
+
+
+def copies(value: Any, devices: Sequence[str]) -> list[Any]:
+    """Returns a tensor or `tf.IndexedSlices` on each device."""
+    return [compat.copy_to_device(value, device) for device in devices] if len(devices) > 1 else [value]

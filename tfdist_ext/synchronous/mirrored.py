@@ -70,7 +70,8 @@ class MirroredExtended(SynchronousExtended, compat.MirroredExtended):
         del name, counts_step
         if self._sums_itself or len(self.worker_devices) == 1:
             return [
-                copies(total, self.worker_devices) for total in self._own_sum.sum_over_replicas(per_replica)
+                local_devices.copies(total, self.worker_devices)
+                for total in self._own_sum.sum_over_replicas(per_replica)
             ]
         return device_sums.sum_on_devices(
             self._cross_device_ops,
@@ -93,11 +94,6 @@ def describe_collectives(options: compat.CommunicationOptions, devices: Sequence
     return (
         f"TensorFlow collectives ({'NCCL' if is_nccl and local_devices.num_gpus_among(devices) else 'ring'})"
     )
-
-
-def copies(value, devices) -> list:
-    """Returns `value` on each device."""
-    return [compat.copy_to_device(value, device) for device in devices] if len(devices) > 1 else [value]
 
 
 class MirroredStrategy(SynchronousStrategy, tf.distribute.MirroredStrategy):

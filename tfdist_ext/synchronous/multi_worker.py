@@ -98,7 +98,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         self.train_keras_models()
         communication_options = _checked_options(communication_options)
         cluster = cluster_lib.resolve(cluster_resolver)
-        layout = _checked_layout(layout, shard_optimizer, cluster.world_size, compression or transfer_dtype)
+        layout = _checked_layout(layout, shard_optimizer, cluster.world_size, compression)
         take_own_gpus()
         let_memory_grow()
         if start_timeout_seconds is None:
@@ -199,14 +199,16 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         self.extended.restore_compression_residuals(values)
 
 
-def _checked_layout(layout: Layout | None, shard_optimizer: bool, num_workers: int, lossy: object) -> Layout:
+def _checked_layout(
+    layout: Layout | None, shard_optimizer: bool, num_workers: int, compression: TopK | None
+) -> Layout:
     if not isinstance(layout, Layout | None):
         raise ValueError(f"Argument `layout` must be a `tfdist_ext.Layout` or None; received {layout!r}.")
     layout = layout or Layout()
-    if lossy and (shard_optimizer or layout.workers_per_copy > 1):
+    if compression and (shard_optimizer or layout.workers_per_copy > 1):
         raise ValueError(
-            "Arguments `compression` and `transfer_dtype` are unsupported with `shard_optimizer` and with tensor or "
-            "pipeline parallelism. Remove them."
+            "Argument `compression` is unsupported with `shard_optimizer` and with tensor or pipeline parallelism. "
+            'Remove it, or pass `transfer_dtype="bfloat16"` instead.'
         )
     return dataclasses.replace(layout, data=layout.num_copies(num_workers))
 

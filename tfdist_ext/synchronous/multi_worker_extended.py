@@ -14,22 +14,22 @@ from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat, errors
-from tfdist_ext.collectives import local
 from tfdist_ext.collectives.cross_device import RingAllReduce
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.rounded_sums import RoundedSums
-from tfdist_ext.sharding import exchange
-from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.synchronous import local_devices, texts
-from tfdist_ext.synchronous.compressed_sums import CompressedSums
 from tfdist_ext.synchronous.consistency import values as variable_values
 from tfdist_ext.synchronous.extended import SynchronousExtended
-from tfdist_ext.synchronous.mirrored import copies
+from tfdist_ext.synchronous.features import StepFeature
+from tfdist_ext.synchronous.gradients.compressed_sums import CompressedSums
+from tfdist_ext.synchronous.gradients.routes import Compressed, Exact, Rounded, Route, Scattered
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
-from tfdist_ext.synchronous.tables import updates as table_updates
 from tfdist_ext.synchronous.tables import variable as tables
-from tfdist_ext.synchronous.worker_groups import WorkerGroups
+from tfdist_ext.synchronous.tables.gradient_rows import ByRows
+from tfdist_ext.synchronous.tables.lookups import BatchedLookups
+from tfdist_ext.synchronous.tensor_parallel.feature import TensorParallelism
+from tfdist_ext.synchronous.worker_groups import SharedBatch, WorkerGroups
 
 # Large enough that the number of messages costs little, small enough that a large model's first message leaves while
 # the rest of the backward pass runs. On 2 processes of one host, 2, 4 and 8 MiB could not be told apart.
@@ -41,6 +41,15 @@ class _OwnValue:
     """An initial value that is not replaced by the chief's."""
 
     value: tf.Tensor
+
+
+def _features_of(groups: WorkerGroups) -> Sequence[StepFeature]:
+    features: list[StepFeature] = [BatchedLookups()]
+    if groups.model is not None:
+        features.append(SharedBatch(groups.model))
+        if groups.layout.tensor > 1:
+            features.append(TensorParallelism(groups.model))
+    return features
 
 
 class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtended):
@@ -84,6 +93,7 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
                 f"{layout} requires one device per worker; {self.task_name} has {len(self.worker_devices)}. Start a "
                 "worker for each GPU, as `tfdist-ext run` does."
             )
+        self.features = _features_of(self.groups)
         self._host = self.groups.data
         self._num_workers, self._id_in_cluster = self.num_workers, self.worker_index
         self.shards_optimizer = shard_optimizer and self._host is not None
@@ -226,61 +236,19 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
     def sum_over_replicas(self, per_replica, name="sum", counts_step=False):
         """See `SynchronousExtended.sum_over_replicas`."""
         sums = self._ring.sum_over_replicas(per_replica, name, counts_step)
-        return [copies(total, self.worker_devices) for total in sums]
+        return [local_devices.copies(total, self.worker_devices) for total in sums]
 
     @property
-    def overlapping_collectives(self) -> HostCollectives | RoundedSums | None:
-        """See `SynchronousExtended.overlapping_collectives`."""
-        is_one_cpu = len(self.worker_devices) == 1 and self._local_device_type == "CPU"
-        if not is_one_cpu or self._compressed is not None:
-            return None
+    def gradient_routes(self) -> Sequence[Route]:
+        """See `SynchronousExtended.gradient_routes`."""
+        return [ByRows(), Scattered(self._rounded), self._default_route()]
+
+    def _default_route(self) -> Route:
         if self._rounded is not None:
-            return self._rounded if self._rounded.can_overlap else None
-        return self._host
-
-    def sum_step(self, per_replica, name, variables=(), loss_scale=lambda: None, partitions=()):
-        """See `SynchronousExtended.sum_step`. For a sharded table, returns the gradient of this worker's shard."""
-        if own := self._sum_on_owners(per_replica, variables, partitions):
-            values, others = (
-                [x for i, x in enumerate(xs) if i not in own] for xs in (per_replica, variables)
-            )
-            if others:
-                rest = iter(self.sum_step(values, name, others, loss_scale))
-            else:
-                rest = iter(self.sum_over_replicas(values, name, counts_step=True))
-            devices = self.worker_devices
-            return [copies(own[i], devices) if i in own else next(rest) for i in range(len(per_replica))]
-        if variables and self._rounded is not None:
-            sums = self._rounded.sum_step(per_replica, name, len(variables))
-        elif variables and self._compressed is not None:
-            sums = self._compressed.sum_step(per_replica, name, variables, loss_scale())
-        else:
-            return super().sum_step(per_replica, name, variables, loss_scale)
-        return [copies(total, self.worker_devices) for total in sums]
-
-    def _sum_on_owners(
-        self, per_replica: Sequence[Any], variables: Sequence[Any], partitions: Sequence[Partition | None]
-    ) -> dict[int, Any]:
-        """Returns this worker's parts of the gradients that no worker needs whole, by position."""
-        own: dict[int, Any] = {}
-        if sharded := {
-            i: t for i, v in enumerate(variables) if (t := tables.table_over_workers(v)) is not None
-        }:
-            sums = table_updates.sum_on_owners(list(sharded.values()), [per_replica[i] for i in sharded])
-            own.update(zip(sharded, sums, strict=True))
-        # TensorFlow's collectives have no reduce-scatter for CPUs or for unequal parts.
-        dense = {
-            i: p
-            for i, p in enumerate(partitions)
-            if p and p.host.on_devices is None and isinstance(per_replica[i][0], tf.Tensor)
-        }
-        sums = [
-            tf.ensure_shape(local.sum_replicas(per_replica[i]), tables.local_part(variables[i]).shape)
-            for i in dense
-        ]
-        return own | dict(
-            zip(dense, exchange.reduce_scatter(sums, list(dense.values()), "gradients"), strict=True)
-        )
+            return Rounded(self._rounded)
+        if self._compressed is not None:
+            return Compressed(self._compressed)
+        return Exact(self.sum_over_replicas, self._host)
 
     def _make_residual(self, value, name):
         return self.make_own_variable(value, name, self.worker_devices[0])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import functools
 import weakref
 from typing import TYPE_CHECKING, Any
 
@@ -14,14 +15,11 @@ from tfdist_ext import compat, deprecated, errors
 from tfdist_ext.cluster import environment
 from tfdist_ext.contracts import SavableStrategy
 from tfdist_ext.data.replicas import replica_values
-from tfdist_ext.elastic.active_group import CUSTOM_LOOP
 from tfdist_ext.keras_seams import fused_updates, replica_state
 from tfdist_ext.keras_seams.hooks import HookedStrategy
-from tfdist_ext.synchronous import keras_loop
+from tfdist_ext.synchronous import features, keras_loop
 from tfdist_ext.synchronous.consistency import model_state
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
-from tfdist_ext.synchronous.tables import lookups
-from tfdist_ext.synchronous.tensor_parallel import split_tensors
 
 # A type checker sees the mixin on top of what it is mixed into.
 _Strategy: Any = tf.distribute.Strategy if TYPE_CHECKING else object
@@ -86,15 +84,16 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
         with self.translating_failures():
             if self.extended.communicates and isinstance(fn, tf.types.experimental.PolymorphicFunction):
                 return self._traced(fn)(*args, **(kwargs or {}))
-            args, kwargs = self.extended.groups.share((args, kwargs))
-            return split_tensors.deferring_gathers(lambda: self._run(fn, args, kwargs, options))
+            call = functools.partial(self._run, fn, options)
+            for feature in reversed(self.extended.features):
+                call = functools.partial(feature.run, call, is_keras_step=isinstance(fn, DistributedStep))
+            return call((args, kwargs))
 
-    def _run(self, fn: Any, args: Any, kwargs: Any, options: tf.distribute.RunOptions | None) -> Any:
+    def _run(self, fn: Any, options: tf.distribute.RunOptions | None, arguments: Any) -> Any:
+        args, kwargs = arguments
         if isinstance(fn, DistributedStep):
             with self.scope(), fused_updates.in_step_of(fn.model):
                 return fn.run_distributed(self, args)
-        if self.extended.regroups:
-            raise NotImplementedError(CUSTOM_LOOP)
         if self.extended.communicates:
             fn = self._with_state(fn, replica_values.rows_of(args, kwargs))
         return self._run_plain(fn, args, kwargs, options)
@@ -191,7 +190,10 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
 
         @tf.autograph.experimental.do_not_convert
         def run_on_replica(*args, **kwargs):
-            with replica_state.entered(self.state_of_this_replica(rows)), lookups.batching():
+            with (
+                replica_state.entered(self.state_of_this_replica(rows)),
+                features.on_replica(self.extended.features),
+            ):
                 return converted(*args, **kwargs)
 
         return run_on_replica

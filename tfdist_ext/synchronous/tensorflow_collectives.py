@@ -22,6 +22,7 @@ from tfdist_ext.collectives.tensorflow_all_reduce import FirstDeviceCollectives,
 from tfdist_ext.collectives.watchdog import Watchdog
 from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.synchronous import local_devices, process_groups
+from tfdist_ext.synchronous.gradients.routes import Exact, Route
 from tfdist_ext.synchronous.mirrored import describe_collectives
 from tfdist_ext.synchronous.multi_worker_extended import MultiWorkerExtended
 
@@ -123,10 +124,9 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
         kind, count = _replica_devices()
         return tuple(f"{worker_device}/device:{kind}:{index}" for index in range(count)), kind
 
-    @property
-    def overlapping_collectives(self) -> None:
-        """None, because TensorFlow schedules its own collectives."""
-        return None
+    def _default_route(self) -> Route:
+        # Nothing starts early, because TensorFlow schedules its own collectives.
+        return Exact(self.sum_over_replicas)
 
     @property
     def prefetches_to_devices(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -12,6 +13,7 @@ import tensorflow as tf
 from tfdist_ext.collectives import ProcessGroup, bundles
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.sharding.worker_layout import Layout
+from tfdist_ext.synchronous.features import StepFeature
 
 
 @dataclasses.dataclass(frozen=True)
@@ -44,20 +46,28 @@ class WorkerGroups:
             return None
         return self.data if host is self.model else self.model
 
-    def share(self, batch: Any) -> Any:
-        """Returns the tensors of the model copy's first worker, since input pipelines may be nondeterministic."""
-        if self.model is None:
-            return batch
+
+class SharedBatch(StepFeature):
+    """Gives all workers of a model copy the first one's batch, since input pipelines may be nondeterministic."""
+
+    def __init__(self, model_copy: HostCollectives):
+        self._model_copy = model_copy
+
+    def run(self, call: Callable[[Any], Any], arguments: Any, is_keras_step: bool) -> Any:
+        """See `StepFeature`."""
+        return call(self._share(arguments))
+
+    def _share(self, batch: Any) -> Any:
         leaves = tf.nest.flatten(batch)
         positions = [index for index, leaf in enumerate(leaves) if _holds_data(leaf)]
         if not positions:
             return batch
         data = [leaves[index] for index in positions]
         tensors = tf.nest.flatten(data, expand_composites=True)
-        own = [tf.constant("") if self.model.group.rank else tf.io.serialize_tensor(t) for t in tensors]
+        own = [tf.constant("") if self._model_copy.group.rank else tf.io.serialize_tensor(t) for t in tensors]
         # The other workers send nothing, but must not start the collective if their input has ended.
         with tf.control_dependencies(tensors):
-            received = self.model.call(functools.partial(_from_first, self.model.group), own, own)
+            received = self._model_copy.call(functools.partial(_from_first, self._model_copy.group), own, own)
         shared = [
             tf.ensure_shape(tf.io.parse_tensor(text, tensor.dtype), tensor.shape)
             for text, tensor in zip(received, tensors, strict=True)

@@ -9,7 +9,7 @@ import tensorflow as tf
 from tests.processes.multi_worker.agreement import logged
 from tfdist_ext.collectives import TopK, error_feedback
 from tfdist_ext.collectives.cross_device import RingAllReduce
-from tfdist_ext.synchronous.compressed_sums import CompressedSums
+from tfdist_ext.synchronous.gradients.compressed_sums import CompressedSums
 
 
 class Host:

@@ -11,6 +11,7 @@ from tests.unit.collectives.groups import connected, each
 from tfdist_ext import errors
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.rounded_sums import RoundedSums
+from tfdist_ext.synchronous.gradients.routes import Rounded, Term
 
 both_dtypes = pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 # Exact in float32, and 1 in both 16-bit types.
@@ -76,9 +77,9 @@ def test_sparse_rows_with_an_empty_worker(dtype):
 
 def test_early_buckets_are_rounded():
     def work(group):
-        sums = RoundedSums(host_of(group), tf.bfloat16)
-        handle = sums.begin_sum([tf.constant([NEAR_ONE])], "early", True)
-        (total,) = sums.finish_sum(handle, [tf.TensorSpec([1])])
+        route = Rounded(RoundedSums(host_of(group), tf.bfloat16))
+        handle, finish = route.start([Term([tf.constant([NEAR_ONE])])], "early", True)
+        (total,) = finish(handle)
         return total.dtype, total.numpy().tolist()
 
     with connected(2) as groups:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import tensorflow as tf
@@ -11,15 +11,31 @@ import tensorflow as tf
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat, errors
 from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.elastic.active_group import CUSTOM_LOOP
 from tfdist_ext.elastic.session import RECOVERABLE
 from tfdist_ext.synchronous.elastic.dataset import ElasticDataset, reject_input
 from tfdist_ext.synchronous.elastic.job import Job
+from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.multi_worker_extended import MultiWorkerExtended
+from tfdist_ext.synchronous.steps import step_batches
 from tfdist_ext.synchronous.tables import variable as tables
 
 
 class _UnsupportedTableError(errors.TfdistError, NotImplementedError):
     """Survives a build by `fit`, which unwraps a `TfdistError`; `keras.Sequential` swallows the first error."""
+
+
+class _Transactions(StepFeature):
+    """Lets a step that loses a worker be repeated."""
+
+    def run(self, call: Callable[[Any], Any], arguments: Any, is_keras_step: bool) -> Any:
+        if not is_keras_step:
+            raise NotImplementedError(CUSTOM_LOOP)
+        return call(arguments)
+
+    def before_commit(self, sums: Sequence[Sequence[Any]]) -> list[tf.Tensor]:
+        # No update may be applied unless all of them can be.
+        return list(filter(tf.is_symbolic_tensor, tf.nest.flatten(sums, expand_composites=True)))
 
 
 class ElasticExtended(MultiWorkerExtended):
@@ -42,6 +58,15 @@ class ElasticExtended(MultiWorkerExtended):
         super().__init__(container_strategy, cluster, communication_options, lambda _: membership)
         assert self.groups.world is not None
         self.groups.world.quiet_errors = RECOVERABLE
+        self.features = [_Transactions(), *self.features]
+
+    def replicas_for_single_batch(self) -> tf.Tensor:
+        """See `SynchronousExtended`. Elastic workers compute a single batch alone."""
+        return tf.constant([index in self.local_replica_ids for index in range(self._num_replicas_in_sync)])
+
+    def replica_for_whole_batch(self, rows: tf.Tensor) -> tf.Tensor:
+        """See `SynchronousExtended`. The first worker may be absent."""
+        return step_batches.first_with_rows(rows)
 
     @property
     def timed_group(self) -> ProcessGroup | None:

@@ -15,7 +15,8 @@ from tfdist_ext.data import batches
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.keras_seams import missing_gradients, optimizers, replica_state
 from tfdist_ext.step_analysis.verdict import Verdict
-from tfdist_ext.synchronous import sharded_optimizer
+from tfdist_ext.synchronous.gradients import update as gradient_update
+from tfdist_ext.synchronous.gradients.path import GradientPath
 from tfdist_ext.synchronous.pipeline import loop, support, weights
 from tfdist_ext.synchronous.pipeline.links import Links
 from tfdist_ext.synchronous.pipeline.micro_batches import MicroBatches, Sums
@@ -23,7 +24,6 @@ from tfdist_ext.synchronous.pipeline.model import PipelineModel, build_for
 from tfdist_ext.synchronous.pipeline.plan import Plan, plan_of
 from tfdist_ext.synchronous.steps import contribution, step_batches, step_clock
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
-from tfdist_ext.synchronous.tables import updates as table_updates
 from tfdist_ext.synchronous.tables.variable import local_part
 
 _Assigned = list[tuple[keras.Variable, str]]
@@ -176,12 +176,8 @@ class PipelineStep(DistributedStep):
     ) -> list[tf.Tensor]:
         optimizer = self.model.optimizer if batch.trains else None
         counted = tf.cast(tf.stack([batch.num_rows, digest, tf.ones_like(digest)]), tf.float64)
-        *totals, (counted,) = self._extended.sum_step(
-            [[value] for value in (*sums, counted)],
-            self._method,
-            variables,
-            lambda: optimizers.loss_scale_of(optimizer),
-            sharded_optimizer.partitions_of(optimizer, variables),
+        *totals, (counted,) = GradientPath(self._extended, optimizer).finish(
+            variables, [[value] for value in (*sums, counted)], self._method
         )
         with tf.control_dependencies(contribution.check_rows(counted, tf.reduce_sum(rows), digest)):
             return [tf.identity(total) for (total,) in totals]
@@ -197,7 +193,7 @@ class PipelineStep(DistributedStep):
         gradients = [
             own[id(v)] if id(v) in own else tf.zeros(local_part(v).shape, v.dtype) for v in plan.trained
         ]
-        table_updates.apply(optimizer, gradients, plan.trained, "apply_gradients")
+        gradient_update.apply(optimizer, gradients, plan.trained, "apply_gradients")
 
     def _emit_spans(self, count: np.ndarray) -> list[np.ndarray]:
         self._num_timed += 1

@@ -9,9 +9,10 @@ from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import analyzed_steps, building, replica_state
 from tfdist_ext.keras_seams.recorder import Recorder, RecordingScope
 from tfdist_ext.step_analysis.verdict import Verdict
+from tfdist_ext.synchronous import features
+from tfdist_ext.synchronous.gradients.path import GradientPath
 from tfdist_ext.synchronous.steps import contribution, step_batches, xla
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
-from tfdist_ext.synchronous.tables import lookups
 from tfdist_ext.synchronous.tables.variable import over_workers
 
 
@@ -94,7 +95,7 @@ class PredictStep(DistributedStep):
         def trace(batch: object) -> list[tf.Tensor]:
             recorder = Recorder(None, in_place=False)
             scope = RecordingScope(recorder, ())
-            with replica_state.entered(replica), scope, lookups.batching():
+            with replica_state.entered(replica), scope, features.on_replica(strategy.extended.features):
                 outputs = self.python_step(batch)
             structures[local] = outputs
             flat = [
@@ -133,7 +134,7 @@ class PredictStep(DistributedStep):
 
 
 def _assign(extended, plan, per_replica) -> None:
-    summed = extended.sum_step(per_replica, "prediction")
+    summed = GradientPath(extended, None).finish((), per_replica, "prediction")
 
     def update(local):
         values = [value[local] for value in summed]

@@ -6,7 +6,6 @@
 
 from __future__ import annotations
 
-import functools
 from typing import Any
 
 import keras
@@ -15,15 +14,15 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.data.replicas import replica_values
-from tfdist_ext.keras_seams import analyzed_steps, gathered_calls, optimizers, random_ops, replica_state
+from tfdist_ext.keras_seams import analyzed_steps, gathered_calls, random_ops, replica_state
 from tfdist_ext.keras_seams.recorder import NeedsInPlace, Recorder, RecordingScope, watching_results
 from tfdist_ext.step_analysis import call_sites
 from tfdist_ext.step_analysis.verdict import Verdict
-from tfdist_ext.synchronous import sharded_optimizer
-from tfdist_ext.synchronous.steps import contribution, overlap, step_batches, step_clock, xla
+from tfdist_ext.synchronous import features
+from tfdist_ext.synchronous.gradients import update as gradient_update
+from tfdist_ext.synchronous.gradients.path import GradientPath
+from tfdist_ext.synchronous.steps import contribution, step_batches, step_clock, xla
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
-from tfdist_ext.synchronous.tables import lookups
-from tfdist_ext.synchronous.tables import updates as table_updates
 
 
 class MetricsWereMade(Exception):  # noqa: N818 - a signal between two traces, not an error
@@ -47,7 +46,6 @@ class _Step(DistributedStep):
         self._masked = False
         self._in_place = False
         self._reported = False
-        self._early = overlap.EarlyBuckets(None)
         self._verdict = Verdict()
         self._verdicts: dict[str, Verdict] = {}
 
@@ -96,22 +94,14 @@ class _Step(DistributedStep):
         data, rows, (per_replica, plan) = self._plan_and_compute(strategy, data, rows, may_be_empty)
         marks.after(per_replica)
         self._report_uncovered_randomness()
-        loss_scale = functools.partial(optimizers.loss_scale_of, self._optimizer)
-        handles, per_replica = self._early.split(per_replica)
-        variables = self._early.without_sent(plan.gradient_variables)
-        partitions = sharded_optimizer.partitions_of(self._optimizer, variables)
-        with tf.control_dependencies(handles):
-            summed = strategy.extended.sum_step(per_replica, self._name, variables, loss_scale, partitions)
-        summed = self._early.receive(handles, summed)
+        summed = self._path.finish(plan.gradient_variables, per_replica, self._name)
         marks.after(summed)
         checks = []
         if strategy.extended.num_workers > 1:
             checks = contribution.check_rows(
                 summed[-1][0], tf.reduce_sum(rows), replica_values.digest_of(data)
             )
-        if strategy.extended.regroups and not tf.executing_eagerly():
-            # No update may be applied unless all of them can be.
-            checks += [t for t in tf.nest.flatten(summed, expand_composites=True) if tf.is_symbolic_tensor(t)]
+        checks += [t for feature in strategy.extended.features for t in feature.before_commit(summed)]
         with tf.control_dependencies(checks):
             logs = self._apply(strategy, plan, summed)
         marks.end(rows)
@@ -181,9 +171,7 @@ class _Step(DistributedStep):
 
     def _compute_once(self, strategy, data, rows, may_be_empty):
         plans: dict = {}
-        self._early = overlap.EarlyBuckets(
-            None if tf.executing_eagerly() else strategy.extended.overlapping_collectives
-        )
+        self._path = GradientPath(strategy.extended, self._optimizer)
         metrics = self.model.metrics
         digest = replica_values.digest_of(data)
         with watching_results(metrics), gathered_calls.intercepting(self.model, self._verdict):
@@ -211,8 +199,7 @@ class _Step(DistributedStep):
 
         def send(tensors: list[Any]) -> list[Any]:
             is_abandoned = len(self.model.metrics) != num_metrics  # See `MetricsWereMade`.
-            partitions = sharded_optimizer.partitions_of(self._optimizer, plans[local].gradient_variables)
-            return tensors if is_abandoned else self._early.send(tensors, partitions)
+            return tensors if is_abandoned else self._path.start(plans[local].gradient_variables, tensors)
 
         def run(batch, guarded):
             if self._masked:
@@ -232,7 +219,7 @@ class _Step(DistributedStep):
                 replica_state.entered(replica),
                 scope,
                 call_sites.following(self._verdict),
-                lookups.batching(),
+                features.on_replica(strategy.extended.features),
             ):
                 logs = self.python_step(batch)
             generators = random_ops.generators_of(self.model)
@@ -253,7 +240,7 @@ class _Step(DistributedStep):
                 else step_batches.rows_or_zeros(replica.has_rows, data)
             )
             return step_batches.listed(_mask_sparse(replica, run(batch, guarded=False)))
-        has_rows, replica.has_rows = self._early.in_order(replica.has_rows), None
+        has_rows, replica.has_rows = self._path.in_order(replica.has_rows), None
         try:
             with_rows = step_batches.in_this_name_scope(lambda: run(data, guarded=True))
             return step_batches.listed(
@@ -287,7 +274,7 @@ class _Step(DistributedStep):
                 plan, [values[local] for values in updates], summed[-1][local][0]
             )
             if gradients:
-                table_updates.apply(
+                gradient_update.apply(
                     self._optimizer, [g[local] for g in gradients], plan.gradient_variables, plan.method
                 )
             drawn = None

@@ -25,12 +25,8 @@ def as_replica_batches(strategy, data):
     # A batch given whole (train_on_batch, a Python generator): every worker has all of it, and takes its rows.
     data = keras.tree.map_structure(_as_tensor, data)
     known = batches.static_num_rows(tf.nest.map_structure(tf.type_spec_from_value, _without_none(data)))
-    active = None
-    if extended.regroups:  # Elastic workers compute a single batch alone.
-        known, active = (
-            None,
-            tf.constant([i in extended.local_replica_ids for i in range(strategy.num_replicas_in_sync)]),
-        )
+    if (active := extended.replicas_for_single_batch()) is not None:
+        known = None
     parts, rows = batches.split_over_replicas(
         _without_none(data), extended.local_replica_ids, strategy.num_replicas_in_sync, known, active
     )
@@ -63,7 +59,7 @@ def all_on_the_first(
     extended = strategy.extended
     before = tf.cumsum(rows, exclusive=True)
     total = tf.reduce_sum(rows)
-    first = _first_with_rows(rows) if extended.regroups else 0
+    first = extended.replica_for_whole_batch(rows)
     rows = total * tf.one_hot(first, strategy.num_replicas_in_sync, dtype=rows.dtype)
 
     def gather_sparse(parts: list[tf.SparseTensor]) -> tf.SparseTensor:
@@ -162,10 +158,11 @@ def in_this_name_scope(function):
 
 def is_first_with_rows(rows, replica_id: int):
     """Returns whether a replica is the first that has rows, as a scalar bool tensor."""
-    return tf.equal(_first_with_rows(rows), tf.constant(replica_id, tf.int64))
+    return tf.equal(first_with_rows(rows), tf.constant(replica_id, tf.int64))
 
 
-def _first_with_rows(rows: tf.Tensor) -> tf.Tensor:
+def first_with_rows(rows: tf.Tensor) -> tf.Tensor:
+    """Returns the first replica that has rows."""
     # ArgMax has no GPU kernel for integers.
     return tf.argmax(tf.cast(rows > 0, tf.float32), output_type=tf.int64)
 

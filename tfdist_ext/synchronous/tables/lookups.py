@@ -20,6 +20,7 @@ from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding import fusion
 from tfdist_ext.sharding import ids as ids_lib
 from tfdist_ext.step_analysis import trace as trace_lib
+from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.tables import routing
 from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, table_over_workers
 
@@ -99,19 +100,22 @@ class _Tracing(threading.local):
 _tracing = _Tracing()
 
 
-@contextlib.contextmanager
-def batching() -> Iterator[None]:
-    """Combines the lookups of the replica function that is being traced."""
-    outer = _tracing.graph, _tracing.batch
-    _tracing.graph = None if tf.executing_eagerly() else tf.compat.v1.get_default_graph()
-    _tracing.batch = None
-    try:
-        yield
-    finally:
+class BatchedLookups(StepFeature):
+    """Combines a replica's lookups in sharded tables into as few exchanges as possible."""
+
+    @contextlib.contextmanager
+    def on_replica(self) -> Iterator[None]:
+        """See `StepFeature`."""
+        outer = _tracing.graph, _tracing.batch
+        _tracing.graph = None if tf.executing_eagerly() else tf.compat.v1.get_default_graph()
+        _tracing.batch = None
         try:
-            _tracing.flush()
+            yield
         finally:
-            _tracing.graph, _tracing.batch = outer
+            try:
+                _tracing.flush()
+            finally:
+                _tracing.graph, _tracing.batch = outer
 
 
 def _fetch(lookup: _Lookup) -> tf.Tensor:

@@ -16,19 +16,12 @@ import tensorflow as tf
 from tfdist_ext.collectives import ProcessGroup, bundles
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.collectives.host_ops import HostCollectives
-from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.synchronous.tables.variable import over_workers
 
 
-def from_first_worker(gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
-    """Replaces the gradients of replicated variables with those of the model copy's first worker.
-
-    Runs on every worker. Does nothing without tensor parallelism.
-    """
-    strategy, results = tf.distribute.get_strategy(), list(gradients)
-    if not is_synchronous(strategy) or strategy.extended.groups.layout.tensor == 1:
-        return results
-    host = strategy.extended.groups.model
+def from_first_worker(gradients: Sequence[Any], variables: Sequence[Any], host: HostCollectives) -> list[Any]:
+    """Replaces the gradients of replicated variables with those of the first worker of a model copy."""
+    results = list(gradients)
     has_device_sums = host.on_devices is not None and not tf.executing_eagerly()
     # By the dtype of their sum on the devices; None for those that pass through the host.
     packs: dict[tf.DType | None, dict[int, Value]] = {}

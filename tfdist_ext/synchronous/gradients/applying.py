@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import functools
-
 import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import recorder, replica_collectives, replica_state
 from tfdist_ext.keras_seams.missing_gradients import warn_once
-from tfdist_ext.keras_seams.optimizers import build_if_needed, loss_scale_of
+from tfdist_ext.keras_seams.optimizers import build_if_needed
 from tfdist_ext.sharding.variable import own_gradient
-from tfdist_ext.synchronous import sharded_optimizer
-from tfdist_ext.synchronous.tables.updates import apply, own_part
+from tfdist_ext.synchronous.gradients.path import GradientPath
+from tfdist_ext.synchronous.gradients.update import apply, own_part
 
 
 def apply_in_place(replica, optimizer, gradients, variables, method: str = "apply") -> None:
@@ -43,10 +41,8 @@ def apply_in_place(replica, optimizer, gradients, variables, method: str = "appl
         extended = strategy.extended
         num_local = len(extended.worker_devices)
         per_replica = [[value] if num_local == 1 else list(value.values) for value in distributed]
-        loss_scale = functools.partial(loss_scale_of, optimizer)
         build_if_needed(optimizer, given)
-        partitions = sharded_optimizer.partitions_of(optimizer, variables)
-        summed = extended.sum_step(per_replica, "gradients", variables, loss_scale, partitions)
+        summed = GradientPath(extended, optimizer).finish(variables, per_replica, "gradients")
         extended.update_each_local_replica(
             lambda local: apply(optimizer, [values[local] for values in summed], variables, method)
         )

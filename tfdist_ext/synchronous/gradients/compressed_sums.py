@@ -88,7 +88,7 @@ class CompressedSums:
         return residual
 
     # --- sums --------------------------------------------------------------------------------------------------
-    def sum_step(self, per_replica, name: str, variables, loss_scale) -> list:
+    def sum_step(self, per_replica, name: str, variables, loss_scale, counts_step: bool = True) -> list:
         """Sums what one step computed.
 
         Residuals change only if the summed gradients are finite, which all workers see alike: what loss scaling
@@ -99,6 +99,7 @@ class CompressedSums:
             name: Name for messages.
             variables: The variable of each gradient.
             loss_scale: By how much gradients are too large in this step, or None. Residuals are kept without it.
+            counts_step: See `HostCollectives.sum`.
 
         Returns:
             The sums, each on the first replica's device.
@@ -106,7 +107,6 @@ class CompressedSums:
         chosen = [i for i in range(len(variables)) if self._compresses(per_replica[i])]
         rest = [i for i in range(len(per_replica)) if i not in chosen]
         results: list = [None] * len(per_replica)
-        counts_step = bool(variables)
         if rest:
             sums = self._ring.sum_over_replicas([per_replica[i] for i in rest], name, counts_step)
             for i, value in zip(rest, sums, strict=True):

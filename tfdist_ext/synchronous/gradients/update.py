@@ -1,7 +1,7 @@
-"""Applies gradients when some variables or optimizer slots are sharded over workers.
+"""Applies summed gradients, also when some variables or optimizer slots are sharded over workers.
 
 The optimizer sees each worker's shards as ordinary variables. Only gradient norms and the finiteness check of loss
-scaling need the other workers, as do the gradients of replicated variables under tensor parallelism.
+scaling need the other workers.
 """
 
 from __future__ import annotations
@@ -15,31 +15,13 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.collectives import local
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.keras_seams import known_code, optimizers
 from tfdist_ext.sharding import exchange, row_update, sparse_gradients
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.sparse_gradients import values_of, with_values
 from tfdist_ext.synchronous import sharded_optimizer
-from tfdist_ext.synchronous.tables import routing
-from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, over_workers, table_over_workers
-from tfdist_ext.synchronous.tensor_parallel.replicated_gradients import from_first_worker
-
-
-def sum_on_owners(
-    tables: Sequence[WorkerShardedVariable], per_replica: Sequence[Sequence[Any]]
-) -> list[tf.IndexedSlices]:
-    """Returns the gradients of this worker's shards, given the local replicas' gradients of the whole tables."""
-    inputs, specs, host = [], [], tables[0].host
-    for table, values in zip(tables, per_replica, strict=True):
-        gradient = sparse_gradients.summed(local.sum_replicas(values))
-        is_sparse = isinstance(gradient, tf.IndexedSlices)
-        inputs += [values_of(gradient), gradient.indices if is_sparse else tf.range(table.shape[0])]
-        specs += [tf.TensorSpec([None, table.shape[1]], gradient.dtype), tf.TensorSpec([None], tf.int64)]
-    send = functools.partial(routing.send_gradients, host.group, [table.layout for table in tables])
-    received = host.call(send, inputs, specs)
-    return list(map(_of_shard, tables, received[::2], received[1::2]))
+from tfdist_ext.synchronous.tables.variable import over_workers, table_over_workers
 
 
 def own_part(variable: keras.Variable, gradient: Any) -> Any:
@@ -47,12 +29,6 @@ def own_part(variable: keras.Variable, gradient: Any) -> Any:
     if (table := over_workers(variable)) is None:
         return sparse_gradients.summed(gradient) if sparse_gradients.is_summed(variable) else gradient
     return sparse_gradients.summed(table.partition.take(gradient))
-
-
-def _of_shard(table: WorkerShardedVariable, values: tf.Tensor, rows: tf.Tensor) -> tf.IndexedSlices:
-    return sparse_gradients.summed(
-        tf.IndexedSlices(values, rows, tf.constant(table.shard.shape.as_list(), tf.int64))
-    )
 
 
 def apply(
@@ -63,7 +39,7 @@ def apply(
     state = [*variables, *(v for inner in inners for v in (*compat.variables_of(inner), *inner.variables))]
     sharded = {id(v): (v, stored) for v in state if (stored := over_workers(v)) is not None}
     if not sharded and not plan:
-        return optimizers.apply(optimizer, from_first_worker(gradients, variables), variables, method)
+        return optimizers.apply(optimizer, _final(gradients, variables), variables, method)
     partitions = {key: stored.partition for key, (_, stored) in sharded.items()}
     partitions |= {key: assignment.slots for key, assignment in plan.items()}
     world = tf.distribute.get_strategy().extended.groups.world
@@ -72,7 +48,7 @@ def apply(
         _check_optimizer(optimizer, inner, updated[inner], partitions)
     sparse_gradients.report_dense_updates(optimizer, gradients, variables)
     parts = sharded_optimizer.partitions_of(optimizer, variables)
-    gradients = from_first_worker(list(map(sharded_optimizer.own_gradient, gradients, parts)), variables)
+    gradients = _final(list(map(sharded_optimizer.own_gradient, gradients, parts)), variables)
     # Moving averages also cover the variables without a gradient.
     keys = plan if any(inner.use_ema for inner in inners) else [id(v) for v in variables if id(v) in plan]
     with contextlib.ExitStack() as stack:
@@ -91,6 +67,12 @@ def apply(
             world.continue_after(tf.reduce_sum(tf.reshape(first, [-1])[:1]))
     for inner in inners:
         _share_factored_slots(inner, updated[inner], partitions)
+
+
+def _final(gradients: Sequence[Any], variables: Sequence[Any]) -> Sequence[Any]:
+    for feature in tf.distribute.get_strategy().extended.features:
+        gradients = feature.final_gradients(gradients, variables)
+    return gradients
 
 
 def _updated_by(optimizer: keras.Optimizer, variables: Sequence[Any]) -> list[Any]:

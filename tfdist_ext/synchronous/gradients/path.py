@@ -1,0 +1,136 @@
+"""Sums the gradients of one step over all replicas, each on the route that its variable takes."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.collectives.device_sums import Value
+from tfdist_ext.collectives.host_ops import HostCollectives
+from tfdist_ext.graph_walk import producers, reachable
+from tfdist_ext.keras_seams import optimizers
+from tfdist_ext.synchronous import local_devices, sharded_optimizer
+from tfdist_ext.synchronous.gradients.routes import Finish, Route, Step, Term
+
+_EXPENSIVE = ("MatMul", "BatchMatMul", "Einsum", "Conv", "DepthwiseConv")
+
+
+class GradientPath:
+    """The sums of one traced step. Runs on every worker.
+
+    A replica may pass its values through `start`, which sends buckets of gradients as soon as backpropagation has
+    produced them. The last bucket is left to `finish`, where it travels with the step's other values.
+
+    Args:
+        extended: The strategy's extended object.
+        optimizer: The optimizer that receives the gradients, or None if there are none.
+    """
+
+    def __init__(self, extended: Any, optimizer: keras.Optimizer | None):
+        self._optimizer, self._devices = optimizer, extended.worker_devices
+        self._routes: Sequence[Route] = extended.gradient_routes
+        is_one_cpu = len(self._devices) == 1 and not local_devices.num_gpus_among(self._devices)
+        can_start = is_one_cpu and self._routes[-1].can_start and not tf.executing_eagerly()
+        self._ring: HostCollectives | None = extended.groups.data if can_start else None
+        # The positions of the values in each bucket that has started, and what waits for it.
+        self._started: list[tuple[list[int], Finish]] = []
+
+    def _terms(self, variables: Sequence[keras.Variable], values: Iterable[Sequence[Value]]) -> list[Term]:
+        partitions = sharded_optimizer.partitions_of(self._optimizer, variables)
+        return list(itertools.starmap(Term, itertools.zip_longest(values, variables, partitions)))
+
+    def _by_route(self, terms: dict[int, Term]) -> list[tuple[Route, dict[int, Term]]]:
+        """Returns the routes that are taken, in their order, each with its terms by position."""
+        taken: dict[Route, dict[int, Term]] = {route: {} for route in self._routes}
+        for index, term in terms.items():
+            taken[next(route for route in self._routes if route.takes(term))][index] = term
+        return [pair for pair in taken.items() if pair[1]]
+
+    # On the replica.
+
+    def in_order(self, predicate: tf.Tensor) -> tf.Tensor:
+        """Returns the predicate for a `tf.cond` whose branches call `start`, after the preceding collectives."""
+        if self._ring is None:
+            return predicate
+        with self._ring.after_earlier_collectives():
+            return tf.identity(predicate)
+
+    def start(self, variables: Sequence[keras.Variable], values: Sequence[Value]) -> list[Value]:
+        """Starts the early buckets. Returns their handles, followed by the values that they do not hold.
+
+        Args:
+            variables: The variable of each gradient.
+            values: The replica's gradients, followed by its other values.
+        """
+        self._started = []
+        if self._ring is None:
+            return list(values)
+        terms = self._terms(variables, ([value] for value in values[: len(variables)]))
+        dense = {index: term for index, term in enumerate(terms) if isinstance(term.parts[0], tf.Tensor)}
+        route, early = next((pair for pair in self._by_route(dense) if pair[0].can_start), (None, {}))
+        positions = list(early)
+        buckets = [
+            [positions[i] for i in bucket] for bucket in self._ring.plan([values[i] for i in positions])
+        ]
+        if route is None or len(buckets) < 2:
+            return list(values)
+        # TensorFlow runs stateful operations in the order of their creation, so their inputs cannot wait for a bucket.
+        scheduled: set[tf.Operation] = set()
+        operations = values[positions[0]].graph.get_operations()
+        _add_ancestors(scheduled, [op for op in operations if op.op_def.is_stateful])
+        handles: list[tf.Tensor] = []
+        for number, bucket in enumerate(buckets):
+            # Left to itself, the executor computes all input gradients before any weight gradient.
+            for op in _add_ancestors(scheduled, [values[index].op for index in bucket]):
+                if handles and op.type.startswith(_EXPENSIVE):
+                    compat.run_after(op, handles[-1].op)
+            if bucket is not buckets[-1]:
+                handle, finish = route.start(
+                    [terms[i] for i in bucket], f"gradients/early {number}", not number
+                )
+                handles.append(handle)
+                self._started.append((bucket, finish))
+        sent = {index for bucket in buckets[:-1] for index in bucket}
+        return [*handles, *(value for index, value in enumerate(values) if index not in sent)]
+
+    # In cross-replica context.
+
+    def finish(
+        self, variables: Sequence[keras.Variable], per_replica: Sequence[Sequence[Value]], name: str
+    ) -> list[list[Value]]:
+        """Returns the copies of each sum on the local devices. Of a sharded update, they may be this worker's part.
+
+        Args:
+            variables: The variable of each gradient.
+            per_replica: The local replicas' gradients and other values, or what `start` returned for them.
+            name: The name of the collectives in error messages.
+        """
+        handles = [handle for (handle,) in per_replica[: len(self._started)]]
+        sent = {index for bucket, _ in self._started for index in bucket}
+        rest = per_replica[len(handles) :]
+        positions = [index for index in range(len(sent) + len(rest)) if index not in sent]
+        terms = self._terms([variables[index] for index in positions if index < len(variables)], rest)
+        step = Step(name, bool(variables), functools.partial(optimizers.loss_scale_of, self._optimizer))
+        totals: dict[int, Value | list[Value]] = {}
+        with tf.control_dependencies(handles):
+            for route, taken in self._by_route(dict(zip(positions, terms, strict=True))):
+                totals.update(zip(taken, route.sum(list(taken.values()), step), strict=True))
+        for handle, (bucket, finish) in zip(handles, self._started, strict=True):
+            totals.update(zip(bucket, finish(handle), strict=True))
+        return [
+            total if isinstance(total, list) else local_devices.copies(total, self._devices)
+            for _, total in sorted(totals.items())
+        ]
+
+
+def _add_ancestors(known: set[tf.Operation], operations: Iterable[tf.Operation]) -> list[tf.Operation]:
+    """Adds operations and all that they depend on to a set, and returns those that are new."""
+    added = reachable(operations, lambda op: [*producers(op), *op.control_inputs], excluded=known)
+    known.update(added)
+    return added

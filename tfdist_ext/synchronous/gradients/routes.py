@@ -1,0 +1,179 @@
+"""The ways in which a value is summed over the replicas of all workers."""
+
+from __future__ import annotations
+
+import abc
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext.collectives import local
+from tfdist_ext.collectives.device_sums import Value
+from tfdist_ext.collectives.host_ops import HostCollectives
+from tfdist_ext.collectives.rounded_sums import Encoded, RoundedSums
+from tfdist_ext.sharding import exchange
+from tfdist_ext.sharding.partition import Partition
+from tfdist_ext.synchronous.gradients.compressed_sums import CompressedSums
+from tfdist_ext.synchronous.tables.variable import local_part
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Term:
+    """One value to sum.
+
+    Attributes:
+        parts: The value on each local replica.
+        variable: The variable whose gradient it is; None for assignments and logs, which are always summed exactly.
+        partition: How a sharded optimizer divides the variable's update, or None.
+    """
+
+    parts: Sequence[Value]
+    variable: keras.Variable | None = None
+    partition: Partition | None = None
+
+
+class Step(NamedTuple):
+    """The step that terms belong to.
+
+    Attributes:
+        name: The name of its collectives in error messages.
+        trains: Whether it has gradients. Errors count such steps.
+        loss_scale: Returns the factor by which loss scaling has multiplied the gradients, or None.
+    """
+
+    name: str
+    trains: bool
+    loss_scale: Callable[[], Any]
+
+
+Finish = Callable[[tf.Tensor], list[tf.Tensor]]
+
+
+class Route(abc.ABC):
+    """Sums the terms that it takes. A strategy has a list of routes, and a term takes the first one that accepts it.
+
+    Attributes:
+        can_start: Whether `start` is available.
+    """
+
+    can_start = False
+
+    def takes(self, term: Term) -> bool:
+        """Returns whether this route sums a term."""
+        return True
+
+    @abc.abstractmethod
+    def sum(self, terms: Sequence[Term], step: Step) -> Sequence[Value | list[Value]]:
+        """Returns what this worker needs of each sum: one value, or a list with its copy on each local device."""
+
+    def start(self, terms: Sequence[Term], name: str, begins_step: bool) -> tuple[tf.Tensor, Finish]:
+        """Starts to sum dense gradients of a single local replica. Returns a handle, and what waits for it."""
+        raise NotImplementedError
+
+
+class Exact(Route):
+    """All-reduces dense values and all-gathers sparse ones, with the strategy's own collectives.
+
+    Args:
+        sum_over_replicas: See `SynchronousExtended.sum_over_replicas`.
+        ring: The ring if it does the sums, so that they can start early.
+    """
+
+    def __init__(
+        self, sum_over_replicas: Callable[..., list[list[Value]]], ring: HostCollectives | None = None
+    ):
+        self._sum_over_replicas, self._ring, self.can_start = sum_over_replicas, ring, ring is not None
+
+    def sum(self, terms: Sequence[Term], step: Step) -> Sequence[list[Value]]:
+        """See `Route`."""
+        return self._sum_over_replicas([term.parts for term in terms], step.name, step.trains)
+
+    def start(self, terms: Sequence[Term], name: str, begins_step: bool) -> tuple[tf.Tensor, Finish]:
+        """See `Route`."""
+        assert self._ring is not None
+        return _start_all_reduce(self._ring, _encode(None, terms, name), begins_step)
+
+
+class Rounded(Route):
+    """Like `Exact` on the ring, with gradients in 16 bits."""
+
+    def __init__(self, sums: RoundedSums):
+        self._sums, self.can_start = sums, sums.can_overlap
+
+    def sum(self, terms: Sequence[Term], step: Step) -> Sequence[Value]:
+        """See `Route`."""
+        return self._sums.sum_step([t.parts for t in terms], step.name, len(_variables(terms)), step.trains)
+
+    def start(self, terms: Sequence[Term], name: str, begins_step: bool) -> tuple[tf.Tensor, Finish]:
+        """See `Route`."""
+        return _start_all_reduce(self._sums.host, _encode(self._sums, terms, name), begins_step)
+
+
+class Compressed(Route):
+    """Like `Exact` on the ring, with only the largest entries of large dense gradients."""
+
+    def __init__(self, sums: CompressedSums):
+        self._sums = sums
+
+    def sum(self, terms: Sequence[Term], step: Step) -> Sequence[Value]:
+        """See `Route`."""
+        variables = _variables(terms)
+        loss_scale = step.loss_scale() if variables else None
+        return self._sums.sum_step([t.parts for t in terms], step.name, variables, loss_scale, step.trains)
+
+
+class Scattered(Route):
+    """Sums each part of a dense gradient on the worker that updates that part.
+
+    Args:
+        rounding: Rounds the gradients for transfer, or None.
+    """
+
+    def __init__(self, rounding: RoundedSums | None):
+        self._rounding, self.can_start = rounding, rounding is None or rounding.can_overlap
+
+    def takes(self, term: Term) -> bool:
+        """See `Route`. TensorFlow's collectives have no reduce-scatter for CPUs or for unequal parts."""
+        is_on_ring = term.partition is not None and term.partition.host.on_devices is None
+        return is_on_ring and isinstance(term.parts[0], tf.Tensor)
+
+    def sum(self, terms: Sequence[Term], step: Step) -> Sequence[Value]:
+        """See `Route`."""
+        sent = _encode(self._rounding, terms, "gradients")
+        return sent.restored(exchange.reduce_scatter(sent.values, _partitions(terms), sent.name))
+
+    def start(self, terms: Sequence[Term], name: str, begins_step: bool) -> tuple[tf.Tensor, Finish]:
+        """See `Route`."""
+        sent = _encode(self._rounding, terms, name)
+        bucket = exchange.Bucket(list(map(tf.type_spec_from_value, sent.values)), _partitions(terms))
+        handle = bucket.begin_scatter(sent.values, sent.name, begins_step)
+        return handle, lambda started: sent.restored(bucket.finish_scatter(started))
+
+
+def _encode(rounding: RoundedSums | None, terms: Sequence[Term], name: str) -> Encoded:
+    """Returns this worker's dense gradients in the form in which they are sent."""
+    gradients = [local.sum_replicas(term.parts) for term in terms]
+    gradients = [
+        gradient
+        if gradient.shape.is_fully_defined()
+        else tf.ensure_shape(gradient, local_part(term.variable).shape)
+        for gradient, term in zip(gradients, terms, strict=True)
+    ]
+    return Encoded(gradients, name) if rounding is None else rounding.encode(gradients, name)
+
+
+def _start_all_reduce(ring: HostCollectives, sent: Encoded, begins_step: bool) -> tuple[tf.Tensor, Finish]:
+    specs = list(map(tf.type_spec_from_value, sent.values))
+    handle = ring.begin_sum(sent.values, sent.name, begins_step)
+    return handle, lambda started: sent.restored(ring.finish_sum(started, specs))
+
+
+def _variables(terms: Sequence[Term]) -> list[keras.Variable]:
+    return [term.variable for term in terms if term.variable is not None]
+
+
+def _partitions(terms: Sequence[Term]) -> list[Partition]:
+    return [term.partition for term in terms if term.partition is not None]
