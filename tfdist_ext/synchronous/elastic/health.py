@@ -7,8 +7,8 @@ import time
 from absl import logging
 
 from tfdist_ext import events
-from tfdist_ext.diagnostics.recording.listener import LISTENER
-from tfdist_ext.diagnostics.recording.windows import Record
+from tfdist_ext.run_records.recording.listener import LISTENER
+from tfdist_ext.run_records.recording.windows import Record
 from tfdist_ext.elastic import eviction
 from tfdist_ext.elastic.generation import Generation
 from tfdist_ext.elastic.options import EvictStragglers
