@@ -88,13 +88,34 @@ py_library(
 )
 
 py_library(
+    name = "loop",
+    srcs = glob(["tfdist_ext/loop/**/*.py"]),
+    deps = [
+        ":base",
+        ":compat",
+    ],
+)
+
+py_library(
+    name = "step",
+    srcs = glob(["tfdist_ext/step/**/*.py"]),
+    deps = [
+        ":base",
+        ":compat",
+        ":step_analysis",
+    ],
+)
+
+py_library(
     name = "keras_seams",
     srcs = glob(["tfdist_ext/keras_seams/**/*.py"]),
     deps = [
         ":base",
         ":compat",
         ":data",
+        ":loop",
         ":sharding",
+        ":step",
         ":step_analysis",
     ],
 )
@@ -116,6 +137,7 @@ py_library(
         ":cluster",
         ":compat",
         ":data",
+        ":loop",
         ":sharding",
     ],
 )
@@ -136,6 +158,7 @@ py_library(
     deps = [
         ":compat",
         ":keras_seams",
+        ":step",
         ":step_analysis",
     ],
 )
@@ -181,9 +204,11 @@ py_library(
         ":data",
         ":elastic",
         ":keras_seams",
+        ":loop",
         ":placement",
         ":run_records",
         ":sharding",
+        ":step",
         ":step_analysis",
         ":update_policies",
     ],
@@ -201,9 +226,11 @@ py_library(
         ":data",
         ":elastic",
         ":keras_seams",
+        ":loop",
         ":placement",
         ":run_records",
         ":sharding",
+        ":step",
         ":step_analysis",
     ],
 )
@@ -229,6 +256,7 @@ py_library(
         ":compat",
         ":keras_seams",
         ":sharding",
+        ":step",
         ":synchronous",
     ],
 )

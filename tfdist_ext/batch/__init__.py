@@ -15,7 +15,8 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.batch import stock_replicas
-from tfdist_ext.keras_seams import adjustments, known_code, replica_collectives, replica_state
+from tfdist_ext.keras_seams import adjustments, known_code, replica_collectives
+from tfdist_ext.step import replica_state
 from tfdist_ext.step_analysis import annotate, call_sites
 from tfdist_ext.step_analysis import trace as trace_lib
 
@@ -137,7 +138,7 @@ def gather(tensors: Any) -> Any:
     """
 
     def distributed(replica: replica_state.ReplicaState, tensor: tf.Tensor) -> tf.Tensor:
-        replica.has_gathered = True
+        replica.recording.has_gathered = True
         return replica_collectives.gathered(replica, tensor, 0)
 
     def gather_one(tensor: Any) -> tf.Tensor:

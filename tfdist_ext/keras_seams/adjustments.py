@@ -5,8 +5,10 @@ Each replacement annotates its result while a step is analyzed, and applies the 
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable, Hashable, Sequence
+import types
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Any
 
 import keras
@@ -14,8 +16,9 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.compat.graphs import replace_dispatchable
-from tfdist_ext.keras_seams import replica_collectives, replica_state
-from tfdist_ext.keras_seams.replica_state import ReplicaState
+from tfdist_ext.keras_seams import replica_collectives
+from tfdist_ext.step import replica_state
+from tfdist_ext.step.replica_state import ReplicaState
 from tfdist_ext.step_analysis import annotate, call_sites
 from tfdist_ext.step_analysis import trace as trace_lib
 from tfdist_ext.step_analysis.verdict import Adjustment
@@ -175,7 +178,26 @@ def _is_ids(tensor: object) -> bool:
     return isinstance(tensor, (tf.SparseTensor, tf.RaggedTensor))
 
 
-def metric_result(metric: keras.Metric, compute: Callable[[], Any]) -> Any:
+@contextlib.contextmanager
+def watching_results(metrics: Iterable[keras.Metric]) -> Iterator[None]:
+    """Notes each result of some metrics in the capture of the replica that asks for it."""
+
+    def result(metric: keras.Metric) -> Any:
+        value, replica = (
+            _metric_result(metric, lambda: type(metric).result(metric)),
+            replica_state.current_replica(),
+        )
+        if replica is not None and replica.capture is not None:
+            replica.capture.note_result(metric, value)
+        return value
+
+    with contextlib.ExitStack() as stack:
+        for metric in metrics:
+            stack.enter_context(compat.replaced(metric, result=types.MethodType(result, metric)))
+        yield
+
+
+def _metric_result(metric: keras.Metric, compute: Callable[[], Any]) -> Any:
     """Returns a metric's result, from the state of all replicas if the step goes on to compute with it."""
     trace, scope = trace_lib.current(), compat.current_stateless_scope()
     with call_sites.inside("metric result") as site:

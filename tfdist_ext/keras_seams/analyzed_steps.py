@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import keras
@@ -12,8 +12,11 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, events
-from tfdist_ext.keras_seams import gathered_calls, known_code, metrics, replica_state
-from tfdist_ext.keras_seams.recorder import ResultNotes, watching_results
+from tfdist_ext.keras_seams import adjustments, gathered_calls, known_code, metrics
+from tfdist_ext.sharding.sparse_gradients import values_of
+from tfdist_ext.step import replica_state
+from tfdist_ext.step.capture import Application, Capture
+from tfdist_ext.step.plan import SEVERAL_EXCHANGES
 from tfdist_ext.step_analysis import annotate, planning, values
 from tfdist_ext.step_analysis import trace as trace_lib
 from tfdist_ext.step_analysis.trace import Trace
@@ -21,8 +24,6 @@ from tfdist_ext.step_analysis.values import Shared, Unknown
 from tfdist_ext.step_analysis.verdict import Kind, Verdict
 
 _Function = Callable[..., Any]
-MISMATCH = "it makes different calls each time it is traced"
-SEVERAL_EXCHANGES = "it needs several exchanges between the workers of a round"
 
 
 def verdict_of(
@@ -54,7 +55,7 @@ def verdict_of(
 
     def record(trace: Trace) -> planning.Judge:
         recording = _Recording(trace, strategy, model, gradients_only)
-        recording.run(step or getattr(model, method), specs)
+        recording.analyze(step or getattr(model, method), specs)
         return recording.judge_outputs if method == "predict_step" else recording.judge
 
     def analyze() -> Verdict:
@@ -99,7 +100,7 @@ def graph_of(
     def record() -> tf.Graph | None:
         trace = Trace(batch_size)
         try:
-            _Recording(trace, strategy, model, gradients_only=False).run(getattr(model, method), specs)
+            _Recording(trace, strategy, model, gradients_only=False).analyze(getattr(model, method), specs)
         except Exception as error:  # An eager step need not be traceable.
             logging.info("Cannot trace `%s` of model `%s`: %s", method, model.name, error)
             return None
@@ -113,7 +114,7 @@ def build_by_tracing(strategy: tf.distribute.Strategy, model: keras.Model, specs
 
     def trace() -> None:
         try:
-            _Recording(Trace(), strategy, model, gradients_only=True).run(model.train_step, specs)
+            _Recording(Trace(), strategy, model, gradients_only=True).analyze(model.train_step, specs)
         except Exception as error:  # The step raises it again when it runs.
             logging.debug("Cannot build model `%s` from its `train_step`: %s", model.name, error)
         with strategy.scope(), keras.StatelessScope():
@@ -154,93 +155,61 @@ def report(model: keras.Model, method: str, verdict: Verdict, num_replicas: int)
         )
 
 
-class _Scope(keras.StatelessScope):
-    """Records assignments instead of making them."""
-
-    def __init__(self) -> None:
-        super().__init__(collect_losses=True, initialize_variables=False)
-        self.assigned: dict[int, keras.Variable] = {}
-        self.history: list[tuple[int, tf.Tensor]] = []
-        self.trained: set[int] = set()
-        self.needs_applied_values = False
-
-    def add_update(self, update: tuple[keras.Variable, tf.Tensor]) -> None:
-        variable, value = update[0], tf.stop_gradient(update[1])
-        self.assigned[id(variable)] = variable
-        self.history.append((id(variable), value))
-        super().add_update((variable, value))
-
-    def get_current_value(self, variable: keras.Variable) -> Any:
-        self.needs_applied_values |= id(variable) in self.trained
-        value = super().get_current_value(variable)
-        return compat.stored(variable) if value is None else value
-
-    def initial_value(self, variable: keras.Variable) -> tf.Tensor:
-        return tf.convert_to_tensor(compat.stored(variable))
-
-
-class _Recording(ResultNotes):
-    """Traces a step in the place of its optimizers, and classifies what the step produces."""
-
-    in_place = False
+class _Recording(Capture):
+    """Captures a step for the analysis, and classifies what it produces."""
 
     def __init__(
         self, trace: Trace, strategy: tf.distribute.Strategy, model: keras.Model, gradients_only: bool
     ):
         super().__init__()
-        self._trace, self._strategy, self._model, self._gradients_only = (
-            trace,
-            strategy,
-            model,
-            gradients_only,
-        )
-        self._scope = _Scope()
-        self._applications: list[list[tf.Tensor]] = []
+        self._trace, self._strategy, self._model = trace, strategy, model
+        self._gradients_only = gradients_only
+        self._gradients: list[list[tf.Tensor]] = []
+        self._history: list[tuple[int, tf.Tensor]] = []
+        self._trained: set[int] = set()
         self._in_place: set[int] = set()
+        self._needs_applied_values = False
         self._check_custom_gradients: Callable[[], list[Unknown]] = list
 
-    def record_apply(
-        self,
-        replica: object,
-        optimizer: keras.Optimizer,
-        gradients: Sequence[Any],
-        variables: Any,
-        method: str = "",
-    ) -> None:
-        dense = [g.values if isinstance(g, tf.IndexedSlices) else g for g in gradients if g is not None]
-        self._applications.append(list(map(tf.convert_to_tensor, dense)))
-        trained = [
-            *(compat.variables_of(optimizer) if variables is None else variables),
-            *optimizer.variables,
-        ]
-        self._in_place |= self._scope.assigned.keys() & set(map(id, trained))
-        self._scope.trained.update(map(id, trained))
-        self._scope.needs_applied_values |= (
-            optimizer is not self._model.optimizer or len(self._applications) > 1
+    def apply(self, replica: replica_state.ReplicaState, application: Application) -> None:
+        self._gradients.append(
+            [tf.convert_to_tensor(values_of(gradient)) for gradient in application.gradients]
+        )
+        trained = set(map(id, (*application.all_variables, *application.optimizer.variables)))
+        self._in_place |= self.assigned.keys() & trained
+        self._trained |= trained
+        self._needs_applied_values |= (
+            application.optimizer is not self._model.optimizer or len(self._gradients) > 1
         )
 
-    def run(self, step: _Function, specs: Any) -> None:
-        trace, scope = self._trace, self._scope
+    def add_update(self, update: tuple[keras.Variable, tf.Tensor]) -> None:
+        super().add_update(update)
+        self._history.append((id(update[0]), self.state_mapping[id(update[0])]))
+
+    def get_current_value(self, variable: keras.Variable) -> Any:
+        self._needs_applied_values |= id(variable) in self._trained
+        return super().get_current_value(variable)
+
+    def analyze(self, step: _Function, specs: Any) -> None:
+        trace = self._trace
         with trace.recording(), contextlib.ExitStack() as stack:
             if self._strategy.num_replicas_in_sync > 1:
                 stack.enter_context(self._strategy.scope())
                 stack.enter_context(compat.ReplicaContext(self._strategy, replica_id_in_sync_group=0))
             share = trace.define(tf.compat.v1.placeholder(tf.float64, []), Shared(1))
-            replica = replica_state.ReplicaState(self._strategy, 0, 2, share, recorder=self)
-            replica.verdict = Verdict(is_analyzed=True)
-            stack.enter_context(replica_state.entered(replica))
+            place = replica_state.ReplicaState(self._strategy, 0, 2, share, verdict=Verdict(is_analyzed=True))
             statistics = self._intercept(stack)
-            with scope:
+            with self.recording(place) as replica:
                 outputs = compat.inlined(step)(keras.tree.map_structure(trace.batch, specs))
             leaves = [leaf for leaf in tf.nest.flatten(outputs) if tf.is_tensor(leaf)]
             self._outputs = [leaf for leaf in leaves if id(leaf) not in self.results]
             self._updates = {
-                key: (scope.initial_value(variable), scope.state_mapping[key])
-                for key, variable in scope.assigned.items()
+                key: (self.initial_value(variable), self.state_mapping[key])
+                for key, variable in self.assigned.items()
                 if key not in statistics
             }
-            if self._applications:
-                with _Scope(), trace.sites.inside("backward pass"):
+            if self._gradients:
+                with Capture().recording(replica), trace.sites.inside("backward pass"):
                     self._check_custom_gradients = annotate.custom_gradients(trace)
 
     def _intercept(self, stack: contextlib.ExitStack) -> set[int]:
@@ -259,7 +228,7 @@ class _Recording(ResultNotes):
                     compat.replaced(metric, update_state=_trusted_metric(metric, metric.update_state))
                 )
         stack.enter_context(gathered_calls.intercepting(self._model))
-        stack.enter_context(watching_results(self._model.metrics))
+        stack.enter_context(adjustments.watching_results(self._model.metrics))
         return statistics
 
     def judge(self) -> Iterator[Unknown]:
@@ -273,7 +242,7 @@ class _Recording(ResultNotes):
         verdict.is_approximate = bool(problems) and self._gradients_only
         if not self._gradients_only:
             yield from problems
-        for gradients in self._applications:
+        for gradients in self._gradients:
             found = [trace.value(gradient) for gradient in gradients]
             kinds = [
                 planning.kind_of(*pair) for pair in zip(found, gradients, strict=True) if pair[0] != _ZERO
@@ -300,14 +269,14 @@ class _Recording(ResultNotes):
     def _judge_state(self) -> Iterator[Unknown]:
         trace, verdict = self._trace, self._trace.verdict
         verdict.assigned_in_place = self._in_place
-        verdict.applies_in_place = bool(self._in_place) or self._scope.needs_applied_values
+        verdict.applies_in_place = bool(self._in_place) or self._needs_applied_values
         verdict.writes_tables = bool(trace.interpreter.table_writes)
         writes = trace.interpreter.variable_writes.keys()
         verdict.writes_variables = bool(writes and writes & self._state_handles())
         if verdict.writes_tables or verdict.writes_variables:
             state = "a lookup table" if verdict.writes_tables else "a `tf.Variable`"
             yield Unknown(f"it writes batch data to {state}")
-        for key, tensor in self._scope.history:
+        for key, tensor in self._history:
             if key in self._in_place and not values.is_constant(value := trace.value(tensor)):
                 yield value if isinstance(value, Unknown) else values.unresolved(tensor.op, [value])
         for key, (old, new) in self._updates.items():

@@ -11,7 +11,8 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import gathered_calls, known_code, replica_state
+from tfdist_ext.keras_seams import gathered_calls, known_code
+from tfdist_ext.step import replica_state
 from tfdist_ext.step_analysis import planning
 from tfdist_ext.step_analysis.trace import Trace
 from tfdist_ext.step_analysis.values import Rows, Unknown
@@ -78,7 +79,7 @@ def classify(owner: object, function: Callable[..., Any], arguments: list[Any]) 
 def _record(
     trace: Trace, strategy: object, function: Callable[..., Any], arguments: list[Any]
 ) -> planning.Judge:
-    replica = replica_state.ReplicaState(strategy, 0, 1, is_whole=True)
+    replica = replica_state.ReplicaState(strategy, 0, 1, recording=replica_state.Recording(is_whole=True))
     with trace.recording(), replica_state.entered(replica), keras.StatelessScope():
         inputs = gathered_calls.map_tensors(
             lambda _, x: trace.batch(tf.TensorSpec(x.shape, x.dtype)), arguments

@@ -12,7 +12,8 @@ from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import analyzed_steps, batching, known_code, replica_state
+from tfdist_ext.keras_seams import analyzed_steps, batching, known_code
+from tfdist_ext.step import replica_state
 
 
 def build(model, strategy, specs) -> None:
@@ -115,7 +116,7 @@ def add_variable(original):
 
     def add_variable_outside(self, *args, **kwargs):
         replica = replica_state.current_replica()
-        if replica is None or replica.recorder is None or replica.pulled is not None:
+        if replica is None or replica.capture is None or replica.pulled is not None:
             return original(self, *args, **kwargs)
 
         def make():

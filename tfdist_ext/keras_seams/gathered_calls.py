@@ -12,7 +12,8 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import known_code, reach, replica_collectives, replica_state
+from tfdist_ext.keras_seams import known_code, replica_collectives
+from tfdist_ext.step import reach, replica_state
 from tfdist_ext.step_analysis import call_sites, planning
 from tfdist_ext.step_analysis import trace as trace_lib
 from tfdist_ext.step_analysis.values import Rows, Shared, Value

@@ -15,7 +15,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import replica_state
+from tfdist_ext.step import replica_state
 
 _ATTRIBUTE = "_tfdist_ext_seed_generator"
 

@@ -12,9 +12,10 @@ from typing import Any, Protocol
 import tensorflow as tf
 
 from tfdist_ext import compat, events
-from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.participant import Participant
+from tfdist_ext.step import replica_state
+from tfdist_ext.step.capture import Application
 
 
 class KerasHooks(Protocol):
@@ -77,10 +78,8 @@ class KerasHooks(Protocol):
         """
         ...
 
-    def apply_in_replica(
-        self, replica: replica_state.ReplicaState, optimizer, gradients, variables, method: str
-    ) -> None:
-        """Applies the sum of all replicas' gradients at once, from within a replica; see `apply`."""
+    def apply_in_replica(self, replica: replica_state.ReplicaState, application: Application) -> None:
+        """Applies the sum of all replicas' gradients at once, from a replica function that is not a Keras step."""
         ...
 
     def stream_of_replica(self, local_replica: int) -> int:

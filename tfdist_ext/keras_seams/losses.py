@@ -18,8 +18,9 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.compat.graphs import replace_dispatchable
-from tfdist_ext.keras_seams import adjustments, batch_functions, metrics, replica_state, whole_batch
+from tfdist_ext.keras_seams import adjustments, batch_functions, metrics, whole_batch
 from tfdist_ext.keras_seams.hooks import hooks_outside_of_replicas
+from tfdist_ext.step import replica_state
 from tfdist_ext.step_analysis import annotate, call_sites
 from tfdist_ext.step_analysis import trace as trace_lib
 from tfdist_ext.step_analysis.verdict import Kind
@@ -62,14 +63,14 @@ def _with_original(replacement, original):
 def _scale_loss(original, value):
     scaled = replica_state.scale_loss(value, functools.partial(_within_replicas, original))
     replica = replica_state.current_replica()
-    if replica is None or replica.reduces_loss:
+    if replica is None or replica.recording.reduces_loss:
         return scaled
     if replica.is_declared_sum:
         raise ValueError(
             'The step is declared with `reduction("sum")`, but the model adds regularization losses, which would be '
             "counted once per replica. Remove the declaration."
         )
-    replica.added.append(value)
+    replica.recording.added.append(value)
     return scaled
 
 
@@ -86,19 +87,19 @@ def _reduce_weighted_values(original, *args, **kwargs):
     replica = replica_state.current_replica()
     if replica is None:
         return original(*args, **kwargs)
-    before, replica.reduces_loss = replica.reduces_loss, True
+    before, replica.recording.reduces_loss = replica.recording.reduces_loss, True
     try:
         return _reduced(original, *args, **kwargs)
     finally:
-        replica.reduces_loss = before
+        replica.recording.reduces_loss = before
 
 
 def _reduced(original, values, sample_weight=None, mask=None, reduction="sum_over_batch_size", dtype=None):
     replica = replica_state.current_replica()
     if (
         replica is None
-        or replica.is_whole
-        or (call_sites.verdict().is_analyzed and not replica.in_loss_object)
+        or replica.recording.is_whole
+        or (call_sites.verdict().is_analyzed and not replica.recording.in_loss_object)
     ):
         return original(values, sample_weight, mask, reduction, dtype)
     if replica.pulled is not None and replica.round is None:
@@ -108,11 +109,11 @@ def _reduced(original, values, sample_weight=None, mask=None, reduction="sum_ove
         return original(values, sample_weight, mask, reduction, dtype)
     denominator = _own_denominator(values, sample_weight, mask, reduction, dtype)
     weight = None if denominator is None else replica_state.weight_of_denominator(denominator)
-    replica.loss_weight = weight
+    replica.recording.loss_weight = weight
     try:
         loss = original(values, sample_weight, mask, reduction, dtype)
     finally:
-        replica.loss_weight = None
+        replica.recording.loss_weight = None
     if reduction not in (None, "none") and tuple(loss.shape) == (0,):
         # Keras returns the losses of a batch that is known to be empty unreduced: an array instead of a number.
         loss = tf.reduce_sum(loss)
@@ -122,7 +123,7 @@ def _reduced(original, values, sample_weight=None, mask=None, reduction="sum_ove
         return loss * tf.cast(replica.share, loss.dtype) if is_number and reduction in _MEANS else loss
     if weight is not None:
         return loss * tf.cast(tf.math.divide_no_nan(tf.cast(weight, tf.float64), replica.share), loss.dtype)
-    summed_by_the_tape = reduction in (None, "none") and replica.in_compiled_loss
+    summed_by_the_tape = reduction in (None, "none") and replica.recording.in_compiled_loss
     if not is_number and (reduction == "sum" or summed_by_the_tape):
         return tf.math.divide_no_nan(loss, tf.cast(replica.share, loss.dtype))
     return loss
@@ -132,18 +133,18 @@ def _loss_of_any_kind(original, loss, y_true, y_pred, sample_weight=None):
     """Computes a Keras loss so that its mean over the replicas, weighted by examples, is that of the global batch."""
     replica, arguments = replica_state.current_replica(), (y_true, y_pred, sample_weight)
     with call_sites.inside(annotate.LOSS) as site:
-        if replica is None or replica.is_whole or not (replica.has_other_parts or replica.merges):
+        if replica is None or replica.recording.is_whole or not (replica.has_other_parts or replica.merges):
             return original(loss, *arguments)
         if trace := trace_lib.current():
             kind, _ = batch_functions.classify_loss(loss, *arguments)
-            with compat.replaced(replica, is_whole=True):
+            with compat.replaced(replica.recording, is_whole=True):
                 result = original(loss, *arguments)
             return annotate.loss(trace, site, trace_lib.with_masks(arguments), result, kind)
-        is_declared = replica.is_declared_sum or (replica.has_gathered and replica.is_declared)
-        if replica.in_loss_object or is_declared or site in call_sites.verdict().unweighted:
-            with compat.replaced(replica, is_whole=True):
+        is_declared = replica.is_declared_sum or (replica.recording.has_gathered and replica.is_declared)
+        if replica.recording.in_loss_object or is_declared or site in call_sites.verdict().unweighted:
+            with compat.replaced(replica.recording, is_whole=True):
                 return original(loss, *arguments)
-        with compat.replaced(replica, in_loss_object=True):
+        with compat.replaced(replica.recording, in_loss_object=True):
             result = _weighted_loss(replica, original, loss, *arguments)
         return adjustments.adjusted(site, [result])[0]
 
@@ -163,7 +164,7 @@ def _weighted_loss(
         with contextlib.suppress(call_sites.TraceMismatch), call_sites.following(verdict):
             if kind is Kind.ROWS:
                 return original(loss, y_true, y_pred, sample_weight)
-            with compat.replaced(replica, is_whole=True):
+            with compat.replaced(replica.recording, is_whole=True):
                 value = original(loss, y_true, y_pred, sample_weight)
             share = tf.cast(replica.share, value.dtype)
             value = tf.math.divide_no_nan(value, share) if kind is Kind.SUM else value
@@ -173,15 +174,15 @@ def _weighted_loss(
 
 
 def _loss_of_any_kind_in_a_round(replica, kind, original, loss, y_true, y_pred, sample_weight):
-    before = len(replica.reductions)
+    before = len(replica.recording.reductions)
     value = original(loss, y_true, y_pred, sample_weight)
     if kind is Kind.NEITHER:
-        replica.reductions[before:] = [("whole", loss.name)]
+        replica.recording.reductions[before:] = [("whole", loss.name)]
     if kind is Kind.MEAN:
-        replica.reductions[before:] = [("mean", None)]
+        replica.recording.reductions[before:] = [("mean", None)]
     if kind is not Kind.SUM:
         return value
-    replica.reductions[before:] = [("sum", None)]
+    replica.recording.reductions[before:] = [("sum", None)]
     return value * replica.round_size
 
 
@@ -192,10 +193,10 @@ def _loss_of_a_push(replica, original, values, sample_weight, mask, reduction, d
     """
     loss = original(values, sample_weight, mask, reduction, dtype)
     if reduction == "sum" and len(keras.ops.shape(values)):
-        replica.reductions.append(("sum", None))
+        replica.recording.reductions.append(("sum", None))
         return loss * replica.round_size if replica.round_size > 1 else loss
     denominator = _own_denominator(values, sample_weight, mask, reduction, dtype)
-    replica.reductions.append(("mean", None) if denominator is None else ("own", denominator))
+    replica.recording.reductions.append(("mean", None) if denominator is None else ("own", denominator))
     return loss
 
 
@@ -217,14 +218,14 @@ def _compiled_loss(original, compiled, y_true, y_pred, sample_weight=None):
     replica = replica_state.current_replica()
     if replica is None:
         return original(compiled, y_true, y_pred, sample_weight)
-    replica.in_compiled_loss = True
+    replica.recording.in_compiled_loss = True
     if compat.KERAS_LOGS_OUTPUTS_BY_ROWS:
-        replica.logged_rows = keras.ops.shape(keras.tree.flatten(y_pred)[0])[0]
+        replica.recording.logged_rows = keras.ops.shape(keras.tree.flatten(y_pred)[0])[0]
     _wrap_own_calls(compiled)
     try:
         return original(compiled, y_true, y_pred, sample_weight)
     finally:
-        replica.in_compiled_loss, replica.logged_rows = False, None
+        replica.recording.in_compiled_loss, replica.recording.logged_rows = False, None
 
 
 def _wrap_own_calls(compiled) -> None:
@@ -254,14 +255,14 @@ def _weigh_total(original, optimizer, loss):
     if replica is None or not replica.weighs_total or trace_lib.current():
         return original(optimizer, loss)
     verdict = replica.verdict
-    if verdict is not None and verdict.is_analyzed:
+    if verdict.is_analyzed:
         # The analysis assumes that gradients are weighted where they are applied.
         is_scaled = isinstance(optimizer, keras.optimizers.LossScaleOptimizer)
         is_custom = verdict.is_custom_step or replica.is_declared
         if (is_custom and not is_scaled) or verdict.adjustments or replica.is_declared_sum:
             return original(optimizer, loss)
     weight = tf.identity(tf.cast(replica.share, loss.dtype), name="share_of_rows")
-    replica.weights.append(weight)
+    replica.recording.weights.append(weight)
     return original(optimizer, loss * weight)
 
 
@@ -272,8 +273,8 @@ def _compute_average_loss(original, per_example_loss, sample_weight=None, global
     if replica is None:
         return loss
     verdict = replica.verdict
-    is_analyzed = verdict is not None and verdict.is_analyzed and verdict.declared is not Kind.MEAN
-    if replica.in_loss_object or replica.is_whole or is_analyzed:
+    is_analyzed = verdict.is_analyzed and verdict.declared is not Kind.MEAN
+    if replica.recording.in_loss_object or replica.recording.is_whole or is_analyzed:
         return loss if global_batch_size is not None else loss * replica.num_believed
     share = tf.cast(replica.share, loss.dtype)
     if global_batch_size is not None:

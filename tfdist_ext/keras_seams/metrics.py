@@ -10,8 +10,11 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import batch_functions, loops, pushed_losses, replica_state, whole_batch
-from tfdist_ext.keras_seams.replica_state import ReplicaState
+from tfdist_ext.keras_seams import batch_functions, pushed_losses, whole_batch
+from tfdist_ext.keras_seams.hooks import hooks_of_running_loop
+from tfdist_ext.step import replica_state
+from tfdist_ext.step.replica_state import ReplicaState
+from tfdist_ext.step.rules import Rule
 from tfdist_ext.step_analysis import annotate, call_sites
 from tfdist_ext.step_analysis import trace as trace_lib
 from tfdist_ext.step_analysis.verdict import Kind
@@ -43,29 +46,37 @@ def update_mean_of_function(
     """Replaces `MeanMetricWrapper.update_state`; a function that does not decompose receives the global batch."""
     replica, arguments = replica_state.current_replica(), (y_true, y_pred, sample_weight)
     with call_sites.inside("metric function") as site:
-        if replica is None or not replica.weighs_total or replica.is_whole or not replica.has_other_parts:
+        if (
+            replica is None
+            or not replica.weighs_total
+            or replica.recording.is_whole
+            or not replica.has_other_parts
+        ):
             return original(metric, *arguments)
         if site in call_sites.verdict().unweighted:
-            with compat.replaced(replica, is_whole=True):
+            with compat.replaced(replica.recording, is_whole=True):
                 return original(metric, *arguments)
         function = compat.function_of_metric(metric)
         kind, verdict = batch_functions.classify(metric, function, [y_true, y_pred])
         if trace_lib.current():
-            with annotating_update(metric, site, arguments, kind), compat.replaced(replica, is_whole=True):
+            with (
+                annotating_update(metric, site, arguments, kind),
+                compat.replaced(replica.recording, is_whole=True),
+            ):
                 try:
                     return original(metric, *arguments)
                 except ValueError:  # Keras weights a scalar only if the batch size is statically 1.
                     return keras.metrics.Mean.update_state(metric, function(y_true, y_pred))
         if replica.share is None:
             if kind is Kind.NEITHER:
-                replica.other_metrics.append(metric.name)
-            with compat.replaced(replica, is_whole=True, feeds_sum=kind is Kind.SUM):
+                replica.recording.other_metrics.append(metric.name)
+            with compat.replaced(replica.recording, is_whole=True, feeds_sum=kind is Kind.SUM):
                 return original(metric, *arguments)
         weight = None if kind is Kind.ROWS else _weight_of_rows(replica, metric, y_pred, sample_weight)
         if kind is not Kind.NEITHER and weight is None:
             with (
                 call_sites.following(verdict),
-                compat.replaced(replica, is_whole=True, feeds_sum=kind is Kind.SUM),
+                compat.replaced(replica.recording, is_whole=True, feeds_sum=kind is Kind.SUM),
             ):
                 return original(metric, *arguments)
         values = tf.convert_to_tensor(
@@ -75,7 +86,7 @@ def update_mean_of_function(
             values = whole_batch.rows_of_this_replica(replica, values)
         elif weight is not None:
             weight = _weight_of_only_row(replica, metric, weight)
-        with compat.replaced(replica, is_whole=True):
+        with compat.replaced(replica.recording, is_whole=True):
             return keras.metrics.Mean.update_state(metric, values, weight)
 
 
@@ -106,7 +117,7 @@ def update_mean(original: _Update, metric: keras.Metric, values: Any, sample_wei
     with call_sites.inside("mean") as site:
         if replica is None or len(values.shape):
             return original(metric, values, sample_weight)
-        sample_weight = replica.logged_rows if sample_weight is None else sample_weight
+        sample_weight = replica.recording.logged_rows if sample_weight is None else sample_weight
         if replica_state.distributed_replica() is None or not replica.weighs_total:
             _note_number_of_a_push(replica, site, sample_weight, metric)
             return original(metric, values, sample_weight)
@@ -121,7 +132,7 @@ def update_sum(original: _Update, metric: keras.Metric, values: Any, sample_weig
         if replica is None or len(values.shape):
             return original(metric, values, sample_weight)
         if replica_state.distributed_replica() is None or not replica.weighs_total:
-            if loops.innermost() is not None:  # In a custom loop, every call adds its own scalar.
+            if hooks_of_running_loop() is not None:  # In a custom loop, every call adds its own scalar.
                 _note_number_of_a_push(replica, site, sample_weight, metric)
         elif not _is_sum(replica, site):
             values = replica_state.times(
@@ -131,8 +142,8 @@ def update_sum(original: _Update, metric: keras.Metric, values: Any, sample_weig
 
 
 def _is_sum(replica: ReplicaState, site: Hashable) -> bool:
-    is_declared = replica.is_declared_sum and not replica.is_whole
-    return replica.feeds_sum or is_declared or site in call_sites.verdict().summed_metrics
+    is_declared = replica.is_declared_sum and not replica.recording.is_whole
+    return replica.recording.feeds_sum or is_declared or site in call_sites.verdict().summed_metrics
 
 
 def _as_mean(replica: ReplicaState, site: Hashable, value: tf.Tensor) -> tf.Tensor:
@@ -153,8 +164,8 @@ def _note_number_of_a_push(
     is_sum = _is_sum(replica, site)
     if sample_weight is None:
         averaged = [variable for variable in metric.variables if not (is_sum and variable is metric.total)]
-        replica.ways.update((id(variable), "averaged") for variable in averaged)
+        replica.recording.rules.update((id(variable), Rule.MEAN_OF_CHANGES) for variable in averaged)
     elif is_sum and not call_sites.verdict().is_all_sums:
-        replica.other_metrics.append(metric.name)
+        replica.recording.other_metrics.append(metric.name)
     elif is_sum or pushed_losses.are_all_sums(replica) or pushed_losses.has_own_weight(replica):
-        replica.ways[id(metric.total)] = "of rows"
+        replica.recording.rules[id(metric.total)] = Rule.CHANGE_PER_EXAMPLE

@@ -11,9 +11,11 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import fused_updates, optimizer_calls, replica_state
+from tfdist_ext.keras_seams import fused_updates, optimizer_calls
 from tfdist_ext.keras_seams.hooks import hooks_of, hooks_outside_of_replicas, is_synchronous
 from tfdist_ext.sharding import row_update, sparse_gradients
+from tfdist_ext.step import replica_state
+from tfdist_ext.step.capture import Application
 
 _Method = Callable[..., object]
 
@@ -210,10 +212,11 @@ def _apply_in_step(
     call: optimizer_calls.OptimizerCall,
 ) -> None:
     call.detach_from_replica(optimizer)
-    if replica.recorder is not None and not replica.recorder.in_place:
-        replica.recorder.record_apply(replica, optimizer, gradients, variables, method=call)
+    application = Application.of(optimizer, gradients, variables, call)
+    if replica.capture is None:
+        replica.strategy.keras_hooks.apply_in_replica(replica, application)
     else:
-        replica.strategy.keras_hooks.apply_in_replica(replica, optimizer, gradients, variables, call)
+        replica.capture.apply(replica, application)
 
 
 def _communicates(strategy: tf.distribute.Strategy) -> bool:
@@ -221,4 +224,4 @@ def _communicates(strategy: tf.distribute.Strategy) -> bool:
 
 
 def _applies_alone(replica: replica_state.ReplicaState) -> bool:
-    return replica.num_replicas == 1 and replica.recorder is None and not _communicates(replica.strategy)
+    return replica.num_replicas == 1 and replica.capture is None and not _communicates(replica.strategy)

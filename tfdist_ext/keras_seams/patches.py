@@ -19,11 +19,11 @@ from tfdist_ext.keras_seams import (
     losses,
     optimizers,
     replica_collectives,
-    replica_state,
     trainer,
 )
 from tfdist_ext.keras_seams.hooks import hooks_of
 from tfdist_ext.sharding.initial_values import InitialValue
+from tfdist_ext.step import replica_state
 
 # Weyl sequence: replicas get seeds far apart. The first one keeps that of one device.
 _GOLDEN_RATIO = 0x9E3779B9
@@ -55,7 +55,7 @@ def _drawing(original):
         seed = original(self, ordered)
         replica = replica_state.current_replica()
         if replica is not None and replica.stream_index is not None:
-            replica.used_stream_index = True
+            replica.recording.used_stream_index = True
             offset = tf.cast((replica.stream_index * _GOLDEN_RATIO) % 2**31, seed.dtype)
             return seed + tf.stack([offset, tf.zeros_like(offset)])
         stream = 0 if replica is not None and replica.has_whole_batch else _stream_of_this_replica()

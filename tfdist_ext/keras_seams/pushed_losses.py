@@ -4,25 +4,25 @@ from __future__ import annotations
 
 import tensorflow as tf
 
-from tfdist_ext.keras_seams import reach
-from tfdist_ext.keras_seams.replica_state import ReplicaState
+from tfdist_ext.step import reach
+from tfdist_ext.step.replica_state import ReplicaState
 from tfdist_ext.step_analysis.verdict import Verdict
 
 
 def are_all_sums(replica) -> bool:
     """Returns True where every loss of a push is a sum over its rows."""
-    return {kind for kind, _ in replica.reductions} == {"sum"}
+    return {kind for kind, _ in replica.recording.reductions} == {"sum"}
 
 
 def has_own_weight(replica) -> bool:
     """Returns True where the one loss of a push has a denominator of its own, by which the push counts in its round."""
-    return [kind for kind, _ in replica.reductions] == ["own"]
+    return [kind for kind, _ in replica.recording.reductions] == ["own"]
 
 
 def that_need_other_pushes(replica) -> str | None:
     """Names the losses that no weight of the pushes of a round makes those of the whole batch, or None."""
-    kinds = [kind for kind, _ in replica.reductions]
-    names = [f"`{of}`" for kind, of in replica.reductions if kind == "whole"]
+    kinds = [kind for kind, _ in replica.recording.reductions]
+    names = [f"`{of}`" for kind, of in replica.recording.reductions if kind == "whole"]
     if not names and len(set(kinds)) == 1 and kinds.count("own") <= 1 or not kinds:
         return None
     return ", ".join(names) or "of the model"
@@ -34,13 +34,13 @@ def added_needs_other_pushes(replica) -> bool:
     It is there once a step, however many pushes the step has, and a mean over rows where it depends on them: sums add
     up, and a loss with a denominator of its own weighs pushes by that.
     """
-    from_rows = any(reach.is_computed_from_the_batch(value) for value in replica.added)
-    return bool(replica.added) and are_all_sums(replica) or has_own_weight(replica) and from_rows
+    from_rows = any(reach.is_computed_from_the_batch(value) for value in replica.recording.added)
+    return bool(replica.recording.added) and are_all_sums(replica) or has_own_weight(replica) and from_rows
 
 
 def mixes_reductions(replica: ReplicaState, verdict: Verdict) -> bool:
     """Returns whether custom terms would be weighted like Keras losses that are not plain means."""
-    kinds = {kind for kind, _ in replica.reductions}
+    kinds = {kind for kind, _ in replica.recording.reductions}
     if "sum" in kinds and verdict.is_custom_step:
         return True
     return bool(kinds - {"mean"}) and bool(
@@ -73,5 +73,5 @@ def weight_of_push(replica, num_rows):
         num_rows: Scalar, rows of its batch.
     """
     if has_own_weight(replica):
-        return tf.cast(tf.stop_gradient(replica.reductions[0][1]), tf.float64)
+        return tf.cast(tf.stop_gradient(replica.recording.reductions[0][1]), tf.float64)
     return tf.cast(num_rows, tf.float64)

@@ -13,8 +13,9 @@ from collections.abc import Callable, Sequence
 import tensorflow as tf
 
 from tfdist_ext.contracts import savable
-from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.keras_seams.hooks import hooks_of
+from tfdist_ext.step import replica_state
+from tfdist_ext.step.plan import Communicates
 from tfdist_ext.step_analysis import annotate
 from tfdist_ext.step_analysis import trace as trace_lib
 
@@ -173,7 +174,7 @@ def _gathered(
     start_of: Callable[[tf.Tensor, tf.Tensor], tf.Tensor],
 ) -> tf.Tensor:
     if replica.num_replicas == 1:
-        replica.calls_collectives = True
+        replica.recording.calls_collectives = True
         return value
     own = own_rows(replica, value)
     if own.dtype == tf.bool:
@@ -190,7 +191,7 @@ def _gathered(
             part = total[start : start + tf.shape(own)[0]]
             return _over_share(part, replica) if replica.weighs_total else part
         # The workers of a round cannot communicate here, and need not if they all have the same gradient.
-        replica.round.check_is_shared(upstream)
+        replica.round.check_is_shared(upstream, replica.recording.weights)
         return tf.math.divide_no_nan(
             upstream[start : start + tf.shape(own)[0]], tf.cast(replica.share, own.dtype)
         )
@@ -254,11 +255,7 @@ def replica_id(original: property) -> property:
 
     def get(context: tf.distribute.ReplicaContext) -> tf.Tensor:
         index, replica = original.__get__(context), replica_state.current_replica()
-        if (
-            replica is None
-            or replica.has_rows is None
-            or not (replica.verdict and replica.verdict.gathers_explicitly)
-        ):
+        if replica is None or replica.has_rows is None or not replica.verdict.gathers_explicitly:
             return index
         if savable(replica.strategy).elastic_job is not None:
             index = tf.cast(position_of(replica), tf.convert_to_tensor(index).dtype)
@@ -272,7 +269,7 @@ def _gather_rows(replica, value):
     if replica.round is not None:
         return replica.round.rows_of_all(tf.stop_gradient(value))
     if replica.guarded:
-        raise replica_state.ForwardCollective()
+        raise Communicates
 
     def on_all(strategy, values):
         extended = strategy.extended

@@ -14,7 +14,8 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import replica_collectives, replica_state
+from tfdist_ext.keras_seams import replica_collectives
+from tfdist_ext.step import replica_state
 
 
 def on_all_rows(replica, name: str, function, structures):

@@ -9,12 +9,12 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.keras_seams.hooks import hooks_of
 from tfdist_ext.layers import pooling
 from tfdist_ext.sharding import disk_table, ids, sparse_gradients
 from tfdist_ext.sharding.initial_values import InitialValue, TableInitializer
 from tfdist_ext.sharding.variable import is_sharded
+from tfdist_ext.step import replica_state
 
 
 @keras.saving.register_keras_serializable(package="tfdist_ext")

@@ -82,7 +82,7 @@ class ParameterServerHooks:
         """See `KerasHooks`."""
         apply_on_servers(self.strategy, optimizer, gradients, variables, method)
 
-    def apply_in_replica(self, replica, optimizer, gradients, variables, method: str) -> None:
+    def apply_in_replica(self, replica, application) -> None:
         """See `KerasHooks`; a step on a worker is recorded always."""
         raise NotImplementedError
 

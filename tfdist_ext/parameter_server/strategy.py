@@ -27,7 +27,6 @@ from tfdist_ext.cluster.stopping import asked_to_stop, stop_all_at_exit
 from tfdist_ext.contracts import SavableStrategy
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.elastic.options import Elastic
-from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.parameter_server import arguments, elastic_setup, keras_loop
 from tfdist_ext.parameter_server.connection import connect, require_one_cluster
@@ -37,6 +36,7 @@ from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
 from tfdist_ext.parameter_server.saved_ledger import SavedLedger
 from tfdist_ext.parameter_server.variables import FULL_PS_BYTES, VariablePlacer, device_of_task
 from tfdist_ext.placement import PlacementTable
+from tfdist_ext.step import replica_state
 from tfdist_ext.update_policies import Asynchronous
 
 _TOO_FEW = ("wait", "shrink", "fail")

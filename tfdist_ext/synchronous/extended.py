@@ -16,7 +16,8 @@ from absl import logging
 from tfdist_ext import compat, errors
 from tfdist_ext.collectives import StreamAbandoned
 from tfdist_ext.data.replicas import datasets_of_functions, distributed_dataset
-from tfdist_ext.keras_seams import replica_state
+from tfdist_ext.step import replica_state
+from tfdist_ext.step.plan import Communicates
 from tfdist_ext.synchronous import local_devices
 from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.gradients.routes import Exact, Route
@@ -202,7 +203,7 @@ class SynchronousExtended(_Extended):
             return False
         replica = replica_state.current_replica()
         if replica is not None and replica.guarded:
-            raise replica_state.ForwardCollective()
+            raise Communicates
         return True
 
     def _call_for_each_replica(self, fn, args, kwargs):

@@ -20,6 +20,7 @@ from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.epochs import ReadingParticipant
 from tfdist_ext.loop.loop import Loop
 from tfdist_ext.loop.participant import Participant
+from tfdist_ext.step.capture import Application
 from tfdist_ext.synchronous import agreement, process_groups, saving, sharded_optimizer
 from tfdist_ext.synchronous.callback_writers import CallbackWriters
 from tfdist_ext.synchronous.consistency.participant import Consistency
@@ -29,8 +30,7 @@ from tfdist_ext.synchronous.pipeline import support as pipeline
 from tfdist_ext.synchronous.pipeline.step import PipelineStep
 from tfdist_ext.synchronous.replica_reader import ReplicaReader, warn_of_long_epochs
 from tfdist_ext.synchronous.steps import xla
-from tfdist_ext.synchronous.steps.predict_step import PredictStep
-from tfdist_ext.synchronous.steps.step import TestStep, TrainStep
+from tfdist_ext.synchronous.steps.step import PredictStep, TestStep, TrainStep
 from tfdist_ext.synchronous.steps.step_clock import StepClock, StepTimes
 from tfdist_ext.synchronous.tables import lookups
 from tfdist_ext.synchronous.tensor_parallel import variable as tensor_parallel
@@ -149,11 +149,11 @@ class SynchronousHooks:
 
     def apply(self, optimizer, gradients, variables, method: str) -> None:
         """See `KerasHooks`."""
-        applying.apply_everywhere(self.strategy, optimizer, gradients, variables, method)
+        applying.apply_everywhere(self.strategy, Application.of(optimizer, gradients, variables, method))
 
-    def apply_in_replica(self, replica, optimizer, gradients, variables, method: str) -> None:
+    def apply_in_replica(self, replica, application) -> None:
         """See `KerasHooks`."""
-        applying.apply_in_place(replica, optimizer, gradients, variables, method)
+        applying.apply_in_place(replica, application)
 
     def stream_of_replica(self, local_replica: int) -> int:
         """See `KerasHooks`."""

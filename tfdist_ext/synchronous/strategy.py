@@ -15,8 +15,9 @@ from tfdist_ext import compat, deprecated, errors
 from tfdist_ext.cluster import environment
 from tfdist_ext.contracts import SavableStrategy
 from tfdist_ext.data.replicas import replica_values
-from tfdist_ext.keras_seams import fused_updates, replica_state
+from tfdist_ext.keras_seams import fused_updates
 from tfdist_ext.keras_seams.hooks import HookedStrategy
+from tfdist_ext.step import replica_state
 from tfdist_ext.synchronous import features, keras_loop
 from tfdist_ext.synchronous.consistency import model_state
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
@@ -207,12 +208,11 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
         """
         context = tf.distribute.get_replica_context()
         replica_id = self.extended.replica_id_of(compat.local_replica(context))
-        replica = replica_state.ReplicaState(self, replica_id, self.num_replicas_in_sync, **fields)
         if rows is not None:
-            own, total = tf.cast(rows[replica_id], tf.float64), tf.cast(tf.reduce_sum(rows), tf.float64)
-            replica.share = tf.math.divide_no_nan(own, total)
-            replica.rows, replica.num_rows, replica.has_rows = rows, rows[replica_id], rows[replica_id] > 0
-        return replica
+            own = rows[replica_id]
+            share = tf.math.divide_no_nan(tf.cast(own, tf.float64), tf.cast(tf.reduce_sum(rows), tf.float64))
+            fields |= {"share": share, "rows": rows, "num_rows": own, "has_rows": own > 0}
+        return replica_state.ReplicaState(self, replica_id, self.num_replicas_in_sync, **fields)
 
     _noted_failure: errors.TfdistError | None = None
 

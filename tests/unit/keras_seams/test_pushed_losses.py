@@ -1,11 +1,10 @@
 """How do the losses of pushes make that of all their rows? Each case by what one batch of all rows would give."""
 
-import types
-
 import pytest
 import tensorflow as tf
 
 from tfdist_ext.keras_seams.pushed_losses import way_to_merge
+from tfdist_ext.step.replica_state import Recording, ReplicaState
 from tfdist_ext.step_analysis.verdict import Adjustment, Kind, Verdict
 
 MEAN, SUM = ("mean", None), ("sum", None)
@@ -41,5 +40,7 @@ OWN = ("own", 3.0)  # Divided by a mask or by weights.
 )
 def test_gradients_add_up_are_averaged_or_neither(reductions, adds, verdict, expected):
     with tf.Graph().as_default():
-        replica = types.SimpleNamespace(reductions=reductions, added=[tf.constant(1.0)] if adds else [])
+        replica = ReplicaState(
+            None, 0, 1, recording=Recording(reductions=reductions, added=[tf.constant(1.0)] if adds else [])
+        )
         assert way_to_merge(replica, verdict) == expected

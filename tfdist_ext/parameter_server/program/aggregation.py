@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import replica_state
-from tfdist_ext.keras_seams.recorder import at_path
 from tfdist_ext.parameter_server.program.layout import FIRST_PS, DenseParts, PushLayout, ReceivedPush
-from tfdist_ext.step_analysis.verdict import Kind
+from tfdist_ext.step.contribution import Logged
+from tfdist_ext.step.rules import Rule
 
 
 def sum_gradients(pushes: Sequence[ReceivedPush], shares, application: int, index: int) -> list:
@@ -53,9 +51,7 @@ def _weighted_sum_here(parts, shares):
 def new_values(layout: PushLayout, pushes: Sequence[ReceivedPush], shares, of_losses, is_fresh: bool) -> list:
     """Returns `(variable, new value)` for everything that layers and metrics assigned.
 
-    Totals (aggregation "sum", as in metrics) add up. Other floats of fresh pushes become the mean of what the pushes
-    assigned, weighted by rows; a stale push did not see the present value, so that its change is added instead.
-    Integers that count rows add up, others move on as one push moved them.
+    See `step/rules.py`. A stale push did not see the present value, so `MEAN` and `FIRST` take its change instead.
 
     Args:
         layout: The layout of the pushes.
@@ -65,40 +61,30 @@ def new_values(layout: PushLayout, pushes: Sequence[ReceivedPush], shares, of_lo
         is_fresh: True when every push was computed on the present version.
     """
     results = []
-    for index, (variable, _, change) in enumerate(layout.updates):
+    for index, (variable, rule, _, change) in enumerate(layout.updates):
         with tf.device(compat.stored(variable).device):
-            current = tf.convert_to_tensor(compat.stored(variable))
-            way = layout.ways.get(id(variable))
+            value = tf.convert_to_tensor(compat.stored(variable))
+            values, changes = (
+                [push.new_value(index) for push in pushes],
+                [push.change(index) for push in pushes],
+            )
             if change is None:
-                value = pushes[0].new_value(index)
-            elif way == "averaged" and shares is not None:
-                value = current + _mean([s.change(index) for s in pushes], shares)
-            elif way == "of rows" and of_losses is not None:
-                value = current + _of_rows(pushes, index, of_losses)
-            elif way == "add" and is_fresh:
-                value = tf.add_n([received.new_value(index) for received in pushes])
-            elif way == "sum" or (
-                way not in ("same", "mean")
-                and (variable.aggregation == "sum" or id(variable) in layout.counted)
-            ):
-                value = current
-                for received in pushes:
-                    value = value + received.change(index)
+                value = values[0]
+            elif rule is Rule.SUM:
+                value = tf.add_n(values)
+            elif rule in (Rule.MEAN, Rule.FIRST):
+                parts = values if is_fresh else changes
+                averages = rule is Rule.MEAN and shares is not None and value.dtype.is_floating
+                moved = _mean(parts, shares) if averages else parts[0]
+                value = moved if is_fresh else value + moved
+            elif rule is Rule.MEAN_OF_CHANGES and shares is not None:
+                value += _mean(changes, shares)
+            elif rule is Rule.CHANGE_PER_EXAMPLE and of_losses is not None:
+                value += _of_rows(pushes, index, of_losses)
             else:
-                value = _moved(
-                    current, [(s.new_value(index), s.change(index)) for s in pushes], shares, is_fresh
-                )
+                value = sum(changes, value)
             results.append((variable, tf.cast(value, compat.stored(variable).dtype)))
     return results
-
-
-def _moved(current, pairs, shares, is_fresh: bool):
-    averages = shares is not None and current.dtype.is_floating
-    if not averages:
-        new, change = pairs[0]
-        return new if is_fresh else current + change
-    mean = _mean([new if is_fresh else change for new, change in pairs], shares)
-    return mean if is_fresh else current + mean
 
 
 def _of_rows(pushes, index: int, shares):
@@ -122,35 +108,17 @@ def resolve_logs(layout: PushLayout, pushes: Sequence[ReceivedPush], shares, upd
         shares: As in `sum_gradients`.
         updated: `(variable, value)` pairs of the update.
     """
-    results: dict = {}
-    new = [(variable, value) for variable, value in updated if isinstance(variable, keras.Variable)]
-
-    def resolve(leaf):
-        what, *rest = leaf.entry
-        if what == "constant":
-            return rest[0]
-        if what == "value":
-            values, kind = [received.log(rest[0]) for received in pushes], layout.log_kinds.get(rest[0])
-            if kind is Kind.SUM:
-                return tf.add_n(values)
-            if kind is Kind.MEAN and not values[0].dtype.is_floating:
-                return values[0]
-            return _log_of_pushes(values, shares if kind is None else shares_of(pushes))
-        metric, path = rest
-        if id(metric) not in results:
-            results[id(metric)] = metric.result()
-        return at_path(results[id(metric)], path)
-
-    with keras.StatelessScope(state_mapping=new, initialize_variables=False), replica_state.entered(None):
-        return tf.nest.map_structure(resolve, layout.logs)
+    combined = [
+        _log_of(log, pushes, shares_of(pushes) if log.is_analyzed else shares) for log in layout.logs.values
+    ]
+    return layout.logs.resolve(combined, updated)
 
 
-def _log_of_pushes(values, shares):
-    if shares is None:
-        return values[0]
-    if values[0].dtype.is_floating:
-        return _weighted_sum(values, shares)
-    return tf.add_n(values) if values[0].dtype.is_integer else values[0]
+def _log_of(log: Logged, pushes: Sequence[ReceivedPush], shares) -> tf.Tensor:
+    values = [push.log(log.index) for push in pushes]
+    if log.rule is Rule.SUM:
+        return tf.add_n(values)
+    return _weighted_sum(values, shares) if log.rule is Rule.MEAN and shares is not None else values[0]
 
 
 def shares_of(pushes: Sequence[ReceivedPush], fixed_share: float | None = None):
@@ -187,7 +155,7 @@ def joined(first: ReceivedPush, second: ReceivedPush) -> list[tf.Tensor]:
         second: The later one.
     """
     tensors = _both(first, second, lambda position, part: part)
-    for _, new, change in first.layout.updates:
+    for _, _, new, change in first.layout.updates:
         if change is None:
             tensors[new] = second.tensors[new]
         else:
@@ -211,13 +179,13 @@ def merged(first: ReceivedPush, second: ReceivedPush, of_sums: bool = False) -> 
     tensors = _both(
         first, second, lambda position, part: part if of_sums else part * shares(position, part.dtype)
     )
-    for variable, new, change in layout.updates:
+    for _, rule, new, change in layout.updates:
         if change is None:
             continue
-        if variable.aggregation == "sum" or id(variable) in layout.counted:
+        if rule is Rule.SUM_OF_CHANGES:
             tensors[new] = first.tensors[new] + second.tensors[change]
             tensors[change] = first.tensors[change] + second.tensors[change]
-        elif first.tensors[new].dtype.is_floating:
+        elif rule is Rule.MEAN and first.tensors[new].dtype.is_floating:
             for position in (new, change):
                 tensors[position] = _mean([first.tensors[position], second.tensors[position]], shares)
     return tensors
@@ -246,10 +214,8 @@ def _both(first: ReceivedPush, second: ReceivedPush, weighted) -> list[tf.Tensor
                 with _beside(tensors[values]):
                     tensors[values], tensors[rows] = _rows_of_both(first, second, values, rows, weighted)
     shares = _shares_by_weight([first, second])
-    for leaf in tf.nest.flatten(layout.logs):
-        if leaf.entry[0] == "value":
-            position = leaf.entry[1]
-            tensors[position] = _log_of_pushes([first.tensors[position], second.tensors[position]], shares)
+    for log, position in zip(layout.logs.values, layout.log_positions, strict=True):
+        tensors[position] = _log_of(log, [first, second], shares)
     for scale in layout.scale_positions:
         if scale is not None:
             tensors[scale] = tf.maximum(first.tensors[scale], second.tensors[scale])

@@ -14,16 +14,18 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import analyzed_steps, gathered_calls, pushed_losses, replica_state
-from tfdist_ext.keras_seams.recorder import watching_results
+from tfdist_ext.keras_seams import adjustments, analyzed_steps, gathered_calls, pushed_losses
 from tfdist_ext.parameter_server.program import deferred_updates, round_exchange
 from tfdist_ext.parameter_server.program.layout import PushLayout
 from tfdist_ext.parameter_server.program.logs import TimedCompute
 from tfdist_ext.parameter_server.program.lost_gradients import check_none_lost
 from tfdist_ext.parameter_server.program.packing import on_their_ps
-from tfdist_ext.parameter_server.program.pulled import Pulled, PulledScope, PullPlan
-from tfdist_ext.parameter_server.program.recorder import StepRecorder
-from tfdist_ext.step_analysis import call_sites
+from tfdist_ext.parameter_server.program.pulled import Pulled, PullPlan
+from tfdist_ext.parameter_server.program.worker_capture import WorkerCapture
+from tfdist_ext.step.contribution import Contribution
+from tfdist_ext.step.plan import StepPlan, settle
+from tfdist_ext.step.replica_state import ReplicaState
+from tfdist_ext.step.rules import Rule
 from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.update_policies import BoundedStaleness
 
@@ -32,11 +34,8 @@ from tfdist_ext.update_policies import BoundedStaleness
 class _Run:
     """What one run of the step left behind, while it is traced."""
 
-    replica: Any
-    recorder: StepRecorder
-    scope: PulledScope
-    pulled: Pulled
-    logs: Any
+    replica: ReplicaState
+    contribution: Contribution
     rows: Any
     backups: list
     times: TimedCompute
@@ -177,13 +176,11 @@ class WorkerComputation:
         return self._from_batch
 
     def _traced(self, compute, spec):
-        try:
-            function = self._traced_as_planned(compute, spec)
-        except (call_sites.TraceMismatch, replica_state.NeedsWholeBatch) as signal:
-            is_mismatch = isinstance(signal, call_sites.TraceMismatch)
-            reason = analyzed_steps.MISMATCH if is_mismatch else analyzed_steps.SEVERAL_EXCHANGES
-            self._verdict = self._verdict.on_whole_batch(reason, is_inconclusive=is_mismatch)
-            function = self._traced_as_planned(compute, spec)
+        def trace(plan: StepPlan) -> Any:
+            self._verdict = plan.verdict
+            return self._traced_as_planned(compute, spec)
+
+        _, function = settle(StepPlan("The step", self._verdict), trace)
         if self._model is not None:
             analyzed_steps.report(self._model, "train_step", self._verdict, self._round_size)
         return function
@@ -246,13 +243,16 @@ class WorkerComputation:
         if share is None and self._verdict.is_all_sums:
             share = 1.0
         return self._packed(
-            run, fixed_share=share, needs_others=needs_others, other_metrics=run.replica.other_metrics
+            run,
+            fixed_share=share,
+            needs_others=needs_others,
+            other_metrics=run.replica.recording.other_metrics,
         )
 
     def _show(self, data, cached, stream_index, arguments):
         told = round_exchange.Showing()
         run = self._run(data, cached, stream_index, arguments, told)
-        return run.times.as_shape(run.pulled.arrivals, told.shown), run.rows, told.shown
+        return run.times.as_shape(run.replica.pulled.arrivals, told.shown), run.rows, told.shown
 
     def _compute_again(self, data, cached, stream_index, arguments, shown, place):
         rows_of_pushes, *shown = shown
@@ -270,53 +270,44 @@ class WorkerComputation:
         times = TimedCompute()
         data = times.begin_on(data)
         pulled = Pulled(self.plan, buckets, tf.compat.v1.get_default_graph())
-        recorder = StepRecorder(self._trains and _is_sequential(self._strategy.update_policy))
-        replica = replica_state.ReplicaState(
+        place = ReplicaState(
             self._strategy,
             0,
             1,
-            recorder=recorder,
+            verdict=self._verdict,
             stream_index=stream_index,
             pulled=pulled,
             round_size=1 if is_whole_round else self._round_size,
             merges=self._merges,
         )
         rows = batches.num_rows([leaf for leaf in keras.tree.flatten(data) if not batches.is_optional(leaf)])
-        replica.verdict = self._verdict
         if told is not None:
-            told.place(replica, rows, data)
-        deferring = deferred_updates.DeferringScope(pulled, recorder) if self._round_size > 1 else None
-        scope = deferring or PulledScope(pulled, recorder.check_access)
+            place = told.place(place, rows, data)
+        kind = deferred_updates.DeferringCapture if self._round_size > 1 else WorkerCapture
+        capture = kind(pulled, is_in_order=self._trains and self.is_sequential)
         with (
-            watching_results(self._metrics),
-            replica_state.entered(replica),
-            scope,
+            adjustments.watching_results(self._metrics),
             gathered_calls.intercepting(self._model, self._verdict),
-            call_sites.following(self._verdict),
             compat.tracing_inner_functions_anew(),
         ):
-            logs = self._step_on(data, arguments)
+            replica, logs = capture.run(place, lambda: self._step_on(data, arguments))
         pulled.complete_lookups()
-        deferred = deferring.finish(logs) if deferring else []
-        return _Run(replica, recorder, scope, pulled, logs, rows, backups, times, deferred)
+        deferred = capture.finish(logs) if isinstance(capture, deferred_updates.DeferringCapture) else []
+        return _Run(replica, Contribution.of(replica, logs), rows, backups, times, deferred)
 
     def _packed(self, run: _Run, **found) -> tuple[list, Traced]:
         """Returns the outputs of compute, and what is known of them."""
-        recorder, pulled = run.recorder, run.pulled
-        if self._trains and not recorder.applications:
+        applications, pulled = list(run.contribution.applications), run.replica.pulled
+        if self._trains and not applications:
             logging.warning(
                 "The training step applies no gradients: steps are counted, and nothing is trained. Apply "
                 "gradients with the optimizer in `train_step`."
             )
         weight = pushed_losses.weight_of_push(run.replica, run.rows)
-        ways = dict(self._verdict.updates)
-        ways.update(run.replica.ways)
-        by_rows = pushed_losses.has_own_weight(run.replica) and "of rows" in ways.values()
+        rules = [update.rule for update in run.contribution.updates]
+        by_rows = pushed_losses.has_own_weight(run.replica) and Rule.CHANGE_PER_EXAMPLE in rules
         rows = tf.cast(run.rows, tf.float64) if by_rows else None
-        layout = PushLayout(
-            recorder, run.scope, pulled, run.logs, weight, self._strategy.transfer_dtype, ways, rows
-        )
-        layout.note_kinds_of_logs(self._verdict)
+        layout = PushLayout(run.contribution, pulled.value, weight, self._strategy.transfer_dtype, rows)
         outputs = layout.pack(run.rows)
         times = run.times.as_shape(pulled.arrivals, outputs)
         if self.sends_at_once:
@@ -326,14 +317,14 @@ class WorkerComputation:
         kept = []
         if self._compensation is not None:
             kept = [] if self._caches else on_their_ps(self.plan.packing.groups, run.backups)
-        uses = run.replica.used_stream_index
+        uses = run.replica.recording.used_stream_index
         traced = Traced(
             layout,
             pulled,
             len(counts),
             len(outputs),
             uses,
-            recorder.applications,
+            applications,
             deferred=run.deferred,
             **found,
         )

@@ -10,10 +10,10 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import reach
-from tfdist_ext.parameter_server.program.pulled import Pulled, PulledScope, is_sharded
-from tfdist_ext.parameter_server.program.recorder import StepRecorder
+from tfdist_ext.parameter_server.program.pulled import Pulled, is_sharded
 from tfdist_ext.parameter_server.program.undivided import CannotDivide
+from tfdist_ext.parameter_server.program.worker_capture import WorkerCapture
+from tfdist_ext.step import reach
 
 # Stateless operations with one output: enough for averages, decay schedules and periodic copies.
 _ARITHMETIC = frozenset(
@@ -61,12 +61,11 @@ def assign(updates: Sequence[DeferredUpdate]) -> None:
         update.variable.assign(value)
 
 
-class DeferringScope(PulledScope):
+class DeferringCapture(WorkerCapture):
     """Lets a step read variables after applying gradients, if their values only flow into deferred updates."""
 
-    def __init__(self, pulled: Pulled, recorder: StepRecorder):
-        super().__init__(pulled, self._check)
-        self._recorder = recorder
+    def __init__(self, pulled: Pulled, is_in_order: bool = False):
+        super().__init__(pulled, is_in_order)
         self._reads: dict[str, tuple[keras.Variable, object]] = {}
         self._stale: set[tf.Operation] = set()  # Computed from values that the update will replace.
         self._updates: dict[int, DeferredUpdate] = {}
@@ -74,20 +73,20 @@ class DeferringScope(PulledScope):
         self._progress_at_first_read = (0, 0)
 
     def _progress(self) -> tuple[int, int]:
-        return len(self._recorder.applications), len(self._pulled.touched)
+        return len(self.applications), len(self._pulled.touched)
 
     def _state(self, variable: keras.Variable) -> object:
         assigned = self.state_mapping.get(id(variable))
-        return self._recorder.is_applied(variable), None if assigned is None else assigned.ref()
+        return self.is_applied(variable), None if assigned is None else assigned.ref()
 
     def _is_tracked(self, variable: keras.Variable) -> bool:
-        return bool(self._recorder.applications) and self._pulled.reads_here and not is_sharded(variable)
+        return bool(self.applications) and self._pulled.reads_here and not is_sharded(variable)
 
     def _check(self, variable: keras.Variable, assigns: bool) -> None:
         if id(variable) in self._updates:
             raise CannotDivide(self._reason)
         try:
-            self._recorder.check_access(variable, assigns)
+            self.check_access(variable, assigns)
         except CannotDivide as error:
             if assigns or not self._is_tracked(variable):
                 raise
@@ -99,7 +98,7 @@ class DeferringScope(PulledScope):
         if self._is_tracked(variable):
             value = tf.identity(value)
             self._reads[value.op.name] = variable, self._state(variable)
-            if self._recorder.is_applied(variable):
+            if self.is_applied(variable):
                 self._stale.add(value.op)
         return value
 
@@ -110,7 +109,7 @@ class DeferringScope(PulledScope):
         if self._stale.isdisjoint(operations):
             super().add_update(update)
             return
-        is_free = id(variable) not in self._updates and not self._recorder.is_applied(variable)
+        is_free = id(variable) not in self._updates and not self.is_applied(variable)
         if not (is_free and self._is_tracked(variable) and all(op.type in _ARITHMETIC for op in operations)):
             raise CannotDivide(self._reason)
         self._stale.update(

@@ -10,11 +10,11 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.parameter_server.program.pulled import is_large
 from tfdist_ext.sharding import ids as ids_lib
 from tfdist_ext.sharding import initial_values
 from tfdist_ext.sharding.variable import read_rows, shards_of
+from tfdist_ext.step import replica_state
 from tfdist_ext.step_analysis import trace
 
 
@@ -30,7 +30,7 @@ def look_up(original: Callable[[keras.Layer, Any], Any]) -> Callable[[keras.Laye
         if replica is not None and replica.pulled is not None:
             # In a loop or a branch, only a whole table has a gradient outside of it.
             if is_large(table) and replica.pulled.reads_here:
-                replica.recorder.check_access(table, assigns=False)
+                replica.capture.check_access(table, assigns=False)
                 rows_of = functools.partial(replica.pulled.rows, table)
         elif not _is_on_servers(table):
             return original(self, inputs)

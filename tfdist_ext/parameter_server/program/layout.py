@@ -7,17 +7,18 @@ variable; small ones are packed. On the ps the pushes of a step become one sum.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
+import keras
 import tensorflow as tf
 
-from tfdist_ext.keras_seams import reach
 from tfdist_ext.parameter_server.program.packing import Packing
-from tfdist_ext.parameter_server.program.pulled import Pulled
 from tfdist_ext.parameter_server.program.shard_gradients import split_whole
 from tfdist_ext.parameter_server.variables import device_of_task
 from tfdist_ext.sharding.variable import is_sharded, shards_of
-from tfdist_ext.step_analysis.verdict import Kind, Verdict
+from tfdist_ext.step.contribution import Contribution, Update
+from tfdist_ext.step.rules import Rule
 
 FIRST_PS = device_of_task(0)
 
@@ -36,26 +37,24 @@ class SparseParts:
     positions: list[tuple[int, int]]
 
 
-class _Leaf:
-    """A log, opaque to tf.nest."""
+class PushedUpdate(NamedTuple):
+    """An assignment: the positions of the new value, and of its difference from the pulled one unless it is a bool."""
 
-    def __init__(self, entry):
-        self.entry = entry
+    variable: keras.Variable
+    rule: Rule
+    new: int
+    change: int | None
 
 
 class PushLayout:
     """What each tensor of a push means; the same for all workers.
 
     Args:
-        recorder: The `StepRecorder` of the trace.
-        scope: Its `PulledScope`.
-        pulled: Its `Pulled`.
-        logs: What the step returned.
+        contribution: What the step computed.
+        initial_value: Returns the value of a variable that the worker pulled.
         weight: Scalar float64 tensor, how much the push counts beside others of its round.
         transfer_dtype: Dtype in which gradients travel, or None.
-        ways: By id of a variable how what the pushes of a round assign to it combines, where that is known: as in
-            `verdict.Verdict.updates` or `ReplicaState.ways`.
-        rows: Scalar float64 tensor, rows of the batch, where `ways` needs them and they are not the weight.
+        rows: Scalar float64 tensor, rows of the batch, where a rule needs them and they are not the weight.
 
     Attributes:
         tensors: The tensors to send, only while compute is traced.
@@ -65,26 +64,28 @@ class PushLayout:
     """
 
     def __init__(
-        self, recorder, scope, pulled: Pulled, logs, weight, transfer_dtype=None, ways=None, rows=None
+        self,
+        contribution: Contribution,
+        initial_value: Callable[[keras.Variable], tf.Tensor],
+        weight: tf.Tensor,
+        transfer_dtype: tf.DType | None = None,
+        rows: tf.Tensor | None = None,
     ):
         self.tensors: list[tf.Tensor] = []
         self._devices: list[str] = []
         self._varying: set[int] = set()
-        self.applications = [(a.optimizer, list(a.variables)) for a in recorder.applications]
-        self.gradient_parts = [
-            [self._add_gradient(g, v) for g, v in zip(a.gradients, a.variables, strict=True)]
-            for a in recorder.applications
-        ]
+        calls = contribution.applications
+        self.applications = [(a.optimizer, list(a.variables)) for a in calls]
+        self.gradient_parts = [list(map(self._add_gradient, a.gradients, a.variables)) for a in calls]
         num_gradients = len(self.tensors)
-        self.calls = [a.without_tensors() for a in recorder.applications]
-        self.scale_positions = [
-            None if a.scale is None else self._add(a.scale, FIRST_PS) for a in recorder.applications
+        self.calls = [a.without_tensors() for a in calls]
+        self.scale_positions = [None if a.scale is None else self._add(a.scale, FIRST_PS) for a in calls]
+        self.updates = [
+            self._add_update(update, new, initial_value)
+            for update, new in zip(contribution.updates, contribution.new_values, strict=True)
         ]
-        self.counted: set[int] = set()  # Of integer variables that count rows.
-        self.ways: dict[int, str] = ways or {}
-        self.updates = [self._add_update(v, scope, pulled) for v in scope.assigned.values()]
-        self.logs = self._plan_logs(recorder, logs)
-        self.log_kinds: dict[int, Kind | None] = {}
+        self.logs = contribution.logs
+        self.log_positions = [self._add(value, FIRST_PS) for value in contribution.logged]
         self.weight_position = self._add(weight, FIRST_PS)
         self.rows_position = self.weight_position if rows is None else self._add(rows, FIRST_PS)
         specs = [tf.TensorSpec(tensor.shape, tensor.dtype) for tensor in self.tensors]
@@ -99,11 +100,6 @@ class PushLayout:
             for i, g in enumerate(self.packing.groups)
             if g.joined and not g.is_varying and g.device == FIRST_PS
         )
-
-    def note_kinds_of_logs(self, verdict: Verdict) -> None:
-        """Records how the logged tensors of a round combine, by their position in the push."""
-        positions = [leaf.entry[1] for leaf in tf.nest.flatten(self.logs) if leaf.entry[0] == "value"]
-        self.log_kinds = {position: verdict.kind_of_log(index) for index, position in enumerate(positions)}
 
     @property
     def num_bytes(self) -> int:
@@ -186,30 +182,18 @@ class PushLayout:
         self._varying.update(*added)
         return added
 
-    def _add_update(self, variable, scope, pulled):
-        new = tf.convert_to_tensor(scope.state_mapping[id(variable)])
-        device = shards_of(variable)[0].device
+    def _add_update(
+        self, update: Update, new: tf.Tensor, initial_value: Callable[[keras.Variable], tf.Tensor]
+    ) -> PushedUpdate:
+        variable = update.variable
         if is_sharded(variable):
             raise ValueError(
                 f"A layer assigns the variable `{variable.path}`, which is sharded; only optimizers may."
             )
-        if new.dtype == tf.bool:
-            return variable, self._add(new, device), None
-        if new.dtype.is_integer and reach.is_computed_from_the_batch(new):
-            self.counted.add(id(variable))
-        change = new - pulled.value(variable)
-        return variable, self._add(new, device), self._add(change, device)
-
-    def _plan_logs(self, recorder, logs):
-        def plan(leaf):
-            if not tf.is_tensor(leaf):
-                return _Leaf(("constant", leaf))
-            known = recorder.results.get(id(leaf))
-            if known is not None:
-                return _Leaf(("metric", *known))
-            return _Leaf(("value", self._add(tf.convert_to_tensor(leaf), FIRST_PS)))
-
-        return tf.nest.map_structure(plan, logs)
+        device = shards_of(variable)[0].device
+        position = self._add(new, device)
+        change = None if new.dtype == tf.bool else self._add(new - initial_value(variable), device)
+        return PushedUpdate(variable, update.rule, position, change)
 
 
 class ReceivedPush:
@@ -247,13 +231,13 @@ class ReceivedPush:
 
     def new_value(self, index: int):
         """Returns what the push assigned to a variable."""
-        return self.tensors[self.layout.updates[index][1]]
+        return self.tensors[self.layout.updates[index].new]
 
     def change(self, index: int):
         """Returns by how much the push changed a variable, or None for a bool."""
-        position = self.layout.updates[index][2]
+        position = self.layout.updates[index].change
         return None if position is None else self.tensors[position]
 
-    def log(self, position: int):
-        """Returns a log that is no metric's result."""
-        return self.tensors[position]
+    def log(self, index: int):
+        """Returns one of `layout.logs.values`."""
+        return self.tensors[self.layout.log_positions[index]]

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import tensorflow as tf
 
-from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.parameter_server.program.layout import DenseParts
+from tfdist_ext.step import replica_state
 
 
 def local_step(program):

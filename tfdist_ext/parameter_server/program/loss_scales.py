@@ -14,6 +14,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext.keras_seams import optimizer_calls
+from tfdist_ext.parameter_server.program import own_apply
 
 
 def scale_at_compute(optimizer):
@@ -55,7 +56,7 @@ def apply_unscaled(call, gradients, variables, scale) -> None:
         _apply_if_finite(optimizer, gradients, variables, scale)
         return
     with _not_unscaling(optimizer):
-        if not call.is_overridden:
+        if not own_apply.overrides_apply(optimizer):
             optimizer.apply(gradients, variables)
             return
         # What overrides Keras' methods gets what it would have got on one device, the missing gradients too.

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import replica_state
-from tfdist_ext.keras_seams.missing_gradients import warn_once
-from tfdist_ext.parameter_server.program.recorder import StepRecorder
+from tfdist_ext.step import replica_state
+from tfdist_ext.step.capture import Capture
 
 
 def check_none_lost(applications, step, batch_spec, argument_specs) -> None:
@@ -37,34 +35,16 @@ def check_none_lost(applications, step, batch_spec, argument_specs) -> None:
             "the Keras variable itself, or train this model with MultiWorkerMirroredStrategy."
         )
     for application in applications:
-        if not application.variables:
-            raise ValueError(
-                "No gradient reaches any trainable variable. Check that the loss of `train_step` depends on the "
-                "model's output."
-            )
-        warn_once(application.optimizer, application.missing)
-
-
-class _Variables(keras.StatelessScope):
-    """Shows the variables themselves, and assigns none."""
-
-    def get_current_value(self, variable):
-        value = super().get_current_value(variable)
-        return compat.stored(variable) if value is None else value
+        application.check_gradients()
 
 
 def _reached_on_one_device(step, batch_spec, argument_specs) -> set[int]:
     """Traces the step on the variables themselves, and returns the ids of those that get a gradient."""
-    recorder = StepRecorder()
+    capture = Capture()
 
     def trace(data, arguments):
-        replica = replica_state.ReplicaState(None, 0, 1, recorder=recorder)
-        with (
-            replica_state.entered(replica),
-            _Variables(collect_losses=True),
-            compat.tracing_inner_functions_anew(),
-        ):
+        with capture.recording(replica_state.ReplicaState(None, 0, 1)), compat.tracing_inner_functions_anew():
             step(data, arguments)
 
     tf.function(trace, autograph=False).get_concrete_function(batch_spec, argument_specs)
-    return {id(variable) for application in recorder.applications for variable in application.variables}
+    return {id(variable) for application in capture.applications for variable in application.variables}

@@ -9,9 +9,9 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import replica_state
-from tfdist_ext.parameter_server.program.pulled import Pulled, PulledScope, PullPlan
-from tfdist_ext.parameter_server.program.recorder import StepRecorder
+from tfdist_ext.parameter_server.program.pulled import Pulled, PullPlan
+from tfdist_ext.parameter_server.program.worker_capture import WorkerCapture
+from tfdist_ext.step import replica_state
 
 
 class PredictProgram:
@@ -53,11 +53,9 @@ class PredictProgram:
     def _compute(self, data):
         compat.return_early()
         pulled = Pulled(self.plan, self.plan.read_on_ps(), tf.compat.v1.get_default_graph())
-        recorder = StepRecorder()
-        replica = replica_state.ReplicaState(None, 0, 1, recorder=recorder, pulled=pulled)
+        place = replica_state.ReplicaState(None, 0, 1, pulled=pulled)
         data = keras.tree.map_structure(batches.none_for_optional, data)
-        scope = PulledScope(pulled, recorder.check_access)
-        with replica_state.entered(replica), scope, compat.tracing_inner_functions_anew():
+        with WorkerCapture(pulled).recording(place), compat.tracing_inner_functions_anew():
             outputs = self._model.predict_step(data)
         pulled.complete_lookups()
         self.structure = outputs

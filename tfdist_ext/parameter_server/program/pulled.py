@@ -1,13 +1,11 @@
 """Where does a worker's compute find the variables?
 
 They live on the ps. Small ones are pulled packed, large ones one by one and only when the model reads them, and of an
-embedding table only the rows that the batch touches. Layers read all of them through a `keras.StatelessScope`, and
+embedding table only the rows that the batch touches. Layers read all of them through a `WorkerCapture`, and
 gradient tapes are told that what was pulled is the variable.
 """
 
 from __future__ import annotations
-
-from collections.abc import Callable
 
 import keras
 import tensorflow as tf
@@ -16,11 +14,9 @@ from tfdist_ext import compat, graph_times
 from tfdist_ext.parameter_server.program.logs import IS_TIMED
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.parameter_server.program.row_exchange import RowExchange
-from tfdist_ext.parameter_server.program.undivided import CannotDivide, CannotDivideInnerGraph
 from tfdist_ext.sharding.variable import is_sharded, join_shards, layout_of, shards_of
 
 _ROWS_ABOVE_BYTES = 256 << 10
-_IN_PLACE_METHODS = [name for name in dir(tf.Variable) if name.startswith("scatter_")]
 
 
 def is_large(variable) -> bool:
@@ -181,60 +177,3 @@ class Pulled:
         if exchange is not None:
             with tf.control_dependencies(None), compat.no_recording():
                 self.row_bytes.append(exchange.build())
-
-
-class PulledScope(keras.StatelessScope):
-    """Gives layers the pulled variables and keeps what they assign.
-
-    Args:
-        pulled: The variables.
-        check_access: Called with each variable that is read or assigned, and `assigns`; raises where it may not be.
-    """
-
-    def __init__(self, pulled: Pulled, check_access: Callable):
-        super().__init__(collect_losses=True, initialize_variables=False)
-        self._pulled = pulled
-        self._check_access = check_access
-        self.assigned: dict[int, keras.Variable] = {}
-
-    def add_update(self, update):
-        """See `keras.StatelessScope`."""
-        variable, value = update
-        self._check_access(variable, assigns=True)
-        if not self._pulled.reads_here:
-            raise CannotDivideInnerGraph(
-                f"A layer assigns the variable `{variable.path}` inside a loop, a branch or a nested tf.function. "
-                "Workers cannot capture assignments in a nested graph: return the value from it, and assign it "
-                "outside. For `keras.random`, generate the seed outside and pass it in."
-            )
-        self.assigned[id(variable)] = variable
-        # What is read from a variable after an assignment has no gradient to what was assigned.
-        super().add_update((variable, tf.stop_gradient(value)))
-
-    def get_current_value(self, variable):
-        """See `keras.StatelessScope`."""
-        self._check_access(variable, assigns=False)
-        value = self._read(variable)
-        # `variable.value` is a `tf.Variable` on one device.
-        value.assign, value.assign_add, value.assign_sub = (
-            variable.assign,
-            variable.assign_add,
-            variable.assign_sub,
-        )
-        for name in _IN_PLACE_METHODS:
-            setattr(value, name, _refuse_in_place)
-        return value
-
-    def _read(self, variable: keras.Variable) -> tf.Tensor:
-        value = super().get_current_value(variable)
-        return self._pulled.watched_value(variable) if value is None else value
-
-    def initial_value(self, variable: keras.Variable) -> tf.Tensor:
-        """Returns the value of a variable before the step."""
-        return self._pulled.value(variable)
-
-
-def _refuse_in_place(*args: object, **kwargs: object) -> None:
-    raise CannotDivide(
-        "The step scatters into `variable.value`. Use `variable.assign`, so that workers can compute it."
-    )

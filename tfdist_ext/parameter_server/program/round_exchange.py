@@ -9,6 +9,7 @@ themselves are shown, and the worker of the first push computes the whole.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
@@ -16,10 +17,12 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import pushed_losses, reach
-from tfdist_ext.keras_seams.replica_state import NeedsWholeBatch
+from tfdist_ext.keras_seams import pushed_losses
 from tfdist_ext.parameter_server.program.logs import TimedCompute
 from tfdist_ext.parameter_server.variables import device_of_task
+from tfdist_ext.step import reach
+from tfdist_ext.step.plan import NeedsSeveralExchanges
+from tfdist_ext.step.replica_state import ReplicaState
 
 _FIRST_PS = device_of_task(0)
 
@@ -36,20 +39,21 @@ class Showing:
         self._graph = tf.compat.v1.get_default_graph()
         self._exchanged: set[str] = set()
 
-    def place(self, replica, rows, data) -> None:
-        """Makes a replica state that of the only push of a step of several."""
+    def place(self, replica, rows, data) -> ReplicaState:
+        """Returns the state of the only push of a step of several."""
         # Not folded into a constant, so that what depends on the local batch size shows in the graph.
         rows = tf.identity(tf.reshape(tf.cast(rows, tf.int64), [1]))
-        _place(replica, self, rows, tf.zeros([], tf.int64))
-        self._share, self._weights = replica.share, replica.weights
+        replica = _place(replica, self, rows, tf.zeros([], tf.int64))
+        self._share = replica.share
         leaves = tf.nest.flatten([rows, data], expand_composites=True)
         self._local = {tensor.op.name for tensor in leaves if tensor is not None}
+        return replica
 
     def rows_of_all(self, packed: tf.Tensor) -> tf.Tensor:
         """Returns this push's own rows, and shows them."""
         unknown = {*self._exchanged, self._share.op.name}
         if packed.graph is not self._graph or any(op.name in unknown for op in reach.sources(packed)):
-            raise NeedsWholeBatch
+            raise NeedsSeveralExchanges
         self.shown.append(tf.stop_gradient(packed))
         result = tf.compat.v1.placeholder_with_default(packed, [None, *packed.shape[1:]])
         self.note_shared(result)
@@ -63,11 +67,11 @@ class Showing:
         """Records a result of the exchange."""
         self._exchanged.add(result.op.name)
 
-    def check_is_shared(self, gradient: tf.Tensor) -> None:
-        """Raises `NeedsWholeBatch` unless a gradient is the same for all pushes, apart from their weights."""
-        stops = {*self._exchanged, *(weight.op.name for weight in self._weights)}
+    def check_is_shared(self, gradient: tf.Tensor, weights: Sequence[tf.Tensor]) -> None:
+        """Raises `NeedsSeveralExchanges` unless a gradient is the same for all pushes, apart from their weights."""
+        stops = {*self._exchanged, *(weight.op.name for weight in weights)}
         if any(op.name in self._local for op in reach.sources(gradient, stops)):
-            raise NeedsWholeBatch
+            raise NeedsSeveralExchanges
 
 
 class Shown:
@@ -83,9 +87,9 @@ class Shown:
         self._rest = iter(tensors)
         self._rows, self._place_in_round = rows, place
 
-    def place(self, replica, rows, data) -> None:
-        """Makes a replica state that of this push."""
-        _place(replica, self, self._rows, self._place_in_round)
+    def place(self, replica, rows, data) -> ReplicaState:
+        """Returns the state of this push."""
+        return _place(replica, self, self._rows, self._place_in_round)
 
     def rows_of_all(self, packed: tf.Tensor) -> tf.Tensor:
         """Returns the rows of all pushes."""
@@ -98,16 +102,23 @@ class Shown:
     def note_shared(self, result: tf.Tensor) -> None:
         """Does nothing: the first half has checked the exchange."""
 
-    def check_is_shared(self, gradient: tf.Tensor) -> None:
+    def check_is_shared(self, gradient: tf.Tensor, weights: Sequence[tf.Tensor]) -> None:
         """Does nothing: the first half has checked the exchange."""
 
 
-def _place(replica, told, rows: tf.Tensor, place: tf.Tensor) -> None:
-    """Makes a replica state that of one replica of a step of several."""
-    replica.round, replica.num_replicas = told, replica.round_size
-    replica.rows, replica.index, replica.num_rows = rows, place, rows[place]
-    total = tf.cast(tf.reduce_sum(rows), tf.float64)
-    replica.share = tf.math.divide_no_nan(tf.cast(replica.num_rows, tf.float64), total)
+def _place(replica: ReplicaState, told: Showing | Shown, rows: tf.Tensor, place: tf.Tensor) -> ReplicaState:
+    """Returns the state of a push as one replica of its round."""
+    own = rows[place]
+    share = tf.math.divide_no_nan(tf.cast(own, tf.float64), tf.cast(tf.reduce_sum(rows), tf.float64))
+    return dataclasses.replace(
+        replica,
+        round=told,
+        num_replicas=replica.round_size,
+        rows=rows,
+        index=place,
+        num_rows=own,
+        share=share,
+    )
 
 
 def what_needs_others(replica, verdict, is_stale: bool) -> str | None:
@@ -124,7 +135,9 @@ def what_needs_others(replica, verdict, is_stale: bool) -> str | None:
     is_mixed = pushed_losses.mixes_reductions(replica, verdict)
     if verdict.needs_others or (is_mixed and (pushed_losses.are_all_sums(replica) or not is_stale)):
         return "The losses of the `train_step` are"
-    if not is_stale and (replica.calls_collectives or pushed_losses.added_needs_other_pushes(replica)):
+    if not is_stale and (
+        replica.recording.calls_collectives or pushed_losses.added_needs_other_pushes(replica)
+    ):
         return "The losses, with what the model adds to them, are"
     return None
 

@@ -217,12 +217,13 @@ class TrainProgram(WorkerComputation):
         )
         call = self.layout.calls[application]
         sparse_gradients.report_dense_updates(call.optimizer, whole, variables)
+        is_overridden = own_apply.overrides_apply(call.optimizer)
         scales = [one.scale(application) for one in received]
         with contextlib.ExitStack() as stack:
             for part in own_apply.parts_of(call.optimizer):
                 if by_parts:
                     stack.enter_context(
-                        row_update.updating_shards_and_rows(part, gradients_of, not call.is_overridden)
+                        row_update.updating_shards_and_rows(part, gradients_of, not is_overridden)
                     )
                     stack.enter_context(compat.reading_iterations_once(part))
                 elif self._strategy.num_workers > 1 and not self.is_sequential:

@@ -7,12 +7,12 @@ import time
 from absl import logging
 
 from tfdist_ext import events
-from tfdist_ext.run_records.recording.listener import LISTENER
-from tfdist_ext.run_records.recording.windows import Record
 from tfdist_ext.elastic import eviction
 from tfdist_ext.elastic.generation import Generation
 from tfdist_ext.elastic.options import EvictStragglers
 from tfdist_ext.elastic.session import Session
+from tfdist_ext.run_records.recording.listener import LISTENER
+from tfdist_ext.run_records.recording.windows import Record
 
 _CHECKS_PER_WINDOW = 6
 # A window counts only the time of training steps, and validation may take longer.

@@ -25,8 +25,7 @@ from tfdist_ext.synchronous.elastic.membership import ElasticWriters, Membership
 from tfdist_ext.synchronous.elastic.state_transfer import variables_of
 from tfdist_ext.synchronous.elastic.step_function import StepFunction
 from tfdist_ext.synchronous.keras_loop import SynchronousHooks
-from tfdist_ext.synchronous.steps.predict_step import PredictStep
-from tfdist_ext.synchronous.steps.step import TestStep, TrainStep
+from tfdist_ext.synchronous.steps.step import PredictStep, TestStep, TrainStep
 
 _Function = Callable[..., Any]
 

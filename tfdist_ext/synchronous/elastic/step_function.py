@@ -15,10 +15,7 @@ from tfdist_ext.keras_seams import random_ops
 from tfdist_ext.synchronous.elastic import state_transfer
 from tfdist_ext.synchronous.elastic.dataset import StepInput
 from tfdist_ext.synchronous.elastic.step_identity import StepIdentity
-from tfdist_ext.synchronous.steps.predict_step import PredictStep
-from tfdist_ext.synchronous.steps.step import TestStep, TrainStep
-
-_METHODS = {TrainStep: "train_step", TestStep: "test_step", PredictStep: "predict_step"}
+from tfdist_ext.synchronous.steps.step import Step
 
 
 @dataclasses.dataclass(frozen=True)
@@ -42,7 +39,7 @@ class StepFunction:
     def __init__(
         self,
         model: keras.Model,
-        step: TrainStep | TestStep | PredictStep,
+        step: Step,
         note_marks: Callable[[Any], None] | None = None,
     ):
         self._model, self._step, self._note_marks = model, step, note_marks
@@ -99,19 +96,19 @@ class StepFunction:
             element = tf.nest.pack_sequence_as(form.spec, [next(given) if one else None for one in is_given])
             with compat.replaced(strategy.extended, static_batch_size=form.batch_size):
                 outputs = strategy.run(step, args=(form.distribute(element),))
-            return outputs, [] if isinstance(step, PredictStep) else step.marks.fetched
+            return outputs, step.marks.fetched
 
         function: Callable[..., Any] = run
         if not model.run_eagerly:
             signature = [spec for spec, one in zip(specs, is_given, strict=True) if one]
             function = tf.function(run).get_concrete_function(*signature)
-        if step.verdict.writes_tables:
+        if step.plan.verdict.writes_tables:
             raise NotImplementedError(
                 f"A step of model `{model.name}` writes to a lookup table, which is unsupported when elastic workers "
                 "regroup in place. Use a fixed vocabulary, or pass `Elastic(..., restart=True)`."
             )
         changed = [generator.state for generator in random_ops.generators_of(model)]
-        if model.run_eagerly or step.verdict.writes_variables or step.applies_in_place:
+        if model.run_eagerly or step.plan.verdict.writes_variables or step.plan.applies_in_place:
             changed = list(state_transfer.variables_of(model).values())
         copies = [copy for variable in changed for copy in strategy.experimental_local_results(variable)]
-        return _Trace(function, copies, StepIdentity.of(model, _METHODS[type(step)], form))
+        return _Trace(function, copies, StepIdentity.of(model, step.method, form))

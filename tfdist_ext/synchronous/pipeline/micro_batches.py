@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import keras
@@ -12,13 +12,14 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import replica_state
-from tfdist_ext.keras_seams.recorder import Recorder, RecordingScope
+from tfdist_ext.step import replica_state
+from tfdist_ext.step.contribution import Contribution, Update
 from tfdist_ext.step_analysis import call_sites
 from tfdist_ext.step_analysis.verdict import Kind, Verdict
 from tfdist_ext.synchronous.pipeline import support
 from tfdist_ext.synchronous.pipeline.model import PipelineModel, call_stage, num_stages_of
-from tfdist_ext.synchronous.steps import contribution, step_batches
+from tfdist_ext.synchronous.steps import packing, step_batches
+from tfdist_ext.synchronous.steps.replica_capture import ReplicaCapture
 
 MICRO_BATCHES_PER_STAGE = 4
 
@@ -29,7 +30,7 @@ class Sums(NamedTuple):
     Attributes:
         loss: The part of the global batch's loss.
         counts: float64 vector, the denominator of each loss that has a mask or is divided by sample weights.
-        updates: For each assigned variable, see `contribution.pack`.
+        updates: For each assigned variable, see `packing.summable_updates`.
     """
 
     loss: tf.Tensor
@@ -44,7 +45,7 @@ class Computed(NamedTuple):
         outputs: The outputs of its last block.
         sums: Its contribution to the step.
         divisors: What stood in for the global sums of `sums.counts`.
-        assigned: The variable and kind of each of `sums.updates`.
+        assigned: The variable and rule of each of `sums.updates`.
         num_losses: The number of terms in `sums.loss`.
         sites: The calls that the model has made up to the end of the stage; see `CallSites.counts`.
     """
@@ -52,7 +53,7 @@ class Computed(NamedTuple):
     outputs: Any
     sums: Sums
     divisors: tf.Tensor
-    assigned: list[tuple[keras.Variable, str]]
+    assigned: Sequence[Update]
     num_losses: int
     sites: Mapping[Hashable, int]
 
@@ -103,8 +104,8 @@ class MicroBatches:
         model, batch = self.model, batches.slice_rows(self._batch, *self._bounds(index))
         if stage == 0:
             inputs = keras.utils.unpack_x_y_sample_weight(batch)[0]
-        with self.as_replica(index) as (replica, scope):
-            replica.round = others = _OtherMicroBatches(model, divisors, replica.share)
+        with self.as_replica(index, divisors) as replica:
+            others = replica.round
             with (
                 compat.replaced(tf.distribute.get_replica_context(), all_reduce=others.reject),
                 call_sites.following(dataclasses.replace(self.verdict, counts={})) as calls,
@@ -118,32 +119,33 @@ class MicroBatches:
         if self.verdict.kind_of_log(0) is not Kind.SUM:
             loss = replica_state.times(loss, replica.share)
         is_first = step_batches.is_first_with_rows(self._rows, self._copy) & tf.equal(index, 0)
-        updates, plan = contribution.pack(
-            replica, is_first, replica.recorder, scope, None, tf.zeros([], tf.int64)
-        )
+        contribution = Contribution.of(replica)
+        updates = packing.summable_updates(replica, contribution, is_first)
         counts, divisors = (tf.convert_to_tensor(x, tf.float64) for x in (others.counts, others.divisors))
         return Computed(
-            outputs, Sums(loss, counts, updates[:-1]), divisors, plan.updates, len(losses), calls.counts
+            outputs, Sums(loss, counts, updates), divisors, contribution.updates, len(losses), calls.counts
         )
 
     @contextlib.contextmanager
-    def as_replica(self, index: tf.Tensor) -> Iterator[tuple[replica_state.ReplicaState, RecordingScope]]:
-        """Gives layers the random stream of a micro-batch, and records their assignments."""
+    def as_replica(
+        self, index: tf.Tensor, divisors: tf.Tensor | None = None
+    ) -> Iterator[replica_state.ReplicaState]:
+        """Gives layers the random stream of a micro-batch and losses their divisors, and captures assignments."""
         size = tf.cast(self._bounds(index)[1], tf.int64)
-        replica = _MicroBatchState(
+        share = size / self.num_rows * (self._rows[self._copy] / tf.reduce_sum(self._rows))
+        place = _MicroBatchState(
             self.model.distribute_strategy,
             self._copy,
             num_replicas=2,  # Any number above 1: parts are weighted by `share`.
-            share=size / self.num_rows * (self._rows[self._copy] / tf.reduce_sum(self._rows)),
+            share=share,
             num_rows=size,
             rows=self._rows,
-            recorder=Recorder(None, in_place=False),
+            round=None if divisors is None else _OtherMicroBatches(self.model, divisors, share),
             verdict=self.verdict,
             stream_index=tf.cast(self._copy * self.limit + index, tf.int64),
         )
-        with replica_state.entered(replica), RecordingScope(replica.recorder, ()) as scope:
-            with compat.tracing_inner_functions_anew():
-                yield replica, scope
+        with ReplicaCapture().recording(place) as replica, compat.tracing_inner_functions_anew():
+            yield replica
 
     def _bounds(self, index: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor | int]:
         index = tf.cast(index, tf.int64)

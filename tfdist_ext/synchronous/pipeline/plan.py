@@ -10,7 +10,9 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import analyzed_steps, random_ops
+from tfdist_ext.keras_seams import random_ops
+from tfdist_ext.step.contribution import Update
+from tfdist_ext.step.plan import MISMATCH
 from tfdist_ext.synchronous.pipeline import support, weights
 from tfdist_ext.synchronous.pipeline.micro_batches import MicroBatches, Sums
 
@@ -60,7 +62,7 @@ class StagePlan:
     inputs: Boundary
     outputs: Boundary
     sums: Sums
-    assigned: list[tuple[keras.Variable, str]]
+    assigned: Sequence[Update]
     sites: Mapping[Hashable, int]
 
 
@@ -114,7 +116,7 @@ def plan_of(batch: MicroBatches) -> Plan:
                 tape.gradient(losses, (variables, crossing)) if variables else ([], [])
             )
     if any(sites.get(location, 0) != count for location, count in batch.verdict.counts.items()):
-        support.reject(model, analyzed_steps.MISMATCH)
+        support.reject(model, MISMATCH)
     if not (num_losses or batch.predicts or any(weight.regularizer for weight in model.trainable_weights)):
         raise ValueError("No loss to compute. Provide a `loss` argument in `compile()`.")
     _check_assignments(model, stages)

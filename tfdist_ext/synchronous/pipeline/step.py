@@ -13,7 +13,11 @@ import tensorflow as tf
 from tfdist_ext import compat, events
 from tfdist_ext.data import batches
 from tfdist_ext.data.replicas import replica_values
-from tfdist_ext.keras_seams import missing_gradients, optimizers, replica_state
+from tfdist_ext.keras_seams import optimizers
+from tfdist_ext.step import missing_gradients, replica_state
+from tfdist_ext.step.capture import as_if_assigned
+from tfdist_ext.step.contribution import Update
+from tfdist_ext.step.rules import Rule
 from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.synchronous.gradients import update as gradient_update
 from tfdist_ext.synchronous.gradients.path import GradientPath
@@ -22,11 +26,9 @@ from tfdist_ext.synchronous.pipeline.links import Links
 from tfdist_ext.synchronous.pipeline.micro_batches import MicroBatches, Sums
 from tfdist_ext.synchronous.pipeline.model import PipelineModel, build_for
 from tfdist_ext.synchronous.pipeline.plan import Plan, plan_of
-from tfdist_ext.synchronous.steps import contribution, step_batches, step_clock
+from tfdist_ext.synchronous.steps import packing, step_batches, step_clock
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
 from tfdist_ext.synchronous.tables.variable import local_part
-
-_Assigned = list[tuple[keras.Variable, str]]
 
 
 class PipelineStep(DistributedStep):
@@ -66,15 +68,15 @@ class PipelineStep(DistributedStep):
         if not batch.predicts:
             tracker = compat.loss_tracker_of(model)
             count = tf.cast(num_rows, tracker.dtype)
-            assigned += [(tracker.total, "sum"), (tracker.count, "sum")]
+            assigned += [Update(variable, Rule.SUM_OF_CHANGES) for variable in (tracker.total, tracker.count)]
             updates += [tf.cast(loss, count.dtype) * count, count]
 
         def update(_: int) -> Any:
             if batch.trains:
                 self._apply(plan, dict(zip(map(id, variables), gradients, strict=True)))
             with weights.of_stage(model, self._stage):
-                values = contribution.new_values(contribution.Plan([], assigned, None, []), updates, num_rows)
-                with keras.StatelessScope(state_mapping=values, initialize_variables=False):
+                values = packing.new_values(assigned, updates, num_rows)
+                with as_if_assigned(values):
                     logs = None if batch.predicts else model.get_metrics_result()
                 for variable, value in values:
                     variable.assign(value)
@@ -147,7 +149,7 @@ class PipelineStep(DistributedStep):
 
     def _sum_over_stages(
         self, plan: Plan, variables: Sequence[keras.Variable], state: loop.State
-    ) -> tuple[_Assigned, list[tf.Tensor]]:
+    ) -> tuple[list[Update], list[tf.Tensor]]:
         """Returns the variables that this worker assigns, and one list of its gradients, their updates and the loss."""
         assigned, sums = [], list(state.gradients)
         for stage, other in enumerate(plan.stages):
@@ -179,7 +181,7 @@ class PipelineStep(DistributedStep):
         *totals, (counted,) = GradientPath(self._extended, optimizer).finish(
             variables, [[value] for value in (*sums, counted)], self._method
         )
-        with tf.control_dependencies(contribution.check_rows(counted, tf.reduce_sum(rows), digest)):
+        with tf.control_dependencies(packing.check_rows(counted, tf.reduce_sum(rows), digest)):
             return [tf.identity(total) for (total,) in totals]
 
     def _apply(self, plan: Plan, own: dict[int, tf.Tensor]) -> None:

@@ -9,8 +9,10 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import analyzed_steps, building, known_code, random_ops, replica_state
+from tfdist_ext.keras_seams import analyzed_steps, building, known_code, random_ops
 from tfdist_ext.sharding import sparse_gradients
+from tfdist_ext.step import replica_state
+from tfdist_ext.step.capture import Application
 from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.synchronous.pipeline import weights
 from tfdist_ext.synchronous.pipeline.model import PipelineModel, build_for
@@ -96,9 +98,8 @@ def verdict_of(model: keras.Model, method: str, specs: Any) -> Verdict:
             return outputs
         loss = total([*added_losses(model), *score(model, batch, outputs)])
         if method == "train_step" and (replica := replica_state.current_replica()):
-            replica.recorder.record_apply(
-                replica, model.optimizer, [loss], []
-            )  # Also checks custom gradients.
+            # Also checks custom gradients.
+            replica.capture.apply(replica, Application(model.optimizer, "apply", [], [], [loss]))
         return loss
 
     if known_code.declared_reduction(model, method) not in (None, "mean"):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import keras
 import tensorflow as tf
@@ -12,16 +12,35 @@ from tfdist_ext.data import batches
 from tfdist_ext.data.replicas import replica_values
 
 
-def as_replica_batches(strategy, data):
-    """Returns a batch as distributed values, the rows of all replicas, and whether a local one may be empty."""
+class ReplicaBatches(NamedTuple):
+    """A global batch, divided over the replicas.
+
+    Attributes:
+        data: The batch, as distributed values.
+        rows: int64 vector, the rows of each replica.
+        may_be_empty: Whether a local replica may have no rows.
+    """
+
+    data: Any
+    rows: tf.Tensor
+    may_be_empty: bool
+
+    @property
+    def specs(self) -> Any:
+        """The specs of one replica's part, with an unknown number of rows."""
+        return tf.nest.map_structure(spec_of_rows, self.data)
+
+
+def as_replica_batches(strategy: tf.distribute.Strategy, data: Any) -> ReplicaBatches:
+    """Divides what a step received, unless that has been done."""
     rows = replica_values.rows_of(data)
     extended = strategy.extended
     if rows is not None:
         fixed = [batches.static_num_rows(spec) for spec in _first_component_specs(data)]
-        return data, rows, any(not count for count in fixed)
+        return ReplicaBatches(data, rows, any(not count for count in fixed))
     if any(isinstance(leaf, compat.DistributedValues) for leaf in tf.nest.flatten(data)):
         num_replicas = strategy.num_replicas_in_sync
-        return data, tf.ones([num_replicas], tf.int64), False
+        return ReplicaBatches(data, tf.ones([num_replicas], tf.int64), False)
     # A batch given whole (train_on_batch, a Python generator): every worker has all of it, and takes its rows.
     data = keras.tree.map_structure(_as_tensor, data)
     known = batches.static_num_rows(tf.nest.map_structure(tf.type_spec_from_value, _without_none(data)))
@@ -38,7 +57,7 @@ def as_replica_batches(strategy, data):
         *parts,
     )
     empty = known is None or known < strategy.num_replicas_in_sync
-    return data, rows, empty
+    return ReplicaBatches(data, rows, empty)
 
 
 def spec_of_rows(value):
@@ -53,10 +72,10 @@ def spec_of_rows(value):
 
 
 def all_on_the_first(
-    strategy: tf.distribute.Strategy, data: Any, rows: tf.Tensor, needs_static_shapes: bool
-) -> tuple[Any, tf.Tensor]:
+    strategy: tf.distribute.Strategy, batch: ReplicaBatches, needs_static_shapes: bool
+) -> ReplicaBatches:
     """Gives every replica the global batch, and returns it with row counts under which only the first contributes."""
-    extended = strategy.extended
+    extended, (data, rows, _) = strategy.extended, batch
     before = tf.cumsum(rows, exclusive=True)
     total = tf.reduce_sum(rows)
     first = extended.replica_for_whole_batch(rows)
@@ -88,7 +107,7 @@ def all_on_the_first(
             whole = tf.ensure_shape(whole, [size, *parts[0].shape[1:]])
         return replica_values.PerReplicaBatch([whole] * len(parts), rows, replica_values.digest_of(data))
 
-    return tf.nest.map_structure(regroup, data), rows
+    return ReplicaBatches(tf.nest.map_structure(regroup, data), rows, may_be_empty=True)
 
 
 def updates_tables(local_replica: int, cannot_skip: bool) -> bool:

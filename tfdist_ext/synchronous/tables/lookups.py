@@ -15,10 +15,11 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.collectives.host_ops import HostCall, HostCollectives
-from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding import fusion
 from tfdist_ext.sharding import ids as ids_lib
+from tfdist_ext.step import replica_state
+from tfdist_ext.step.plan import Communicates
 from tfdist_ext.step_analysis import trace as trace_lib
 from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.tables import routing
@@ -121,7 +122,7 @@ class BatchedLookups(StepFeature):
 def _fetch(lookup: _Lookup) -> tf.Tensor:
     replica, host = replica_state.current_replica(), lookup.table.host
     if replica is not None and replica.guarded:
-        raise replica_state.ForwardCollective()
+        raise Communicates
     is_checked = tf.constant(True) if replica is None or replica.has_rows is None else replica.has_rows
     if _tracing.graph is None:
         message = (

@@ -12,11 +12,11 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data import fingerprints
-from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.sharding.initial_values import InitialValue
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.variable import RowShardedVariable, along, resized, rows_per_chunk
+from tfdist_ext.step import replica_state
 from tfdist_ext.synchronous.worker_groups import WorkerGroups
 
 

@@ -21,9 +21,10 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.collectives.host_ops import HostCall, HostCollectives
 from tfdist_ext.graph_walk import producers, reachable
-from tfdist_ext.keras_seams import replica_state
 from tfdist_ext.sharding import fusion
 from tfdist_ext.sharding.variable import along, resized
+from tfdist_ext.step import replica_state
+from tfdist_ext.step.plan import Communicates
 
 _ELEMENTWISE = frozenset(
     """Abs AddN AddV2 Cast Cos DivNoNan Elu Erf Erfc Exp Expm1 Greater GreaterEqual Identity LeakyRelu Less LessEqual
@@ -218,4 +219,4 @@ def _differentiable(
 def _require_all_replicas() -> None:
     replica = replica_state.current_replica()
     if replica is not None and replica.guarded:
-        raise replica_state.ForwardCollective()
+        raise Communicates

@@ -8,6 +8,9 @@ import pytest
 import tensorflow as tf
 
 from tfdist_ext.parameter_server.program import aggregation
+from tfdist_ext.parameter_server.program.layout import PushedUpdate
+from tfdist_ext.step.rules import Rule, rule_of_update
+from tfdist_ext.step_analysis.verdict import Verdict
 
 
 @pytest.fixture(autouse=True)
@@ -62,15 +65,14 @@ def test_one_push_is_the_step_and_rows_that_are_all_masked_count_alike():
     assert fixed(1, tf.float64).numpy() == 0.5
 
 
-def new_value(current, pushes, *, is_fresh, dtype="float64", aggregated="mean", counted=False, way=None):
+def new_value(current, pushes, *, is_fresh, dtype="float64", aggregated="mean", counted=False, rule=None):
     variable = keras.Variable(
         np.asarray(current, dtype), dtype=dtype, aggregation=aggregated, trainable=False
     )
-    layout = types.SimpleNamespace(
-        updates=[(variable, 0, None if dtype == "bool" else 0)],
-        counted={id(variable)} if counted else set(),
-        ways={id(variable): way} if way else {},
-    )
+    with tf.Graph().as_default():
+        assigned = tf.compat.v1.placeholder(dtype) if counted else tf.zeros([], dtype)
+    rule = rule or rule_of_update(variable, assigned, Verdict())
+    layout = types.SimpleNamespace(updates=[PushedUpdate(variable, rule, 0, None if dtype == "bool" else 0)])
     made = [
         Push(rows, new=tf.constant(new, dtype), change=tf.constant(change, dtype))
         for rows, new, change in pushes
@@ -100,11 +102,17 @@ def test_integers_move_once_a_step_unless_they_count_rows():
     assert new_value(6, pushes, is_fresh=True, dtype="int64", counted=True) == 6 + 1 + 3
 
 
+def test_only_first_replica_is_not_averaged():
+    pushes = [(1, 2.0, 1.0), (3, 4.0, 3.0)]
+    assert new_value(1.0, pushes, is_fresh=True, aggregated="only_first_replica") == 2.0
+    assert new_value(5.0, pushes, is_fresh=False, aggregated="only_first_replica") == 6.0
+
+
 def test_the_ways_that_a_trial_found():
     pushes = [(1, 2.0, 4.0), (3, 6.0, 8.0)]
-    assert new_value(1.0, pushes, is_fresh=True, way="add") == 2.0 + 6.0
-    assert new_value(1.0, pushes, is_fresh=True, way="averaged") == 1.0 + 4.0 / 4 + 3 * 8.0 / 4
+    assert new_value(1.0, pushes, is_fresh=True, rule=Rule.SUM) == 2.0 + 6.0
+    assert new_value(1.0, pushes, is_fresh=True, rule=Rule.MEAN_OF_CHANGES) == 1.0 + 4.0 / 4 + 3 * 8.0 / 4
     # A sum over rows times the rows: 4 rows, and per row 4/1 and 8/3, weighted 1/4 and 3/4.
-    assert new_value(1.0, pushes, is_fresh=True, way="of rows") == pytest.approx(
+    assert new_value(1.0, pushes, is_fresh=True, rule=Rule.CHANGE_PER_EXAMPLE) == pytest.approx(
         1.0 + 4 * (1.0 + 2.0), rel=1e-15
     )

@@ -1,5 +1,6 @@
 """What a push holds: each tensor comes back as what it was, of variables that lie in one piece or in two."""
 
+import dataclasses
 import types
 
 import keras
@@ -11,6 +12,9 @@ from tfdist_ext import compat
 from tfdist_ext.parameter_server.program import aggregation
 from tfdist_ext.parameter_server.program import layout as layouts
 from tfdist_ext.parameter_server.program.layout import PushLayout, ReceivedPush
+from tfdist_ext.step.capture import Application, Capture
+from tfdist_ext.step.contribution import Contribution
+from tfdist_ext.step.replica_state import ReplicaState
 
 
 @pytest.fixture(autouse=True)
@@ -19,26 +23,16 @@ def one_device(monkeypatch):
     monkeypatch.setattr(layouts, "FIRST_PS", tf.constant(0.0).device)
 
 
-class Step:
+class Step(Capture):
     """What the trace of a step leaves behind: gradients of variables, what was assigned, and logs."""
 
-    def __init__(self, gradients=(), assigned=(), scale=None, results=None):
-        self.results = results or {}
+    def __init__(self, gradients=(), assigned=(), scale=None):
+        super().__init__()
         self.assigned = {id(variable): variable for variable, _ in assigned}
         self.state_mapping = {id(variable): tf.convert_to_tensor(new) for variable, new in assigned}
-        variables = [variable for variable, _ in gradients]
-        application = types.SimpleNamespace(
-            optimizer="sgd",
-            variables=variables,
-            gradients=[gradient for _, gradient in gradients],
-            scale=scale,
-            without_tensors=lambda: "call",
-        )
-        self.applications = [application] if variables else []
-
-    def value(self, variable):
-        """As `Pulled`: what the worker had of a variable."""
-        return variable.value
+        if gradients:
+            call = Application.of("sgd", [g for _, g in gradients], [v for v, _ in gradients])
+            self.applications = [dataclasses.replace(call, scale=scale)]
 
 
 def sent(step, logs=(), num_rows=5, **options):
@@ -47,7 +41,10 @@ def sent(step, logs=(), num_rows=5, **options):
 
     @tf.function
     def compute():
-        made[:] = [PushLayout(step, step, step, logs, tf.constant(float(num_rows), tf.float64), **options)]
+        contribution = Contribution.of(ReplicaState(None, 0, 1, capture=step), logs)
+        made[:] = [
+            PushLayout(contribution, step.initial_value, tf.constant(float(num_rows), tf.float64), **options)
+        ]
         return made[0].pack(tf.constant(num_rows))
 
     buckets = compute()
@@ -60,7 +57,9 @@ def in_two_shards(rows):
     """Returns a stand-in for a Keras variable of two columns, whose first `rows[0]` rows lie on one ps."""
     shards = [tf.Variable(tf.zeros([count, 2])) for count in rows]
     held = compat.ShardedVariable(shards)
-    return types.SimpleNamespace(_value=held, path="table", shape=tf.TensorShape([sum(rows), 2]))
+    return types.SimpleNamespace(
+        _value=held, path="table", aggregation="none", shape=tf.TensorShape([sum(rows), 2])
+    )
 
 
 def test_a_gradient_comes_back_whole():
@@ -70,7 +69,7 @@ def test_a_gradient_comes_back_whole():
     assert push.scale(0).numpy() == 8.0 and push.weight.numpy() == push.rows.numpy() == 5.0
     # Four floats, the scale, and the weight in double precision.
     assert layout.num_bytes == 4 * 4 + 4 + 8
-    assert layout.calls == ["call"] and not layout.tensors
+    assert [(call.optimizer, call.gradients) for call in layout.calls] == [("sgd", [])] and not layout.tensors
 
 
 def test_a_gradient_is_cut_where_its_variable_is():
@@ -105,15 +104,14 @@ def test_gradients_may_be_shortened_and_nothing_else():
 def test_what_was_assigned_and_logged_comes_back_as_what_it_was():
     flag = keras.Variable(False, dtype="bool", trainable=False)
     loss, result = tf.constant(0.5), tf.constant(0.25)
-    step = Step(assigned=[(flag, True)], results={id(result): ("accuracy", 0)})
+    step = Step(assigned=[(flag, True)])
+    step.note_result(types.SimpleNamespace(result=lambda: ["computed again"]), [result])
     layout, push = sent(
         step, {"loss": loss, "accuracy": result, "name": "text"}, rows=tf.constant(3.0, tf.float64)
     )
     assert push.new_value(0).numpy() and push.change(0) is None
-    logs = {name: leaf.entry for name, leaf in layout.logs.items()}
-    assert logs["accuracy"] == ("metric", "accuracy", 0) and logs["name"] == ("constant", "text")
-    kind, position = logs["loss"]
-    assert kind == "value" and push.log(position).numpy() == 0.5
+    logs = aggregation.resolve_logs(layout, [push], None, [])
+    assert logs == {"loss": 0.5, "accuracy": "computed again", "name": "text"}
     assert push.rows.numpy() == 3.0 and push.weight.numpy() == 5.0
 
 
@@ -144,7 +142,7 @@ def test_two_pushes_of_one_version_say_together_what_one_batch_would():
     # 10 and 1 and 3 more; the mean of 2 and 4.
     assert (both.new_value(0).numpy().tolist(), both.change(0).numpy().tolist()) == ([14.0], [4.0])
     assert (both.new_value(1).numpy().tolist(), both.change(1).numpy().tolist()) == ([3.5], [2.5])
-    assert both.log(layout.logs["loss"].entry[1]).numpy() == 5.0 and both.weight.numpy() == 4.0
+    assert both.log(0).numpy() == 5.0 and both.weight.numpy() == 4.0
     # Losses that are sums over rows: their gradients add up.
     sums = ReceivedPush(layout, aggregation.merged(one, other, of_sums=True))
     assert sums.gradient(0, 0)[0].numpy().tolist() == [12.0]

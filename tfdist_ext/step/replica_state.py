@@ -1,9 +1,8 @@
-"""What does the code that runs on one replica have to know about its place in the global batch?
+"""The state of one replica: its fixed place in the global batch, and what its code has recorded so far.
 
-A `ReplicaState` is entered around every function that a strategy of this package runs on a replica. The seams of
-Keras that depend on the replica (scaling a loss, drawing a seed, applying gradients) look it up here.
-It is thread-local because TensorFlow traces each local replica in a thread of its own, and switches between
-those threads in mid-trace at every `merge_call`.
+A `ReplicaState` is entered around every function that a strategy of this package runs on a replica. The patched losses,
+metrics, seeds and optimizers look it up here. It is thread-local because TensorFlow traces each local replica in a
+thread of its own, and switches between those threads at every `merge_call`.
 """
 
 from __future__ import annotations
@@ -12,102 +11,110 @@ import concurrent.futures
 import contextlib
 import dataclasses
 import threading
-from typing import Any
+from typing import Any, Final
 
 import tensorflow as tf
 
 from tfdist_ext import compat, deprecated
-from tfdist_ext.keras_seams import reach
-from tfdist_ext.step_analysis.verdict import Kind
+from tfdist_ext.step import reach
+from tfdist_ext.step.rules import Rule
+from tfdist_ext.step_analysis.verdict import Kind, Verdict
 
 
-class ForwardCollective(Exception):
-    """A replica tried to communicate inside a branch that an empty replica does not take."""
+@dataclasses.dataclass
+class Recording:
+    """What the patched functions note during one run of a replica's code.
+
+    Attributes:
+        is_whole: True while losses and metrics run as written, without weights.
+        in_compiled_loss: True while Keras computes the loss that was passed to `compile`.
+        logged_rows: Meanwhile, the weight of an output's logged loss; None if all batches count alike.
+        in_loss_object: True inside a `keras.losses.Loss`, whose result is weighted after it returns.
+        reduces_loss: True while Keras reduces a loss.
+        loss_weight: Meanwhile, the scalar that replaces `share` in a custom loop, or None.
+        feeds_sum: True while the function of a metric passes it a sum over rows.
+        weights: What `optimizer.scale_loss` has multiplied losses by; see `is_weighted`.
+        added: The regularization losses and the results of `add_loss`.
+        num_applications: The number of times that gradients were applied.
+        used_stream_index: Whether a random stream has read `ReplicaState.stream_index`.
+        has_gathered: Whether the step has called `tfdist_ext.batch.gather`.
+        reductions: With parameter servers, how each loss was reduced: `("sum" | "mean", None)`, `("own", denominator)`
+            or `("whole", name)`.
+        other_metrics: There, the names of metrics that are neither a mean nor a sum over rows.
+        rules: There, by `id`, the rules of metric variables whose changes are not summed.
+        calls_collectives: There, whether the step has called a collective.
+    """
+
+    is_whole: bool = False
+    in_compiled_loss: bool = False
+    logged_rows: tf.Tensor | None = None
+    in_loss_object: bool = False
+    reduces_loss: bool = False
+    loss_weight: tf.Tensor | None = None
+    feeds_sum: bool = False
+    weights: list[tf.Tensor] = dataclasses.field(default_factory=list)
+    added: list[tf.Tensor] = dataclasses.field(default_factory=list)
+    num_applications: int = 0
+    used_stream_index: bool = False
+    has_gathered: bool = False
+    reductions: list[tuple[str, Any]] = dataclasses.field(default_factory=list)
+    other_metrics: list[str] = dataclasses.field(default_factory=list)
+    rules: dict[int, Rule] = dataclasses.field(default_factory=dict)
+    calls_collectives: bool = False
 
 
-class NeedsWholeBatch(Exception):  # noqa: N818 - a signal between two traces, not an error
-    """A step needs more communication than the one exchange that the workers of a round can make."""
-
-
+# `Final` and not frozen: a strategy's subclass may adjust the result of `state_of_this_replica`.
 @deprecated.with_aliases
 @dataclasses.dataclass
 class ReplicaState:
-    """The place of one replica in the current step.
+    """The place of one replica in the current step. Only its `recording` and its `capture` change.
 
-    Inside a Keras step (`recorder` is set) every loss is kept as if it were a mean over the replica's own rows. The
-    total is weighted by `share` where it passes `optimizer.scale_loss`, as in Keras' own step, else its gradients are.
-    In a custom loop each Keras loss is weighted, and gradients are left alone.
+    Inside a Keras step, every loss is kept as if it were a mean over the replica's own rows. The total is weighted by
+    `share` where it passes `optimizer.scale_loss`, as in Keras' own step; otherwise its gradients are. In a custom
+    loop, each Keras loss is weighted and gradients are left alone.
 
     Attributes:
         strategy: The strategy that runs the function.
-        replica: Index of this replica's sub-batch in the global batch, 0 <= replica < num_replicas.
-        num_replicas: Number of replicas over all workers.
-        share: Scalar float64 tensor, rows of this replica / rows of the global batch; None when the function
-            got no distributed batch.
-        num_rows: Scalar int64 tensor, rows of this replica; None with `share`.
-        has_rows: Scalar bool tensor; None when it is known to be True.
-        recorder: Object with `record_apply(replica, optimizer, gradients, variables)` that takes the place of the
-            optimizer inside a Keras step, or None.
-        guarded: True inside a branch that replicas without rows skip: nothing there may communicate.
-        loss_weight: Scalar tensor that replaces `share` for the loss that a custom loop reduces right now, or None.
-        rows: int64 tensor `[num_replicas]`, rows of every sub-batch; None with `share`.
-        is_whole: True while losses and metrics run as written, without weights.
-        weights: What `optimizer.scale_loss` multiplied losses of this step by; see `is_weighted`.
-        added: What the model added to its losses so far: regularizers, and `add_loss`.
-        reduces_loss: True while a loss of Keras is reduced, which is none of these.
-        in_compiled_loss: True while Keras computes what `compile(loss=...)` asked for.
-        logged_rows: Meanwhile, the scalar by which it weights the logged loss of an output; None for all batches alike.
-        verdict: `verdict.Verdict` on the step, or None: how its parts combine.
-        num_applications: How often gradients were applied so far in the step.
-        stream_index: Scalar int64 tensor in place of `replica` for random streams, known only when the step runs.
-        used_stream_index: True once a random stream asked for `stream_index`.
+        index: The position of this replica's rows in the global batch.
+        num_replicas: The number of replicas over all workers.
+        share: Scalar float64, this replica's fraction of the rows; None if the function got no distributed batch.
+        num_rows: Scalar int64, the rows of this replica; None with `share`.
+        rows: int64 `[num_replicas]`, the rows of every replica; None with `share`.
+        has_rows: Scalar bool; None if it is known to be True.
+        has_whole_batch: Whether the replica computes on the global batch, so that collectives are the identity.
+        guarded: Whether the code is in a branch that empty replicas skip, or is compiled, and so cannot communicate.
+        verdict: How the results of the replicas combine.
+        stream_index: Scalar int64 that replaces `index` for random streams, if it is known only at run time.
         pulled: The variables that a worker pulled from parameter servers, or None.
-        round_size: Pushes of a step under parameter servers, as far as it is known before they are there.
-        merges: Whether a step may be made of several pushes there, each computed by itself.
-        reductions: There, how each loss was reduced: `("sum" | "mean" | "own" | "whole", denominator, name or None)`.
-        other_metrics: There, names of metrics whose functions are no mean and no sum over the rows of a batch.
-        feeds_sum: True while a metric is fed a sum over rows by its function.
-        ways: There, by id of a metric's variable how its changes in the pushes of a round combine, if not added:
-            "averaged", or "of rows" where each is a sum over rows times the rows.
-        round: There, what tells a push of the others of its round, with `rows_of_all` and `total_of_all`; or None.
-        in_loss_object: True inside a `keras.losses.Loss`, whose result is weighted after it returns.
-        has_whole_batch: True while the replica computes on the global batch, so that collectives are the identity.
-        has_gathered: True once the step has called `tfdist_ext.batch.gather`.
-        calls_collectives: Under parameter servers, True once the step has called a collective.
+        round_size: With parameter servers, the number of pushes in a step, as far as it is known in advance.
+        merges: With parameter servers, whether independently computed pushes may be merged into one step.
+        round: Provides `rows_of_all` and `total_of_all` in place of collectives, for pushes and micro-batches; or None.
+        capture: The `Capture` inside a Keras step, else None.
+        recording: What has been noted so far.
     """
 
-    strategy: Any
-    index: int
-    num_replicas: int
-    share: tf.Tensor | None = None
-    num_rows: tf.Tensor | None = None
-    has_rows: tf.Tensor | None = None
-    recorder: Any = None
-    guarded: bool = False
-    loss_weight: tf.Tensor | None = None
-    rows: tf.Tensor | None = None
-    is_whole: bool = False
-    weights: list = dataclasses.field(default_factory=list)
-    added: list = dataclasses.field(default_factory=list)
-    reduces_loss: bool = False
-    in_compiled_loss: bool = False
-    logged_rows: tf.Tensor | None = None
-    verdict: Any = None
-    num_applications: int = 0
-    stream_index: tf.Tensor | None = None
-    used_stream_index: bool = False
-    pulled: Any = None
-    round_size: int = 1
-    merges: bool = False
-    reductions: list = dataclasses.field(default_factory=list)
-    other_metrics: list[str] = dataclasses.field(default_factory=list)
-    feeds_sum: bool = False
-    ways: dict[int, str] = dataclasses.field(default_factory=dict)
-    round: Any = None
-    in_loss_object: bool = False
-    has_whole_batch: bool = False
-    has_gathered: bool = False
-    calls_collectives: bool = False
+    strategy: Final[Any]
+    index: Final[Any]
+    num_replicas: Final[int]
+    share: Final[tf.Tensor | None] = None
+    num_rows: Final[tf.Tensor | None] = None
+    rows: Final[tf.Tensor | None] = None
+    has_rows: Final[tf.Tensor | None] = None
+    has_whole_batch: Final[bool] = False
+    guarded: Final[bool] = False
+    verdict: Final[Verdict] = dataclasses.field(default_factory=Verdict)
+    stream_index: Final[tf.Tensor | None] = None
+    pulled: Final[Any] = None
+    round_size: Final[int] = 1
+    merges: Final[bool] = False
+    round: Final[Any] = None
+    capture: Final[Any] = None
+    recording: Final[Recording] = dataclasses.field(default_factory=Recording)
+
+    @property
+    def used_stream_index(self) -> bool:
+        """See `Recording`."""
+        return self.recording.used_stream_index
 
     @property
     def has_other_parts(self) -> bool:
@@ -117,12 +124,12 @@ class ReplicaState:
     @property
     def is_declared(self) -> bool:
         """True where the user declared the reduction of the step."""
-        return self.verdict is not None and self.verdict.declared is not None
+        return self.verdict.declared is not None
 
     @property
     def is_declared_sum(self) -> bool:
         """True where the user declared the losses to be sums, so that gradients are never weighted."""
-        return self.verdict is not None and self.verdict.declared is Kind.SUM
+        return self.verdict.declared is Kind.SUM
 
     @property
     def num_believed(self) -> int:
@@ -132,7 +139,7 @@ class ReplicaState:
     @property
     def weighs_total(self) -> bool:
         """True inside a Keras step: the total loss or its gradients are weighted, not each loss."""
-        return self.recorder is not None
+        return self.capture is not None
 
     def mask(self, value):
         """Returns `value`, or zeros of its shape when this replica has no rows."""
@@ -199,13 +206,14 @@ def is_weighted(replica: ReplicaState, gradient) -> bool:
 
     A step may scale one of its losses and not the other, and apply the gradients of one loss with two optimizers.
     """
-    if not replica.weights:
+    if not replica.recording.weights:
         return replica.is_declared_sum
     tensor = gradient.values if isinstance(gradient, tf.IndexedSlices) else gradient
     if not tf.is_symbolic_tensor(tensor):
         return True
     return any(
-        weight.graph is not tensor.graph or reach.depends_on(tensor, weight) for weight in replica.weights
+        weight.graph is not tensor.graph or reach.depends_on(tensor, weight)
+        for weight in replica.recording.weights
     )
 
 
@@ -214,9 +222,9 @@ def scale_loss(value, original):
     replica = distributed_replica()
     if replica is None:
         return original(value)
-    if replica.weighs_total or replica.is_whole:
+    if replica.weighs_total or replica.recording.is_whole:
         return value
-    weight = replica.share if replica.loss_weight is None else replica.loss_weight
+    weight = replica.share if replica.recording.loss_weight is None else replica.recording.loss_weight
     return value * tf.cast(weight, value.dtype)
 
 
@@ -225,7 +233,7 @@ def unscale_loss(value, original):
     replica = distributed_replica()
     if replica is None:
         return original(value)
-    if replica.weighs_total or replica.is_whole:
+    if replica.weighs_total or replica.recording.is_whole:
         return value
     return tf.math.divide_no_nan(value, tf.cast(replica.share, value.dtype))
 
@@ -241,8 +249,8 @@ def gradients_of_application(replica: ReplicaState | None, gradients) -> list:
     """Returns the gradients that a step applies now, each in the form in which a plain sum over replicas is right."""
     if replica is None:
         return list(gradients)
-    index, replica.num_applications = replica.num_applications, replica.num_applications + 1
-    if replica.verdict is not None and replica.verdict.is_sum(index):
+    replica.recording.num_applications += 1
+    if replica.verdict.is_sum(replica.recording.num_applications - 1):
         return [over_share(replica, gradient) for gradient in gradients]
     return [weighted_by_share(replica, gradient) for gradient in gradients]
 

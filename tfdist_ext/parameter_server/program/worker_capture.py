@@ -1,0 +1,132 @@
+"""The capture of a step on a worker, which reads pulled variables and leaves all updates to the servers."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext.parameter_server.program import loss_scales, own_apply
+from tfdist_ext.parameter_server.program.pulled import Pulled
+from tfdist_ext.parameter_server.program.undivided import CannotDivide, CannotDivideInnerGraph
+from tfdist_ext.step.capture import Application, Capture
+from tfdist_ext.step.replica_state import ReplicaState
+
+# Keras' name for the state of a recurrent layer.
+_STATE_OF_ROWS = "rnn_state"
+_IN_PLACE_METHODS = [name for name in dir(tf.Variable) if name.startswith("scatter_")]
+
+
+class WorkerCapture(Capture):
+    """Records one call of each optimizer, and raises `CannotDivide` if the step depends on its result.
+
+    Args:
+        pulled: The variables.
+        is_in_order: Whether each push is computed on the result of the one before.
+    """
+
+    def __init__(self, pulled: Pulled, is_in_order: bool = False):
+        super().__init__()
+        self._pulled, self._is_in_order = pulled, is_in_order
+        self._applied: set[int] = set()
+
+    def apply(self, replica: ReplicaState, application: Application) -> None:
+        """See `Capture`. The loss scale is divided out, because it may have changed when the push is applied."""
+        optimizer = application.optimizer
+        if not self._pulled.reads_here:
+            raise CannotDivideInnerGraph(
+                f"`train_step` applies gradients with `{optimizer.name}` inside a loop, a branch or a nested "
+                "tf.function. Workers cannot capture gradients in a nested graph: return them from it, and apply "
+                "them outside."
+            )
+        _check_loss_scaling(optimizer)
+        if any(earlier.optimizer is optimizer for earlier in self.applications):
+            raise CannotDivide(
+                f"`train_step` applies gradients with `{optimizer.name}` twice. A worker's step is applied after it "
+                "returned: sum the gradients and apply them once, or use one optimizer for each."
+            )
+        scale = loss_scales.scale_at_compute(optimizer)
+        super().apply(replica, application)
+        unscaled = self.applications[-1].map(lambda variable, g: loss_scales.unscaled(g, variable, scale))
+        self.applications[-1] = dataclasses.replace(unscaled, scale=scale if tf.is_tensor(scale) else None)
+        self._applied.update(map(id, (*application.variables, *optimizer.variables)))
+
+    def is_applied(self, variable: keras.Variable) -> bool:
+        """Returns whether a recorded application changes a variable."""
+        return id(variable) in self._applied
+
+    def check_access(self, variable: keras.Variable, assigns: bool) -> None:
+        """Rejects a read or an assignment that conflicts with applying the step later."""
+        if id(variable) in self._applied:
+            raise CannotDivide(
+                f"`train_step` {'assigns' if assigns else 'reads'} `{variable.path}` after applying gradients to "
+                "it. Parameter servers apply gradients after the step returns. Compute all gradients before applying "
+                "any (in a GAN, those of both networks), and use the new values in `on_train_batch_end`."
+            )
+        if assigns and not self._is_in_order and variable.name == _STATE_OF_ROWS:
+            raise ValueError(
+                "A recurrent layer with stateful=True keeps a state for each example of the batch in "
+                f"`{variable.path}`, which the next batch depends on, but workers compute batches concurrently. "
+                "Use stateful=False, or train under update_policy=BoundedStaleness(0), which takes one batch after "
+                "the other; evaluate and predict without the strategy."
+            )
+        if assigns and variable.trainable:
+            raise CannotDivide(
+                f"A layer assigns the trainable variable `{variable.path}` in its forward pass. This is "
+                "unsupported on parameter servers, where only the optimizer can update trainable variables. Keep "
+                "it in a variable with trainable=False."
+            )
+
+    def _check(self, variable: keras.Variable, assigns: bool) -> None:
+        self.check_access(variable, assigns)
+
+    def add_update(self, update: tuple[keras.Variable, tf.Tensor]) -> None:
+        """See `Capture`."""
+        self._check(update[0], assigns=True)
+        if not self._pulled.reads_here:
+            raise CannotDivideInnerGraph(
+                f"A layer assigns the variable `{update[0].path}` inside a loop, a branch or a nested tf.function. "
+                "Workers cannot capture assignments in a nested graph: return the value from it, and assign it "
+                "outside. For `keras.random`, generate the seed outside and pass it in."
+            )
+        super().add_update(update)
+
+    def get_current_value(self, variable: keras.Variable) -> tf.Tensor:
+        """See `Capture`. The tensor gets the assignment methods that `variable.value` has on one device."""
+        self._check(variable, assigns=False)
+        value = self._read(variable)
+        value.assign, value.assign_add, value.assign_sub = (
+            variable.assign,
+            variable.assign_add,
+            variable.assign_sub,
+        )
+        for name in _IN_PLACE_METHODS:
+            setattr(value, name, _reject_scatter)
+        return value
+
+    def _read(self, variable: keras.Variable) -> tf.Tensor:
+        return super().get_current_value(variable)
+
+    def _unassigned_value(self, variable: keras.Variable) -> tf.Tensor:
+        return self._pulled.watched_value(variable)
+
+    def initial_value(self, variable: keras.Variable) -> tf.Tensor:
+        """See `Capture`."""
+        return self._pulled.value(variable)
+
+
+def _reject_scatter(*args: object, **kwargs: object) -> None:
+    raise CannotDivide(
+        "The step scatters into `variable.value`. Use `variable.assign`, so that workers can compute it."
+    )
+
+
+def _check_loss_scaling(optimizer: keras.Optimizer) -> None:
+    scales = isinstance(optimizer, keras.optimizers.LossScaleOptimizer)
+    if scales and own_apply.overrides_apply(optimizer):
+        raise ValueError(
+            f"The optimizer `{type(optimizer).__name__}` overrides how a LossScaleOptimizer applies gradients. On "
+            "parameter servers each push is unscaled by the scale it was computed with, which is not known to it. "
+            "Override an optimizer without a loss scale, and wrap that in keras.optimizers.LossScaleOptimizer."
+        )

@@ -1,0 +1,166 @@
+"""Brings a replica's contribution into a form that an all-reduce can add, and reads the sum."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any, TypeVar
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.collectives.device_sums import Value
+from tfdist_ext.step.capture import Application
+from tfdist_ext.step.contribution import Contribution, Logs, Update
+from tfdist_ext.step.plan import Communicates
+from tfdist_ext.step.replica_state import ReplicaState
+from tfdist_ext.step.rules import Rule
+
+_T = TypeVar("_T")
+
+
+@dataclasses.dataclass(frozen=True)
+class Packing:
+    """The meaning of packed values: gradients, updates, logs, and last `[rows, digest, 1]` for `check_rows`.
+
+    Attributes:
+        application: The call of the optimizer, or None.
+        updates: The assigned variables.
+        logs: The logs.
+        specs: The type of each value.
+    """
+
+    application: Application | None
+    updates: Sequence[Update]
+    logs: Logs
+    specs: Sequence[tf.TypeSpec]
+
+    @property
+    def variables(self) -> list[keras.Variable]:
+        """The variable of each gradient."""
+        return [] if self.application is None else self.application.variables
+
+    def divide(self, values: Sequence[_T]) -> tuple[Sequence[_T], Sequence[_T], Sequence[_T], _T]:
+        """Returns the gradients, the updates, the logs and the counts."""
+        start, end = len(self.variables), len(self.variables) + len(self.updates)
+        return values[:start], values[start:end], values[end:-1], values[-1]
+
+    def zeros(self, num_rows: tf.Tensor) -> list[Value]:
+        """Returns the values of a replica without rows: zeros, and sparse gradients of no row."""
+        if not all(isinstance(s, tf.IndexedSlicesSpec) or s.shape.is_fully_defined() for s in self.specs):
+            raise Communicates
+        # From a tensor that is 0 here: constants would be folded into several copies of the size of the model.
+        return [
+            compat.no_rows(spec)
+            if isinstance(spec, tf.IndexedSlicesSpec)
+            else tf.fill(spec.shape, tf.cast(num_rows, spec.dtype))
+            for spec in self.specs
+        ]
+
+
+def pack(
+    replica: ReplicaState,
+    contribution: Contribution,
+    is_first: tf.Tensor,
+    digest: tf.Tensor,
+    generators: Sequence[tf.random.Generator] = (),
+) -> tuple[list[Value], Packing]:
+    """Returns the values to sum over the replicas, and their meaning.
+
+    Args:
+        replica: The replica.
+        contribution: What it computed, with at most one application.
+        is_first: Scalar bool, whether this is the first replica that has rows.
+        digest: Scalar int64, the digest of the global batch as this worker knows it.
+        generators: Those of the model. They advance by themselves, but not on a replica without rows.
+    """
+    application = next(iter(contribution.applications), None)
+    values = [] if application is None else list(application.gradients)
+    values += summable_updates(replica, contribution, is_first)
+    values += [_of_first(is_first, tf.convert_to_tensor(generator.state)) for generator in generators]
+    for log, value in zip(contribution.logs.values, contribution.logged, strict=True):
+        if log.rule is Rule.MEAN:
+            value *= tf.cast(replica.share, value.dtype)
+        values.append(_of_first(is_first, value) if log.rule is Rule.FIRST else _widened(value))
+    # In a dtype that is there already, so that the counts need no message of their own.
+    has_doubles = any(isinstance(value, tf.Tensor) and value.dtype == tf.float64 for value in values)
+    counts = tf.stack([replica.num_rows, digest, tf.ones([], tf.int64)])
+    values.append(tf.cast(counts, tf.float64 if has_doubles else tf.float32))
+    values = [value if isinstance(value, tf.IndexedSlices) else _masked(replica, value) for value in values]
+    updates = [*contribution.updates, *(Update(generator.state, Rule.FIRST) for generator in generators)]
+    specs = list(map(tf.type_spec_from_value, values))
+    return values, Packing(application and application.without_tensors(), updates, contribution.logs, specs)
+
+
+def summable_updates(
+    replica: ReplicaState, contribution: Contribution, is_first: tf.Tensor
+) -> list[tf.Tensor]:
+    """Returns a value for each update, whose sum over the parts of a batch `new_values` reads."""
+    values = []
+    for (variable, rule), value in zip(contribution.updates, contribution.new_values, strict=True):
+        if rule is Rule.MEAN:
+            wide = value.dtype if value.dtype.is_complex else tf.float64
+            value = tf.cast(value, wide) * tf.cast(replica.num_rows, wide)
+        elif rule is Rule.SUM_OF_CHANGES:
+            value = _widened(value) - _widened(replica.capture.initial_value(variable))
+        values.append(_of_first(is_first, value) if rule is Rule.FIRST else _widened(value))
+    return values
+
+
+def new_values(
+    updates: Sequence[Update], sums: Sequence[tf.Tensor], num_rows: tf.Tensor
+) -> list[tuple[Any, tf.Tensor]]:
+    """Returns each variable with its new value, given the sums of `summable_updates` and the global batch size."""
+    values = []
+    for (variable, rule), total in zip(updates, sums, strict=True):
+        if rule is Rule.SUM_OF_CHANGES:
+            total += _widened(tf.convert_to_tensor(compat.stored(variable)))
+        elif rule is Rule.MEAN:
+            total /= tf.cast(num_rows, total.dtype)
+        values.append((variable, tf.cast(total, variable.dtype)))
+    return values
+
+
+def _widened(value: tf.Tensor) -> tf.Tensor:
+    """Casts the integers and booleans that collectives cannot add to int64."""
+    is_summable = value.dtype in (tf.int32, tf.int64) or value.dtype.is_floating or value.dtype.is_complex
+    return value if is_summable else tf.cast(value, tf.int64)
+
+
+def _of_first(is_first: tf.Tensor, value: tf.Tensor) -> tf.Tensor:
+    value = _widened(value)
+    return tf.where(is_first, value, tf.zeros_like(value))
+
+
+def _masked(replica: ReplicaState, tensor: tf.Tensor) -> tf.Tensor:
+    """Like `replica.mask`, without a pass over a large tensor that is kept."""
+    if replica.has_rows is None or (tensor.shape.num_elements() or 0) < 2**16:
+        return replica.mask(tensor)
+    zero = tf.cast(replica.num_rows, tensor.dtype)  # See `Packing.zeros`.
+    return tf.cond(replica.has_rows, lambda: tensor, lambda: tf.fill(tensor.shape, zero))
+
+
+def check_rows(counted: tf.Tensor, expected: tf.Tensor, digest: tf.Tensor) -> list[tf.Operation]:
+    """Returns the assertions that the replicas together computed the global batch; eagerly, runs them.
+
+    Args:
+        counted: `[rows, digests, replicas]`, float, the sums over all replicas that have rows; exact below 2**24.
+        expected: Scalar int64, the rows of the global batch as this worker knows it.
+        digest: Scalar int64, the digest of the global batch as this worker knows it.
+    """
+    counted = tf.cast(counted, tf.int64)
+    same_batch = tf.debugging.assert_equal(
+        counted[1],
+        counted[2] * digest,
+        message="The workers read different rows where they should read the same, each to compute its part. A source "
+        "shuffles by itself, or each worker lists its files in another order: seed it alike on all tasks, use "
+        "Dataset.shuffle, or set the dataset's auto_shard_policy to OFF to feed each worker its own.",
+    )
+    all_rows = tf.debugging.assert_equal(
+        counted[0],
+        expected,
+        message="The workers cut this batch out of global batches of different sizes. Give every worker the same "
+        "dataset, or set its auto_shard_policy to OFF to feed each worker its own.",
+    )
+    return [] if tf.executing_eagerly() else [same_batch, all_rows]

@@ -1,0 +1,137 @@
+"""Captures a step on each local replica, including those that have no examples."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.collectives.device_sums import Value
+from tfdist_ext.data import batches
+from tfdist_ext.data.replicas import replica_values
+from tfdist_ext.keras_seams import adjustments, gathered_calls, random_ops
+from tfdist_ext.step.contribution import Contribution
+from tfdist_ext.step.plan import Replan, StepPlan
+from tfdist_ext.step.replica_state import ReplicaState
+from tfdist_ext.synchronous import features
+from tfdist_ext.synchronous.gradients.path import GradientPath
+from tfdist_ext.synchronous.steps import packing, step_batches, xla
+from tfdist_ext.synchronous.steps.replica_capture import ReplicaCapture
+from tfdist_ext.synchronous.steps.step_batches import ReplicaBatches
+
+
+class ReplicaRun:
+    """One trace of a step under a plan. Creating it runs the step, and may raise a `Replan`.
+
+    Args:
+        model: The model.
+        step: Takes a batch, and returns the logs and the per-example outputs.
+        optimizer: The compiled optimizer if the step trains, else None.
+        plan: The plan.
+        batch: The batch.
+
+    Attributes:
+        path: Finishes the sums that the replicas have started.
+        packing: The meaning of those sums.
+        values: What `path` takes to finish them.
+        structure: That of the outputs.
+        outputs: For each of its leaves, the rows of each local replica.
+    """
+
+    packing: packing.Packing
+    structure: Any
+
+    def __init__(
+        self,
+        model: keras.Model,
+        step: Callable[[Any], tuple[Any, Any]],
+        optimizer: keras.Optimizer | None,
+        plan: StepPlan,
+        batch: ReplicaBatches,
+    ):
+        self._model, self._step, self._optimizer, self._plan, self.batch = model, step, optimizer, plan, batch
+        self._strategy = strategy = model.distribute_strategy
+        self._digest = replica_values.digest_of(batch.data)
+        self._metrics = model.metrics
+        self._output_specs: list[tf.TypeSpec] = []
+        self.path = GradientPath(strategy.extended, optimizer)
+        with adjustments.watching_results(self._metrics), gathered_calls.intercepting(model, plan.verdict):
+            results = strategy.extended.call_for_each_replica(self._on_replica, args=(batch.data,))
+        if self._has_new_metrics:
+            raise Replan("The results of metrics that the step has created were not watched.")
+        is_single = len(strategy.extended.worker_devices) == 1
+        results = [[value] if is_single else list(value.values) for value in results]
+        self.outputs, self.values = results[: len(self._output_specs)], results[len(self._output_specs) :]
+
+    @property
+    def _has_new_metrics(self) -> bool:
+        return len(self._model.metrics) != len(self._metrics)
+
+    def _on_replica(self, data: Any) -> list[Any]:
+        """Returns the replica's outputs, followed by its values to sum."""
+        verdict = self._plan.verdict
+        place = self._strategy.state_of_this_replica(self.batch.rows)
+        place = dataclasses.replace(place, verdict=verdict, has_whole_batch=verdict.needs_whole_batch)
+        is_first, has_rows = step_batches.is_first_with_rows(self.batch.rows, place.index), place.has_rows
+        if not self.batch.may_be_empty:
+            return self._compute(dataclasses.replace(place, has_rows=None), data, is_first)
+        always_runs = self._plan.communicates or tf.executing_eagerly()
+        if verdict.writes_tables:
+            local = compat.local_replica(tf.distribute.get_replica_context())
+            always_runs = step_batches.updates_tables(local, always_runs)
+        if always_runs:
+            data = data if verdict.needs_whole_batch else step_batches.rows_or_zeros(has_rows, data)
+            results, num_outputs = self._compute(place, data, is_first), len(self._output_specs)
+            return [
+                *(output[: tf.where(has_rows, tf.int32.max, 0)] for output in results[:num_outputs]),
+                *(place.mask(v) if isinstance(v, tf.IndexedSlices) else v for v in results[num_outputs:]),
+            ]
+
+        def with_rows() -> list[Any]:
+            return self._compute(dataclasses.replace(place, has_rows=None, guarded=True), data, is_first)
+
+        def without_rows() -> list[Any]:
+            outputs = map(batches.empty_batch, self._output_specs)
+            return [*outputs, *self._start(self.packing.zeros(place.num_rows))]
+
+        named = step_batches.in_this_name_scope(with_rows)
+        return step_batches.listed(tf.cond(self.path.in_order(has_rows), named, without_rows))
+
+    def _compute(self, place: ReplicaState, data: Any, is_first: tf.Tensor) -> list[Any]:
+        if self._plan.communicates:
+            results = xla.clustered(self._model, lambda: self._capture(place, data, is_first))
+        else:  # A compiled function cannot communicate either.
+            place = dataclasses.replace(place, guarded=place.guarded or xla.is_requested(self._model))
+            results = xla.compiled(self._model, lambda: self._capture(place, data, is_first))
+        return [*results[: len(self._output_specs)], *self._start(results[len(self._output_specs) :])]
+
+    def _capture(self, place: ReplicaState, data: Any, is_first: tf.Tensor) -> list[Any]:
+        def step() -> tuple[Any, Any]:
+            with features.on_replica(self._strategy.extended.features):
+                return self._step(data)
+
+        capture = ReplicaCapture(
+            self._optimizer, self._model.trainable_variables, self._plan.applies_in_place
+        )
+        replica, (logs, self.structure) = capture.run(place, step)
+        outputs = [
+            leaf if isinstance(leaf, tf.RaggedTensor) else tf.convert_to_tensor(leaf)
+            for leaf in tf.nest.flatten(self.structure)
+        ]
+        self._output_specs = list(map(tf.type_spec_from_value, outputs))
+        values, self.packing = packing.pack(
+            replica,
+            Contribution.of(replica, logs),
+            is_first,
+            self._digest,
+            random_ops.generators_of(self._model),
+        )
+        return [*outputs, *values]
+
+    def _start(self, values: list[Value]) -> list[Value]:
+        # An abandoned trace stays in the graph, and must not send anything.
+        return values if self._has_new_metrics else self.path.start(self.packing.variables, values)
