@@ -295,6 +295,7 @@ from tfdist_ext.compat.strategies import (
     local_replica,
     local_task,
     num_workers,
+    parts_of,
     regroup,
     select_replica,
     strategy_of_dataset,

@@ -23,7 +23,7 @@ from tensorflow.python.ops import resource_variable_ops
 from tfdist_ext.compat import patches
 from tfdist_ext.compat.keras_models import current_stateless_scope
 from tfdist_ext.compat.keras_optimizers import replaced
-from tfdist_ext.compat.strategies import DistributedVariable, ShardedVariable
+from tfdist_ext.compat.strategies import DistributedVariable, ShardedVariable, parts_of
 from tfdist_ext.compat.variable_initialization import initialization
 
 _keys = itertools.count()
@@ -177,14 +177,14 @@ def record_read(variable, value) -> None:
         variable: `tf.Variable`, or a `ShardedVariable`, whose first shard then stands for it.
         value: Tensor that was not computed from the variable in this graph.
     """
-    source = variable.variables[0] if isinstance(variable, ShardedVariable) else variable
+    source = parts_of(variable)[0]
     gradient_tape.variable_accessed(source)
     tape_record.record_operation("ReadVariableOp", [value], [source.handle], lambda gradient: [gradient])
 
 
 def record_row_read(variable, rows, to_gradient) -> None:
     """Like `record_read`, for rows: `to_gradient` turns the gradient of the rows into that of the variable."""
-    source = variable.variables[0] if isinstance(variable, ShardedVariable) else variable
+    source = parts_of(variable)[0]
     gradient_tape.variable_accessed(source)
     tape_record.record_operation(
         "ReadVariableOp", [rows], [source.handle], lambda gradient: [to_gradient(gradient)]

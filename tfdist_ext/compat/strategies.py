@@ -189,3 +189,8 @@ def local_task() -> tuple[str, int] | None:
     """Returns type and index of this process' task in the cluster it is connected to, or None."""
     server = eager_context.context().get_server_def()
     return None if server is None else (server.job_name, server.task_index)
+
+
+def parts_of(value: tf.Variable | ShardedVariable) -> list[tf.Variable]:
+    """Returns the shards of a variable that this process can address; an unsharded variable is its own only shard."""
+    return list(value.variables) if isinstance(value, ShardedVariable) else [value]

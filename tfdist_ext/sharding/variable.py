@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
@@ -75,7 +76,7 @@ class RowShardedVariable(compat.CustomShardedVariable):
 
 def own_gradient(variable: keras.Variable | tf.Variable, gradient: Any) -> Any:
     """Like `RowShardedVariable.own_gradient`, for any variable."""
-    value = compat.stored(variable) if isinstance(variable, keras.Variable) else variable
+    value = _stored(variable)
     return value.own_gradient(gradient) if isinstance(value, RowShardedVariable) else gradient
 
 
@@ -91,17 +92,48 @@ def along(axis: int, start: int, size: int) -> tuple[slice, ...]:
     return *[slice(None)] * axis, slice(start, start + size)
 
 
-def layout_of(value: tf.Variable | compat.ShardedVariable) -> RowLayout:
-    """Returns the layout of what a Keras variable stores; an unsharded variable is one shard."""
-    if isinstance(value, RowShardedVariable):
-        return value.layout
-    shards = value.variables if isinstance(value, compat.ShardedVariable) else [value]
-    return RowLayout.contiguous([shard.shape[0] for shard in shards])
+@dataclasses.dataclass(frozen=True)
+class ShardedValue:
+    """Where the rows of a variable are, for TensorFlow's sharded variables, this package's, and unsharded ones.
+
+    Attributes:
+        shards: The shards that this process can address.
+        layout: The shard of each index along `axis`.
+        indices: The index of each of `shards` in the layout.
+        axis: The axis that is divided.
+        is_duplicate: See `RowShardedVariable`.
+    """
+
+    shards: Sequence[tf.Variable]
+    layout: RowLayout
+    indices: Sequence[int]
+    axis: int = 0
+    is_duplicate: bool = False
+
+    @classmethod
+    def of(cls, variable: keras.Variable | tf.Variable | compat.ShardedVariable) -> ShardedValue:
+        """Describes a variable that has at least one axis."""
+        value = _stored(variable)
+        shards = compat.parts_of(value)
+        if isinstance(value, RowShardedVariable):
+            return cls(shards, value.layout, value.shard_indices, value.axis, value.is_duplicate)
+        return cls(shards, RowLayout.contiguous([shard.shape[0] for shard in shards]), range(len(shards)))
+
+
+def _stored(
+    variable: keras.Variable | tf.Variable | compat.ShardedVariable,
+) -> tf.Variable | compat.ShardedVariable:
+    return compat.stored(variable) if isinstance(variable, keras.Variable) else variable
+
+
+def layout_of(variable: keras.Variable | tf.Variable | compat.ShardedVariable) -> RowLayout:
+    """Returns the layout of a variable; an unsharded one is one shard."""
+    return ShardedValue.of(variable).layout
 
 
 def read_rows(value: tf.Variable | compat.ShardedVariable, ids: tf.Tensor) -> tf.Tensor:
     """Gathers rows on the tasks that hold them."""
-    shards = value.variables if isinstance(value, compat.ShardedVariable) else [value]
+    shards = compat.parts_of(value)
     if len(shards) == 1:  # Includes any variable while a SavedModel is traced.
         return shards[0].sparse_read(ids)
     owners, rows = locate(layout_of(value), tf.reshape(ids, [-1]))
@@ -147,8 +179,7 @@ def ids_of_rows(layout: RowLayout, shard: int, rows: tf.Tensor) -> tf.Tensor:
 
 def shards_of(variable: keras.Variable) -> list[tf.Variable]:
     """Returns the `tf.Variable`s that hold a Keras variable: one, or its shards."""
-    value = compat.stored(variable)
-    return list(value.variables) if isinstance(value, compat.ShardedVariable) else [value]
+    return compat.parts_of(compat.stored(variable))
 
 
 def is_sharded(variable: keras.Variable | tf.Variable) -> bool:

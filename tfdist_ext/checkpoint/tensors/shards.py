@@ -14,7 +14,7 @@ from tfdist_ext.checkpoint.format.bundle_index import StoredSlice
 from tfdist_ext.checkpoint.tensors import entries
 from tfdist_ext.checkpoint.tensors.server_tensors import CANNOT_SEE, HERE, server_of
 from tfdist_ext.sharding.layout import RowLayout
-from tfdist_ext.sharding.variable import RowShardedVariable, rows_of_shard
+from tfdist_ext.sharding.variable import ShardedValue, rows_of_shard
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -68,19 +68,12 @@ class Shard:
 def addressable(trackable: object) -> list[Shard]:
     """Returns the shards that this process can address. A large matrix on one parameter server counts as a shard."""
     value = compat.stored_variable(trackable)
-    if isinstance(value, RowShardedVariable):
-        pairs = zip(value.variables, value.shard_indices, strict=True)
-        return [
-            Shard(variable, value.layout, index, value.axis, value.is_duplicate) for variable, index in pairs
-        ]
-    if isinstance(value, compat.ShardedVariable):
-        variables = value.variables
-    elif value is not None and server_of(value.device) and entries.is_large_matrix(value):
-        variables = [value]
-    else:
-        return []
-    layout = RowLayout.contiguous([variable.shape[0] for variable in variables])
-    return [Shard(variable, layout, index) for index, variable in enumerate(variables)]
+    if not isinstance(value, compat.ShardedVariable):
+        if value is None or not server_of(value.device) or not entries.is_large_matrix(value):
+            return []
+    sharded = ShardedValue.of(value)
+    pairs = zip(sharded.shards, sharded.indices, strict=True)
+    return [Shard(shard, sharded.layout, index, sharded.axis, sharded.is_duplicate) for shard, index in pairs]
 
 
 def spans_workers(shards: Sequence[Shard]) -> bool:
