@@ -434,6 +434,11 @@ unit_test(
 )
 
 unit_test(
+    name = "loop_test",
+    deps = [":tfdist_ext"],
+)
+
+unit_test(
     name = "parameter_server_test",
     helpers = ["tests/unit/elastic/test_eviction.py"],
     deps = [":parameter_server"],
@@ -455,6 +460,11 @@ unit_test(
         ":layers",
         ":sharding",
     ],
+)
+
+unit_test(
+    name = "step_test",
+    deps = [":step"],
 )
 
 unit_test(

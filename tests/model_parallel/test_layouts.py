@@ -27,7 +27,7 @@ pytestmark = pytest.mark.quick
         ),
         (
             lambda: tfdist_ext.MultiWorkerMirroredStrategy(
-                shard_optimizer=True, compression=tfdist_ext.TopK(0.1)
+                shard_optimizer=True, compression=tfdist_ext.TopK(fraction=0.1)
             ),
             "unsupported",
         ),

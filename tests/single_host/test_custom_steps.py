@@ -169,6 +169,30 @@ def test_invalid_arguments():
         model.fit(regression(), verbose=0)
 
 
+@pytest.mark.parametrize("dtype", ["int64", "uint16"])
+def test_a_declared_step_counts_the_examples_of_all_replicas(dtype):
+    class Counting(keras.layers.Layer):
+        def build(self, shape):
+            self.examples, self.steps = (
+                self.add_weight((), "zeros", dtype, trainable=False) for _ in range(2)
+            )
+
+        def call(self, x):
+            self.examples.assign_add(tf.cast(tf.shape(x)[0], dtype))
+            self.steps.assign_add(tf.ones([], dtype))
+            return x
+
+    with oracle.mirrored(2).scope():
+        counting = Counting()
+        model = batch.reduction("mean")(
+            keras.Sequential([keras.Input((3,)), counting, keras.layers.Dense(1)])
+        )
+        model.compile("sgd", "mse")
+    # Batches of 4, 4 and 1: the second replica is empty in the last step.
+    model.fit(oracle.batched(oracle.regression_data(9), 4), verbose=0, shuffle=False)
+    assert (counting.examples.numpy(), counting.steps.numpy()) == (9, 3)
+
+
 def test_unseeded_noise_resumes_exactly(tmp_path):
     def loss(model, x, y):
         return tf.reduce_mean(analyzed.errors(model, x + keras.random.normal(tf.shape(x)), y))

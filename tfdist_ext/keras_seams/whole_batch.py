@@ -44,7 +44,8 @@ def on_all_rows(replica, name: str, function, structures):
     for leaf, mask in zip(whole, masks, strict=True):
         if mask is not None:
             compat.set_keras_mask(leaf, next(gathered_masks))
-    outer = dataclasses.replace(replica, is_whole=True, has_whole_batch=True, has_rows=None, reductions=[])
+    recording = dataclasses.replace(replica.recording, is_whole=True, reductions=[])
+    outer = dataclasses.replace(replica, has_whole_batch=True, has_rows=None, recording=recording)
     with replica_state.entered(outer):
         return function(*keras.tree.pack_sequence_as(structures, whole))
 

@@ -1,6 +1,7 @@
 """Runs on the chief: training whose result is known."""
 
 import dataclasses
+import gc
 import threading
 from unittest import mock
 
@@ -379,7 +380,12 @@ def fit_twice_with_steps(cluster):
         def on_train_batch_end(self, batch, logs=None):
             self.model.stop_training = batch == 2
 
-    model.fit(models.batched((x, y), 2), epochs=3, verbose=0, callbacks=[StopAtThird()])
+    gc.disable()  # The collector would also close the epoch.
+    try:
+        model.fit(models.batched((x, y), 2), epochs=3, verbose=0, callbacks=[StopAtThird()])
+        assert not model.train_function._driver._is_open
+    finally:
+        gc.enable()
     after_stop = int(model.optimizer.iterations.numpy())
     with placed.scope():
         model.compile(model.optimizer, "mse", steps_per_execution=4)

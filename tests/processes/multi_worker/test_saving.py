@@ -2,6 +2,7 @@
 
 import json
 import os
+import types
 
 import h5py
 import keras
@@ -12,6 +13,7 @@ import tensorflow as tf
 from tests.processes.multi_worker.agreement import assert_identical, linear_model, make_strategy, pairs
 from tests.single_host import oracle
 from tfdist_ext import compat
+from tfdist_ext.synchronous import process_groups
 
 
 def save_from_every_worker(directory, times):
@@ -207,3 +209,20 @@ def test_backup_and_restore_resumes_all_workers(worker_pool, tmp_path, is_shared
     )
     assert results == [([1, 2], 3.5, 3)] * 2
     assert not os.listdir(tmp_path)
+
+
+def test_a_worker_that_is_catching_up_saves_only_new_files_of_plain_models(monkeypatch, tmp_path):
+    plain = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+    with oracle.mirrored(1).scope():
+        distributed = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+    monkeypatch.setattr(process_groups, "has_joined_a_group", lambda: True)
+    monkeypatch.setattr(process_groups, "elastic_jobs", [types.SimpleNamespace(is_skipping=True)])
+    (tmp_path / "existing.keras").write_bytes(b"of the leader")
+    plain.save(tmp_path / "existing.keras")
+    plain.save(tmp_path / "new.keras")
+    distributed.save(tmp_path / "stale.keras")
+    assert sorted(os.listdir(tmp_path)) == ["existing.keras", "new.keras"]
+    assert (tmp_path / "existing.keras").read_bytes() == b"of the leader"
+    np.testing.assert_equal(
+        keras.models.load_model(tmp_path / "new.keras").get_weights(), plain.get_weights()
+    )
