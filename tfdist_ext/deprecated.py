@@ -61,7 +61,7 @@ NAMES = {
     "AdmittedSet": ("update_policies.AdmittedPush", ("ps", "ps.records")),
     "DroppedSet": ("update_policies.DroppedPush", ("ps", "ps.records")),
     "SetRecord": ("update_policies.PushRecord", ("ps", "ps.state")),
-    "PredictStep": ("synchronous.steps.step.PredictStep", ("training", "training.step")),
+    "PredictStep": ("synchronous.steps.step.PredictStep", ("training",)),
     "TestStep": ("synchronous.steps.step.TestStep", ("training",)),
     "TrainStep": ("synchronous.steps.step.TrainStep", ("training",)),
     "install": ("synchronous.keras_loop.install", ("training",)),

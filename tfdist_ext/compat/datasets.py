@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -11,6 +12,8 @@ from tensorflow.core.framework import dataset_options_pb2
 from tensorflow.python.data.ops import dataset_ops, interleave_op
 from tensorflow.python.data.util import structure
 from tensorflow.python.ops import gen_experimental_dataset_ops
+
+from tfdist_ext.compat import patches
 
 VariantDataset = dataset_ops._VariantDataset
 dataset_from_graph = gen_experimental_dataset_ops.dataset_from_graph
@@ -94,10 +97,24 @@ def captures_datasets(node) -> bool:
     )
 
 
+def _remembering_its_order(original):
+    """Has a parallel interleave keep its `deterministic`, as a parallel map does."""
+
+    def initialize(self, *args, **kwargs):
+        value = inspect.signature(original).bind(self, *args, **kwargs).arguments.get("deterministic")
+        self._deterministic = "default" if value is None else str(bool(value)).lower()
+        original(self, *args, **kwargs)
+
+    return initialize
+
+
+patches.replace(interleave_op._ParallelInterleaveDataset, "__init__", _remembering_its_order)
+
+
 def _deterministic(node: tf.data.Dataset) -> str | None:
     """Returns the `deterministic` attribute of a parallel stage: "true", "false" or "default"; None for others."""
     if isinstance(node, interleave_op._ParallelInterleaveDataset) and not hasattr(node, "_deterministic"):
-        # Unlike the other parallel stages, it keeps the argument only in its graph.
+        # It was created before the patch, so only its graph has the argument. Not every graph can be serialized.
         node._deterministic = "default"
         with contextlib.suppress(tf.errors.OpError, TypeError), tf.init_scope():
             stages = tf.compat.v1.GraphDef.FromString(serialized_graph(node).numpy()).node
