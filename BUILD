@@ -200,6 +200,7 @@ py_library(
     deps = [
         ":base",
         ":cluster",
+        ":collectives",
         ":compat",
         ":data",
         ":elastic",

@@ -191,6 +191,6 @@ def local_task() -> tuple[str, int] | None:
     return None if server is None else (server.job_name, server.task_index)
 
 
-def parts_of(value: tf.Variable | ShardedVariable) -> list[tf.Variable]:
+def parts_of(value: tf.Variable | sharded_variable.ShardedVariable) -> list[tf.Variable]:
     """Returns the shards of a variable that this process can address; an unsharded variable is its own only shard."""
     return list(value.variables) if isinstance(value, ShardedVariable) else [value]

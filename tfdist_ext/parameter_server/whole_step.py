@@ -15,11 +15,12 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
+from tfdist_ext.parameter_server.program.batch_program import BatchProgram, Read
 from tfdist_ext.parameter_server.program.layout import FIRST_PS
 from tfdist_ext.parameter_server.program.logs import LogReading
 
 
-class WholeStepProgram:
+class WholeStepProgram(BatchProgram):
     """What a `TrainProgram` is to the engine, for steps that run as a whole.
 
     Args:
@@ -41,38 +42,19 @@ class WholeStepProgram:
     traced = types.SimpleNamespace(uses_stream_index=False)
 
     def __init__(self, strategy, model, step, batch_spec, *, is_eager: bool, trains: bool = True):
-        self._strategy, self._model, self._step, self._spec = strategy, model, step, batch_spec
+        super().__init__(batch_spec)
+        self._strategy, self._model, self._step = strategy, model, step
         self._is_eager, self._trains = is_eager, trains
         self.logs: Any = None
         self.layout = self
         self._structure: Any = None
         self._specs: list[tf.TensorSpec] = []
-        self._from_iterator: Any = None
-        self._from_batch: Any = None
         self._steps: dict[int, Any] = {}
 
     # --- on a worker -------------------------------------------------------------------------------------------------
-    @property
-    def compute_next(self):
-        """`(iterator, ...) -> [rows, *tensors of the batch]`; other arguments are those of `TrainProgram`."""
-        if self._from_iterator is None:
-            self._from_iterator = self._sending(
-                lambda iterator: iterator.get_next(), tf.data.IteratorSpec(self._spec)
-            )
-        return lambda iterator, *_: self._from_iterator(iterator)
+    def _trace(self, read: Read, source_spec: Any) -> Any:
+        """Returns `(source, ...) -> [rows, *tensors of the batch]`; other arguments are those of `TrainProgram`."""
 
-    @property
-    def compute_batch(self):
-        """The same for a batch of the chief."""
-        if self._from_batch is None:
-            self._from_batch = self._sending(lambda batch: batch, self._spec)
-        return lambda batch, *_: self._from_batch(batch)
-
-    def trace(self, fed_by_chief: bool) -> None:
-        """Traces what workers run."""
-        _ = self.compute_batch if fed_by_chief else self.compute_next
-
-    def _sending(self, read, spec):
         def send(source):
             batch = keras.tree.map_structure(batches.none_for_optional, read(source))
             self._structure = batch
@@ -83,10 +65,10 @@ class WholeStepProgram:
             with tf.device(FIRST_PS):
                 return [tf.identity(tensor) for tensor in outputs]
 
-        concrete = tf.function(send, autograph=False).get_concrete_function(spec)
+        concrete = tf.function(send, autograph=False).get_concrete_function(source_spec)
         self._specs = [tf.TensorSpec(output.shape, output.dtype) for output in concrete.outputs]
         self._structure = tf.nest.map_structure(_without_tensor, self._structure)
-        return concrete
+        return lambda source, *_: concrete(source)
 
     def divide(self, outputs):
         """See `TrainProgram`."""

@@ -7,7 +7,10 @@ from collections.abc import Sequence
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.parameter_server.program.layout import FIRST_PS, DenseParts, PushLayout, ReceivedPush
+from tfdist_ext.collectives import local
+from tfdist_ext.parameter_server.program.layout import FIRST_PS, PushLayout, ReceivedPush
+from tfdist_ext.sharding.sparse_gradients import summed, values_of
+from tfdist_ext.step import replica_state
 from tfdist_ext.step.contribution import Logged
 from tfdist_ext.step.rules import Rule
 
@@ -31,21 +34,11 @@ def sum_gradients(pushes: Sequence[ReceivedPush], shares, application: int, inde
 
 
 def _weighted_sum(parts, shares):
-    with _beside(parts[0].values if isinstance(parts[0], tf.IndexedSlices) else parts[0]):
-        return _weighted_sum_here(parts, shares)
-
-
-def _weighted_sum_here(parts, shares):
-    if not isinstance(parts[0], tf.IndexedSlices):
-        total = parts[0] * shares(0, parts[0].dtype)
-        for position, part in enumerate(parts[1:], start=1):
-            total = total + part * shares(position, part.dtype)
-        return total
-    values = tf.concat([p.values * shares(i, p.values.dtype) for i, p in enumerate(parts)], axis=0)
-    rows = tf.concat([part.indices for part in parts], axis=0)
-    unique, positions = tf.unique(rows, out_idx=tf.int64)
-    summed = tf.math.unsorted_segment_sum(values, positions, tf.size(unique, out_type=tf.int64))
-    return tf.IndexedSlices(tf.ensure_shape(summed, [None, *values.shape[1:]]), unique, parts[0].dense_shape)
+    """Sums tensors or `tf.IndexedSlices` on the server of the first; without `shares`, each counts once."""
+    with tf.device(values_of(parts[0]).device):
+        if shares is not None:
+            parts = [replica_state.times(part, shares(i, part.dtype)) for i, part in enumerate(parts)]
+        return summed(local.sum_replicas(parts))
 
 
 def new_values(layout: PushLayout, pushes: Sequence[ReceivedPush], shares, of_losses, is_fresh: bool) -> list:
@@ -154,7 +147,7 @@ def joined(first: ReceivedPush, second: ReceivedPush) -> list[tf.Tensor]:
         first: The earlier push.
         second: The later one.
     """
-    tensors = _both(first, second, lambda position, part: part)
+    tensors = _both(first, second, None)
     for _, _, new, change in first.layout.updates:
         if change is None:
             tensors[new] = second.tensors[new]
@@ -176,9 +169,7 @@ def merged(first: ReceivedPush, second: ReceivedPush, of_sums: bool = False) -> 
         of_sums: Whether losses are sums over rows, whose gradients add up.
     """
     layout, shares = first.layout, _shares_by_weight([first, second])
-    tensors = _both(
-        first, second, lambda position, part: part if of_sums else part * shares(position, part.dtype)
-    )
+    tensors = _both(first, second, None if of_sums else shares)
     for _, rule, new, change in layout.updates:
         if change is None:
             continue
@@ -191,28 +182,25 @@ def merged(first: ReceivedPush, second: ReceivedPush, of_sums: bool = False) -> 
     return tensors
 
 
-def _both(first: ReceivedPush, second: ReceivedPush, weighted) -> list[tf.Tensor]:
+def _both(first: ReceivedPush, second: ReceivedPush, of_gradients) -> list[tf.Tensor]:
     """Returns the first push's tensors with gradients summed, logs averaged, and rows counted together.
 
     Args:
         first: The earlier push.
         second: The later one.
-        weighted: Function of the position of a push and a part of its gradient, what the sum is made of.
+        of_gradients: The shares of the two gradients, or None for their plain sum.
     """
     layout = first.layout
     tensors = list(first.tensors)
-    for gradients in layout.gradient_parts:
-        for of_variable in gradients:
-            if isinstance(of_variable, DenseParts):
-                for position in of_variable.positions:
-                    with _beside(tensors[position]):
-                        tensors[position] = weighted(0, tensors[position]) + weighted(
-                            1, second.tensors[position]
-                        )
-                continue
-            for values, rows in of_variable.positions:
-                with _beside(tensors[values]):
-                    tensors[values], tensors[rows] = _rows_of_both(first, second, values, rows, weighted)
+    for application, gradients in enumerate(layout.gradient_parts):
+        for index, parts in enumerate(gradients):
+            pairs = zip(first.gradient(application, index), second.gradient(application, index), strict=True)
+            for position, pair in zip(parts.positions, pairs, strict=True):
+                total = _weighted_sum(pair, of_gradients)
+                if isinstance(position, int):
+                    tensors[position] = total
+                else:
+                    tensors[position[0]], tensors[position[1]] = total.values, total.indices
     shares = _shares_by_weight([first, second])
     for log, position in zip(layout.logs.values, layout.log_positions, strict=True):
         tensors[position] = _log_of(log, [first, second], shares)
@@ -221,16 +209,3 @@ def _both(first: ReceivedPush, second: ReceivedPush, weighted) -> list[tf.Tensor
             tensors[scale] = tf.maximum(first.tensors[scale], second.tensors[scale])
     tensors[layout.weight_position] = first.weight + second.weight
     return tensors
-
-
-def _rows_of_both(first, second, values, rows, weighted):
-    indices = tf.concat([first.tensors[rows], second.tensors[rows]], axis=0)
-    both = tf.concat([weighted(0, first.tensors[values]), weighted(1, second.tensors[values])], axis=0)
-    unique, positions = tf.unique(indices, out_idx=tf.int64)
-    summed = tf.math.unsorted_segment_sum(both, positions, tf.size(unique, out_type=tf.int64))
-    return tf.ensure_shape(summed, [None, *both.shape[1:]]), unique
-
-
-def _beside(tensor):
-    """Lets what follows run on the ps that a tensor has come to, and not on the first one."""
-    return tf.device(tensor.device)

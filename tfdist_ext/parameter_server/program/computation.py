@@ -16,6 +16,7 @@ from tfdist_ext import compat
 from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import adjustments, analyzed_steps, gathered_calls, pushed_losses
 from tfdist_ext.parameter_server.program import deferred_updates, round_exchange
+from tfdist_ext.parameter_server.program.batch_program import BatchProgram, Read
 from tfdist_ext.parameter_server.program.layout import PushLayout
 from tfdist_ext.parameter_server.program.logs import TimedCompute
 from tfdist_ext.parameter_server.program.lost_gradients import check_none_lost
@@ -82,7 +83,7 @@ class Traced:
         return dataclasses.replace(self, layout=before.layout, pulled=before.pulled, uses_stream_index=uses)
 
 
-class WorkerComputation:
+class WorkerComputation(BatchProgram):
     """The functions of one step that run on workers, for training or for evaluation.
 
     Args:
@@ -111,8 +112,8 @@ class WorkerComputation:
         self, strategy, step, batch_spec, variables, metrics=(), *, trains, sends_at_once=False, caches=False,
         compensation=None, round_size=1, merges=False, verdict=None, argument_specs=(), whole=(), model=None,
     ):  # fmt: skip
+        super().__init__(batch_spec)
         self._strategy, self._step, self._metrics = strategy, step, list(metrics)
-        self._spec = batch_spec
         self._trains, self._model = trains, model
         self.sends_at_once, self._caches = sends_at_once, caches
         self._compensation = compensation
@@ -130,8 +131,6 @@ class WorkerComputation:
         self._cached_specs = [tf.TensorSpec(copy.shape, copy.dtype) for copy in copies]
         self._stream_index_spec = tf.TensorSpec([], tf.int64)
         self._argument_specs = list(argument_specs)
-        self._from_iterator: Any = None
-        self._from_batch: Any = None
 
     @classmethod
     def of_function(cls, strategy, step, batch_spec, **options) -> Any:
@@ -152,28 +151,13 @@ class WorkerComputation:
         return [tf.identity(bucket) for bucket in on_ps] + (on_ps if self._compensation is not None else [])
 
     # --- compute: on a worker ------------------------------------------------------------------------------------
-    @property
-    def compute_next(self):
-        """`(iterator, cached, stream_index, arguments) -> [rows, *buckets]`, traced at first use, for the worker."""
+    def _trace(self, read: Read, source_spec: Any) -> Any:
+        """Returns `(source, cached, stream_index, arguments) -> [rows, *buckets]`, or the first of its halves."""
+        if self.halves is None:
+            function = self._traced(lambda source, *rest: self._compute(read(source), *rest), source_spec)
         if self.halves is not None:
-            return self.halves.first_next
-        if self._from_iterator is None:
-            spec = tf.data.IteratorSpec(self._spec)
-
-            def compute(iterator, cached, stream_index, arguments):
-                return self._compute(iterator.get_next(), cached, stream_index, arguments)
-
-            self._from_iterator = self._traced(compute, spec)
-        return self._from_iterator
-
-    @property
-    def compute_batch(self):
-        """`(batch, cached, stream_index, arguments) -> [rows, *buckets]` for a batch of the chief."""
-        if self.halves is not None:
-            return self.halves.first_batch
-        if self._from_batch is None:
-            self._from_batch = self._traced(self._compute, self._spec)
-        return self._from_batch
+            function = self.halves.trace(fed_by_chief=source_spec is self._spec)
+        return function
 
     def _traced(self, compute, spec):
         def trace(plan: StepPlan) -> Any:
@@ -206,7 +190,7 @@ class WorkerComputation:
         self.traced = dataclasses.replace(
             second, function=self.halves.second, applications=[], uses_stream_index=uses
         )
-        return self.halves.first_next if isinstance(spec, tf.data.IteratorSpec) else self.halves.first_batch
+        return concrete
 
     def _is_halved(self, found: Traced) -> bool:
         needs = found.needs_others is not None
@@ -225,10 +209,6 @@ class WorkerComputation:
                 found.other_metrics,
             )
         return False
-
-    def trace(self, fed_by_chief: bool) -> None:
-        """Traces compute on this thread, before workers' threads call it: Keras traces on one thread only."""
-        _ = self.compute_batch if fed_by_chief else self.compute_next
 
     def _compute(self, data, cached, stream_index, arguments):
         run = self._run(data, cached, stream_index, arguments)

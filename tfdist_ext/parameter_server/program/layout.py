@@ -16,6 +16,7 @@ import tensorflow as tf
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.parameter_server.program.shard_gradients import split_whole
 from tfdist_ext.parameter_server.variables import device_of_task
+from tfdist_ext.sharding.sparse_gradients import summed
 from tfdist_ext.sharding.variable import is_sharded, shards_of
 from tfdist_ext.step.contribution import Contribution, Update
 from tfdist_ext.step.rules import Rule
@@ -171,9 +172,10 @@ class PushLayout:
         ids, values = tf.convert_to_tensor(gradient.indices), tf.convert_to_tensor(gradient.values)
         # The gradient of a single lookup has distinct IDs already.
         if not (tf.is_symbolic_tensor(ids) and ids.op.type == "Unique" and ids.value_index == 0):
-            ids, positions = tf.unique(tf.reshape(ids, [-1]))
-            values = tf.reshape(values, [-1, *variable.shape[1:]])
-            values = tf.math.unsorted_segment_sum(values, positions, tf.size(ids))
+            rows = summed(
+                tf.IndexedSlices(tf.reshape(values, [-1, *variable.shape[1:]]), tf.reshape(ids, [-1]))
+            )
+            ids, values = rows.indices, rows.values
         values.set_shape([None, *variable.shape[1:]])
         added = [
             (self._add(part.values, shard.device), self._add(part.indices, shard.device))

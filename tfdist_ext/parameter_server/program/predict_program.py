@@ -9,12 +9,13 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
+from tfdist_ext.parameter_server.program.batch_program import BatchProgram, Read
 from tfdist_ext.parameter_server.program.pulled import Pulled, PullPlan
 from tfdist_ext.parameter_server.program.worker_capture import WorkerCapture
 from tfdist_ext.step import replica_state
 
 
-class PredictProgram:
+class PredictProgram(BatchProgram):
     """The traced `predict_step` of a model, run on a worker.
 
     Args:
@@ -24,31 +25,16 @@ class PredictProgram:
     """
 
     def __init__(self, model, batch_spec, transfer_dtype=None):
-        self._model, self._spec = model, batch_spec
+        super().__init__(batch_spec)
+        self._model = model
         self.plan = PullPlan(model.variables, transfer_dtype)
         self.structure = None
-        self._from_iterator: Any = None
-        self._from_batch: Any = None
 
-    @property
-    def compute_next(self):
-        """`(iterator,) -> flat outputs`, traced at first use."""
-        if self._from_iterator is None:
-            self._from_iterator = tf.function(
-                lambda iterator: self._compute(iterator.get_next()), autograph=False
-            ).get_concrete_function(tf.data.IteratorSpec(self._spec))
-        return self._from_iterator
-
-    @property
-    def compute_batch(self):
-        """`(batch,) -> flat outputs`, traced at first use."""
-        if self._from_batch is None:
-            self._from_batch = tf.function(self._compute, autograph=False).get_concrete_function(self._spec)
-        return self._from_batch
-
-    def trace(self, fed_by_chief: bool) -> None:
-        """Traces compute on this thread, before workers' threads call it: Keras traces on one thread only."""
-        _ = self.compute_batch if fed_by_chief else self.compute_next
+    def _trace(self, read: Read, source_spec: Any) -> Any:
+        """Returns `(source,) -> flat outputs`."""
+        return tf.function(lambda source: self._compute(read(source)), autograph=False).get_concrete_function(
+            source_spec
+        )
 
     def _compute(self, data):
         compat.return_early()

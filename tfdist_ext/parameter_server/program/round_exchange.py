@@ -18,6 +18,7 @@ import tensorflow as tf
 
 from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import pushed_losses
+from tfdist_ext.parameter_server.program.batch_program import BatchProgram, Read
 from tfdist_ext.parameter_server.program.logs import TimedCompute
 from tfdist_ext.parameter_server.variables import device_of_task
 from tfdist_ext.step import reach
@@ -188,7 +189,7 @@ def with_leaves(data: Any, parts: Sequence[tf.Tensor], num_batches: int | None) 
     return keras.tree.map_structure(joined, data)
 
 
-class Halves:
+class Halves(BatchProgram):
     """The traced functions of the two halves.
 
     Args:
@@ -200,38 +201,22 @@ class Halves:
     """
 
     def __init__(self, first, second, batch_spec, other_specs, is_whole: bool):
-        self._first, self._batch_spec, self._other_specs = first, batch_spec, other_specs
+        super().__init__(batch_spec)
+        self._first, self._other_specs = first, other_specs
         self.is_whole = is_whole
         self._num_batch = len(tf.nest.flatten(batch_spec, expand_composites=True))
         self._joins: dict = {}
-        self._from_iterator = self._from_batch = None
         self._shown_specs: list = []
         # The first half is traced now: what it shows decides what the second takes.
-        _ = self.first_next
+        self.trace(fed_by_chief=False)
         self.second = tf.function(second, autograph=False).get_concrete_function(
             batch_spec, *other_specs, self._shown_specs, tf.TensorSpec([], tf.int64)
         )
 
-    @property
-    def first_next(self):
-        """`(iterator, cached, stream_index, arguments) -> [times, rows, *batch, *shown]`, for the worker."""
-        if self._from_iterator is None:
-
-            def compute(iterator, *rest):
-                return self._show(iterator.get_next(), *rest)
-
-            self._from_iterator = self._traced(compute, tf.data.IteratorSpec(self._batch_spec))
-        return self._from_iterator
-
-    @property
-    def first_batch(self):
-        """The same for a batch that the chief sends."""
-        if self._from_batch is None:
-            self._from_batch = self._traced(self._show, self._batch_spec)
-        return self._from_batch
-
-    def _traced(self, compute, spec):
-        return tf.function(compute, autograph=False).get_concrete_function(spec, *self._other_specs)
+    def _trace(self, read: Read, source_spec: Any) -> Any:
+        """Returns the first half, `(source, cached, stream_index, arguments) -> [times, rows, *batch, *shown]`."""
+        function = tf.function(lambda source, *rest: self._show(read(source), *rest), autograph=False)
+        return function.get_concrete_function(source_spec, *self._other_specs)
 
     def _show(self, data, cached, stream_index, arguments):
         times, rows, shown = self._first(data, cached, stream_index, arguments)
@@ -251,7 +236,7 @@ class Halves:
 
     def batch_of(self, tensors):
         """Returns a batch in its structure."""
-        return tf.nest.pack_sequence_as(self._batch_spec, tensors, expand_composites=True)
+        return tf.nest.pack_sequence_as(self._spec, tensors, expand_composites=True)
 
     def put_together(self, shown: Sequence[Sequence[tf.Tensor]]) -> list[tf.Tensor]:
         """Returns what some pushes showed as one, on the ps."""

@@ -1,0 +1,47 @@
+"""The base of the functions that a worker runs on a batch, which it reads itself or receives from the chief."""
+
+from __future__ import annotations
+
+import abc
+from collections.abc import Callable
+from typing import Any
+
+import tensorflow as tf
+
+Read = Callable[[Any], Any]
+
+
+class BatchProgram(abc.ABC):
+    """Traces a computation for each of the two sources of a batch, at first use.
+
+    Args:
+        batch_spec: The structure of specs of one batch.
+    """
+
+    def __init__(self, batch_spec: Any):
+        self._spec = batch_spec
+        self._functions: dict[bool, Any] = {}
+
+    @abc.abstractmethod
+    def _trace(self, read: Read, source_spec: Any) -> Any:
+        """Returns the traced function, whose first argument `read` turns into a batch."""
+
+    def trace(self, fed_by_chief: bool) -> Any:
+        """Returns the function for one source. Call this before the workers' threads do: Keras traces on one thread."""
+        if fed_by_chief not in self._functions:
+            self._functions[fed_by_chief] = (
+                self._trace(lambda batch: batch, self._spec)
+                if fed_by_chief
+                else self._trace(lambda iterator: iterator.get_next(), tf.data.IteratorSpec(self._spec))
+            )
+        return self._functions[fed_by_chief]
+
+    @property
+    def compute_next(self) -> Any:
+        """The function that takes the worker's iterator."""
+        return self.trace(fed_by_chief=False)
+
+    @property
+    def compute_batch(self) -> Any:
+        """The function that takes a batch of the chief."""
+        return self.trace(fed_by_chief=True)
