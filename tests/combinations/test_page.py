@@ -13,7 +13,7 @@ TABLE = page.read()
 IN_CI = [
     ("`compression`", "Sharded optimizer"),
     ("`compression`", "16-bit"),
-    ("`transfer_dtype`", "Pipeline"),
+    ("`compression`", "Pipeline"),
     ("`Layout(tensor=2)`", "Pipeline"),
     ("Sharded table", "Tensor parallel"),
     ("Weight regularizers", "Sharded table"),

@@ -42,6 +42,14 @@ def run(worker_pool):
     return functools.partial(worker_pool.run, pipelines.on_workers, timeout_seconds=400, strategy=TWO)
 
 
+@pytest.mark.full
+def test_stages_do_not_change_16_bit_transfer(run):
+    expected, _ = run(strategy={"transfer_dtype": "bfloat16"}, model="tied")
+    assert 1e-9 < oracle.largest_difference(expected, reference(model="tied")) < 0.02
+    for result in run(strategy={"transfer_dtype": "bfloat16", **TWO}, model="tied", **FOUR):
+        oracle.assert_same_run(result, expected, 1e-12)
+
+
 @pytest.mark.parametrize("name", short(["dense"], CASES))
 def test_fit_evaluate_and_predict(name, run):
     strategy, options, of_workers = CASES[name]

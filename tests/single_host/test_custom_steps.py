@@ -170,15 +170,17 @@ def test_invalid_arguments():
 
 
 @pytest.mark.parametrize("dtype", ["int64", "uint16"])
-def test_a_declared_step_counts_the_examples_of_all_replicas(dtype):
+def test_integers_of_a_declared_step_follow_their_aggregation(dtype):
     class Counting(keras.layers.Layer):
         def build(self, shape):
-            self.examples, self.steps = (
-                self.add_weight((), "zeros", dtype, trainable=False) for _ in range(2)
+            self.local, self.gathered, self.steps = (
+                self.add_weight((), "zeros", dtype, trainable=False, aggregation=aggregation)
+                for aggregation in ("sum", "none", "none")
             )
 
         def call(self, x):
-            self.examples.assign_add(tf.cast(tf.shape(x)[0], dtype))
+            self.local.assign_add(tf.cast(tf.shape(x)[0], dtype))
+            self.gathered.assign_add(tf.cast(tf.shape(batch.gather(x))[0], dtype))
             self.steps.assign_add(tf.ones([], dtype))
             return x
 
@@ -190,7 +192,18 @@ def test_a_declared_step_counts_the_examples_of_all_replicas(dtype):
         model.compile("sgd", "mse")
     # Batches of 4, 4 and 1: the second replica is empty in the last step.
     model.fit(oracle.batched(oracle.regression_data(9), 4), verbose=0, shuffle=False)
-    assert (counting.examples.numpy(), counting.steps.numpy()) == (9, 3)
+    assert [weight.numpy() for weight in counting.weights] == [9, 9, 3]
+
+
+def test_a_declared_prediction_on_full_batches_may_call_merge_call():
+    @batch.reduction("mean")
+    class Merging(keras.Sequential):
+        def predict_step(self, data):
+            return data[0] * tf.distribute.get_replica_context().merge_call(lambda _: 2.0)
+
+    with oracle.mirrored(2).scope():
+        model = Merging([keras.Input((1,)), keras.layers.Identity()])
+    assert model.predict_on_batch(np.ones((4, 1))).tolist() == [[2.0]] * 4
 
 
 def test_unseeded_noise_resumes_exactly(tmp_path):

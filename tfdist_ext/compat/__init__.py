@@ -136,6 +136,7 @@ from tfdist_ext.compat.keras_loops import (
     replace_keras_shuffles,
     set_first_epoch,
     show_metrics_without_steps,
+    without_backups,
     without_optionals,
 )
 from tfdist_ext.compat.keras_models import (

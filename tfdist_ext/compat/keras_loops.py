@@ -15,6 +15,7 @@ from keras.src.utils import python_utils as keras_python_utils
 from tensorflow.python.autograph.impl import api as autograph
 
 from tfdist_ext.compat import patches
+from tfdist_ext.compat.keras_optimizers import replaced
 from tfdist_ext.compat.strategies import global_seed
 
 KerasArrayDataAdapter = array_data_adapter.ArrayDataAdapter
@@ -153,3 +154,12 @@ def show_metrics_without_steps(model) -> Callable[[], None]:
         model.__dict__.pop("_get_metrics_result_or_logs", None)
 
     return undo
+
+
+def without_backups(callback: keras.callbacks.BackupAndRestore) -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which a callback neither reads, writes nor deletes its backup."""
+    return replaced(callback, _load_model=_do_nothing, _save_model=_do_nothing, delete_checkpoint=False)
+
+
+def _do_nothing() -> None:
+    """Unlike a lambda, leaves the callback that holds it picklable."""

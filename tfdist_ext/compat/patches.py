@@ -141,6 +141,7 @@ TABLE: tuple[Patch, ...] = (
     Patch(keras_state.keras_files, "makedirs", "path", _STAGED),
     Patch(keras.Model, "export", "self, filepath, format, ...", _STAGED),
     Patch(keras_state.saved_model_saving, "save_and_return_nodes", "obj, export_dir, ...", _STAGED),
+    Patch(keras.callbacks.RemoteMonitor, "on_epoch_end", "self, epoch, logs", "Only one worker sends the logs."),
     Patch(TensorFlowTrainer, "jit_compile", NO_FUNCTION, "Each replica's forward and backward pass can be compiled."),
     Patch(TensorFlowTrainer, "_resolve_auto_jit_compile", "self", "One replica compiles as without a strategy."),
     # --- Data ---

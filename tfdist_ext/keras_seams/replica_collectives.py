@@ -108,10 +108,16 @@ def _all_gather(original):
     return all_gather
 
 
+def _forbids_merge_call(replica: replica_state.ReplicaState) -> bool:
+    if not _in_step(replica) or replica.pulled is not None:
+        return False
+    return replica.capture.trains or replica.guarded or replica.has_rows is not None
+
+
 def _merge_call(original):
     def merge_call(self, merge_fn, args=(), kwargs=None):
         replica = replica_state.current_replica()
-        if not _ours.depth and replica is not None and _in_step(replica) and replica.pulled is None:
+        if not _ours.depth and replica is not None and _forbids_merge_call(replica):
             raise NotImplementedError(
                 "`merge_call` was called in the step of a Keras model. This is unsupported: its result has no "
                 "gradient, and replicas with empty batches would take part. Use `all_reduce` or `all_gather` of "

@@ -5,7 +5,7 @@ from __future__ import annotations
 import abc
 import contextlib
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import keras
@@ -40,43 +40,47 @@ class LoopCallbacks(keras.callbacks.CallbackList):
         self._loop, self._inner = loop, callbacks
         loop.callbacks = callbacks
         if loop.kind == "fit":
-            loop.add(_participants_of(callbacks))
+            loop.add(_participants_of(callbacks, loop.model))
         for name in _FORWARDED:
             setattr(self, name, getattr(callbacks, name))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_inner"), name)
 
-    def on_train_begin(self, logs: Logs = None) -> None:
+    def on_train_begin(self, *args: Any, **kwargs: Any) -> None:
         """See `Participant.beginning`."""
-        self._begin("fit", self._inner.on_train_begin, logs)
+        with self._beginning("fit"):
+            self._inner.on_train_begin(*args, **kwargs)
 
-    def on_test_begin(self, logs: Logs = None) -> None:
+    def on_test_begin(self, *args: Any, **kwargs: Any) -> None:
         """See `Participant.beginning`."""
-        self._begin("evaluate", self._inner.on_test_begin, logs)
+        with self._beginning("evaluate"):
+            self._inner.on_test_begin(*args, **kwargs)
 
-    def on_predict_begin(self, logs: Logs = None) -> None:
+    def on_predict_begin(self, *args: Any, **kwargs: Any) -> None:
         """See `Participant.beginning`."""
-        self._begin("predict", self._inner.on_predict_begin, logs)
+        with self._beginning("predict"):
+            self._inner.on_predict_begin(*args, **kwargs)
 
-    def _begin(self, kind: str, call: Callable[[Logs], None], logs: Logs) -> None:
+    @contextlib.contextmanager
+    def _beginning(self, kind: str) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
             # A model's own `evaluate` can run validation with the list of `fit`.
             for participant in self._loop.participants if kind == self._loop.kind else ():
                 stack.enter_context(participant.beginning())
-            call(logs)
+            yield
 
-    def on_epoch_begin(self, epoch: int, logs: Logs = None) -> None:
+    def on_epoch_begin(self, epoch: int, *args: Any, **kwargs: Any) -> None:
         """See `Participant.epoch_begins`."""
         for participant in self._loop.participants:
             participant.epoch_begins(epoch)
-        self._inner.on_epoch_begin(epoch, logs)
+        self._inner.on_epoch_begin(epoch, *args, **kwargs)
 
-    def on_train_batch_begin(self, batch: int, logs: Logs = None) -> None:
+    def on_train_batch_begin(self, batch: int, *args: Any, **kwargs: Any) -> None:
         """See `Participant.step_begins`."""
         for participant in self._loop.participants:
             participant.step_begins(batch)
-        self._inner.on_train_batch_begin(batch, logs)
+        self._inner.on_train_batch_begin(batch, *args, **kwargs)
 
     def on_train_batch_end(self, batch: int, logs: Logs = None) -> None:
         """See `Participant.step_ended`. Lazy logs are fetched only if a callback receives them."""
@@ -124,12 +128,34 @@ def _for_current_loop(callbacks: keras.callbacks.CallbackList, model: keras.Mode
     return LoopCallbacks(loops.Loop("fit", model), callbacks) if is_fit else callbacks
 
 
-def _participants_of(callbacks: keras.callbacks.CallbackList) -> Iterator[Participant]:
-    for callback in callbacks.callbacks:
-        if isinstance(callback, ParticipatingCallback):
-            yield callback.participant(callbacks)
-        elif isinstance(callback, keras.callbacks.CallbackList):
-            yield from _participants_of(callback)
+def nested(values: Iterable[object]) -> list[keras.callbacks.Callback]:
+    """Returns each callback among some values once, with those that a `CallbackList` or another callback holds."""
+    found: dict[int, keras.callbacks.Callback] = {}
+
+    def visit(value: object) -> None:
+        if isinstance(value, (list, tuple)) and value and isinstance(value[0], keras.callbacks.Callback):
+            for element in value:
+                visit(element)
+        elif isinstance(value, keras.callbacks.Callback) and id(value) not in found:
+            found[id(value)] = value
+            for attribute in vars(value).values():
+                visit(attribute)
+
+    for value in values:
+        visit(value)
+    return list(found.values())
+
+
+def _participants_of(callbacks: keras.callbacks.CallbackList, model: keras.Model) -> Iterator[Participant]:
+    lists = [one for one in nested([callbacks]) if isinstance(one, keras.callbacks.CallbackList)]
+    # A list that a callback holds may belong to another model.
+    members = {
+        id(one): (one, within)
+        for within in reversed(lists)
+        for one in within.callbacks
+        if isinstance(one, ParticipatingCallback) and (within is callbacks or one.model is model)
+    }
+    return (callback.participant(within) for callback, within in members.values())
 
 
 def _receives_batch_logs(callbacks: keras.callbacks.CallbackList) -> bool:

@@ -10,6 +10,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat, deprecated
+from tfdist_ext.loop.callbacks import nested
 from tfdist_ext.loop.loop import Loop
 from tfdist_ext.loop.participant import Logs, Participant, Stage
 
@@ -25,9 +26,8 @@ class OldLogKeys(Participant):
     @contextlib.contextmanager
     def ending_epoch(self, epoch: int, logs: Logs) -> Iterator[None]:
         """See `Participant`."""
-        assert self._loop.callbacks is not None
         with contextlib.ExitStack() as stack:
-            for callback in self._loop.callbacks.callbacks:
+            for callback in nested([self._loop.callbacks]):
                 if type(callback) is keras.callbacks.ProgbarLogger:
                     stack.enter_context(
                         compat.replaced(callback, on_epoch_end=_hiding(callback.on_epoch_end))

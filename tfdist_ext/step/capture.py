@@ -83,10 +83,13 @@ class Capture(keras.StatelessScope):
     """The effects of one run of a step. Subclasses decide where variables are read, and what a step may not do.
 
     Attributes:
+        trains: Whether the step may compute gradients.
         applications: The calls of optimizers, in order.
         assigned: The variables that were assigned, by `id`. Their values are in `state_mapping`.
         results: The metric and the path within its result, by `id` of each tensor that a metric returned.
     """
+
+    trains = True
 
     def __init__(self) -> None:
         super().__init__(collect_losses=True, initialize_variables=False)

@@ -98,9 +98,10 @@ class Contribution:
     def of(cls, replica: ReplicaState, logs: Any = None) -> Contribution:
         """Collects what a replica has captured, given what its step returned."""
         capture, verdict, noted = replica.capture, replica.verdict, replica.recording.rules
+        is_push = replica.pulled is not None
         new_values = [tf.convert_to_tensor(capture.state_mapping[key]) for key in capture.assigned]
         updates = [
-            Update(variable, noted.get(key) or rules.rule_of_update(variable, value, verdict))
+            Update(variable, noted.get(key) or rules.rule_of_update(variable, value, verdict, is_push))
             for (key, variable), value in zip(capture.assigned.items(), new_values, strict=True)
         ]
         logged: list[tf.Tensor] = []

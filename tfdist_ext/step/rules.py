@@ -7,7 +7,7 @@ custom step decides; without one, the first row that fits does:
     a variable with aggregation="sum", such as a metric's total     SUM_OF_CHANGES
     a variable with aggregation="only_first_replica"                FIRST
     a floating-point variable or log                                MEAN
-    an integer variable that is computed from the batch             SUM_OF_CHANGES
+    an integer variable that a push computes from its batch         SUM_OF_CHANGES
     an integer log that may be computed from the batch              SUM
     anything else, such as the state of a seed generator            FIRST
 
@@ -42,7 +42,7 @@ class Rule(enum.Enum):
     """Each change is a loss times its examples. The losses combine like gradients, and are multiplied by the total."""
 
 
-def rule_of_update(variable: keras.Variable, value: tf.Tensor, verdict: Verdict) -> Rule:
+def rule_of_update(variable: keras.Variable, value: tf.Tensor, verdict: Verdict, is_push: bool) -> Rule:
     """Returns the rule for the values that the parts assign to a variable."""
     if id(variable) in verdict.updates:
         return Rule(verdict.updates[id(variable)])
@@ -52,9 +52,8 @@ def rule_of_update(variable: keras.Variable, value: tf.Tensor, verdict: Verdict)
         return Rule.FIRST
     if value.dtype.is_floating or value.dtype.is_complex:
         return Rule.MEAN
-    is_count = (
-        value.dtype.is_integer and tf.is_symbolic_tensor(value) and reach.is_computed_from_the_batch(value)
-    )
+    # On a replica, the integer may come from a collective, and then be that of the global batch already.
+    is_count = is_push and value.dtype.is_integer and reach.is_computed_from_the_batch(value)
     return Rule.SUM_OF_CHANGES if is_count else Rule.FIRST
 
 

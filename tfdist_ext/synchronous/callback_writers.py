@@ -12,8 +12,7 @@ import copy
 import json
 import os
 import tempfile
-import types
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import keras
@@ -21,30 +20,23 @@ import keras
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.state import log_files
 from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.loop.callbacks import nested
 from tfdist_ext.loop.loop import Loop
 from tfdist_ext.loop.participant import Participant, Stage
 from tfdist_ext.synchronous.tables import variable as tables
 
+# The `id` of each `RemoteMonitor` that must not send.
+_muted: set[int] = set()
 
-@contextlib.contextmanager
-def _running_only_if(
-    is_active: Callable[[], bool], callback: keras.callbacks.Callback, base: type
-) -> Iterator[None]:
-    """Skips the event methods that a Keras class defines, but not the code that a subclass adds to them."""
 
-    def guarded(method: Callable[..., None]) -> Callable[..., None]:
-        return lambda *args, **kwargs: method(*args, **kwargs) if is_active() else None
+def unless_muted(original: Callable[..., None]) -> Callable[..., None]:
+    """Wraps the method of `RemoteMonitor` that sends."""
 
-    methods = {name: guarded(method) for name, method in vars(base).items() if name.startswith("on_")}
-    kind, guard = type(callback), type(base.__name__, (base,), methods)
-    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    callback.__class__ = types.new_class(
-        kind.__name__, (guard,) if kind is base else (kind, guard), exec_body=lambda body: body.update(names)
-    )
-    try:
-        yield
-    finally:
-        callback.__class__ = kind
+    def send(self: keras.callbacks.Callback, *args: Any, **kwargs: Any) -> None:
+        if id(self) not in _muted:
+            original(self, *args, **kwargs)
+
+    return send
 
 
 class _Output(contextlib.ExitStack):
@@ -120,9 +112,9 @@ class _Requests(_Output):
     def destination(self) -> str:
         return f"request {self.public}{self.target.path}"
 
-    def __init__(self, target: Any):
-        super().__init__(target)
-        self.enter_context(_running_only_if(lambda: self.is_writer, target, keras.callbacks.RemoteMonitor))
+    def _switch(self) -> None:
+        self.callback(_muted.discard, id(self.target))
+        (_muted.discard if self.is_writer else _muted.add)(id(self.target))
 
 
 class _Orbax(_Output):
@@ -159,7 +151,8 @@ class CallbackWriters(Participant):
         is_list = isinstance(given, keras.callbacks.CallbackList)
         callbacks = given.callbacks if is_list else keras.tree.flatten(given)
         self._callbacks = list({id(one): one for one in callbacks}.values())
-        self._backups = list(_backups_in(self._callbacks, set())) if loop.kind == "fit" else []
+        held = nested(self._callbacks) if loop.kind == "fit" else []
+        self._backups = [one for one in held if isinstance(one, keras.callbacks.BackupAndRestore)]
         self._outputs: list[_Output] = []
         self._is_shared = False
 
@@ -178,7 +171,7 @@ class CallbackWriters(Participant):
                 self.resign()
             # The variables and the epoch that the chief restores are broadcast when `fit` begins.
             for backup in self._backups if self._group is not None and self._group.rank else ():
-                stack.enter_context(_running_only_if(lambda: False, backup, keras.callbacks.BackupAndRestore))
+                stack.enter_context(compat.without_backups(backup))
             yield
             self._finish()
 
@@ -215,18 +208,6 @@ class CallbackWriters(Participant):
         self._is_shared = sum(map(len, workers)) > len(set().union(*workers))
         for output, destination in zip(self._outputs, own, strict=True):
             output.set_writer(not any(destination in worker for worker in workers[: group.rank]))
-
-
-def _backups_in(values: Iterable[object], seen: set[int]) -> Iterator[keras.callbacks.BackupAndRestore]:
-    """Yields the `BackupAndRestore` callbacks, including those that a list or another callback holds."""
-    for value in values:
-        if isinstance(value, (list, tuple)) and value and isinstance(value[0], keras.callbacks.Callback):
-            yield from _backups_in(value, seen)
-        elif isinstance(value, keras.callbacks.Callback) and id(value) not in seen:
-            seen.add(id(value))
-            if isinstance(value, keras.callbacks.BackupAndRestore):
-                yield value
-            yield from _backups_in(vars(value).values(), seen)
 
 
 def _reject_shards(model: keras.Model) -> None:

@@ -17,7 +17,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams.hooks import hooks_of_model
-from tfdist_ext.synchronous import process_groups, staged_files
+from tfdist_ext.synchronous import callback_writers, process_groups, staged_files
 from tfdist_ext.synchronous.tables import variable as tables
 
 _Function = Callable[..., Any]
@@ -35,6 +35,7 @@ def install() -> None:
     compat.replace(compat.keras_saving.H5IOStore, "__init__", _opening_staged)
     compat.replace(compat.keras_saving.H5IOStore, "close", _publishing)
     stage_hub_savers()
+    compat.replace(keras.callbacks.RemoteMonitor, "on_epoch_end", callback_writers.unless_muted)
     compat.replace(keras.Model, "export", _staging_other_formats)
     compat.replace(compat.keras_files, "makedirs", _allowing_existing)
 

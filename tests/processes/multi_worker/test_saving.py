@@ -190,8 +190,13 @@ def resume_from_backup(directory, is_shared, new_model):
             if int(self.model.optimizer.iterations) == 2:
                 raise InterruptedError
 
+    class ExplicitBackup(keras.callbacks.BackupAndRestore):
+        def on_epoch_end(self, epoch, logs=None):
+            keras.callbacks.BackupAndRestore.on_epoch_end(self, epoch, logs)
+            assert is_shared or os.path.exists(directory) == strategy.is_leader
+
     def fit(*callbacks):
-        backup = keras.callbacks.BackupAndRestore(directory, double_checkpoint=True)
+        backup = ExplicitBackup(directory, double_checkpoint=True)
         return model.fit(pairs([4, 4], 2), epochs=3, verbose=0, callbacks=[backup, *callbacks]).epoch
 
     model = linear_model(strategy, lambda: keras.optimizers.SGD(0.25))

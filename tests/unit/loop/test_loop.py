@@ -59,8 +59,16 @@ class Noting(ParticipatingCallback, Participant):
         return self.around("end", logs)
 
 
-@pytest.mark.parametrize("nested", [False, True])
-def test_the_stage_decides_the_order_and_validation_does_not_begin_again(strategy, nested):
+class Forwarding(keras.callbacks.Callback):
+    def __init__(self, callbacks):
+        super().__init__()
+        self.inner = keras.callbacks.CallbackList(callbacks)
+        for name in ("set_model", "on_train_begin", "on_epoch_end", "on_train_end"):
+            setattr(self, name, getattr(self.inner, name))
+
+
+@pytest.mark.parametrize("holder", [None, keras.callbacks.CallbackList, Forwarding])
+def test_the_stage_decides_the_order_and_validation_does_not_begin_again(strategy, holder):
     seen = []
     callbacks = [
         Noting(Stage.OUTPUT, seen),
@@ -71,7 +79,7 @@ def test_the_stage_decides_the_order_and_validation_does_not_begin_again(strateg
         ),
         Noting(Stage.CHECKPOINTS, seen),
     ]
-    given = [keras.callbacks.CallbackList(callbacks)] if nested else callbacks
+    given = [holder(callbacks)] if holder else callbacks
     new_model(strategy).fit(X, X, validation_data=(X, X), callbacks=given, verbose=0)
     pattern = ["CHECKPOINTS enters {}", "OUTPUT enters {}", "{}", "OUTPUT exits {}", "CHECKPOINTS exits {}"]
     assert seen == [line.format(event) for event in ("begin", "epoch", "end") for line in pattern]
@@ -84,6 +92,9 @@ def test_a_subclass_of_callback_list_receives_every_event(strategy):
         def on_epoch_end(self, epoch, logs=None):
             self.seen.append(("epoch", epoch))
             super().on_epoch_end(epoch, logs)
+
+        def on_epoch_begin(self, epoch):
+            super().on_epoch_begin(epoch)
 
         def on_test_batch_end(self, batch, logs=None):
             self.seen.append(("validation", batch))

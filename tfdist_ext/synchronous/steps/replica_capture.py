@@ -33,7 +33,7 @@ class ReplicaCapture(Capture):
         in_place: bool = False,
     ):
         super().__init__()
-        self._optimizer, self._in_place = optimizer, in_place
+        self._optimizer, self._in_place, self.trains = optimizer, in_place, optimizer is not None
         self._updated = set() if optimizer is None else set(map(id, (*trained, *optimizer.variables)))
 
     def apply(self, replica: ReplicaState, application: Application) -> None:
