@@ -59,7 +59,8 @@ def test_fit_evaluate_and_predict(name, worker_pool):
     ],
 )
 def test_sharding_does_not_change_16_bit_transfer(dtype, layout, of_workers, worker_pool):
-    options = {"model": "convolutions", "optimizer": of_workers.get("optimizer", "adam")}
+    model = "transformer" if "tensor" in layout else "convolutions"
+    options = {"model": model, "optimizer": of_workers.get("optimizer", "adam")}
     run = functools.partial(worker_pool.run, programs.on_workers, timeout_seconds=400)
     expected, _ = run(strategy={"transfer_dtype": dtype}, **options)
     assert 1e-9 < oracle.largest_difference(expected, reference(**options)) < 0.02

@@ -44,9 +44,9 @@ def run(worker_pool):
 
 @pytest.mark.full
 def test_stages_do_not_change_16_bit_transfer(run):
-    expected, _ = run(strategy={"transfer_dtype": "bfloat16"}, model="tied")
-    assert 1e-9 < oracle.largest_difference(expected, reference(model="tied")) < 0.02
-    for result in run(strategy={"transfer_dtype": "bfloat16", **TWO}, model="tied", **FOUR):
+    expected, _ = run(strategy={"transfer_dtype": "bfloat16"}, model="transformer")
+    assert 1e-9 < oracle.largest_difference(expected, reference(model="transformer")) < 0.02
+    for result in run(strategy={"transfer_dtype": "bfloat16", **TWO}, model="transformer", **FOUR):
         oracle.assert_same_run(result, expected, 1e-12)
 
 
