@@ -206,6 +206,24 @@ def test_a_declared_prediction_on_full_batches_may_call_merge_call():
     assert model.predict_on_batch(np.ones((4, 1))).tolist() == [[2.0]] * 4
 
 
+def test_prediction_advances_a_generator_on_empty_replicas_too():
+    class Noisy(keras.layers.Layer):
+        def __init__(self):
+            super().__init__()
+            self.generator = tf.random.Generator.from_seed(1)
+
+        def call(self, x):
+            return x + self.generator.normal([], dtype=x.dtype)
+
+    with oracle.mirrored(2).scope():
+        noisy = Noisy()
+        model = batch.reduction("mean")(keras.Sequential([keras.Input((1,)), noisy]))
+    before = noisy.generator.state.numpy().tolist()
+    model.predict(np.ones((1, 1)), verbose=0)
+    first, second = (copy.numpy().tolist() for copy in noisy.generator.state.values)
+    assert first == second != before
+
+
 def test_unseeded_noise_resumes_exactly(tmp_path):
     def loss(model, x, y):
         return tf.reduce_mean(analyzed.errors(model, x + keras.random.normal(tf.shape(x)), y))
