@@ -136,8 +136,9 @@ from tfdist_ext.compat.keras_loops import (
     replace_keras_shuffles,
     set_first_epoch,
     show_metrics_without_steps,
-    without_backups,
     without_optionals,
+    without_restoring,
+    wrap_backup_writers,
 )
 from tfdist_ext.compat.keras_models import (
     GLOBAL_SEED_GENERATOR,

@@ -156,9 +156,15 @@ def show_metrics_without_steps(model) -> Callable[[], None]:
     return undo
 
 
-def without_backups(callback: keras.callbacks.BackupAndRestore) -> contextlib.AbstractContextManager[None]:
-    """Returns a context in which a callback neither reads, writes nor deletes its backup."""
-    return replaced(callback, _load_model=_do_nothing, _save_model=_do_nothing, delete_checkpoint=False)
+def wrap_backup_writers(wrap: Callable[[Callable[..., None]], Callable[..., None]]) -> None:
+    """Replaces the methods of `BackupAndRestore` that write and delete its directory."""
+    for name in ("_save_model", "on_train_end"):
+        patches.replace(keras.callbacks.BackupAndRestore, name, wrap)
+
+
+def without_restoring(callback: keras.callbacks.BackupAndRestore) -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which a callback does not read its backup."""
+    return replaced(callback, _load_model=_do_nothing)
 
 
 def _do_nothing() -> None:

@@ -134,7 +134,9 @@ TABLE: tuple[Patch, ...] = (
         "Checkpoints, elastic workers and consistency checks run before and after all callbacks.",
         uses="CallbackList",
     ),
+    Patch(keras.callbacks.CallbackList, "on_epoch_end", "self, epoch, logs", "Epochs of custom loops are reported."),
     # --- Saving ---
+    *_all(keras.callbacks.BackupAndRestore, "_save_model on_train_end", "self, ...", "Only the chief keeps a backup."),
     *_all(keras_state.keras_saving, "save_model save_weights_only", "model, filepath, ...", _STAGED),
     Patch(keras_state.keras_h5_saving, "save_model_to_hdf5", "model, filepath, ...", _STAGED),
     *_all(keras_state.keras_saving.H5IOStore, "__init__ close", "self, ...", _STAGED),

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol
 
+import keras
 import tensorflow as tf
 
 from tfdist_ext import compat, events
@@ -61,6 +62,10 @@ class KerasHooks(Protocol):
 
     def participants(self, loop: loops.Loop) -> Iterable[Participant]:
         """Returns the strategy's participants in a loop that is about to start."""
+        ...
+
+    def timers(self, model: keras.Model) -> Iterable[Participant]:
+        """Returns those of its participants that also report the epochs of a custom loop."""
         ...
 
     def is_outside_of_replicas(self) -> bool:

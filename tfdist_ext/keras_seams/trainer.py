@@ -18,7 +18,8 @@ from tfdist_ext.keras_seams import belonging, fused_updates, global_seeds
 from tfdist_ext.keras_seams.hooks import hooks_of_model
 from tfdist_ext.loop import callbacks, epochs
 from tfdist_ext.loop.epoch_events import EpochEvents
-from tfdist_ext.loop.loop import Loop
+from tfdist_ext.loop.loop import Loop, current
+from tfdist_ext.loop.participant import Logs
 
 _Method = Callable[..., Any]
 _checks_of_lone_models: list[Callable[[keras.Model], None]] = []
@@ -35,6 +36,7 @@ def install() -> None:
     compat.replace(trainer, "_maybe_symbolic_build", _building)
     for name in ("train_function", "test_function", "predict_function"):
         compat.replace(trainer, f"make_{name}", functools.partial(_making, name))
+    compat.replace(keras.callbacks.CallbackList, "on_epoch_end", _reporting_custom_epochs)
 
 
 def check_lone_models(check: Callable[[keras.Model], None]) -> None:
@@ -84,6 +86,23 @@ def _running(original: _Method) -> _Method:
         return loop.run(call)
 
     return run
+
+
+def _reporting_custom_epochs(original: _Method) -> _Method:
+    def on_epoch_end(self: keras.callbacks.CallbackList, epoch: int, logs: Logs = None) -> None:
+        with contextlib.ExitStack() as stack:
+            # Nothing here may communicate: a custom loop can drive its callbacks on some workers only.
+            if current() is None:
+                model = getattr(self, "model", None)
+                hooks = None if model is None else hooks_of_model(model)
+                for timer in [
+                    EpochEvents(Loop("fit", model)),
+                    *(() if hooks is None else hooks.timers(model)),
+                ]:
+                    stack.enter_context(timer.ending_epoch(epoch, logs))
+            original(self, epoch, logs)
+
+    return on_epoch_end
 
 
 def _building(original: _Method) -> _Method:

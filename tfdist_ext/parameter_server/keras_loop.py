@@ -74,6 +74,10 @@ class ParameterServerHooks:
         """See `KerasHooks`."""
         return [_OnServers(self.strategy), OldLogKeys(loop)]
 
+    def timers(self, model: keras.Model) -> list[Participant]:
+        """See `KerasHooks`."""
+        return []
+
     def is_outside_of_replicas(self) -> bool:
         """See `KerasHooks`."""
         return tf.distribute.in_cross_replica_context() and not self.strategy.extended.is_applying

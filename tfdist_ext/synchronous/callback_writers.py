@@ -20,6 +20,7 @@ import keras
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.state import log_files
 from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.keras_seams.hooks import hooks_of_model
 from tfdist_ext.loop.callbacks import nested
 from tfdist_ext.loop.loop import Loop
 from tfdist_ext.loop.participant import Participant, Stage
@@ -37,6 +38,20 @@ def unless_muted(original: Callable[..., None]) -> Callable[..., None]:
             original(self, *args, **kwargs)
 
     return send
+
+
+def on_chief_only(original: Callable[..., None]) -> Callable[..., None]:
+    """Wraps a method of `BackupAndRestore` that changes its directory, in `fit` or in a custom loop."""
+
+    def change(self: keras.callbacks.Callback, *args: Any, **kwargs: Any) -> None:
+        hooks = hooks_of_model(self.model)
+        group = None if hooks is None else hooks.process_group
+        if group is not None:
+            _reject_shards(self.model)
+        if group is None or group.rank == 0:
+            original(self, *args, **kwargs)
+
+    return change
 
 
 class _Output(contextlib.ExitStack):
@@ -171,7 +186,7 @@ class CallbackWriters(Participant):
                 self.resign()
             # The variables and the epoch that the chief restores are broadcast when `fit` begins.
             for backup in self._backups if self._group is not None and self._group.rank else ():
-                stack.enter_context(compat.without_backups(backup))
+                stack.enter_context(compat.without_restoring(backup))
             yield
             self._finish()
 

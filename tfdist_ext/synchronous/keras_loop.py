@@ -128,10 +128,14 @@ class SynchronousHooks:
 
     def participants(self, loop: Loop) -> list[Participant]:
         """See `KerasHooks`."""
-        found = [StepTimes(self._clock, loop.model), _OnReplicas(loop), self._output(loop)]
+        found = [*self.timers(loop.model), _OnReplicas(loop), self._output(loop)]
         if (group := self.process_group) is not None:
             found.append(Consistency(loop, group))
         return found
+
+    def timers(self, model: keras.Model) -> list[Participant]:
+        """See `KerasHooks`."""
+        return [StepTimes(self._clock, model)]
 
     def _output(self, loop: Loop) -> CallbackWriters:
         return CallbackWriters(loop, self.strategy.is_leader, self.process_group)

@@ -36,6 +36,7 @@ def install() -> None:
     compat.replace(compat.keras_saving.H5IOStore, "close", _publishing)
     stage_hub_savers()
     compat.replace(keras.callbacks.RemoteMonitor, "on_epoch_end", callback_writers.unless_muted)
+    compat.wrap_backup_writers(callback_writers.on_chief_only)
     compat.replace(keras.Model, "export", _staging_other_formats)
     compat.replace(compat.keras_files, "makedirs", _allowing_existing)
 

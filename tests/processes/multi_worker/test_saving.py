@@ -216,6 +216,46 @@ def test_backup_and_restore_resumes_all_workers(worker_pool, tmp_path, is_shared
     assert not os.listdir(tmp_path)
 
 
+def back_up_in_a_custom_loop(directory, is_shared):
+    strategy = make_strategy()
+    directory = os.path.join(directory, "backup" if is_shared else str(strategy.extended.worker_index))
+
+    def begin():
+        model = linear_model(strategy, lambda: keras.optimizers.SGD(0.25))
+        callbacks = keras.callbacks.CallbackList([keras.callbacks.BackupAndRestore(directory)], model=model)
+        callbacks.on_train_begin()
+        return model, callbacks
+
+    def exists():
+        strategy.process_group.barrier("written")
+        found = os.path.exists(directory)
+        strategy.process_group.barrier("seen")
+        return found
+
+    model, callbacks = begin()
+    callbacks.on_epoch_begin(0)
+    model.train_on_batch(np.ones((2, 1)), np.full((2, 1), 4.0))
+    callbacks.on_epoch_end(0, {})
+    seen = {"saved": exists()}
+    model, callbacks = begin()
+    seen["restored"] = model.get_weights()[0].item()
+    if not strategy.is_leader:
+        callbacks.on_train_end()
+    seen["kept"] = exists()
+    if strategy.is_leader:
+        callbacks.on_train_end()
+    return {**seen, "deleted": not exists()}
+
+
+def test_only_the_chief_writes_and_deletes_the_backup_of_a_custom_loop(worker_pool, tmp_path):
+    expected = {"saved": True, "restored": 2.0, "kept": True, "deleted": True}
+    assert (
+        worker_pool.run(back_up_in_a_custom_loop, directory=str(tmp_path), is_shared=True) == [expected] * 2
+    )
+    chief, other = worker_pool.run(back_up_in_a_custom_loop, directory=str(tmp_path), is_shared=False)
+    assert chief == expected and not other["saved"]
+
+
 def test_a_worker_that_is_catching_up_saves_only_new_files_of_plain_models(monkeypatch, tmp_path):
     plain = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
     with oracle.mirrored(1).scope():

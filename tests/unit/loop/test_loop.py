@@ -15,7 +15,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist_ext
-from tfdist_ext import checkpoint
+from tfdist_ext import checkpoint, events
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.callbacks import ParticipatingCallback
 from tfdist_ext.loop.participant import Participant, Stage
@@ -149,6 +149,23 @@ def test_a_loop_does_not_keep_its_input(strategy):
     del x
     gc.collect()
     assert reference() is None
+
+
+def test_each_epoch_is_reported_once_by_fit_and_by_a_custom_loop(strategy):
+    model, seen = new_model(strategy), []
+    listener = events.subscribe(lambda name, fields: seen.append((name, fields)))
+    try:
+        model.fit(X, X, verbose=0, callbacks=[Forwarding([keras.callbacks.History()])])
+        callbacks = keras.callbacks.CallbackList(add_history=True, model=model)
+        callbacks.on_train_begin()
+        callbacks.on_epoch_begin(7)
+        model.train_on_batch(X, X)
+        callbacks.on_epoch_end(7, {"loss": 0.5})
+    finally:
+        events.unsubscribe(listener)
+    epochs = [fields for name, fields in seen if name == "epoch_ended"]
+    assert [one["epoch"] for one in epochs] == [0, 7] and epochs[1]["logs"] == {"loss": 0.5}
+    assert sum(len(fields["began"]) for name, fields in seen if name == "steps_timed") == 2
 
 
 def test_the_checkpoint_callback_rejects_a_custom_loop(tmp_path):

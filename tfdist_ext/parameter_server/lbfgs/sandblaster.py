@@ -12,9 +12,6 @@ from absl import logging
 
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.keras_seams import batching
-from tfdist_ext.loop.callbacks import LoopCallbacks
-from tfdist_ext.loop.epoch_events import EpochEvents
-from tfdist_ext.loop.loop import Loop
 from tfdist_ext.parameter_server.keras_loop import blaming_lost_servers
 from tfdist_ext.parameter_server.lbfgs.descent import Descent
 from tfdist_ext.parameter_server.lbfgs.line_search import LINE_SEARCHES
@@ -112,9 +109,6 @@ class SandblasterLBFGS:
                 [history, callbacks], add_progbar=verbose != 0, model=model, verbose=verbose,
                 epochs=self._max_iterations, steps=1,
             )  # fmt: skip
-            loop = Loop("fit", model)
-            loop.add([EpochEvents(loop)])
-            told = LoopCallbacks(loop, told)
             model.stop_training = False
             told.on_train_begin()
             number, logs = 0, descent.logs
