@@ -17,7 +17,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.compat.graphs import replace_dispatchable
 from tfdist_ext.keras_seams import replica_collectives
-from tfdist_ext.step import replica_state
+from tfdist_ext.step import replica_state, weighting
 from tfdist_ext.step.replica_state import ReplicaState
 from tfdist_ext.step_analysis import annotate, call_sites
 from tfdist_ext.step_analysis import trace as trace_lib
@@ -44,7 +44,7 @@ def _planned(site: Hashable) -> tuple[ReplicaState, Adjustment] | None:
 def _times_share(replica: ReplicaState, value: tf.Tensor, power: int) -> tf.Tensor:
     if not power:
         return value
-    return replica_state.times(value, tf.where(tf.greater(replica.share, 0), tf.pow(replica.share, power), 0))
+    return weighting.times(value, tf.where(tf.greater(replica.share, 0), tf.pow(replica.share, power), 0))
 
 
 def adjusted(site: Hashable, results: Sequence[tf.Tensor]) -> list[tf.Tensor]:

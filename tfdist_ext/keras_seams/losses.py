@@ -20,7 +20,7 @@ from tfdist_ext import compat
 from tfdist_ext.compat.graphs import replace_dispatchable
 from tfdist_ext.keras_seams import adjustments, batch_functions, metrics, whole_batch
 from tfdist_ext.keras_seams.hooks import hooks_outside_of_replicas
-from tfdist_ext.step import replica_state
+from tfdist_ext.step import replica_state, weighting
 from tfdist_ext.step_analysis import annotate, call_sites
 from tfdist_ext.step_analysis import trace as trace_lib
 from tfdist_ext.step_analysis.verdict import Kind
@@ -61,7 +61,7 @@ def _with_original(replacement, original):
 
 
 def _scale_loss(original, value):
-    scaled = replica_state.scale_loss(value, functools.partial(_within_replicas, original))
+    scaled = weighting.scale_loss(value, functools.partial(_within_replicas, original))
     replica = replica_state.current_replica()
     if replica is None or replica.recording.reduces_loss:
         return scaled
@@ -75,7 +75,7 @@ def _scale_loss(original, value):
 
 
 def _unscale_loss(original, value):
-    return replica_state.unscale_loss(value, functools.partial(_within_replicas, original))
+    return weighting.unscale_loss(value, functools.partial(_within_replicas, original))
 
 
 def _within_replicas(scale, value):
@@ -108,7 +108,7 @@ def _reduced(original, values, sample_weight=None, mask=None, reduction="sum_ove
     if replica is None or trace_lib.current():
         return original(values, sample_weight, mask, reduction, dtype)
     denominator = _own_denominator(values, sample_weight, mask, reduction, dtype)
-    weight = None if denominator is None else replica_state.weight_of_denominator(denominator)
+    weight = None if denominator is None else weighting.weight_of_denominator(denominator)
     replica.recording.loss_weight = weight
     try:
         loss = original(values, sample_weight, mask, reduction, dtype)

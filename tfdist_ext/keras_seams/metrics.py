@@ -12,7 +12,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import batch_functions, pushed_losses, whole_batch
 from tfdist_ext.keras_seams.hooks import hooks_of_running_loop
-from tfdist_ext.step import replica_state
+from tfdist_ext.step import replica_state, weighting
 from tfdist_ext.step.replica_state import ReplicaState
 from tfdist_ext.step.rules import Rule
 from tfdist_ext.step_analysis import annotate, call_sites
@@ -135,9 +135,7 @@ def update_sum(original: _Update, metric: keras.Metric, values: Any, sample_weig
             if hooks_of_running_loop() is not None:  # In a custom loop, every call adds its own scalar.
                 _note_number_of_a_push(replica, site, sample_weight, metric)
         elif not _is_sum(replica, site):
-            values = replica_state.times(
-                _as_mean(replica, site, tf.cast(values, metric.dtype)), replica.share
-            )
+            values = weighting.times(_as_mean(replica, site, tf.cast(values, metric.dtype)), replica.share)
         return original(metric, values, sample_weight)
 
 

@@ -14,7 +14,7 @@ import tensorflow as tf
 
 from tfdist_ext.contracts import savable
 from tfdist_ext.keras_seams.hooks import hooks_of
-from tfdist_ext.step import replica_state
+from tfdist_ext.step import replica_state, weighting
 from tfdist_ext.step.plan import Communicates
 from tfdist_ext.step_analysis import annotate
 from tfdist_ext.step_analysis import trace as trace_lib
@@ -75,10 +75,10 @@ def _all_reduce(original):
             return reduce(value)
         if _is_mean(reduce_op):
             # The mean over rows: what replicas that have the same rows would give, and one device.
-            value = tf.nest.map_structure(lambda x: replica_state.times(x, replica.share), value)
+            value = tf.nest.map_structure(lambda x: weighting.times(x, replica.share), value)
         value = tf.nest.map_structure(lambda x: _with_gradient(x, lambda dx: _over_share(dx, replica)), value)
         return tf.nest.map_structure(
-            lambda y: _with_gradient(y, lambda dy: replica_state.weighted_by_share(replica, dy)),
+            lambda y: _with_gradient(y, lambda dy: weighting.weighted_by_share(replica, dy)),
             reduce(value, tf.distribute.ReduceOp.SUM if _is_mean(reduce_op) else reduce_op),
         )
 
@@ -193,7 +193,7 @@ def _gathered(
     def gradient(upstream: tf.Tensor) -> tf.Tensor:
         upstream = tf.convert_to_tensor(upstream)
         if replica.round is None:
-            total = _sum(replica.mask(replica_state.weighted_by_share(replica, upstream)))
+            total = _sum(replica.mask(weighting.weighted_by_share(replica, upstream)))
             part = total[start : start + tf.shape(own)[0]]
             return _over_share(part, replica) if replica.weighs_total else part
         # The workers of a round cannot communicate here, and need not if they all have the same gradient.
@@ -225,13 +225,11 @@ def sums(replica: replica_state.ReplicaState, values: Sequence[tf.Tensor], power
         size = tf.cast(tf.maximum(replica.num_rows, 1), tf.float64)
         total_size = tf.cast(tf.reduce_sum(replica.rows), tf.float64)
         if replica.round is None:
-            return sums(
-                replica, [replica_state.times(value, (size / total_size) ** power) for value in values]
-            )
+            return sums(replica, [weighting.times(value, (size / total_size) ** power) for value in values])
         # A push learns the size of the global batch only from the exchange.
         replica.round.note_shared(total_size)
-        totals = sums(replica, [replica_state.times(value, size**power) for value in values])
-        return [replica_state.times(total, total_size**-power) for total in totals]
+        totals = sums(replica, [weighting.times(value, size**power) for value in values])
+        return [weighting.times(total, total_size**-power) for total in totals]
     results = list(values)
     dense: dict[tf.DType, list[int]] = {}
     for index, value in enumerate(values):
@@ -314,7 +312,7 @@ def _with_gradient(value, change):
 
 
 def _over_share(gradient, replica):
-    if replica_state.is_weighted(replica, gradient):
+    if weighting.is_weighted(replica, gradient):
         return gradient
     return tf.math.divide_no_nan(gradient, tf.cast(replica.share, gradient.dtype))
 

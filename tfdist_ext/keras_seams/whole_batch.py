@@ -15,7 +15,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import replica_collectives
-from tfdist_ext.step import replica_state
+from tfdist_ext.step import replica_state, weighting
 
 
 def on_all_rows(replica, name: str, function, structures):
@@ -73,7 +73,7 @@ def loss_on_all_rows(replica, name: str, function, structures):
             '`reduction="sum"` or `"sum_over_batch_size"`.'
         )
     # In a custom loop the losses of the replicas are summed.
-    return value if replica.weighs_total else replica_state.times(value, replica.share)
+    return value if replica.weighs_total else weighting.times(value, replica.share)
 
 
 def _gathered(replica, tensors) -> list:

@@ -11,7 +11,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.step import replica_state
+from tfdist_ext.step import replica_state, weighting
 from tfdist_ext.step.missing_gradients import warn_once
 from tfdist_ext.step.plan import DiffersFromAnalysis
 from tfdist_ext.step.replica_state import Recording, ReplicaState
@@ -119,7 +119,7 @@ class Capture(keras.StatelessScope):
 
     def apply(self, replica: ReplicaState, application: Application) -> None:
         """Takes the place of an optimizer. Gradients are recorded in the form in which their plain sum is right."""
-        gradients = replica_state.gradients_of_application(replica, application.gradients)
+        gradients = weighting.gradients_of_application(replica, application.gradients)
         self.applications.append(dataclasses.replace(application, gradients=gradients))
 
     # Variables.

@@ -11,14 +11,16 @@ import concurrent.futures
 import contextlib
 import dataclasses
 import threading
-from typing import Any, Final
+from collections.abc import Callable, Iterator
+from typing import Any, Final, TypeVar
 
 import tensorflow as tf
 
 from tfdist_ext import compat, deprecated
-from tfdist_ext.step import reach
 from tfdist_ext.step.rules import Rule
 from tfdist_ext.step_analysis.verdict import Kind, Verdict
+
+_T = TypeVar("_T")
 
 
 @dataclasses.dataclass
@@ -33,7 +35,7 @@ class Recording:
         reduces_loss: True while Keras reduces a loss.
         loss_weight: Meanwhile, the scalar that replaces `share` in a custom loop, or None.
         feeds_sum: True while the function of a metric passes it a sum over rows.
-        weights: What `optimizer.scale_loss` has multiplied losses by; see `is_weighted`.
+        weights: What `optimizer.scale_loss` has multiplied losses by; see `weighting.is_weighted`.
         added: The regularization losses and the results of `add_loss`.
         num_applications: The number of times that gradients were applied.
         used_stream_index: Whether a random stream has read `ReplicaState.stream_index`.
@@ -141,7 +143,7 @@ class ReplicaState:
         """True inside a Keras step: the total loss or its gradients are weighted, not each loss."""
         return self.capture is not None
 
-    def mask(self, value):
+    def mask(self, value: tf.Tensor | tf.IndexedSlices) -> tf.Tensor | tf.IndexedSlices:
         """Returns `value`, or zeros of its shape when this replica has no rows."""
         if self.has_rows is None:
             return value
@@ -153,7 +155,7 @@ class ReplicaState:
 
 
 class _Replicas(threading.local):
-    def __init__(self):
+    def __init__(self) -> None:
         self.stack: list[ReplicaState | None] = []
 
 
@@ -166,7 +168,7 @@ def current_replica() -> ReplicaState | None:
 
 
 @contextlib.contextmanager
-def entered(replica: ReplicaState | None):
+def entered(replica: ReplicaState | None) -> Iterator[ReplicaState | None]:
     """Makes `replica` the current one; None hides the outer one (for the code that applies gradients)."""
     _replicas.stack.append(replica)
     try:
@@ -176,7 +178,7 @@ def entered(replica: ReplicaState | None):
 
 
 @contextlib.contextmanager
-def outside_of_replica():
+def outside_of_replica() -> Iterator[None]:
     """Hides the replica state and the Keras stateless scope: what runs inside assigns variables for real."""
     scope = compat.current_stateless_scope()
     compat.set_stateless_scope(None)
@@ -187,7 +189,7 @@ def outside_of_replica():
         compat.set_stateless_scope(scope)
 
 
-def outside_of_everything(function):
+def outside_of_everything(function: Callable[[], _T]) -> _T:
     """Calls a function in a thread of its own: no graph, strategy, replica or Keras scope is in force there."""
     with concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="tfdist_ext-outside") as executor:
         return executor.submit(function).result()
@@ -199,92 +201,3 @@ def distributed_replica() -> ReplicaState | None:
     if replica is None or replica.num_replicas == 1 or replica.share is None:
         return None
     return replica
-
-
-def is_weighted(replica: ReplicaState, gradient) -> bool:
-    """Returns True where a gradient is that of a loss which `optimizer.scale_loss` has weighted already.
-
-    A step may scale one of its losses and not the other, and apply the gradients of one loss with two optimizers.
-    """
-    if not replica.recording.weights:
-        return replica.is_declared_sum
-    tensor = gradient.values if isinstance(gradient, tf.IndexedSlices) else gradient
-    if not tf.is_symbolic_tensor(tensor):
-        return True
-    return any(
-        weight.graph is not tensor.graph or reach.depends_on(tensor, weight)
-        for weight in replica.recording.weights
-    )
-
-
-def scale_loss(value, original):
-    """Weights a mean loss of one replica, in a custom loop; a step weights the total instead."""
-    replica = distributed_replica()
-    if replica is None:
-        return original(value)
-    if replica.weighs_total or replica.recording.is_whole:
-        return value
-    weight = replica.share if replica.recording.loss_weight is None else replica.recording.loss_weight
-    return value * tf.cast(weight, value.dtype)
-
-
-def unscale_loss(value, original):
-    """Undoes `scale_loss` for the loss that is shown; an empty replica shows 0."""
-    replica = distributed_replica()
-    if replica is None:
-        return original(value)
-    if replica.weighs_total or replica.recording.is_whole:
-        return value
-    return tf.math.divide_no_nan(value, tf.cast(replica.share, value.dtype))
-
-
-def weighted_by_share(replica: ReplicaState | None, gradient):
-    """Returns a gradient of a step's loss in the form in which a plain sum over replicas is right."""
-    if replica is None or not replica.weighs_total or replica.share is None or is_weighted(replica, gradient):
-        return gradient
-    return times(gradient, replica.share)
-
-
-def gradients_of_application(replica: ReplicaState | None, gradients) -> list:
-    """Returns the gradients that a step applies now, each in the form in which a plain sum over replicas is right."""
-    if replica is None:
-        return list(gradients)
-    replica.recording.num_applications += 1
-    if replica.verdict.is_sum(replica.recording.num_applications - 1):
-        return [over_share(replica, gradient) for gradient in gradients]
-    return [weighted_by_share(replica, gradient) for gradient in gradients]
-
-
-def over_share(replica: ReplicaState, gradient):
-    """Returns a gradient as it was before its loss was weighted."""
-    if not is_weighted(replica, gradient):
-        return gradient
-    return times(gradient, tf.math.divide_no_nan(tf.ones([], tf.float64), replica.share))
-
-
-def times(value, factor):
-    """Returns a tensor or `tf.IndexedSlices` times a scalar of any float type."""
-    if isinstance(value, tf.IndexedSlices):
-        return tf.IndexedSlices(times(value.values, factor), value.indices, value.dense_shape)
-    return value * tf.cast(factor, value.dtype)
-
-
-def weight_of_denominator(denominator):
-    """Returns this replica's part of a denominator summed over all replicas (masks, sample weights).
-
-    Args:
-        denominator: Scalar float tensor, what this replica's loss was divided by.
-
-    Returns:
-        Scalar tensor `denominator / sum over replicas`, or None outside a distributed step.
-    """
-    replica = distributed_replica()
-    if replica is None:
-        return None
-    if replica.round is not None:
-        total = replica.round.total_of_all(denominator)
-    else:
-        total = tf.distribute.get_replica_context().all_reduce(
-            tf.distribute.ReduceOp.SUM, replica.mask(tf.stop_gradient(denominator))
-        )
-    return tf.math.divide_no_nan(tf.stop_gradient(denominator), tf.stop_gradient(total))

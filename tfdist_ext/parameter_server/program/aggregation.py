@@ -10,7 +10,7 @@ from tfdist_ext import compat
 from tfdist_ext.collectives import local
 from tfdist_ext.parameter_server.program.layout import FIRST_PS, PushLayout, ReceivedPush
 from tfdist_ext.sharding.sparse_gradients import summed, values_of
-from tfdist_ext.step import replica_state
+from tfdist_ext.step import weighting
 from tfdist_ext.step.contribution import Logged
 from tfdist_ext.step.rules import Rule
 
@@ -37,7 +37,7 @@ def _weighted_sum(parts, shares):
     """Sums tensors or `tf.IndexedSlices` on the server of the first; without `shares`, each counts once."""
     with tf.device(values_of(parts[0]).device):
         if shares is not None:
-            parts = [replica_state.times(part, shares(i, part.dtype)) for i, part in enumerate(parts)]
+            parts = [weighting.times(part, shares(i, part.dtype)) for i, part in enumerate(parts)]
         return summed(local.sum_replicas(parts))
 
 

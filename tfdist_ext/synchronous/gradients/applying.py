@@ -9,7 +9,7 @@ from tfdist_ext import compat
 from tfdist_ext.keras_seams import replica_collectives
 from tfdist_ext.keras_seams.optimizers import build_if_needed
 from tfdist_ext.sharding.variable import own_gradient
-from tfdist_ext.step import replica_state
+from tfdist_ext.step import replica_state, weighting
 from tfdist_ext.step.capture import Application, Gradient
 from tfdist_ext.synchronous.gradients import update
 from tfdist_ext.synchronous.gradients.path import GradientPath
@@ -24,7 +24,7 @@ def apply_in_place(replica: replica_state.ReplicaState, call: Application) -> No
         RuntimeError: Called inside `tf.cond` or a nested `tf.function` while several local replicas are traced.
     """
     call.check_gradients(_NO_GRADIENTS)
-    own = replica_state.gradients_of_application(replica, call.map(own_gradient).gradients)
+    own = weighting.gradients_of_application(replica, call.map(own_gradient).gradients)
 
     def merge(strategy: tf.distribute.Strategy, *distributed: Gradient) -> None:
         extended = strategy.extended

@@ -12,7 +12,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
-from tfdist_ext.step import replica_state
+from tfdist_ext.step import replica_state, weighting
 from tfdist_ext.step.contribution import Contribution, Update
 from tfdist_ext.step_analysis import call_sites
 from tfdist_ext.step_analysis.verdict import Kind, Verdict
@@ -117,7 +117,7 @@ class MicroBatches:
                     losses += support.score(model, batch, outputs)
         loss = support.total(losses)
         if self.verdict.kind_of_log(0) is not Kind.SUM:
-            loss = replica_state.times(loss, replica.share)
+            loss = weighting.times(loss, replica.share)
         is_first = step_batches.is_first_with_rows(self._rows, self._copy) & tf.equal(index, 0)
         contribution = Contribution.of(replica)
         updates = packing.summable_updates(replica, contribution, is_first)

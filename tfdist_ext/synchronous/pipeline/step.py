@@ -14,7 +14,7 @@ from tfdist_ext import compat, events
 from tfdist_ext.data import batches
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.keras_seams import optimizers
-from tfdist_ext.step import missing_gradients, replica_state
+from tfdist_ext.step import missing_gradients, weighting
 from tfdist_ext.step.capture import as_if_assigned
 from tfdist_ext.step.contribution import Update
 from tfdist_ext.step.rules import Rule
@@ -128,7 +128,7 @@ class PipelineStep(DistributedStep):
             if plan.stages[-1].sums.counts.shape[0] and not plan.counts_first:
                 factor = tf.reduce_sum(tf.math.divide_no_nan(state.divisors, self._global_counts(state)))
                 (factor,) = self._stages.sum([factor], "pipeline/denominator")
-                loss, *gradients = (replica_state.times(value, factor) for value in (loss, *gradients))
+                loss, *gradients = (weighting.times(value, factor) for value in (loss, *gradients))
             if penalized and not batch.predicts:
                 with tf.GradientTape() as tape, tf.control_dependencies([state.token]):
                     penalty = (
