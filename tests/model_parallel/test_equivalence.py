@@ -93,6 +93,20 @@ def test_resume_is_exact_and_works_on_one_device(name, worker_pool, tmp_path):
 
 
 @pytest.mark.full
+def test_a_job_with_16_bit_transfer_can_restart_with_and_without_sharding(worker_pool, tmp_path):
+    def resume(layout, step):
+        strategy = {"transfer_dtype": "bfloat16", **layout}
+        options = {"program": "resume", "folder": str(tmp_path), "step": step}
+        return worker_pool.run(programs.on_workers, timeout_seconds=240, strategy=strategy, **options)[1]
+
+    whole, resumed, unsharded = resume(ZERO, None), resume(ZERO, 4), resume({}, 2)
+    sharded_again = resume(ZERO, 4)
+    assert [run["first"] for run in (whole, resumed, unsharded, sharded_again)] == [0, 4, 2, 4]
+    assert oracle.largest_difference(resumed, whole) == 0
+    assert max(oracle.largest_difference(run, whole) for run in (unsharded, sharded_again)) < 1e-12
+
+
+@pytest.mark.full
 def test_each_epoch_in_another_layout(worker_pool, tmp_path):
     folder = str(tmp_path / "moved")
     programs.resume(None, folder, epochs=1)
