@@ -431,7 +431,13 @@ unit_test(
 
 unit_test(
     name = "keras_seams_test",
-    deps = [":keras_seams"],
+    helpers = [
+        "tests/one_device.py",
+        "tests/single_host/__init__.py",
+        "tests/single_host/optimizer_arguments.py",
+        "tests/single_host/oracle.py",
+    ],
+    deps = [":tfdist_ext"],
 )
 
 unit_test(

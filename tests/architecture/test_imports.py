@@ -49,7 +49,7 @@ def library_of(module):
     raise AssertionError(f"no library of BUILD has {module}")
 
 
-def imports_of(path):
+def imports_of(path, package="tfdist_ext"):
     """Lists the modules of ours that a file imports, also inside functions and for type checkers."""
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
@@ -59,7 +59,7 @@ def imports_of(path):
             names = [f"{node.module}.{alias.name}" for alias in node.names]
         else:
             continue
-        yield from (name for name in names if name.split(".")[0] == "tfdist_ext")
+        yield from (name for name in names if name.split(".")[0] == package)
 
 
 def test_every_module_is_in_exactly_one_library():
@@ -77,6 +77,25 @@ def test_every_folder_of_unit_tests_has_a_test_target():
     folders = {path.relative_to(ROOT).parts[2] for path in ROOT.glob("tests/unit/**/test_*.py")}
     targets = {ast.literal_eval(arguments["name"]) for arguments in targets_of("unit_test")}
     assert targets == {f"{folder}_test" for folder in folders}
+
+
+def files_named_in(tree):
+    patterns = [node.value for node in ast.walk(tree) if isinstance(node, ast.Constant)]
+    return {path for pattern in patterns for path in ROOT.glob(pattern)}
+
+
+def test_unit_tests_declare_the_helpers_that_they_import():
+    (support,) = (arguments for arguments in targets_of("py_library") if "testonly" in arguments)
+    for arguments in targets_of("unit_test"):
+        name = ast.literal_eval(arguments["name"])
+        own = set(ROOT.glob(f"tests/unit/{name.removesuffix('_test')}/**/*.py"))
+        declared = (
+            own | files_named_in(support["srcs"]) | files_named_in(arguments.get("helpers", ast.Pass()))
+        )
+        imported = [module.split(".") for path in own for module in imports_of(path, "tests")]
+        # An import names either a module or one of its members.
+        files = {ROOT.joinpath(*one).with_suffix(".py") for parts in imported for one in (parts, parts[:-1])}
+        assert {path for path in files if path.exists()} - declared == set(), name
 
 
 def test_the_graph_has_no_cycle():
