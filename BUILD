@@ -489,7 +489,7 @@ unit_test(
 
 unit_test(
     name = "synchronous_test",
-    deps = [":synchronous"],
+    deps = [":strategies"],
 )
 
 unit_test(
