@@ -38,6 +38,7 @@ def test_the_chief_is_killed_and_joins_again(tmp_path, reference):
     assert "Traceback" not in workers.output(1) + workers.output(2)
 
 
+@pytest.mark.full
 def test_a_spare_replaces_a_worker_and_an_unused_one_exits(tmp_path, reference):
     elastic = {"min_workers": 2, "max_workers": 2}
     with Workers(tmp_path, 4, **STANDARD, elastic=elastic, faults={"worker:1 epoch 2": "SIGKILL"}) as workers:
@@ -53,6 +54,7 @@ def test_a_spare_replaces_a_worker_and_an_unused_one_exits(tmp_path, reference):
     assert not workers.notes("step", unused) and not workers.notes("result", unused)
 
 
+@pytest.mark.full
 def test_too_few_workers_exit_with_a_named_error_and_the_job_resumes(tmp_path, reference):
     settings = {**STANDARD, "elastic": {"min_workers": 2, "timeout_seconds": 3}}
     with Workers(tmp_path, 2, **settings, faults={"worker:1 step 17": "SIGKILL"}) as workers:
