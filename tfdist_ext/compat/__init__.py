@@ -133,6 +133,7 @@ from tfdist_ext.compat.keras_loops import (
     function_of_steps,
     is_default_callback,
     is_validation,
+    model_of_callbacks,
     replace_keras_shuffles,
     set_first_epoch,
     show_metrics_without_steps,

@@ -156,6 +156,11 @@ def show_metrics_without_steps(model) -> Callable[[], None]:
     return undo
 
 
+def model_of_callbacks(callbacks: keras.callbacks.CallbackList) -> keras.Model | None:
+    """Returns the model of the first callback in a list, or None if it has none."""
+    return getattr(callbacks.callbacks[0], "_model", None) if callbacks.callbacks else None
+
+
 def wrap_backup_writers(wrap: Callable[[Callable[..., None]], Callable[..., None]]) -> None:
     """Replaces the methods of `BackupAndRestore` that write and delete its directory."""
     for name in ("_save_model", "on_train_end"):

@@ -93,7 +93,7 @@ def _reporting_custom_epochs(original: _Method) -> _Method:
         with contextlib.ExitStack() as stack:
             # Nothing here may communicate: a custom loop can drive its callbacks on some workers only.
             if current() is None:
-                model = self.callbacks[0].model if self.callbacks else None
+                model = compat.model_of_callbacks(self)
                 hooks = None if model is None else hooks_of_model(model)
                 for timer in [
                     EpochEvents(Loop("fit", model)),

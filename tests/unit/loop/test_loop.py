@@ -168,6 +168,21 @@ def test_each_epoch_is_reported_once_by_fit_and_by_a_custom_loop(strategy):
     assert sum(len(fields["began"]) for name, fields in seen if name == "steps_timed") == 2
 
 
+def test_a_custom_loop_accepts_a_callback_that_has_no_model(strategy):
+    class Uninitialized(keras.callbacks.Callback):
+        def __init__(self):
+            self.epochs = []
+
+        def on_epoch_end(self, epoch, logs=None):
+            self.epochs.append(epoch)
+
+    callback = Uninitialized()
+    callbacks = keras.callbacks.CallbackList([callback])
+    callbacks.on_epoch_begin(3)
+    callbacks.on_epoch_end(3)
+    assert callback.epochs == [3]
+
+
 def test_the_checkpoint_callback_rejects_a_custom_loop(tmp_path):
     model = new_model()
     state = checkpoint.TrainingState(model=model, dataset=tf.data.Dataset.from_tensors((X, X)))
