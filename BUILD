@@ -49,7 +49,10 @@ py_library(
 py_library(
     name = "step_analysis",
     srcs = glob(["tfdist_ext/step_analysis/**/*.py"]),
-    deps = [":compat"],
+    deps = [
+        ":base",
+        ":compat",
+    ],
 )
 
 py_library(
@@ -102,6 +105,20 @@ py_library(
     deps = [
         ":base",
         ":compat",
+        ":step_analysis",
+    ],
+)
+
+py_library(
+    name = "step_check",
+    srcs = glob(["tfdist_ext/step_check/**/*.py"]),
+    deps = [
+        ":cluster",
+        ":compat",
+        ":data",
+        ":keras_seams",
+        ":sharding",
+        ":step",
         ":step_analysis",
     ],
 )
@@ -211,6 +228,7 @@ py_library(
         ":sharding",
         ":step",
         ":step_analysis",
+        ":step_check",
         ":update_policies",
     ],
 )
@@ -233,6 +251,7 @@ py_library(
         ":sharding",
         ":step",
         ":step_analysis",
+        ":step_check",
     ],
 )
 
@@ -246,6 +265,7 @@ py_library(
         ":compat",
         ":parameter_server",
         ":run_records",
+        ":step_check",
         ":update_policies",
     ],
 )

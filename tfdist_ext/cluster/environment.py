@@ -21,6 +21,7 @@ FULL_PS = "TFDIST_EXT_FULL_PS_BYTES"
 # Folder in which a run is written down; `tfdist-ext run --report` sets it.
 REPORT = "TFDIST_EXT_REPORT"
 DIAGNOSTICS = "TFDIST_EXT_DIAGNOSTICS"
+STEP_CHECK = "TFDIST_EXT_STEP_CHECK"
 GPU_GROWTH = "TF_FORCE_GPU_ALLOW_GROWTH"
 # Folder of this machine for checkpoints that are not in their store yet.
 SPILL = "TFDIST_EXT_SPILL"
@@ -157,6 +158,11 @@ def switches_diagnostics_off(environ: Mapping[str, str] | None = None) -> bool:
         True for "off", "false" and "0" alone.
     """
     return (variable(DIAGNOSTICS, environ) or "").strip().lower() in ("off", "false", "0")
+
+
+def checks_steps(environ: Mapping[str, str] | None = None) -> bool:
+    """Returns whether custom steps are checked on real examples, which TFDIST_EXT_STEP_CHECK=0 turns off."""
+    return (variable(STEP_CHECK, environ) or "").strip().lower() not in ("off", "false", "0")
 
 
 def tpu_name(environ: Mapping[str, str] | None = None) -> tuple[str | None, str]:

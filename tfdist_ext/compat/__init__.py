@@ -157,6 +157,7 @@ from tfdist_ext.compat.keras_models import (
     function_of_loss,
     function_of_metric,
     identity_of,
+    input_ranks,
     is_built,
     keep_losses_of_replicas_apart,
     keras_global_seed_generator,
@@ -218,6 +219,14 @@ from tfdist_ext.compat.model_parallel import (
     without_constraint,
     wrap_initializer,
     wrapping_attention_dropout,
+)
+from tfdist_ext.compat.operations import (
+    ANONYMOUS_NAME,
+    PYTHON_FUNCTIONS,
+    RANDOM_FUNCTIONS,
+    intercepting_operations,
+    is_branch,
+    watching_eager_operations,
 )
 from tfdist_ext.compat.patches import TensorFlowTrainer, replace, replace_property
 from tfdist_ext.compat.pipelines import (

@@ -33,7 +33,13 @@ FuncGraph = func_graph.FuncGraph
 math_operations: Any = gen_math_ops
 ragged_math: Any = ragged_math_ops
 # Modules that implement operations on behalf of their caller.
-OPERATION_MODULES = ("tensorflow.", "keras.src.ops.", "keras.src.backend.", "keras.src.utils.")
+OPERATION_MODULES = (
+    "tensorflow.",
+    "keras.src.ops.",
+    "keras.src.backend.",
+    "keras.src.utils.",
+    f"{__package__}.operations",
+)
 
 
 def constant_value(tensor: tf.Tensor) -> np.ndarray | None:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import keras
+import tensorflow as tf
 from keras.src.backend.common import global_state as keras_global_state
 from keras.src.backend.common import masking as keras_masking
 from keras.src.losses import loss as keras_loss_module
@@ -94,6 +95,20 @@ def layers_of(model, include_self: bool = True) -> list:
     return list(model._flatten_layers(include_self=include_self))
 
 
+def input_ranks(layer: keras.Layer) -> set[int]:
+    """Returns the ranks of the inputs that a layer was built for, or has in a functional model."""
+    shapes = [tensor.shape for node in layer._inbound_nodes for tensor in node.input_tensors]
+    pending = [layer._build_shapes_dict or {}]
+    while pending:
+        shape = pending.pop()
+        parts = list(shape.values() if isinstance(shape, dict) else shape or ())
+        if any(isinstance(part, (dict, list, tuple, tf.TensorShape)) for part in parts):
+            pending += parts
+        elif parts and not isinstance(shape, dict):
+            shapes.append(parts)
+    return set(map(len, shapes))
+
+
 def call_model(model, x, training: bool):
     """Calls a model, telling it whether it trains where it can be told."""
     return model(x, training=training) if model._call_has_training_arg else model(x)
@@ -166,6 +181,7 @@ class _OfEachThread:
         vars(layer)[self._key] = {threading.get_ident(): set(value)}
 
 
+@functools.cache
 def keep_losses_of_replicas_apart() -> None:
     """Lets each replica find the losses that its layers added: activity regularizers, `add_loss`.
 

@@ -137,11 +137,16 @@ def _gradient(original: _Function) -> _Function:
             output_gradients = adjusted(target_site, list(map(tf.convert_to_tensor, seeds)))
         with sites.inside("backward pass"):
             found = original(self, target, sources, output_gradients, unconnected_gradients)
-        given = [leaf for leaf in tf.nest.flatten(found) if leaf is not None]
-        if planned:
-            given = [_times_share(planned[0], leaf, planned[1].source_degree) for leaf in given]
-        remaining = iter(adjusted(site, given))
-        return tf.nest.map_structure(lambda leaf: None if leaf is None else next(remaining), found)
+        leaves = tf.nest.flatten(found)
+        by_site: dict[Hashable, list[int]] = {}
+        for index, (leaf, source) in enumerate(zip(leaves, tf.nest.flatten(sources), strict=True)):
+            if leaf is not None:
+                leaves[index] = _times_share(planned[0], leaf, planned[1].source_degree) if planned else leaf
+                by_site.setdefault(annotate.gradient_site(site, index, source), []).append(index)
+        for own_site, indices in by_site.items():
+            for index, leaf in zip(indices, adjusted(own_site, [leaves[i] for i in indices]), strict=True):
+                leaves[index] = leaf
+        return tf.nest.pack_sequence_as(found, leaves)
 
     return gradient
 
@@ -205,14 +210,15 @@ def _metric_result(metric: keras.Metric, compute: Callable[[], Any]) -> Any:
         if site is None or (trace is None and planned is None):
             return compute()
         variables = [variable for variable in metric.variables if id(variable) in scope.state_mapping]
-        new = [scope.state_mapping[id(variable)] for variable in variables]
+        new = [scope.get_current_value(variable) for variable in variables]
         old = [scope.initial_value(variable) for variable in variables]
         if trace is not None:
             return annotate.metric_result(trace, site, compute(), list(zip(old, new, strict=True)))
         assert planned is not None
         changes = replica_collectives.sums(planned[0], [b - a for a, b in zip(old, new, strict=True)])
         for variable, start, change in zip(variables, old, changes, strict=True):
-            scope.state_mapping[id(variable)] = start + change
+            scope.add_update((variable, start + change))
         result = compute()
-        scope.state_mapping.update(zip(map(id, variables), new, strict=True))
+        for update in zip(variables, new, strict=True):
+            scope.add_update(update)
         return result

@@ -13,14 +13,23 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import gathered_calls, known_code
 from tfdist_ext.step import replica_state
-from tfdist_ext.step_analysis import planning
+from tfdist_ext.step_analysis import draws, planning
+from tfdist_ext.step_analysis import trace as trace_lib
 from tfdist_ext.step_analysis.trace import Trace
 from tfdist_ext.step_analysis.values import Rows, Unknown
 from tfdist_ext.step_analysis.verdict import Kind, Verdict
 
 # Up to this many values per example, the arguments are gathered; above it, batch-wide sums are reduced instead.
 _MAX_GATHERED_WIDTH = 4096
-_verdicts: weakref.WeakKeyDictionary[object, dict[Hashable, Verdict]] = weakref.WeakKeyDictionary()
+UNDIVIDED = (Kind.NEITHER, Kind.IMPURE)
+# By owner, for one graph or for eager code. A function may depend on Python state, which a new trace reads again.
+_verdicts: weakref.WeakKeyDictionary[object, weakref.WeakKeyDictionary[object, dict[Hashable, Verdict]]]
+_verdicts = weakref.WeakKeyDictionary()
+
+
+def forget() -> None:
+    """Has functions that run eagerly classified again."""
+    _verdicts.clear()
 
 
 def classify_loss(loss: keras.Loss, y_true: Any, y_pred: Any, sample_weight: Any) -> tuple[Kind, Verdict]:
@@ -37,8 +46,8 @@ def classify_loss(loss: keras.Loss, y_true: Any, y_pred: Any, sample_weight: Any
 
     kind, verdict = classify(loss, call, [y_true, y_pred])
     is_masked = any(compat.keras_mask(leaf) is not None for leaf in keras.tree.flatten(y_pred))
-    if kind is not Kind.ROWS and (sample_weight is not None or is_masked):
-        return Kind.NEITHER, Verdict()  # Keras multiplies the batch's value by the weight of every example.
+    if kind in (Kind.MEAN, Kind.SUM) and (sample_weight is not None or is_masked):
+        return Kind.NEITHER, verdict  # Keras multiplies the batch's value by the weight of every example.
     return kind, verdict
 
 
@@ -60,32 +69,67 @@ def classify(owner: object, function: Callable[..., Any], arguments: list[Any]) 
     if not is_dense or _is_known(function, arguments[1]):
         return Kind.ROWS, Verdict()
     arguments = keras.tree.map_structure(lambda x: None if x is None else tf.convert_to_tensor(x), arguments)
-    key = tuple((str(x.shape[1:]), str(x.dtype), *compat.attachments_of(x)) for x in leaves)
-    known, replica = _verdicts.setdefault(owner, {}), replica_state.current_replica()
+    is_static = all(leaf.shape[0] is not None for leaf in leaves)
+    settings = [value for value in getattr(owner, "__dict__", {}).values() if isinstance(value, (bool, str))]
+    key = (
+        is_static,
+        *settings,
+        *((str(x.shape[1:]), str(x.dtype), *compat.attachments_of(x)) for x in leaves),
+    )
+    graph = Kind if tf.executing_eagerly() else tf.compat.v1.get_default_graph()
+    known = _verdicts.setdefault(graph, weakref.WeakKeyDictionary()).setdefault(owner, {})
+    replica = replica_state.current_replica()
     if key not in known:
         strategy = None if replica is None else replica.strategy
         known[key] = replica_state.outside_of_everything(
-            lambda: planning.analyze(lambda trace: _record(trace, strategy, function, arguments))
+            lambda: _analyze(strategy, function, arguments, is_static)
         )
     verdict = known[key]
+    if verdict.logs == [Kind.IMPURE]:
+        if trace := trace_lib.current():
+            trace.has_impure_functions = True
+        return Kind.IMPURE, verdict
     widths = [tf.TensorShape(leaf.shape)[1:].num_elements() for leaf in leaves]
     is_small = all(width is not None and width <= _MAX_GATHERED_WIDTH for width in widths)
     can_adjust = not is_small and replica is not None and replica.weighs_total and replica.share is not None
     if verdict.coupling or (verdict.adjustments and not can_adjust):
-        return Kind.NEITHER, Verdict()
+        return Kind.NEITHER, verdict
     return verdict.logs[0], verdict
 
 
-def _record(
-    trace: Trace, strategy: object, function: Callable[..., Any], arguments: list[Any]
-) -> planning.Judge:
-    replica = replica_state.ReplicaState(strategy, 0, 1, recording=replica_state.Recording(is_whole=True))
-    with trace.recording(), replica_state.entered(replica), keras.StatelessScope():
-        inputs = gathered_calls.map_tensors(
-            lambda _, x: trace.batch(tf.TensorSpec(x.shape, x.dtype)), arguments
-        )
-        result = tf.convert_to_tensor(function(*inputs))
+class _Assignments(keras.StatelessScope):
+    """Notes whether a function assigns a variable other than the state of a seed generator."""
 
+    is_impure = False
+
+    def add_update(self, update: tuple[keras.Variable, tf.Tensor]) -> None:
+        self.is_impure |= not known_code.is_seed(update[0])
+        super().add_update(update)
+
+
+def _analyze(
+    strategy: object, function: Callable[..., Any], arguments: list[Any], is_static: bool
+) -> Verdict:
+    scope, traces = _Assignments(), []
+
+    def record(trace: Trace) -> planning.Judge:
+        traces.append(trace)
+        scope.state_mapping.clear()
+        replica = replica_state.ReplicaState(strategy, 0, 1, recording=replica_state.Recording(is_whole=True))
+        with trace.recording(), replica_state.entered(replica), scope:
+            inputs = gathered_calls.map_tensors(
+                lambda _, x: trace.batch(tf.TensorSpec(x.shape, x.dtype)), arguments
+            )
+            return _judge_of(trace, tf.convert_to_tensor(function(*inputs)))
+
+    verdict = planning.analyze(record, is_static)
+    reads = any(tf.is_symbolic_tensor(tensor) for trace in traces for tensor in trace.graph.external_captures)
+    if reads or scope.is_impure or any(trace.interpreter.has_effects for trace in traces):
+        return Verdict(logs=[Kind.IMPURE], needs_static_shapes=verdict.needs_static_shapes)
+    return verdict
+
+
+def _judge_of(trace: Trace, result: tf.Tensor) -> planning.Judge:
     def judge() -> Iterator[Unknown]:
         value = trace.value(result)
         if isinstance(value, Rows):
@@ -99,5 +143,6 @@ def _record(
             yield kind
         else:
             trace.verdict.logs = [kind]
+            yield from draws.share(trace, may_broadcast=False)
 
     return judge

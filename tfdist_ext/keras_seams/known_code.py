@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
+import re
 from collections.abc import Callable
 
 import keras
@@ -12,6 +14,7 @@ from tfdist_ext import compat
 
 DECLARATION = "_tfdist_ext_reduction"
 _BATCH_WIDE_FUNCTIONS = ("dice", "tversky", "circle")
+_OVER_LAST_AXIS = (keras.activations.softmax, keras.activations.log_softmax, keras.activations.sparsemax)
 
 
 def is_known(function: object) -> bool:
@@ -46,15 +49,36 @@ def _is_per_example(layer: keras.Layer, rank: int | None) -> bool:
     functions = [
         settings.get(name) for name in ("activation", "recurrent_activation", "activity_regularizer")
     ]
-    axes = [axis for axis in keras.tree.flatten(settings.get("axis")) if isinstance(axis, int)]
+    ranks = compat.input_ranks(layer) if rank is None else {rank}
     return (
         is_known(layer.call)
         and (isinstance(layer, keras.Model) or not _overrides_helpers(type(layer)))
         and not isinstance(layer, (keras.layers.Lambda, keras.layers.TFSMLayer))
         and all(is_known(function) for function in functions if callable(function))
         and all(isinstance(operation, keras.Layer) for operation in getattr(layer, "operations", ()))
-        and not any(axis == 0 or -axis == rank for axis in axes)
+        and not _may_mix_examples(layer, ranks)
     )
+
+
+def _may_mix_examples(layer: keras.Layer, ranks: set[int]) -> bool:
+    """Returns whether one of Keras' layers may take the batch axis for another one, given the ranks of its inputs."""
+    settings, layers = vars(layer), keras.layers
+    axes = keras.tree.flatten([settings.get(name) for name in ("axis", "axes", "_attention_axes")])
+    if any(axis == 0 or -axis in ranks for axis in axes if isinstance(axis, int)):
+        return True
+    if isinstance(layer, (layers.Attention, layers.MultiHeadAttention, layers.GroupQueryAttention)):
+        return max(ranks, default=3) < 3
+    if isinstance(layer, layers.EinsumDense):
+        inputs, kernel, outputs = re.split(",|->", layer.equation)
+        return inputs[0] != outputs[0] or inputs[0] in kernel.strip(".")
+    if hasattr(layer, "transform_images"):  # An input of rank 3 is one image.
+        return isinstance(layer, (layers.MixUp, layers.CutMix)) or max(ranks, default=0) == 3
+    return 1 in ranks and settings.get("activation") in _OVER_LAST_AXIS
+
+
+def is_seed(variable: keras.Variable) -> bool:
+    """Returns whether a variable is the state of a `SeedGenerator`."""
+    return variable.name == "seed_generator_state"
 
 
 def is_per_example_function(function: Callable[..., object], rank: int) -> bool:
@@ -90,6 +114,46 @@ def needs_analysis(model: keras.Model, method: str) -> bool:
         return True  # It assigns a trainable variable.
     updates = [model.compute_metrics, *(metric.update_state for metric in metrics_of(model))]
     return method != "predict_step" and not all(map(is_known, updates))
+
+
+def has_custom_functions(model: keras.Model, method: str) -> bool:
+    """Returns whether a step may call a user-defined loss or metric function that was passed to `compile`."""
+    if method == "predict_step" or not model.compiled:
+        return False
+    given = keras.tree.flatten([model.loss, compat.metrics_given(model)])
+    for function in filter(callable, given):
+        if isinstance(function, keras.Loss):
+            if not is_known(type(function).__call__):
+                return True
+            function = compat.function_of_loss(function)
+        elif isinstance(function, keras.metrics.MeanMetricWrapper):
+            function = compat.function_of_metric(function)
+        while isinstance(function, functools.partial):
+            function = function.func
+        if not is_known(function):
+            return True
+    return False
+
+
+def runs_user_code(model: keras.Model, method: str) -> bool:
+    """Returns whether a step is more than Keras' own code in a configuration that keeps examples apart."""
+    return needs_analysis(model, method) or has_custom_functions(model, method)
+
+
+def place_of_user_code(model: keras.Model, method: str) -> str:
+    """Returns " (file:line)" for the outermost user-defined function of a step, or "" if there is none."""
+    losses = [
+        compat.function_of_loss(x) if isinstance(x, keras.Loss) else x
+        for x in keras.tree.flatten(vars(model).get("loss"))
+    ]
+    layers = [layer.call for layer in compat.layers_of(model)]
+    for function in (getattr(model, method), model.compute_loss, *layers, *losses):
+        function = function.func if isinstance(function, functools.partial) else function
+        if callable(function) and not is_known(function):
+            with contextlib.suppress(AttributeError):
+                code = inspect.unwrap(function).__code__
+                return f" ({code.co_filename}:{code.co_firstlineno})"
+    return ""
 
 
 def declared_reduction(model: keras.Model, method: str) -> str | None:

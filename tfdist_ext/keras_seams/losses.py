@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 import keras
 import tensorflow as tf
+from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.compat.graphs import replace_dispatchable
@@ -26,6 +27,11 @@ from tfdist_ext.step_analysis import trace as trace_lib
 from tfdist_ext.step_analysis.verdict import Kind
 
 _MEANS = ("sum_over_batch_size", "mean", "mean_with_sample_weight")
+_IMPURE_IN_CUSTOM_LOOP = (
+    "The loss `%s` reads a tensor that is not one of its arguments, or assigns a variable. In a custom loop only its "
+    "arguments are gathered, so the result is wrong if that tensor or variable depends on the batch. Compute that term "
+    "outside of the loss, with `tfdist_ext.batch.global_sum` or `global_mean`."
+)
 
 
 def install() -> None:
@@ -160,7 +166,7 @@ def _weighted_loss(
     kind, verdict = batch_functions.classify_loss(loss, y_true, y_pred, sample_weight)
     if replica.pulled is not None and replica.round is None:
         return _loss_of_any_kind_in_a_round(replica, kind, original, loss, y_true, y_pred, sample_weight)
-    if kind is not Kind.NEITHER:
+    if kind not in batch_functions.UNDIVIDED:
         with contextlib.suppress(call_sites.TraceMismatch), call_sites.following(verdict):
             if kind is Kind.ROWS:
                 return original(loss, y_true, y_pred, sample_weight)
@@ -170,13 +176,17 @@ def _weighted_loss(
             value = tf.math.divide_no_nan(value, share) if kind is Kind.SUM else value
             return value if replica.weighs_total else value * share
     given = [y_true, y_pred] if sample_weight is None else [y_true, y_pred, sample_weight]
-    return whole_batch.loss_on_all_rows(replica, loss.name, lambda *whole: original(loss, *whole), given)
+    if kind is Kind.IMPURE and not replica.weighs_total:
+        logging.log_first_n(logging.WARNING, _IMPURE_IN_CUSTOM_LOOP, 1, loss.name)
+    return whole_batch.loss_on_all_rows(
+        replica, loss.name, lambda *whole: original(loss, *whole), given, verdict
+    )
 
 
 def _loss_of_any_kind_in_a_round(replica, kind, original, loss, y_true, y_pred, sample_weight):
     before = len(replica.recording.reductions)
     value = original(loss, y_true, y_pred, sample_weight)
-    if kind is Kind.NEITHER:
+    if kind in batch_functions.UNDIVIDED:
         replica.recording.reductions[before:] = [("whole", loss.name)]
     if kind is Kind.MEAN:
         replica.recording.reductions[before:] = [("mean", None)]

@@ -28,16 +28,17 @@ def annotating_update(
 ) -> Iterator[None]:
     """Annotates what a Keras metric assigns while a step is analyzed; see `annotate.metric_update`."""
     trace, scope = trace_lib.current(), compat.current_stateless_scope()
-    before = {} if trace is None else dict(scope.state_mapping)
-    yield
     if trace is None:
+        yield
         return
+    before = dict(scope.state_mapping)
+    olds = {id(v): tf.convert_to_tensor(scope.get_current_value(v)) for v in metric.variables}
+    yield
     for variable in metric.variables:
-        old, new = before.get(id(variable)), scope.state_mapping.get(id(variable))
-        if new is not old:
-            old = scope.initial_value(variable) if old is None else old
+        if (new := scope.state_mapping.get(id(variable))) is not before.get(id(variable)):
+            old = olds[id(variable)] if id(variable) in olds else scope.initial_value(variable)
             new = annotate.metric_update(trace, site, trace_lib.with_masks(arguments), old, new, kind)
-            scope.state_mapping[id(variable)] = new
+            scope.add_update((variable, new))
 
 
 def update_mean_of_function(
@@ -68,19 +69,19 @@ def update_mean_of_function(
                 except ValueError:  # Keras weights a scalar only if the batch size is statically 1.
                     return keras.metrics.Mean.update_state(metric, function(y_true, y_pred))
         if replica.share is None:
-            if kind is Kind.NEITHER:
+            if kind in batch_functions.UNDIVIDED:
                 replica.recording.other_metrics.append(metric.name)
             with compat.replaced(replica.recording, is_whole=True, feeds_sum=kind is Kind.SUM):
                 return original(metric, *arguments)
         weight = None if kind is Kind.ROWS else _weight_of_rows(replica, metric, y_pred, sample_weight)
-        if kind is not Kind.NEITHER and weight is None:
+        if kind not in batch_functions.UNDIVIDED and weight is None:
             with (
                 call_sites.following(verdict),
                 compat.replaced(replica.recording, is_whole=True, feeds_sum=kind is Kind.SUM),
             ):
                 return original(metric, *arguments)
         values = tf.convert_to_tensor(
-            whole_batch.on_all_rows(replica, metric.name, function, [y_true, y_pred])
+            whole_batch.on_all_rows(replica, metric.name, function, [y_true, y_pred], verdict)
         )
         if len(values.shape):
             values = whole_batch.rows_of_this_replica(replica, values)

@@ -17,6 +17,7 @@ from tfdist_ext.keras_seams import (
     building,
     global_seeds,
     losses,
+    operation_sites,
     optimizers,
     replica_collectives,
     trainer,
@@ -24,6 +25,8 @@ from tfdist_ext.keras_seams import (
 from tfdist_ext.keras_seams.hooks import hooks_of
 from tfdist_ext.sharding.initial_values import InitialValue
 from tfdist_ext.step import replica_state
+from tfdist_ext.step_analysis import call_sites
+from tfdist_ext.step_analysis import trace as trace_lib
 
 # Weyl sequence: replicas get seeds far apart. The first one keeps that of one device.
 _GOLDEN_RATIO = 0x9E3779B9
@@ -42,6 +45,7 @@ def install() -> None:
     optimizers.install()
     losses.install()
     adjustments.install()
+    operation_sites.install()
     compat.replace(compat.KerasSeedModule, "global_seed_generator", global_seeds.generator_in_steps)
     compat.replace_property(
         tf.distribute.ReplicaContext, "replica_id_in_sync_group", replica_collectives.replica_id
@@ -53,7 +57,12 @@ def _drawing(original):
 
     def next_seed(self, ordered=True):
         seed = original(self, ordered)
-        replica = replica_state.current_replica()
+        replica, sites = replica_state.current_replica(), call_sites.current()
+        site = None if sites is None else sites.next((id(self), "seed"))
+        if trace := trace_lib.current():
+            return trace.seed(site, seed)
+        if site in call_sites.verdict().shared_seeds:
+            return seed
         if replica is not None and replica.stream_index is not None:
             replica.recording.used_stream_index = True
             offset = tf.cast((replica.stream_index * _GOLDEN_RATIO) % 2**31, seed.dtype)

@@ -39,7 +39,8 @@ def _in_step(replica) -> bool:
 def _calling(original, *args):
     _ours.depth += 1
     try:
-        return original(*args)
+        with replica_state.giving_way():
+            return original(*args)
     finally:
         _ours.depth -= 1
 
@@ -54,6 +55,13 @@ def _one_by_one(context, call, value):
     return call(value) if hooks_of(context.strategy) is None else tf.nest.map_structure(call, value)
 
 
+def _check_not_in_trial(replica: replica_state.ReplicaState | None) -> None:
+    if replica is not None and replica.is_trial:
+        raise NotImplementedError(
+            "A step that uses the replica context may depend on the actual number of replicas."
+        )
+
+
 def _all_reduce(original):
     def all_reduce(self, reduce_op, value, options=None):
         def reduce(values, by=reduce_op):
@@ -64,6 +72,7 @@ def _all_reduce(original):
             return tf.nest.map_structure(lambda x: annotate.collective(trace, "all_reduce", x), value)
         if replica is None:
             return reduce(value)
+        _check_not_in_trial(replica)
         if replica.has_whole_batch:
             return tf.nest.map_structure(tf.identity, value)
         if replica.pulled is not None:
@@ -97,6 +106,7 @@ def _all_gather(original):
                 lambda x: annotate.with_unknown_length(tf.identity(x), axis), value
             )
             return tf.nest.map_structure(lambda x: annotate.collective(trace, "all_gather", x), longer)
+        _check_not_in_trial(replica)
         if replica is not None and replica.has_whole_batch:
             return tf.nest.map_structure(tf.identity, value)
         if not _in_step(replica) and (replica is None or replica.pulled is None):
@@ -192,8 +202,8 @@ def _gathered(
 
     def gradient(upstream: tf.Tensor) -> tf.Tensor:
         upstream = tf.convert_to_tensor(upstream)
-        if replica.round is None:
-            total = _sum(replica.mask(weighting.weighted_by_share(replica, upstream)))
+        if replica.round is None or replica.is_trial:
+            (total,) = sums(replica, [weighting.weighted_by_share(replica, upstream)])
             part = total[start : start + tf.shape(own)[0]]
             return _over_share(part, replica) if replica.weighs_total else part
         # The workers of a round cannot communicate here, and need not if they all have the same gradient.
@@ -240,7 +250,7 @@ def sums(replica: replica_state.ReplicaState, values: Sequence[tf.Tensor], power
             dense.setdefault(value.dtype, []).append(index)
     for indices in dense.values():
         packed = tf.concat([tf.reshape(values[index], [-1]) for index in indices], axis=0)
-        if replica.pulled is None:
+        if replica.pulled is None and not replica.is_trial:
             total = tf.distribute.get_replica_context().all_reduce(tf.distribute.ReduceOp.SUM, packed)
         else:
             total = tf.reduce_sum(
@@ -291,13 +301,6 @@ def gather_constant_rows(replica, value):
         value: Tensor whose rows are those of the replica's batch.
     """
     return _gather_rows(replica, own_rows(replica, value))
-
-
-def _sum(value):
-    def on_all(strategy, values):
-        return strategy.extended.reduce_to(tf.distribute.ReduceOp.SUM, values, destinations=values)
-
-    return merge(on_all, value)
 
 
 def _with_gradient(value, change):

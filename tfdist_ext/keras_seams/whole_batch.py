@@ -16,9 +16,10 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import replica_collectives
 from tfdist_ext.step import replica_state, weighting
+from tfdist_ext.step_analysis.verdict import Verdict
 
 
-def on_all_rows(replica, name: str, function, structures):
+def on_all_rows(replica, name: str, function, structures, verdict: Verdict):
     """Returns a function's value on the rows of all replicas; its gradient reaches this replica's rows.
 
     Args:
@@ -26,6 +27,7 @@ def on_all_rows(replica, name: str, function, structures):
         name: Name for messages.
         function: Takes structures like `structures`, returns a tensor.
         structures: Structures of dense tensors with the rows of the replica's batch.
+        verdict: The verdict on the function.
 
     Returns:
         The value, the same on every replica.
@@ -39,6 +41,10 @@ def on_all_rows(replica, name: str, function, structures):
     leaves = [tf.convert_to_tensor(leaf) for leaf in keras.tree.flatten(structures)]
     masks = [compat.keras_mask(leaf) for leaf in keras.tree.flatten(structures)]
     gathered = _gathered(replica, [*leaves, *(mask for mask in masks if mask is not None)])
+    if verdict.needs_static_shapes and replica.static_rows is not None:
+        own, total = replica.static_rows
+        for leaf, everything in zip(leaves, gathered, strict=False):
+            everything.set_shape([(leaf.shape[0] or own) * total // own, *leaf.shape[1:]])
     whole = gathered[: len(leaves)]
     gathered_masks = iter(gathered[len(leaves) :])
     for leaf, mask in zip(whole, masks, strict=True):
@@ -56,7 +62,7 @@ def rows_of_this_replica(replica, values):
     return values[start : start + replica.num_rows]
 
 
-def loss_on_all_rows(replica, name: str, function, structures):
+def loss_on_all_rows(replica, name: str, function, structures, verdict: Verdict):
     """Like `on_all_rows`, for a loss.
 
     Returns:
@@ -66,7 +72,7 @@ def loss_on_all_rows(replica, name: str, function, structures):
     Raises:
         NotImplementedError: The loss is not reduced to a number.
     """
-    value = on_all_rows(replica, name, function, structures)
+    value = on_all_rows(replica, name, function, structures, verdict)
     if len(value.shape):
         raise NotImplementedError(
             f"`{name}` returns a value per example that depends on other examples, and is not reduced. Give it "

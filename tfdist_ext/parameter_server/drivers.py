@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
+from typing import Any
 
+from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import analyzed_steps
 from tfdist_ext.parameter_server import elastic_setup
 from tfdist_ext.parameter_server.engine.driver import Driver
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.whole_step import WholeStepProgram
+from tfdist_ext.step_check import check
 from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, ResumableLedger, Synchronous
 
 
@@ -54,8 +58,8 @@ def use_driver(strategy, driver: Driver) -> None:
     strategy.saved_ledger.attach(driver.ledger, driver.lock)
 
 
-def train_program(model, strategy, spec) -> TrainProgram:
-    """Returns what computes pushes of a model's `train_step`, for batches of some type."""
+def train_program(model, strategy, spec, peek: Callable[[], Any]) -> TrainProgram:
+    """Returns what computes pushes of a model's `train_step`, for batches of some type; `peek` returns one."""
     options = {**training_options(strategy), "merges": may_merge(strategy)}
     if options["merges"]:
         options["verdict"] = analyzed_steps.verdict_of(
@@ -64,7 +68,13 @@ def train_program(model, strategy, spec) -> TrainProgram:
     elif options["round_size"] > 1 and strategy.update_policy.max_staleness:
         options["verdict"] = analyzed_steps.verdict_without_exchange(strategy, model, spec)
     elif options["round_size"] > 1:
-        options["verdict"] = analyzed_steps.verdict_of(strategy, model, "train_step", spec)
+        options["verdict"] = verdict = analyzed_steps.verdict_of(strategy, model, "train_step", spec)
+        if check.applies_to(model, "train_step") and (
+            found := check.difference(model, "train_step", verdict, peek)
+        ):
+            options["verdict"] = check.after_difference(
+                verdict, found, batches.static_num_rows(spec) is not None
+            )
     variables = [*model.variables, *model.metrics_variables]
 
     def program(whole=()):

@@ -76,7 +76,7 @@ class TrainFunction:
     def _program_for(self, data) -> Any:
         if not self._is_whole:
             try:
-                program = train_program(self._model, self._strategy, data.element_spec)
+                program = train_program(self._model, self._strategy, data.element_spec, data.peek)
                 program.trace(data.feed is not None)
                 check_assigns_nothing(program.traced.function)
                 return program

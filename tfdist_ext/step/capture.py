@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
 import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.step import replica_state, weighting
+from tfdist_ext.step import cells, replica_state, weighting
 from tfdist_ext.step.missing_gradients import warn_once
-from tfdist_ext.step.plan import DiffersFromAnalysis
+from tfdist_ext.step.plan import AssignsInLoops, DiffersFromAnalysis
 from tfdist_ext.step.replica_state import Recording, ReplicaState
 from tfdist_ext.step_analysis import call_sites
 
@@ -36,6 +36,7 @@ class Application:
         variables: Those that have a gradient.
         gradients: Their gradients.
         scale: The dynamic loss scale that has been divided out of the gradients, or None.
+        condition: Scalar bool, whether the branch that makes the call was taken; None if there is no branch.
     """
 
     optimizer: keras.Optimizer
@@ -44,6 +45,7 @@ class Application:
     variables: list[keras.Variable]
     gradients: list[Gradient]
     scale: tf.Tensor | None = None
+    condition: tf.Tensor | None = None
 
     @classmethod
     def of(
@@ -74,29 +76,49 @@ class Application:
         """Returns the call with `function(variable, gradient)` in place of each gradient."""
         return dataclasses.replace(self, gradients=list(map(function, self.variables, self.gradients)))
 
+    def out_of_branch(self, graph: tf.Graph) -> tuple[cells.Cell, Callable[[], Application]]:
+        """Stores a call that a branch makes. Returns the cell of its condition, and what reads it in `graph`."""
+        taken = cells.Cell(graph, lambda: tf.constant(False))
+        taken.write(tf.constant(True))
+        reads = [
+            cells.lifted(graph, g, g.shape if isinstance(g, tf.Tensor) else v.shape)
+            for v, g in zip(self.variables, self.gradients, strict=True)
+        ]
+        return taken, lambda: dataclasses.replace(
+            self, gradients=[read() for read in reads], condition=taken.read()
+        )
+
     def without_tensors(self) -> Application:
         """Returns what may outlive the trace."""
-        return dataclasses.replace(self, gradients=[], scale=None)
+        return dataclasses.replace(self, gradients=[], scale=None, condition=None)
 
 
 class Capture(keras.StatelessScope):
     """The effects of one run of a step. Subclasses decide where variables are read, and what a step may not do.
 
     Attributes:
+        model: The model, if other replicas of this process run it in turns.
         trains: Whether the step may compute gradients.
         applications: The calls of optimizers, in order.
         assigned: The variables that were assigned, by `id`. Their values are in `state_mapping`.
+        assigned_in_loops: The `id`s of those that were assigned in a loop or a nested function.
+        graph: The graph of the step; None if it runs eagerly.
         results: The metric and the path within its result, by `id` of each tensor that a metric returned.
     """
 
     trains = True
 
-    def __init__(self) -> None:
+    def __init__(self, model: keras.Model | None = None) -> None:
         super().__init__(collect_losses=True, initialize_variables=False)
+        self.model = model
         self.applications: list[Application] = []
         self.assigned: dict[int, keras.Variable] = {}
         self.results: dict[int, tuple[keras.Metric, Path]] = {}
+        self.assigned_in_loops: set[int] = set()
+        self.graph: tf.Graph | None = None
         self._kept: list[tf.Tensor] = []
+        self._cells: dict[int, cells.Cell] = {}
+        self._expected_in_loops: Container[int] = ()
 
     @contextlib.contextmanager
     def recording(self, place: ReplicaState) -> Iterator[ReplicaState]:
@@ -104,16 +126,29 @@ class Capture(keras.StatelessScope):
         replica = dataclasses.replace(
             place, capture=self, recording=Recording(is_whole=place.has_whole_batch)
         )
+        self.graph = None if tf.executing_eagerly() else tf.compat.v1.get_default_graph()
+        self._expected_in_loops = place.verdict.assigned_in_loops
         with replica_state.entered(replica), self:
             yield replica
+            self._finish(replica)
+
+    def _finish(self, replica: ReplicaState) -> None:
+        """Runs after the step, in its graph."""
+        self.state_mapping.update(
+            {key: cell.read() for key, cell in self._cells.items() if key in self.assigned}
+        )
+        self._cells = {}
 
     def run(self, place: ReplicaState, step: Callable[[], Any]) -> tuple[ReplicaState, Any]:
         """Captures a step that follows the verdict of its replica. Returns the replica and the step's result."""
         try:
             with self.recording(place) as replica, call_sites.following(place.verdict):
-                return replica, step()
+                result = step()
         except call_sites.TraceMismatch:
             raise DiffersFromAnalysis from None
+        if unexpected := self.assigned_in_loops - place.verdict.assigned_in_loops:
+            raise AssignsInLoops(" ".join(f"#{key}" for key in unexpected))
+        return replica, result
 
     # Optimizers.
 
@@ -127,13 +162,33 @@ class Capture(keras.StatelessScope):
     def add_update(self, update: tuple[keras.Variable, tf.Tensor]) -> None:
         """See `keras.StatelessScope`. As on one device, no gradient passes through an assignment."""
         variable, value = update
+        value, inner = tf.stop_gradient(value), cells.inner_graphs(self.graph)
+        if not value.shape.is_fully_defined():
+            value = tf.ensure_shape(value, variable.shape)
+        if inner or id(variable) in self._cells:
+            self._cell(variable).write(value)
+        if not cells.runs_at_most_once(inner):
+            self.assigned_in_loops.add(id(variable))
         self.assigned[id(variable)] = variable
-        super().add_update((variable, tf.stop_gradient(value)))
+        super().add_update((variable, value))
 
     def get_current_value(self, variable: keras.Variable) -> Any:
         """See `keras.StatelessScope`. Never returns None, because regularizers read through this method alone."""
-        value = super().get_current_value(variable)
+        # A loop reads what its previous iteration assigned, which is traced later.
+        if id(variable) in self._cells or (
+            id(variable) in self._expected_in_loops and cells.inner_graphs(self.graph)
+        ):
+            return self._cell(variable).read()
+        return self._latest_value(variable)
+
+    def _latest_value(self, variable: keras.Variable) -> Any:
+        value = self.state_mapping.get(id(variable))
         return self._unassigned_value(variable) if value is None else value
+
+    def _cell(self, variable: keras.Variable) -> cells.Cell:
+        if id(variable) not in self._cells:
+            self._cells[id(variable)] = cells.Cell(self.graph, lambda: self._latest_value(variable))
+        return self._cells[id(variable)]
 
     def _unassigned_value(self, variable: keras.Variable) -> Any:
         return compat.stored(variable)

@@ -7,6 +7,7 @@ of every job. A trace of those can find that the plan does not fit; it then rais
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -17,6 +18,7 @@ from tfdist_ext.step_analysis.verdict import Verdict
 _T = TypeVar("_T")
 MISMATCH = "it makes different calls each time it is traced"
 SEVERAL_EXCHANGES = "it needs several exchanges between the workers of a round"
+USE_WORKERS = "For speed, use `tfdist_ext.MultiWorkerMirroredStrategy()`."
 _MAX_TRACES = 10
 
 
@@ -76,12 +78,23 @@ class NeedsInPlace(Replan):
         return plan.in_place(str(self))
 
 
+class AssignsInLoops(Replan):
+    """The step assigns variables in a loop or a nested function. The message has their `id`s."""
+
+    def revise(self, plan: StepPlan) -> StepPlan:
+        """See `Replan`."""
+        found = plan.verdict.assigned_in_loops | set(map(int, re.findall(r"#(\d+)", str(self))))
+        return dataclasses.replace(plan, verdict=dataclasses.replace(plan.verdict, assigned_in_loops=found))
+
+
 class NeedsSeveralExchanges(Replan):
     """The step needs more communication than the one exchange that the workers of a round can make."""
 
     def revise(self, plan: StepPlan) -> StepPlan:
         """See `Replan`."""
-        return dataclasses.replace(plan, verdict=plan.verdict.on_whole_batch(SEVERAL_EXCHANGES))
+        return dataclasses.replace(
+            plan, verdict=plan.verdict.on_whole_batch(SEVERAL_EXCHANGES, remedy=USE_WORKERS)
+        )
 
 
 class DiffersFromAnalysis(Replan):
@@ -94,7 +107,8 @@ class DiffersFromAnalysis(Replan):
                 f"{plan.name} cannot be distributed, because {MISMATCH}. Decorate it with "
                 '`@tfdist_ext.batch.reduction("global")`.'
             ) from None
-        return dataclasses.replace(plan, verdict=plan.verdict.on_whole_batch(MISMATCH, is_inconclusive=True))
+        remedy = "For speed, keep what changes between steps in variables, and not in Python."
+        return dataclasses.replace(plan, verdict=plan.verdict.on_whole_batch(MISMATCH, True, remedy))
 
 
 def settle(plan: StepPlan, trace: Callable[[StepPlan], _T]) -> tuple[StepPlan, _T]:

@@ -83,6 +83,7 @@ class ReplicaState:
         num_rows: Scalar int64, the rows of this replica; None with `share`.
         rows: int64 `[num_replicas]`, the rows of every replica; None with `share`.
         has_rows: Scalar bool; None if it is known to be True.
+        static_rows: The rows of this replica and of the global batch, if both are static.
         has_whole_batch: Whether the replica computes on the global batch, so that collectives are the identity.
         guarded: Whether the code is in a branch that empty replicas skip, or is compiled, and so cannot communicate.
         verdict: How the results of the replicas combine.
@@ -91,6 +92,7 @@ class ReplicaState:
         round_size: With parameter servers, the number of pushes in a step, as far as it is known in advance.
         merges: With parameter servers, whether independently computed pushes may be merged into one step.
         round: Provides `rows_of_all` and `total_of_all` in place of collectives, for pushes and micro-batches; or None.
+        is_trial: Whether this is a run of the step check. Its `round` then also serves the backward pass.
         capture: The `Capture` inside a Keras step, else None.
         recording: What has been noted so far.
     """
@@ -112,6 +114,8 @@ class ReplicaState:
     round: Final[Any] = None
     capture: Final[Any] = None
     recording: Final[Recording] = dataclasses.field(default_factory=Recording)
+    static_rows: Final[tuple[int, int] | None] = None
+    is_trial: Final[bool] = False
 
     @property
     def used_stream_index(self) -> bool:
@@ -136,6 +140,8 @@ class ReplicaState:
     @property
     def num_believed(self) -> int:
         """How many replicas TensorFlow believes there are."""
+        if self.is_trial:
+            return self.strategy.num_replicas_in_sync if tf.distribute.has_strategy() else 1
         return 1 if self.pulled is not None else self.num_replicas
 
     @property
@@ -189,10 +195,31 @@ def outside_of_replica() -> Iterator[None]:
         compat.set_stateless_scope(scope)
 
 
+@contextlib.contextmanager
+def giving_way() -> Iterator[None]:
+    """Encloses a turn of the process's other replicas, which may replace the tensors that this one keeps on layers."""
+    replica = current_replica()
+    model = None if replica is None or replica.capture is None else replica.capture.model
+    kinds = (tf.Tensor, list, tuple, dict)
+    kept = [
+        (vars(layer), {name: value for name, value in vars(layer).items() if isinstance(value, kinds)})
+        for layer in ([] if model is None else compat.layers_of(model))
+        if layer is model or not type(layer).__module__.startswith("keras.")
+    ]
+    yield
+    for attributes, own in kept:
+        attributes.update(own)
+
+
 def outside_of_everything(function: Callable[[], _T]) -> _T:
     """Calls a function in a thread of its own: no graph, strategy, replica or Keras scope is in force there."""
     with concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="tfdist_ext-outside") as executor:
         return executor.submit(function).result()
+
+
+def is_trial() -> bool:
+    """Returns whether this thread runs a step for the step check."""
+    return (replica := current_replica()) is not None and replica.is_trial
 
 
 def distributed_replica() -> ReplicaState | None:

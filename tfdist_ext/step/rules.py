@@ -11,7 +11,7 @@ custom step decides; without one, the first row that fits does:
     an integer log that may be computed from the batch              SUM
     anything else, such as the state of a seed generator            FIRST
 
-Synchronous workers bring each value into a form that an all-reduce can add (`synchronous/steps/packing.py`).
+Synchronous workers bring each value into a form that an all-reduce can add (`step/packing.py`).
 Parameter servers hold all parts, which may be stale (`parameter_server/program/aggregation.py`).
 """
 

@@ -20,17 +20,18 @@ LOSS = "loss"
 
 
 def reduction(trace: Trace, site: Hashable, result: tf.Tensor) -> tf.Tensor:
-    """Makes a sum, mean, maximum or minimum adjustable if it reduces the batch axis."""
+    """Makes a sum, mean, extreme or contraction adjustable if it reduces the batch axis."""
     op = result.op
 
     def annotation(derived: Value) -> Value:
-        operand = trace.value(op.inputs[0])
-        if not isinstance(operand, Rows):
+        operand = next((value for value in map(trace.value, op.inputs) if isinstance(value, Rows)), None)
+        if operand is None:
             return derived
         if isinstance(
             derived, Unknown
         ):  # An extreme, or a mean over a number of rows that depends on the data.
             is_supported = not derived.is_opaque and derived.cause is op and not operand.degree
+            is_supported &= op.type in ("Mean", "Max", "Min")
             return trace.requiring_global(site, op) if is_supported else derived
         if not isinstance(derived, Total):
             return derived
@@ -42,6 +43,21 @@ def reduction(trace: Trace, site: Hashable, result: tf.Tensor) -> tf.Tensor:
         return trace.adjustable(site, degree)
 
     return trace.annotate(result, annotation)
+
+
+def size(trace: Trace, site: Hashable, integer: tf.Tensor) -> tf.Tensor:
+    """Returns a copy of an integer that can be made global if it is a multiple of the batch size."""
+    copy = tf.identity(integer)
+
+    def annotation(value: Value) -> Value:
+        return trace.scalable(site, copy, value) if isinstance(value, Shared) and value.degree == 1 else value
+
+    return trace.annotate(copy, annotation)
+
+
+def gradient_site(site: Hashable, index: int, source: object) -> Hashable:
+    """Returns the site of one gradient. Those of variables share one, so that they are reduced together."""
+    return Site(site, index, 0) if site is not None and isinstance(source, tf.Tensor) else site
 
 
 def note_custom_terms(trace: Trace, value: Value) -> None:
@@ -57,10 +73,9 @@ def gradients(
     """Returns stand-ins for gradients. They scale like their target, so the backward pass is not traced."""
     targets = [tf.convert_to_tensor(target) for target in targets]
     cause = targets[0].op
-    if any(isinstance(source, tf.Tensor) for source in sources):
-        site = None
 
-    def annotation(source: object, _: Value) -> Value:
+    def annotation(index: int, _: Value) -> Value:
+        source, own_site = sources[index], gradient_site(site, index, sources[index])
         found, of_source = [trace.value(target) for target in targets], trace.value(source)
         if unknown := values.merged_unknown([*found, of_source]):
             return unknown
@@ -75,18 +90,20 @@ def gradients(
                 return Unknown(cause, is_opaque=True)
             trace.verdict.adjustments[target_site] = Adjustment(degree, 0, is_global=False)
         if isinstance(of_source, Rows):
-            return Rows(of_source.axis, of_source.layout, degree - 1 - of_source.degree)
+            rows = Rows(of_source.axis, of_source.layout, degree - 1 - of_source.degree)
+            return trace.scalable(own_site, results[index], rows) if own_site and rows.degree else rows
         if not values.is_constant(of_source):
             return values.unresolved(cause, [of_source])
-        return values.total(degree) if site is None else trace.adjustable(site, degree)
+        return values.total(degree) if site is None else trace.adjustable(own_site, degree)
 
-    return [
+    results = [
         trace.stand_in(
             source if isinstance(source, tf.Tensor) else tf.fill(source.shape, tf.zeros([], source.dtype)),
-            functools.partial(annotation, source),
+            functools.partial(annotation, index),
         )
-        for source in sources
+        for index, source in enumerate(sources)
     ]
+    return results
 
 
 def custom_gradients(trace: Trace) -> Callable[[], list[Unknown]]:
@@ -120,8 +137,12 @@ def _is_weighted_by_keras_seams(
 ) -> bool:
     """Returns whether a loss or metric receives the local batch, which it weights by itself."""
     layout = trace.layout_of(arguments)
-    if layout is None or layout.selection is not None or (kind is Kind.NEITHER and layout.blocks != (1,)):
+    if layout is None or layout.selection is not None or kind is Kind.IMPURE:
         return False
+    if kind is Kind.NEITHER and layout.blocks != (1,):
+        return False
+    if site is not None:
+        trace.weighted_calls.add(site)
     for sites in (trace.verdict.unweighted, trace.verdict.summed_metrics):
         sites -= {inner for inner in sites if site and isinstance(inner, Site) and inner.parent == site}
     return True
@@ -131,7 +152,8 @@ def _unweighted(trace: Trace, site: Hashable, arguments: Sequence[tf.Tensor], de
     if unknown := values.merged_unknown(map(trace.value, arguments)):
         return unknown
     if site is None:
-        return Unknown("it calls a loss or metric inside a branch, a loop or a `tf.function`", is_opaque=True)
+        effect = "belongs to a loss or metric that is called inside a branch, a loop or a `tf.function`"
+        return Unknown(trace.interpreter.outermost, is_opaque=True, effect=effect)
     trace.verdict.unweighted.add(site)
     return derived
 
@@ -230,20 +252,24 @@ def collective(trace: Trace, name: str, tensor: tf.Tensor) -> tf.Tensor:
     trace.collectives.add(name)
 
     def annotation(value: Value) -> Value:
+        trace.note_batch_wide()
         if isinstance(value, Unknown):
             return value
         if isinstance(value, Total):
             is_changed = any(term.site in trace.verdict.adjustments for term in value.terms)
         else:
-            is_changed = not isinstance(value, Rows) and bool(trace.chosen or trace.verdict.gathered)
+            is_changed = not isinstance(value, Rows) and bool(
+                trace.chosen or trace.verdict.gathered or trace.split
+            )
             is_changed &= values.is_constant(value)
         return (
-            Unknown(f"it combines `{name}` with other batch-wide values", is_opaque=True)
+            Unknown(result.op, is_opaque=True, effect=f"passes other batch-wide values to `{name}`")
             if is_changed
             else Shared()
         )
 
-    return trace.stand_in(tensor, annotation)
+    result = trace.stand_in(tensor, annotation)
+    return result
 
 
 def explicit(trace: Trace, name: str, site: Hashable, operand: tf.Tensor, result: tf.Tensor) -> tf.Tensor:
@@ -261,6 +287,7 @@ def explicit(trace: Trace, name: str, site: Hashable, operand: tf.Tensor, result
             is_valid = not values.is_constant(value) and planning.kind_of(value, operand) is expected
             is_valid &= name == "global_sum" or operand.shape.rank == 0
         if is_valid and site is not None:
+            trace.note_batch_wide()
             return Shared()
         return _unweighted(trace, site, [operand], derived)
 

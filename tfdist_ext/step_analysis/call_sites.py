@@ -17,6 +17,7 @@ from tfdist_ext.step_analysis.verdict import Verdict
 
 _Function = TypeVar("_Function", bound=Callable[..., object])
 _forwarding: set[CodeType] = set()
+_interceptors: dict[tuple[str, ...], Callable[..., object]] = {}
 
 
 class TraceMismatch(Exception):  # noqa: N818 - a signal between two traces, not an error
@@ -86,7 +87,7 @@ def inside(location: Hashable) -> contextlib.AbstractContextManager[Site | None]
 
 @contextlib.contextmanager
 def following(plan: Verdict | None) -> Iterator[CallSites]:
-    """Applies a verdict to the calls that this thread makes.
+    """Applies a verdict to the calls that this thread makes; None numbers them for the analysis.
 
     Raises:
         TraceMismatch: The calls that the verdict refers to were not made as analyzed.
@@ -94,11 +95,20 @@ def following(plan: Verdict | None) -> Iterator[CallSites]:
     outer, sites = _active.sites, CallSites(plan or Verdict())
     _active.sites = sites
     try:
-        yield sites
+        with contextlib.ExitStack() as stack:
+            if plan is None or plan.adjustments or plan.broadcasts:
+                for names, interceptor in _interceptors.items():
+                    stack.enter_context(compat.intercepting_operations(names, interceptor))
+            yield sites
     finally:
         _active.sites = outer
     if any(sites.counts[location] != count for location, count in sites.verdict.counts.items()):
         raise TraceMismatch
+
+
+def intercept(names: tuple[str, ...], interceptor: Callable[..., object]) -> None:
+    """Has `following` pass some operations to an interceptor; see `compat.intercepting_operations`."""
+    _interceptors[names] = interceptor
 
 
 def forwards_user_calls(function: _Function) -> _Function:

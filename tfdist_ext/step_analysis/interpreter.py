@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import TypeAlias
 
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.graph_walk import reachable
 from tfdist_ext.step_analysis import array_rules, index_rules, math_rules, size_rules, values
 from tfdist_ext.step_analysis.node import Node, Rules, nonlinear
 from tfdist_ext.step_analysis.values import (
     Coupled,
     Opaque,
     Positions,
+    Request,
     Rows,
     RowSplits,
     Shared,
@@ -33,6 +36,7 @@ _IDENTITIES = frozenset(
 )
 _TABLE_WRITES = ("LookupTableInsert", "LookupTableRemove", "LookupTableImport")
 _VARIABLE_WRITES = ("AssignVariableOp", "AssignAddVariableOp", "AssignSubVariableOp", "ResourceScatter")
+_READERS = ("IteratorGetNext", "QueueDequeue")
 _EMPTY_LIST = Shared(variable="empty list")
 _MAP_FN = re.compile(r"(^|/)map(_\d+)?/while$")
 _MAX_LOOP_PASSES = 8
@@ -58,9 +62,16 @@ def _set_item(node: Node) -> Value:
     return _joined(node.op, items, item)
 
 
-def _joined(op: tf.Operation, one: Value, other: Value) -> Value:
+@dataclasses.dataclass(frozen=True)
+class _Cell:
+    """Identifies a variable that exists only during the step; see `step/cells.py`."""
+
+    name: int
+
+
+def _joined(op: tf.Operation, one: Value, other: Value, join: Callable[..., Value] = values.joined) -> Value:
     try:
-        return other if one == _EMPTY_LIST else values.joined(one, other)
+        return other if one == _EMPTY_LIST else join(one, other)
     except Coupled:
         return Unknown(op, is_opaque=True)
 
@@ -74,7 +85,13 @@ class Interpreter:
 
     Attributes:
         table_writes: Operations that modify a lookup table.
-        variable_writes: Operations that write batch data to a `tf.Variable`, by the `id` of its handle.
+        variable_writes: Operations that write to a `tf.Variable`, by the `id` of its handle.
+        batch_writes: Those of them that depend on the batch.
+        reads: Operations that advance an iterator.
+        maps: The loops over the examples of the batch.
+        scalable: By `id`, the calls whose result can be rescaled to its single-device value. Annotations fill it.
+        control: The value that decides whether the current operation runs.
+        outermost: The operation of the outermost graph that is being evaluated.
     """
 
     def __init__(self, annotations: Mapping[int, Sequence[Annotation]], communicates: bool = False):
@@ -82,6 +99,18 @@ class Interpreter:
         self._values: dict[int, Value] = {}
         self.table_writes: list[tf.Operation] = []
         self.variable_writes: dict[object, tf.Operation] = {}
+        self.batch_writes: dict[object, tf.Operation] = {}
+        self.reads: list[tf.Operation] = []
+        self.maps: set[tf.Operation] = set()
+        self.scalable: dict[int, Hashable] = {}
+        self.control: Value = Shared()
+        self.outermost: tf.Operation | None = None
+        self._cells: dict[_Cell, Value] = {}
+
+    @property
+    def has_effects(self) -> bool:
+        """Whether the graph changes a variable, a table or an iterator."""
+        return bool(self.table_writes or self.variable_writes or self.reads)
 
     def value(self, tensor: object) -> Value:
         """Returns the abstract value of a tensor, a variable or a Python constant."""
@@ -92,7 +121,10 @@ class Interpreter:
     def run(self, graph: tf.Graph, arguments: Sequence[Value] = ()) -> list[Value]:
         """Evaluates all operations of a graph and returns the values of its outputs."""
         bound = {id(tensor): value for tensor, value in zip(graph.inputs, arguments, strict=False)}
+        is_outermost = self.outermost is None
         for op in graph.get_operations():
+            if is_outermost:
+                self.outermost = op
             results = self._evaluate(Node(op, [self.value(tensor) for tensor in op.inputs]))
             for index, tensor in enumerate(op.outputs):
                 value = bound.get(id(tensor)) or (results[index] if isinstance(results, list) else results)
@@ -107,11 +139,60 @@ class Interpreter:
         except Coupled as error:
             if all(map(values.is_constant, node.inputs)):
                 return Shared()
-            return values.unresolved(node.op, node.inputs, is_opaque=isinstance(error, Opaque))
+            unknown = values.unresolved(node.op, node.inputs, is_opaque=isinstance(error, Opaque))
+            return dataclasses.replace(unknown, requests=unknown.requests | self._rescalings(node.op))
+
+    def _rescalings(self, op: tf.Operation) -> set[Request]:
+        """Returns the requests that make the operands independent of the local batch size, as `size - 1` needs."""
+
+        def operands(op: tf.Operation) -> list[tf.Tensor]:
+            return [tensor for tensor in op.inputs if values.follows_size(self.value(tensor))]
+
+        def sources(op: tf.Operation) -> list[tf.Operation]:
+            return [tensor.op for tensor in operands(op) if id(tensor) not in self.scalable]
+
+        found = [id(tensor) for one in reachable([op], sources) for tensor in operands(one)]
+        return {Request(self.scalable[key], 0, False) for key in found if key in self.scalable}
+
+    def _access_cell(self, node: Node, cell: _Cell) -> Value:
+        if node.op.type == "AssignVariableOp":
+            self._cells[cell] = node.inputs[1] if values.is_constant(self.control) else self.control
+        return self._cells[cell]
+
+    def _note_effects(self, node: Node) -> None:
+        op = node.op
+        if op.type.startswith(_TABLE_WRITES):
+            self.table_writes.append(op)
+        elif op.type.startswith(_READERS):
+            self.reads.append(op)
+        elif op.type.startswith(_VARIABLE_WRITES) and isinstance(handle := node.inputs[0], Shared):
+            self.variable_writes[handle.variable] = op
+            if not all(map(values.is_constant, (self.control, *node.inputs))):
+                self.batch_writes[handle.variable] = op
+
+    @contextlib.contextmanager
+    def _controlled_by(self, op: tf.Operation, predicate: Value) -> Iterator[Value]:
+        outer = self.control
+        if not values.is_constant(predicate):
+            own = values.merged_unknown([predicate]) or values.unresolved(op, [predicate])
+            self.control = values.merged_unknown([outer, own]) or own
+        try:
+            yield self.control
+        finally:
+            self.control = outer
+
+    def _join_cells(self, op: tf.Operation, others: Mapping[_Cell, Value]) -> None:
+        for cell, other in others.items():
+            self._cells[cell] = _joined(op, other, self._cells[cell], values.joined_states)
 
     def _apply_rule(self, node: Node) -> Value | list[Value]:
         op, kind = node.op, node.op.type
         is_constant = all(map(values.is_constant, node.inputs))
+        handle = node.inputs[0] if node.inputs else None
+        if kind == "VarHandleOp":
+            return Shared(variable=_Cell(id(op.outputs[0])))
+        if isinstance(handle, Shared) and isinstance(handle.variable, _Cell) and kind.endswith("VariableOp"):
+            return self._access_cell(node, handle.variable)
         if kind in _IDENTITIES:
             return list(node.inputs)
         if kind == "Const":
@@ -128,10 +209,7 @@ class Interpreter:
             return self._branches(node)
         if kind in ("While", "StatelessWhile"):
             return self._loop(node)
-        if kind.startswith(_TABLE_WRITES):
-            self.table_writes.append(op)
-        if kind.startswith(_VARIABLE_WRITES) and not is_constant and isinstance(node.inputs[0], Shared):
-            self.variable_writes[node.inputs[0].variable] = op
+        self._note_effects(node)
         if unknown := values.merged_unknown(node.inputs):
             return unknown
         if size_rules.applies_to(node):
@@ -156,9 +234,17 @@ class Interpreter:
         op = node.op
         names = ("then_branch", "else_branch")
         branches = map(op.get_attr, names) if op.type.endswith("If") else op.get_attr("branches")
-        results, *others = (self._call(op, branch.name, node.inputs[1:]) for branch in branches)
+        before, outcomes, states = self._cells, [], []
+        with self._controlled_by(op, node.inputs[0]) as control:
+            for branch in branches:
+                self._cells = dict(before)
+                outcomes.append(self._call(op, branch.name, node.inputs[1:]))
+                states.append(self._cells)
+        for state in states[:-1]:
+            self._join_cells(op, state)
         if not values.is_constant(node.inputs[0]):
-            return values.merged_unknown(node.inputs[:1]) or values.unresolved(op, node.inputs[:1])
+            return control
+        results, *others = outcomes
         for other in others:
             results = [_joined(op, *pair) for pair in zip(results, other, strict=False)]
         return results
@@ -168,16 +254,25 @@ class Interpreter:
         if _MAP_FN.search(op.name) and not values.is_constant(state[1]):
             return self._map_over_examples(node)
         for _ in range(_MAX_LOOP_PASSES):
-            results = self._call(op, op.get_attr("body").name, state)
+            cells = dict(self._cells)
+            proceeds = self._call(op, op.get_attr("cond").name, state)[0]
+            is_agreed = values.is_constant(proceeds)
+            with self._controlled_by(op, proceeds if is_agreed else Unknown(op, is_opaque=True)):
+                results = self._call(op, op.get_attr("body").name, state)
+            self._join_cells(op, cells)
             previous, state = state, [_joined(op, *pair) for pair in zip(state, results, strict=False)]
-            if state == previous:
-                proceeds = self._call(op, op.get_attr("cond").name, state)[:1]
-                return state if values.is_constant(proceeds[0]) else Unknown(op, is_opaque=True)
+            if state == previous and cells == self._cells:
+                return state if is_agreed else Unknown(op, is_opaque=True)
+        self._cells = dict.fromkeys(self._cells, Unknown(op, is_opaque=True))
         raise Opaque
 
     def _map_over_examples(self, node: Node) -> Value | list[Value]:
         """Evaluates `tf.map_fn` over the batch: the body may use its own element, but nothing else of the batch."""
         op, arguments = node.op, list(node.inputs)
+        self.maps.add(op)
+        # The body runs first with what it receives, so that its effects are noted whatever the outcome.
+        with self._controlled_by(op, Unknown(op)):
+            self._call(op, op.get_attr("body").name, arguments)
         if unknown := values.merged_unknown(arguments):
             return unknown
         layout = values.layout_of_length(arguments[1])
@@ -188,7 +283,8 @@ class Interpreter:
                 and not value.axis | value.degree
             ):
                 layout, arguments[index] = layout.aligned_with(value.layout), Shared()
-        results = self._call(op, op.get_attr("body").name, arguments)
+        with self._controlled_by(op, Unknown(op)):
+            results = self._call(op, op.get_attr("body").name, arguments)
         return [
             Rows(0, layout) if argument == _EMPTY_LIST and values.is_constant(result) else Unknown(op)
             for argument, result in zip(arguments, results, strict=False)

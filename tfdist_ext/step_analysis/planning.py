@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
-import os
+import itertools
 from collections.abc import Callable, Hashable, Iterator
 from typing import TypeAlias
 
-import keras
 import numpy as np
 import tensorflow as tf
 
-from tfdist_ext import compat
-from tfdist_ext.step_analysis import values
+from tfdist_ext.step_analysis import source_lines, values
 from tfdist_ext.step_analysis.call_sites import Site
 from tfdist_ext.step_analysis.trace import Region, Trace
 from tfdist_ext.step_analysis.values import Layout, Rows, Shared, Sizes, Total, Unknown, Value
@@ -23,10 +22,25 @@ Judge: TypeAlias = Callable[[], Iterator[Unknown]]
 
 _MAX_PASSES = 64
 # Primes, so that no other size is mistaken for a multiple of the batch size.
-_STATIC_BATCH_SIZES = (61, 67)
-_LIBRARIES = tuple(
-    os.path.dirname(path) + os.sep for path in (tf.__file__, keras.__file__, os.path.dirname(__file__))
+STATIC_BATCH_SIZES = (61, 67)
+GATHER = "For speed, write `z = tfdist_ext.batch.gather(z)` for each per-example tensor that this operation combines."
+_OTHER_PATH = "it computes something else for a static batch size than for an unknown one"
+USE_DYNAMIC_SIZE = (
+    "For speed, take the batch size from `tf.shape(x)[0]` instead of `x.shape[0]` or a constant."
 )
+_DECLARE = 'declare the loss of the step with `@tfdist_ext.batch.reduction("mean")` or `("sum")`.'
+_REMEDIES = {
+    ("LookupTable",): "For speed, use a fixed vocabulary, or hash the keys.",
+    (
+        "Assign",
+        "ResourceScatter",
+    ): "For speed, create the variable with `add_weight(trainable=False)` and call `assign`.",
+    ("Iterator", "Queue"): "For speed, zip that dataset with the one that `fit` receives.",
+    ("PyFunc", "EagerPyFunc"): "For speed, compute that value in a callback and keep it in a variable.",
+    ("Random", "Stateless", "Truncated", "Multinomial"): (
+        "For speed, draw it with `keras.random` and a `SeedGenerator`, outside of branches and loops."
+    ),
+}
 
 
 def kind_of(value: Value, tensor: tf.Tensor) -> Kind | Unknown:
@@ -55,44 +69,70 @@ def is_batch(value: Value) -> bool:
     return isinstance(value, Rows) and value.axis == value.degree == 0 and len(value.layout.blocks) == 1
 
 
-def analyze(record: Callable[[Trace], Judge]) -> Verdict:
+def analyze(record: Callable[[Trace], Judge], is_static: bool = False) -> Verdict:
     """Returns how to run a function on parts of a batch.
 
     Args:
         record: Runs the function in a trace, and returns the judge of its results.
+        is_static: Whether the function will see a static batch size.
     """
+    dynamic: Trace | None
     try:
-        trace = Trace()
-        verdict = _search(trace, record(trace))
+        dynamic = Trace()
+        verdict = search(dynamic, record(dynamic))
     except Exception as error:  # User code may raise anything on symbolic inputs; it then runs undivided.
-        lines = [line for line in str(error).splitlines() if line.strip()]
-        reason = f"it cannot be traced for an unknown batch size ({type(error).__name__}: {' '.join(lines[:2])[:200]})"
-        verdict = Verdict(needs_static_shapes=True).on_whole_batch(reason, is_inconclusive=True)
-    if not verdict.is_inconclusive:
+        dynamic, verdict = None, _untraceable(error)
+    if not (is_static or verdict.is_inconclusive):
         return verdict
     # Code that uses `x.shape[0]`, or loses static shapes, is traced with two fixed batch sizes instead.
-    try:
-        trace, other = map(Trace, _STATIC_BATCH_SIZES)
+    with contextlib.suppress(Exception):
+        trace, other = map(Trace, STATIC_BATCH_SIZES)
         judge = record(trace)
+        if dynamic is not None:
+            is_same = source_lines.takes_same_path(dynamic.graph, trace.graph)
+            is_same &= all(trace.sites.counts[site] == count for site, count in verdict.counts.items())
+            if is_static and not is_same:
+                verdict = verdict.on_whole_batch(_OTHER_PATH, is_inconclusive=True, remedy=USE_DYNAMIC_SIZE)
+                verdict.needs_static_shapes = True
+            elif not (is_same and verdict.is_inconclusive):
+                return verdict
         record(other)
         _define_constants(trace, trace.graph, other.graph)
         trace.regions.clear()
-        return dataclasses.replace(_search(trace, judge), needs_static_shapes=verdict.needs_static_shapes)
-    except Exception:
-        return verdict
+        return dataclasses.replace(search(trace, judge), needs_static_shapes=verdict.needs_static_shapes)
+    return verdict
 
 
-def _search(trace: Trace, judge: Judge) -> Verdict:
+def _untraceable(error: Exception) -> Verdict:
+    lines = [line for line in str(error).splitlines() if line.strip()]
+    place = source_lines.place_of_error(error)
+    reason = (
+        f"{'it' if place is None else f'the code at {place}'} cannot be traced for an unknown batch size "
+        f"({type(error).__name__}: {' '.join(lines[:2])[:200]})"
+    )
+    remedy = f"{USE_DYNAMIC_SIZE} If the step needs the values of tensors in Python, {_DECLARE}"
+    return Verdict(needs_static_shapes=True).on_whole_batch(reason, is_inconclusive=True, remedy=remedy)
+
+
+def search(trace: Trace, judge: Judge) -> Verdict:
+    """Returns the verdict on a recorded trace."""
     gathered: list[Region] = []
     first: Unknown | None = None
     while problem := _adjust(trace, judge, gathered):
         first = first or problem
-        candidates = [r for r in trace.regions if r not in gathered and _is_inside(problem.cause, r)]
+        candidates = [
+            region
+            for region in trace.regions
+            if region not in gathered and problem.cause in source_lines.with_inner(region.operations)
+        ]
         if not candidates:
-            return trace.verdict.on_whole_batch(_describe(first), first.is_opaque)
+            return trace.verdict.on_whole_batch(_describe(first), first.is_opaque, _remedy(first))
         gathered.append(candidates[0])
     verdict = trace.verdict
-    for site in (*verdict.adjustments, *verdict.unweighted, *verdict.summed_metrics, *verdict.gathered):
+    for site in itertools.chain(
+        *(verdict.adjustments, verdict.unweighted, verdict.summed_metrics, verdict.gathered),
+        *(verdict.split, verdict.shared_seeds, verdict.broadcasts),
+    ):
         while isinstance(site, Site):
             verdict.counts[site[:2]] = trace.sites.counts[site[:2]]
             site = site.parent
@@ -116,32 +156,36 @@ def _adjust(trace: Trace, judge: Judge, gathered: list[Region]) -> Unknown | Non
     return problem
 
 
-def _functions_of(op: tf.Operation) -> list[tf.Graph]:
-    if not op.type.endswith(("If", "Case", "While", "Call")):
-        return []
-    attributes = [op.node_def.attr[name] for name in sorted(op.node_def.attr)]
-    names = [function.name for a in attributes for function in (a.func, *a.list.func) if function.name]
-    return [compat.function_graph(op.graph, name) for name in names]
-
-
-def _is_inside(cause: object, region: Region) -> bool:
-    pending = list(region.operations)
-    while pending:
-        if (op := pending.pop()) is cause:
-            return True
-        pending += [inner for graph in _functions_of(op) for inner in graph.get_operations()]
-    return False
-
-
 def _describe(problem: Unknown) -> str:
     op = problem.cause
     if not isinstance(op, tf.Operation):
         return str(op)
-    frames = [frame for frame in op.traceback or () if not frame.filename.startswith(_LIBRARIES)]
-    frames = [frame for frame in frames if not frame.filename.endswith(("threading.py", "thread.py"))]
-    place = f"at {frames[-1].filename}:{frames[-1].lineno}" if frames else f"`{op.name}`"
     effect = "cannot be analyzed" if problem.is_opaque else "depends on other examples or on the batch size"
-    return f"the {op.type} operation {place} {effect}"
+    kind = "" if op.type in ("Snapshot", "Identity") else f"{op.type} "
+    return f"the {kind}operation {source_lines.place_of(op)} {problem.effect or effect}"
+
+
+def _remedy(problem: Unknown) -> str:
+    op = problem.cause
+    kind = op.type if isinstance(op, tf.Operation) else ""
+    for prefixes, remedy in _REMEDIES.items():
+        if problem.effect and kind.startswith(prefixes):
+            return remedy
+    if isinstance(op, tf.Operation) and _has_fixed_rows(op):
+        return USE_DYNAMIC_SIZE
+    if problem.is_opaque:
+        return (
+            "If that code treats each example independently, decorate it with `@tfdist_ext.batch.per_example`, or "
+            + _DECLARE
+        )
+    return GATHER
+
+
+def _has_fixed_rows(op: tf.Operation) -> bool:
+    """Returns whether an operation uses a number in place of the batch size, or assumes one."""
+    lengths = [tensor.shape[0] for tensor in (*op.inputs[:1], *op.outputs[:1]) if tensor.shape.rank]
+    assumes = op.type in ("Reshape", "AddV2", "Sub", "Mul") and len(lengths) == 2 and lengths[1] is not None
+    return op.type == "Const" or (assumes and any(t.shape.rank and t.shape[0] is None for t in op.inputs))
 
 
 def _define_constants(trace: Trace, graph: tf.Graph, other: tf.Graph) -> None:
@@ -149,7 +193,7 @@ def _define_constants(trace: Trace, graph: tf.Graph, other: tf.Graph) -> None:
     for op, counterpart in zip(graph.get_operations(), other.get_operations(), strict=True):
         if op.type != counterpart.type:
             raise values.Opaque
-        for pair in zip(_functions_of(op), _functions_of(counterpart), strict=True):
+        for pair in zip(*map(source_lines.functions_of, (op, counterpart)), strict=True):
             _define_constants(trace, *pair)
         if op.type == "Const" and op.get_attr("value") != counterpart.get_attr("value"):
             a, b = (np.asarray(tf.get_static_value(each.outputs[0])) for each in (op, counterpart))
@@ -160,7 +204,7 @@ def _define_constants(trace: Trace, graph: tf.Graph, other: tf.Graph) -> None:
 
 
 def _constant(a: np.ndarray, b: np.ndarray) -> Value:
-    small, large = _STATIC_BATCH_SIZES
+    small, large = STATIC_BATCH_SIZES
     if a.shape != b.shape:
         axis, *others = (axis for axis in range(a.ndim) if a.shape[axis] != b.shape[axis])
         is_uniform = len({*np.unique(a), *np.unique(b)}) == 1

@@ -8,16 +8,18 @@ import dataclasses
 import functools
 import threading
 from collections.abc import Hashable, Iterator, Sequence
+from typing import Any
 
 import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.step_analysis import call_sites, values
+from tfdist_ext.step_analysis.call_sites import Site
 from tfdist_ext.step_analysis.index_rules import ELEMENTS
 from tfdist_ext.step_analysis.interpreter import Annotation, Interpreter
 from tfdist_ext.step_analysis.values import Layout, Positions, Rows, RowSplits, Shared, Sizes, Unknown, Value
-from tfdist_ext.step_analysis.verdict import Adjustment, Verdict
+from tfdist_ext.step_analysis.verdict import Adjustment, SplitCall, Verdict
 
 
 class _Active(threading.local):
@@ -76,17 +78,32 @@ class Trace:
 
     Args:
         batch_size: The static batch size to trace with, or None.
+        split: If the batch is the global one, the calls that run on a replica's rows.
 
     Attributes:
         regions: Calls whose arguments can be gathered, inner ones first.
         collectives: Names of the cross-replica operations that the code calls itself.
         chosen: The degree of each adjusted call, and whether it is global.
         degrees: The degree of each adjustable call in the current pass.
+        calls: With a static batch size, the outermost calls of layers.
+        has_impure_functions: Whether a loss or metric function uses more than its arguments.
+        coupled_calls: In the current pass, those of `split` that combine examples.
+        seeds: The call that created each Keras seed, by `id`.
+        draws: The call that created each random operation.
+        batch_wide: In the current pass, the operations whose operands are combined across replicas.
+        weighted_calls: In the current pass, the calls of losses and metrics that follow a verdict of their own.
         verdict: The findings of the current pass.
     """
 
-    def __init__(self, batch_size: int | None = None):
-        self.batch_size = batch_size
+    def __init__(self, batch_size: int | None = None, split: dict[Hashable, SplitCall] | None = None):
+        self.batch_size, self.split = batch_size, split or {}
+        self.has_impure_functions = False
+        self.calls: list[Any] = []
+        self.coupled_calls: set[Hashable] = set()
+        self.seeds: dict[int, Site | None] = {}
+        self.draws: dict[tf.Operation, Site | None] = {}
+        self.batch_wide: set[tf.Operation | None] = set()
+        self.weighted_calls: set[Hashable] = set()
         self.graph = compat.FuncGraph("analysis")
         self.regions: list[Region] = []
         self.collectives: set[str] = set()
@@ -110,16 +127,27 @@ class Trace:
 
     def interpret(self, gathered: Sequence[Region]) -> None:
         """Runs one pass over the graph."""
-        self.verdict = Verdict(gathered={region.site: [] for region in gathered}, is_analyzed=True)
+        self.verdict = Verdict(gathered={r.site: [] for r in gathered}, split=self.split, is_analyzed=True)
         self.verdict.gathers_explicitly = "all_gather" in self.collectives
-        self.degrees = {}
+        self.degrees, self.batch_wide, self.weighted_calls, self.coupled_calls = {}, set(), set(), set()
         self.interpreter = Interpreter(self._annotations, self.verdict.gathers_explicitly)
         self.interpreter.run(self.graph)
 
     @property
     def communicates(self) -> bool:
         """Whether replicas exchange values during the step."""
-        return bool(self.collectives or self.verdict.gathered or any(g for _, g in self.chosen.values()))
+        is_global = any(is_global for _, is_global in self.chosen.values())
+        return bool(self.collectives or self.verdict.gathered or self.split or is_global)
+
+    def note_batch_wide(self) -> None:
+        """Records that the operands of the current operation are combined across replicas."""
+        self.batch_wide.add(self.interpreter.outermost)
+
+    def is_in_weighted_call(self, site: Hashable) -> bool:
+        """Returns whether a call is made by one of `weighted_calls`."""
+        return isinstance(site, Site) and (
+            site.parent in self.weighted_calls or self.is_in_weighted_call(site.parent)
+        )
 
     def value(self, tensor: object) -> Value:
         """Returns the value of a tensor in the current pass; a ragged or sparse batch counts as `Rows`."""
@@ -146,6 +174,12 @@ class Trace:
         """Gives a tensor a fixed value, and returns the tensor."""
         return self.annotate(tensor, lambda _: value)
 
+    def seed(self, site: Site | None, seed: tf.Tensor) -> tf.Tensor:
+        """Returns a copy of a Keras seed, from which the draws that use it are found."""
+        copy = self.define(tf.identity(seed), Shared())
+        self.seeds[id(copy)] = site
+        return copy
+
     def stand_in(self, tensor: tf.Tensor, annotation: Annotation) -> tf.Tensor:
         """Returns a copy of a tensor whose value is `annotation` of the original's value."""
         tensor = tf.convert_to_tensor(tensor)
@@ -165,7 +199,7 @@ class Trace:
                 lambda part: tf.compat.v1.placeholder(part.dtype, part.shape), spec, expand_composites=True
             )
         for part, value in _components(tensor, Layout()):
-            self.define(part, value)
+            self.define(part, Shared() if self.split else value)
         return tensor
 
     def adjustable(self, site: Hashable, degree: int) -> Value:
@@ -174,7 +208,17 @@ class Trace:
         self.degrees[site] = target
         if is_global or target != degree:
             self.verdict.adjustments[site] = Adjustment(degree, target, is_global)
+        if is_global:
+            self.note_batch_wide()
         return Shared(target) if is_global else values.total(target, site)
+
+    def scalable(self, site: Hashable, tensor: tf.Tensor, value: Shared | Rows) -> Value:
+        """Returns a call's result that follows the local batch size, rescaled to that of one device if requested."""
+        if site not in self.chosen:
+            self.degrees[site], self.interpreter.scalable[id(tensor)] = 0, site
+            return value
+        self.verdict.adjustments[site] = Adjustment(value.degree, 0, is_global=False)
+        return dataclasses.replace(value, degree=0) if isinstance(value, Rows) else Shared()
 
     def requiring_global(self, site: Hashable, cause: object) -> Value:
         """Returns the result of a call that is only meaningful when it is reduced across replicas."""
@@ -198,13 +242,24 @@ class Trace:
         except values.Coupled:
             return None
 
-    def trust(self, inputs: object, outputs: object, is_declared: bool = False) -> None:
-        """Records that a call processes each example independently, for where the rules cannot show that."""
+    def trust(
+        self, inputs: object, outputs: object, is_declared: bool = False, if_blind: bool = False
+    ) -> None:
+        """Records that a call processes each example independently, for where the rules cannot show that.
+
+        Args:
+            inputs: Its arguments.
+            outputs: Its results.
+            is_declared: Whether the user says so. Constant arguments are then ignored.
+            if_blind: Whether a coupling that the rules derive prevails.
+        """
         arguments = tensors_in(inputs)
         passed = {id(part) for tensor in arguments for part, _ in _components(tensor, Layout())}
 
         def trusted(tensor: tf.Tensor, index: int, derived: Value) -> Value:
             if not isinstance(derived, Unknown) and isinstance(tensor, tf.Tensor):
+                return derived
+            if if_blind and isinstance(derived, Unknown) and not derived.is_opaque:
                 return derived
             varying = [t for t in arguments if not (is_declared and values.is_constant(self.value(t)))]
             layout = self.layout_of(varying)

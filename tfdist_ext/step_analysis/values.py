@@ -145,11 +145,13 @@ class Unknown:
         cause: The operation at which that happened, or a description.
         requests: Adjustments that would resolve it; empty if there are none.
         is_opaque: Whether the analysis was inconclusive, as opposed to finding that examples interact.
+        effect: What the operation does, if it is neither of these.
     """
 
     cause: object
     requests: frozenset[Request] = frozenset()
     is_opaque: bool = False
+    effect: str | None = None
 
 
 Value: TypeAlias = Shared | Rows | Positions | RowSplits | Total | Sizes | Unknown
@@ -225,6 +227,22 @@ def joined(one: Value, other: Value) -> Value:
             raise Coupled
         return Rows(one.axis, one.layout.aligned_with(other.layout), one.degree)
     return scaled(added([one, other]))
+
+
+def joined_states(one: Value, other: Value) -> Value:
+    """Like `joined`, for a variable. It remains its old value plus a sum if it is that in both branches."""
+    if isinstance(one, (Shared, Total)) and isinstance(other, (Shared, Total)) and one != other:
+        olds, other_olds = ({term for term in terms_of(v) if term.degree != 1} for v in (one, other))
+        if olds == other_olds and all(term.variable is not None for term in olds):
+            return Total(terms_of(one) | terms_of(other))
+    return joined(one, other)
+
+
+def follows_size(value: Value) -> bool:
+    """Returns whether a value scales with the local batch size otherwise than as a sum over examples."""
+    if isinstance(value, Total):
+        return any(term.is_shared and term.degree for term in value.terms)
+    return isinstance(value, (Shared, Rows)) and value.degree != 0
 
 
 def merged_unknown(operands: Iterable[Value]) -> Unknown | None:

@@ -14,6 +14,7 @@ class Kind(enum.Enum):
     MEAN = "averaged, weighted by the number of examples"
     SUM = "summed"
     NEITHER = "not decomposable over examples"
+    IMPURE = "not a function of its arguments alone"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -31,6 +32,19 @@ class Adjustment:
     is_global: bool
 
 
+@dataclasses.dataclass(frozen=True)
+class SplitCall:
+    """A call of a layer that runs on a replica's rows of the global batch.
+
+    Attributes:
+        inputs: The number of rows per example of each argument that is sliced, by key.
+        outputs: The same for each result that is gathered.
+    """
+
+    inputs: dict[Hashable, int]
+    outputs: dict[Hashable, int]
+
+
 @dataclasses.dataclass
 class Verdict:
     """How to run a step on parts of a batch. The default describes a step that consists of Keras' own code.
@@ -43,15 +57,20 @@ class Verdict:
         unweighted: Calls of losses and metrics whose arguments are not the local batch, which therefore run as written.
         summed_metrics: Calls that pass a sum over examples to a `Mean` or a `Sum`.
         gathered: Method calls whose arguments are gathered, with the keys of the tensors that they use.
+        split: If every replica runs the step on the global batch, the calls of layers that it runs on its own rows.
+        shared_seeds: Calls of a `SeedGenerator` that give all replicas the seed of one device.
+        broadcasts: Other random draws, whose result on the first replica is sent to all.
         counts: How often each location was reached, to verify that the step runs as it was analyzed.
         assigned_in_place: `id`s of variables that the step assigns and then trains.
+        assigned_in_loops: `id`s of variables that it assigns in a loop or a nested function.
         applies_in_place: Whether gradients must be applied inside the step instead of after it.
         coupling: Why the step needs the whole batch on one replica, or None.
+        remedy: What the user can do about that, if it is known.
         is_inconclusive: Whether that is only because the analysis could not decide.
         is_approximate: Whether logs or assigned variables are averaged although they are not means.
-        needs_static_shapes: Whether the step cannot be traced for an unknown batch size.
+        needs_static_shapes: Whether the step fails, or takes another path, for an unknown batch size.
         writes_tables: Whether the step modifies a lookup table, which every worker must then do.
-        writes_variables: Whether it writes to a mirrored `tf.Variable`, which every replica must then do.
+        writes_variables: Whether it changes a `tf.Variable` or an iterator, which every replica must then do.
         declared: The reduction that the user declared.
         is_analyzed: Whether the step was analyzed or declared.
         is_custom_step: Whether the step or `compute_loss` is user-defined.
@@ -66,10 +85,15 @@ class Verdict:
     unweighted: set[Hashable] = dataclasses.field(default_factory=set)
     summed_metrics: set[Hashable] = dataclasses.field(default_factory=set)
     gathered: dict[Hashable, list[Hashable]] = dataclasses.field(default_factory=dict)
+    split: dict[Hashable, SplitCall] = dataclasses.field(default_factory=dict)
+    shared_seeds: set[Hashable] = dataclasses.field(default_factory=set)
+    broadcasts: set[Hashable] = dataclasses.field(default_factory=set)
     counts: dict[Hashable, int] = dataclasses.field(default_factory=dict)
     assigned_in_place: set[int] = dataclasses.field(default_factory=set)
+    assigned_in_loops: set[int] = dataclasses.field(default_factory=set)
     applies_in_place: bool = False
     coupling: str | None = None
+    remedy: str | None = None
     is_inconclusive: bool = False
     is_approximate: bool = False
     needs_static_shapes: bool = False
@@ -89,12 +113,13 @@ class Verdict:
     @property
     def communicates(self) -> bool:
         """Whether following the verdict takes collectives."""
-        return bool(self.gathered) or any(adjustment.is_global for adjustment in self.adjustments.values())
+        is_global = any(adjustment.is_global for adjustment in self.adjustments.values())
+        return is_global or bool(self.gathered or self.split or self.broadcasts)
 
     @property
     def needs_others(self) -> bool:
         """Whether a replica needs data or batch sizes from the others."""
-        return bool(self.coupling or self.adjustments or self.gathered or len(set(self.applications)) > 1)
+        return bool(self.coupling or self.adjustments or self.communicates or len(set(self.applications)) > 1)
 
     @property
     def is_all_sums(self) -> bool:
@@ -111,12 +136,16 @@ class Verdict:
             return Kind.SUM
         return self.logs[index] if index < len(self.logs) else None
 
-    def on_whole_batch(self, coupling: str, is_inconclusive: bool = False) -> Verdict:
+    def on_whole_batch(
+        self, coupling: str, is_inconclusive: bool = False, remedy: str | None = None
+    ) -> Verdict:
         """Returns the verdict for running the same step on one replica."""
         return Verdict(
             assigned_in_place=self.assigned_in_place,
+            assigned_in_loops=self.assigned_in_loops,
             applies_in_place=self.applies_in_place,
             coupling=coupling,
+            remedy=remedy,
             is_inconclusive=is_inconclusive,
             needs_static_shapes=self.needs_static_shapes,
             writes_tables=self.writes_tables,

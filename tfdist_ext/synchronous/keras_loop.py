@@ -21,6 +21,7 @@ from tfdist_ext.loop.epochs import ReadingParticipant
 from tfdist_ext.loop.loop import Loop
 from tfdist_ext.loop.participant import Participant
 from tfdist_ext.step.capture import Application
+from tfdist_ext.step_check import check
 from tfdist_ext.synchronous import agreement, process_groups, saving, sharded_optimizer
 from tfdist_ext.synchronous.callback_writers import CallbackWriters
 from tfdist_ext.synchronous.consistency.participant import Consistency
@@ -29,8 +30,8 @@ from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.pipeline import support as pipeline
 from tfdist_ext.synchronous.pipeline.step import PipelineStep
 from tfdist_ext.synchronous.replica_reader import ReplicaReader, warn_of_long_epochs
-from tfdist_ext.synchronous.steps import xla
-from tfdist_ext.synchronous.steps.step import PredictStep, TestStep, TrainStep
+from tfdist_ext.synchronous.steps import first_batches, xla
+from tfdist_ext.synchronous.steps.step import PredictStep, Step, TestStep, TrainStep
 from tfdist_ext.synchronous.steps.step_clock import StepClock, StepTimes
 from tfdist_ext.synchronous.tables import lookups
 from tfdist_ext.synchronous.tensor_parallel import variable as tensor_parallel
@@ -95,7 +96,7 @@ class SynchronousHooks:
         """See `KerasHooks`."""
         row_states.check(model, self.strategy)
         self._synchronize_first_batch()
-        step = PipelineStep(model, "predict_step") if self._is_pipelined else PredictStep(model)
+        step: Any = PipelineStep(model, "predict_step") if self._is_pipelined else PredictStep(model)
         predict_one = compat.without_optionals(model, lambda data: self.strategy.run(step, args=(data,)))
 
         @tf.autograph.experimental.do_not_convert
@@ -105,7 +106,10 @@ class SynchronousHooks:
                 return outputs[0]
             return keras.tree.map_structure(lambda *parts: tf.concat(parts, axis=0), *outputs)
 
-        return predict_batches if model.run_eagerly else tf.function(predict_batches, reduce_retracing=True)
+        if model.run_eagerly:
+            return predict_batches
+        traced = tf.function(predict_batches, reduce_retracing=True)
+        return first_batches.offering_first(step.planner, traced) if _is_checked(model, step) else traced
 
     # --- before the first step -------------------------------------------------------------------------------------
     def build(self, model, iterator, data_batch) -> None:
@@ -157,17 +161,26 @@ class SynchronousHooks:
 
     def apply_in_replica(self, replica, application) -> None:
         """See `KerasHooks`."""
-        applying.apply_in_place(replica, application)
+        applying.apply_in_place(replica, applying.weighted(replica, application))
 
     def stream_of_replica(self, local_replica: int) -> int:
         """See `KerasHooks`."""
         return self.strategy.extended.replica_id_of(local_replica)
 
 
-def _function_of_steps(model: keras.Model, *arguments: Any) -> Callable[..., Any]:
-    communicates = model.distribute_strategy.extended.communicates
-    with compat.hiding_jit_compile(model) if communicates else contextlib.nullcontext():
-        return compat.function_of_steps(model, *arguments)
+def _is_checked(model: keras.Model, step: Any) -> bool:
+    """Returns whether the traces of a step need examples. An eager step has them anyway."""
+    is_split = isinstance(step, Step) and model.distribute_strategy.num_replicas_in_sync > 1
+    return is_split and not model.run_eagerly and check.applies_to(model, step.method)
+
+
+def _function_of_steps(model: keras.Model, step: Any, *arguments: Any) -> Callable[..., Any]:
+    def create() -> Callable[..., Any]:
+        communicates = model.distribute_strategy.extended.communicates
+        with compat.hiding_jit_compile(model) if communicates else contextlib.nullcontext():
+            return compat.function_of_steps(model, step, *arguments)
+
+    return first_batches.FirstBatches(model, step.planner, create) if _is_checked(model, step) else create()
 
 
 def _warn_of_lone_model(model) -> None:

@@ -66,6 +66,7 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
     Attributes:
         sharding: `sharding_policy.Sharding`, how rows are divided over workers.
         fetch_to_device: Whether new iterators prefetch to GPUs, in which case they cannot be saved.
+        batch_size: See `DistributedIterator`.
         batches_a_pass: How many batches hold all rows once, where the dataset repeats them and that is known; else
             None.
     """
@@ -85,6 +86,7 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         self.sharding = sharding
         self.is_one_sequence = sharding.policy in ("NONE", "DATA")
         self.fetch_to_device = False
+        self.batch_size: int | None = None
         self.batches_a_pass: float | None = batches_a_pass
 
     @property
@@ -214,8 +216,10 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
     def _open(self, local: tf.data.Dataset) -> DistributedIterator:
         extended = self._strategy.extended
         if self.fetch_to_device and extended.prefetches_to_devices:
-            return DistributedIterator(self._strategy, open_iterator(local, extended.worker_devices))
-        return DistributedIterator(self._strategy, iter(local))
+            return DistributedIterator(
+                self._strategy, open_iterator(local, extended.worker_devices), self.batch_size
+            )
+        return DistributedIterator(self._strategy, iter(local), self.batch_size)
 
     def _local_pipeline(self) -> tf.data.Dataset:
         if not self._open_local.same_each_pass:
@@ -278,7 +282,10 @@ def from_global_dataset(
         cardinality = tf.data.UNKNOWN_CARDINALITY if opening.exchanges else tf.data.INFINITE_CARDINALITY
     spec = batches.with_unknown_rows(local.element_spec)
     repeats = compat.batches_before_repeat(dataset)
-    return DistributedDataset(strategy, opening, sharding, spec, cardinality, batches_a_pass=repeats)
+    distributed = DistributedDataset(strategy, opening, sharding, spec, cardinality, batches_a_pass=repeats)
+    if distributed.is_one_sequence and not _may_mix_batch_sizes(dataset):
+        distributed.batch_size = batches.static_num_rows(dataset.element_spec)
+    return distributed
 
 
 def _open_shared_batches(

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data.held_iterator import HeldIterator
-from tfdist_ext.data.replicas.device_prefetch import DeviceIterator
+from tfdist_ext.data.replicas.device_prefetch import DeviceIterator, open_iterator
 from tfdist_ext.data.replicas.replica_values import PerReplicaBatch, PerReplicaBatchSpec
 
 
@@ -14,10 +16,13 @@ class DistributedIterator(tf.distribute.DistributedIterator, compat.CompositeTen
     """Iterator over distributed batches; may be passed into a tf.function, and saved in a `tf.train.Checkpoint`.
 
     What is saved is the state of the worker's own pipeline with what it has prefetched, where all of it can be.
+
+    Attributes:
+        batch_size: The size of the global batch, if it is static and all workers divide the same batches.
     """
 
-    def __init__(self, strategy, iterator):
-        self._strategy = strategy
+    def __init__(self, strategy, iterator, batch_size: int | None = None):
+        self._strategy, self.batch_size = strategy, batch_size
         self._held = HeldIterator(iterator)
 
     @property
@@ -56,6 +61,21 @@ class DistributedIterator(tf.distribute.DistributedIterator, compat.CompositeTen
         parts, rows_and_digest = element
         rows, digest = rows_and_digest[:-1], rows_and_digest[-1]
         return tf.nest.map_structure(lambda *values: PerReplicaBatch(values, rows, digest), *parts)
+
+    def over(self, batch: Any) -> DistributedIterator:
+        """Returns an iterator of this type over one of its batches, so that the same traces serve both."""
+        first = next(leaf for leaf in tf.nest.flatten(batch) if isinstance(leaf, PerReplicaBatch))
+        parts = tuple(compat.select_replica(local, batch) for local in range(len(first.values)))
+        with tf.device("CPU"):
+            dataset = tf.data.Dataset.from_tensors((parts, tf.concat([first.rows, [first.digest]], 0)))
+            dataset = tf.data.experimental.from_variant(
+                tf.data.experimental.to_variant(dataset), self._iterator.element_spec
+            )
+        if isinstance(self._iterator, DeviceIterator):
+            return DistributedIterator(
+                self._strategy, open_iterator(dataset, self._strategy.extended.worker_devices)
+            )
+        return DistributedIterator(self._strategy, iter(dataset))
 
     def __iter__(self):
         return self

@@ -62,6 +62,16 @@ class WorkerIterator(ResumablePass):
                 self._feed = PerShardFeed(opened, is_used)
         return self._feed
 
+    def peek(self) -> Any:
+        """Returns a batch on the chief, without changing what the pass yields."""
+        if self.feed is None:
+            return next(iter(self.dataset.sources[0].dataset(self.pass_number).take(1)))
+        first = self._first_unused()[0]
+        position, shard = (
+            (first, 0) if len(self.dataset.sources) > 1 else divmod(first, self.dataset.num_shards)
+        )
+        return self.feed.get(shard, position)
+
     def _first_unused(self) -> list[int]:
         """Returns, for each source on the chief, the index of the first batch that the checkpoint has not used."""
         if self.saved_leases is None:

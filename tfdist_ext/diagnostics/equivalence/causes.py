@@ -7,8 +7,8 @@ import numpy as np
 
 from tfdist_ext import compat
 from tfdist_ext.diagnostics.equivalence import report
-from tfdist_ext.diagnostics.equivalence.comparison import Mismatches
-from tfdist_ext.diagnostics.equivalence.model_run import ModelRun, Values
+from tfdist_ext.diagnostics.equivalence.model_run import ModelRun
+from tfdist_ext.step_check.comparison import Mismatches, Values
 
 
 def advanced_a_generator(run: ModelRun, before: Values, after: Values) -> bool:

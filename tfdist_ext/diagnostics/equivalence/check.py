@@ -13,16 +13,14 @@ import tensorflow as tf
 from tfdist_ext.checkpoint.state import random_streams
 from tfdist_ext.checkpoint.workers import participants
 from tfdist_ext.contracts import savable
-from tfdist_ext.diagnostics.equivalence import causes, comparison, report
+from tfdist_ext.diagnostics.equivalence import causes, report
 from tfdist_ext.diagnostics.equivalence.input_coverage import check_input
-from tfdist_ext.diagnostics.equivalence.model_run import ModelRun, Values
+from tfdist_ext.diagnostics.equivalence.model_run import ModelRun
 from tfdist_ext.diagnostics.equivalence.step_batches import as_dataset, chief_batches, concatenated
 from tfdist_ext.parameter_server.strategy import ParameterServerStrategy
+from tfdist_ext.step_check import comparison
+from tfdist_ext.step_check.comparison import Values
 from tfdist_ext.update_policies import Synchronous
-
-# The rounding error of a scalar takes few distinct values, so several runs can agree by chance.
-_MAX_PERTURBED_RUNS = 16
-_RUNS_TO_CONFIRM_A_LOSS = 3
 
 
 def check_equivalence(
@@ -197,32 +195,20 @@ class _ModelPair:
         self, run: Callable[[ModelRun, tf.data.Dataset], Values], step: _Step
     ) -> tuple[comparison.Mismatches, bool]:
         """Returns what differs after a step from equal variables, and whether the step is random."""
-
-        def on_one_device(start: Values) -> Values:
-            self._single.write(start)
-            return run(self._single, step.single)
-
         before = {
             key: value for key, value in self._distributed.read().items() if key in self._single.variables
         }
-        actual, expected = run(self._distributed, step.distributed), on_one_device(before)
-        found = comparison.mismatches(before, expected, actual, self._rtol)
-        if not found:
-            return found, False
-        if comparison.mismatches(before, expected, on_one_device(before), self._rtol):
-            return found, True  # Perturbed runs would mistake this randomness for rounding.
-        generator = np.random.default_rng(0)
         trainable = set(map(id, self._single.model.trainable_variables))
         weights = [key for key, variable in self._single.variables.items() if id(variable) in trainable]
-        noise = dict.fromkeys(found, 0.0)
-        for number in range(1, _MAX_PERTURBED_RUNS + 1):
-            result = on_one_device(
-                before | {key: comparison.perturbed(before[key], generator) for key in weights}
+
+        def on_one_device(noise: np.random.Generator | None = None) -> Values:
+            self._single.write(
+                before | {key: comparison.perturbed(before[key], noise) for key in weights if noise}
             )
-            noise = {
-                key: max(size, comparison.distance(expected[key], result[key])) for key, size in noise.items()
-            }
-            found = comparison.mismatches(before, expected, actual, self._rtol, noise)
-            if not found or (("log", "loss") in found and number >= _RUNS_TO_CONFIRM_A_LOSS):
-                break
-        return found, causes.advanced_a_generator(self._single, before, expected)
+            return run(self._single, step.single)
+
+        actual, expected = run(self._distributed, step.distributed), on_one_device()
+        found, is_random = comparison.confirmed(before, expected, actual, self._rtol, on_one_device)
+        return found, is_random or (
+            bool(found) and causes.advanced_a_generator(self._single, before, expected)
+        )

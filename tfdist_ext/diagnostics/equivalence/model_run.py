@@ -10,9 +10,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.state.held_variables import Variable, held_variables
-
-# By kind ("variable" or "log") and a key that is the same for two instances of a model.
-Values = dict[tuple[str, str], np.ndarray]
+from tfdist_ext.step_check.comparison import Values
 
 
 class ModelRun:

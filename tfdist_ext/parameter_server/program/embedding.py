@@ -16,6 +16,7 @@ from tfdist_ext.sharding import initial_values
 from tfdist_ext.sharding.variable import read_rows, shards_of
 from tfdist_ext.step import replica_state
 from tfdist_ext.step_analysis import trace
+from tfdist_ext.step_check.isolation import trial_rows
 
 
 def look_up(original: Callable[[keras.Layer, Any], Any]) -> Callable[[keras.Layer, Any], Any]:
@@ -34,6 +35,9 @@ def look_up(original: Callable[[keras.Layer, Any], Any]) -> Callable[[keras.Laye
                 rows_of = functools.partial(replica.pulled.rows, table)
         elif not _is_on_servers(table):
             return original(self, inputs)
+        elif replica_state.is_trial() and is_large(table):
+            stored = compat.stored(table)
+            rows_of = functools.partial(trial_rows, stored, read=functools.partial(read_rows, stored))
         elif _is_too_large_to_copy(table) and table.value is compat.stored(table):  # Not in `stateless_call`.
             rows_of = functools.partial(read_rows, table.value)
         elif not tf.distribute.has_strategy() and not isinstance(self, ids_lib.StrictIds):

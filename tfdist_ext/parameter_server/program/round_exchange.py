@@ -44,7 +44,7 @@ class Showing:
         """Returns the state of the only push of a step of several."""
         # Not folded into a constant, so that what depends on the local batch size shows in the graph.
         rows = tf.identity(tf.reshape(tf.cast(rows, tf.int64), [1]))
-        replica = _place(replica, self, rows, tf.zeros([], tf.int64))
+        replica = _place(replica, self, rows, tf.zeros([], tf.int64), data, 1)
         self._share = replica.share
         leaves = tf.nest.flatten([rows, data], expand_composites=True)
         self._local = {tensor.op.name for tensor in leaves if tensor is not None}
@@ -90,7 +90,7 @@ class Shown:
 
     def place(self, replica, rows, data) -> ReplicaState:
         """Returns the state of this push."""
-        return _place(replica, self, self._rows, self._place_in_round)
+        return _place(replica, self, self._rows, self._place_in_round, data, replica.round_size)
 
     def rows_of_all(self, packed: tf.Tensor) -> tf.Tensor:
         """Returns the rows of all pushes."""
@@ -107,8 +107,16 @@ class Shown:
         """Does nothing: the first half has checked the exchange."""
 
 
-def _place(replica: ReplicaState, told: Showing | Shown, rows: tf.Tensor, place: tf.Tensor) -> ReplicaState:
+def _place(
+    replica: ReplicaState,
+    told: Showing | Shown,
+    rows: tf.Tensor,
+    place: tf.Tensor,
+    data: Any,
+    num_pushes: int,
+) -> ReplicaState:
     """Returns the state of a push as one replica of its round."""
+    size = batches.static_num_rows(tf.nest.map_structure(tf.type_spec_from_value, data))
     own = rows[place]
     share = tf.math.divide_no_nan(tf.cast(own, tf.float64), tf.cast(tf.reduce_sum(rows), tf.float64))
     return dataclasses.replace(
@@ -119,6 +127,7 @@ def _place(replica: ReplicaState, told: Showing | Shown, rows: tf.Tensor, place:
         index=place,
         num_rows=own,
         share=share,
+        static_rows=(size, size * num_pushes) if size else None,
     )
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import numpy as np
 import tensorflow as tf
 
@@ -17,14 +19,23 @@ from tfdist_ext.synchronous.gradients.path import GradientPath
 _NO_GRADIENTS = "No gradients provided for any variable."
 
 
+def weighted(replica: replica_state.ReplicaState, call: Application) -> Application:
+    """Returns a call with the gradients that are summed over the replicas."""
+    call.check_gradients(_NO_GRADIENTS)
+    return dataclasses.replace(
+        call, gradients=weighting.gradients_of_application(replica, call.map(own_gradient).gradients)
+    )
+
+
 def apply_in_place(replica: replica_state.ReplicaState, call: Application) -> None:
-    """Sums the gradients of all replicas and applies the sum, from within a replica function.
+    """Sums the `weighted` gradients of all replicas and applies the sum, from within a replica function.
 
     Raises:
         RuntimeError: Called inside `tf.cond` or a nested `tf.function` while several local replicas are traced.
     """
-    call.check_gradients(_NO_GRADIENTS)
-    own = weighting.gradients_of_application(replica, call.map(own_gradient).gradients)
+    own, count = list(call.gradients), len(call.gradients)
+    if call.condition is not None:
+        own.append(tf.cast(~call.condition, tf.float32))
 
     def merge(strategy: tf.distribute.Strategy, *distributed: Gradient) -> None:
         extended = strategy.extended
@@ -33,8 +44,10 @@ def apply_in_place(replica: replica_state.ReplicaState, call: Application) -> No
         build_if_needed(call.optimizer, call.all_variables)
         sums = GradientPath(extended, call.optimizer).finish(call.variables, per_replica, "gradients")
         extended.update_each_local_replica(
-            lambda local: update.apply(
-                call.optimizer, [copies[local] for copies in sums], call.variables, call.method
+            lambda local: update.apply_if(
+                None if call.condition is None else sums[count][local] == 0,
+                call,
+                [copies[local] for copies in sums[:count]],
             )
         )
 

@@ -20,6 +20,7 @@ from tfdist_ext.keras_seams import known_code, optimizers
 from tfdist_ext.sharding import exchange, row_update, sparse_gradients
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.sparse_gradients import values_of, with_values
+from tfdist_ext.step.capture import Application
 from tfdist_ext.synchronous import sharded_optimizer
 from tfdist_ext.synchronous.tables.variable import over_workers, table_over_workers
 
@@ -67,6 +68,15 @@ def apply(
             world.continue_after(tf.reduce_sum(tf.reshape(first, [-1])[:1]))
     for inner in inners:
         _share_factored_slots(inner, updated[inner], partitions)
+
+
+def apply_if(condition: tf.Tensor | None, call: Application, gradients: Sequence[Any]) -> None:
+    """Like `apply`, for a call that the step makes only if a condition holds; None means always."""
+    run = functools.partial(apply, call.optimizer, gradients, call.variables, call.method)
+    if condition is None:
+        run()
+    else:
+        tf.cond(condition, run, lambda: None)
 
 
 def _final(gradients: Sequence[Any], variables: Sequence[Any]) -> Sequence[Any]:

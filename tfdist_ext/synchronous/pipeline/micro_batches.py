@@ -12,13 +12,13 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
-from tfdist_ext.step import replica_state, weighting
+from tfdist_ext.step import packing, replica_state, weighting
 from tfdist_ext.step.contribution import Contribution, Update
 from tfdist_ext.step_analysis import call_sites
 from tfdist_ext.step_analysis.verdict import Kind, Verdict
 from tfdist_ext.synchronous.pipeline import support
 from tfdist_ext.synchronous.pipeline.model import PipelineModel, call_stage, num_stages_of
-from tfdist_ext.synchronous.steps import packing, step_batches
+from tfdist_ext.synchronous.steps import step_batches
 from tfdist_ext.synchronous.steps.replica_capture import ReplicaCapture
 
 MICRO_BATCHES_PER_STAGE = 4

@@ -14,7 +14,7 @@ from tfdist_ext import compat, events
 from tfdist_ext.data import batches
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.keras_seams import optimizers
-from tfdist_ext.step import missing_gradients, weighting
+from tfdist_ext.step import missing_gradients, packing, weighting
 from tfdist_ext.step.capture import as_if_assigned
 from tfdist_ext.step.contribution import Update
 from tfdist_ext.step.rules import Rule
@@ -26,7 +26,7 @@ from tfdist_ext.synchronous.pipeline.links import Links
 from tfdist_ext.synchronous.pipeline.micro_batches import MicroBatches, Sums
 from tfdist_ext.synchronous.pipeline.model import PipelineModel, build_for
 from tfdist_ext.synchronous.pipeline.plan import Plan, plan_of
-from tfdist_ext.synchronous.steps import packing, step_batches, step_clock
+from tfdist_ext.synchronous.steps import step_batches, step_clock
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
 from tfdist_ext.synchronous.tables.variable import local_part
 
@@ -56,7 +56,7 @@ class PipelineStep(DistributedStep):
         model = self.model
         if self._clock is not None:
             self.marks = self._clock.new_step(model.steps_per_execution > 1 or model.run_eagerly)
-        data, rows, _ = step_batches.as_replica_batches(strategy, self.marks.begin_on(args[0]))
+        data, rows, *_ = step_batches.as_replica_batches(strategy, self.marks.begin_on(args[0]))
         batch, plan = self._prepare(data, rows)
         variables = [v for v in plan.trained if weights.owner_of(v) in (None, self._stage)]
         state = self._extended.call_for_each_replica(lambda: self._run_schedule(batch, plan, variables))

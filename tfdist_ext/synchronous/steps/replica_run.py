@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Callable
 from typing import Any
@@ -13,13 +14,14 @@ from tfdist_ext import compat
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.data import batches
 from tfdist_ext.data.replicas import replica_values
-from tfdist_ext.keras_seams import adjustments, gathered_calls, random_ops
+from tfdist_ext.keras_seams import adjustments, gathered_calls, random_ops, split_calls
+from tfdist_ext.step import packing
 from tfdist_ext.step.contribution import Contribution
 from tfdist_ext.step.plan import Replan, StepPlan
 from tfdist_ext.step.replica_state import ReplicaState
 from tfdist_ext.synchronous import features
 from tfdist_ext.synchronous.gradients.path import GradientPath
-from tfdist_ext.synchronous.steps import packing, step_batches, xla
+from tfdist_ext.synchronous.steps import step_batches, xla
 from tfdist_ext.synchronous.steps.replica_capture import ReplicaCapture
 from tfdist_ext.synchronous.steps.step_batches import ReplicaBatches
 
@@ -35,6 +37,7 @@ class ReplicaRun:
         batch: The batch.
 
     Attributes:
+        plan: The plan.
         path: Finishes the sums that the replicas have started.
         packing: The meaning of those sums.
         values: What `path` takes to finish them.
@@ -53,13 +56,17 @@ class ReplicaRun:
         plan: StepPlan,
         batch: ReplicaBatches,
     ):
-        self._model, self._step, self._optimizer, self._plan, self.batch = model, step, optimizer, plan, batch
+        self._model, self._step, self._optimizer, self.plan, self.batch = model, step, optimizer, plan, batch
         self._strategy = strategy = model.distribute_strategy
         self._digest = replica_values.digest_of(batch.data)
         self._metrics = model.metrics
         self._output_specs: list[tf.TypeSpec] = []
         self.path = GradientPath(strategy.extended, optimizer)
-        with adjustments.watching_results(self._metrics), gathered_calls.intercepting(model, plan.verdict):
+        with (
+            adjustments.watching_results(self._metrics),
+            gathered_calls.intercepting(model, plan.verdict),
+            split_calls.intercepting(model, plan.verdict),
+        ):
             results = strategy.extended.call_for_each_replica(self._on_replica, args=(batch.data,))
         if self._has_new_metrics:
             raise Replan("The results of metrics that the step has created were not watched.")
@@ -73,18 +80,28 @@ class ReplicaRun:
 
     def _on_replica(self, data: Any) -> list[Any]:
         """Returns the replica's outputs, followed by its values to sum."""
-        verdict = self._plan.verdict
+        verdict = self.plan.verdict
         place = self._strategy.state_of_this_replica(self.batch.rows)
-        place = dataclasses.replace(place, verdict=verdict, has_whole_batch=verdict.needs_whole_batch)
+        own = batches.static_num_rows(tf.nest.map_structure(tf.type_spec_from_value, data))
+        place = dataclasses.replace(
+            place,
+            verdict=verdict,
+            has_whole_batch=verdict.needs_whole_batch,
+            static_rows=(own, self.batch.size) if own and self.batch.size else None,
+        )
         is_first, has_rows = step_batches.is_first_with_rows(self.batch.rows, place.index), place.has_rows
         if not self.batch.may_be_empty:
             return self._compute(dataclasses.replace(place, has_rows=None), data, is_first)
-        always_runs = self._plan.communicates or tf.executing_eagerly()
+        always_runs = self.plan.communicates or tf.executing_eagerly()
         if verdict.writes_tables:
             local = compat.local_replica(tf.distribute.get_replica_context())
             always_runs = step_batches.updates_tables(local, always_runs)
         if always_runs:
-            data = data if verdict.needs_whole_batch else step_batches.rows_or_zeros(has_rows, data)
+            data = (
+                data
+                if verdict.needs_whole_batch or verdict.split
+                else step_batches.rows_or_zeros(has_rows, data)
+            )
             results, num_outputs = self._compute(place, data, is_first), len(self._output_specs)
             return [
                 *(output[: tf.where(has_rows, tf.int32.max, 0)] for output in results[:num_outputs]),
@@ -102,7 +119,7 @@ class ReplicaRun:
         return step_batches.listed(tf.cond(self.path.in_order(has_rows), named, without_rows))
 
     def _compute(self, place: ReplicaState, data: Any, is_first: tf.Tensor) -> list[Any]:
-        if self._plan.communicates:
+        if self.plan.communicates:
             results = xla.clustered(self._model, lambda: self._capture(place, data, is_first))
         else:  # A compiled function cannot communicate either.
             place = dataclasses.replace(place, guarded=place.guarded or xla.is_requested(self._model))
@@ -111,11 +128,17 @@ class ReplicaRun:
 
     def _capture(self, place: ReplicaState, data: Any, is_first: tf.Tensor) -> list[Any]:
         def step() -> tuple[Any, Any]:
-            with features.on_replica(self._strategy.extended.features):
+            # A trace from elsewhere would use the variables themselves, and not what the step has assigned.
+            is_traced_anew = place.verdict.is_analyzed and not tf.executing_eagerly()
+            with (
+                features.on_replica(self._strategy.extended.features),
+                compat.tracing_inner_functions_anew() if is_traced_anew else contextlib.nullcontext(),
+            ):
                 return self._step(data)
 
+        shared = self._model if len(self._strategy.extended.worker_devices) > 1 else None
         capture = ReplicaCapture(
-            self._optimizer, self._model.trainable_variables, self._plan.applies_in_place
+            self._optimizer, self._model.trainable_variables, self.plan.applies_in_place, shared
         )
         replica, (logs, self.structure) = capture.run(place, step)
         outputs = [

@@ -14,14 +14,16 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.collectives.device_sums import Value
+from tfdist_ext.contracts import savable
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.keras_seams import analyzed_steps, building, random_ops
-from tfdist_ext.step import replica_state
+from tfdist_ext.step import packing, replica_state
 from tfdist_ext.step.plan import StepPlan, settle
 from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.synchronous.gradients import update
-from tfdist_ext.synchronous.steps import packing, step_batches, step_clock, xla
+from tfdist_ext.synchronous.steps import step_batches, step_clock, xla
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
+from tfdist_ext.synchronous.steps.planner import Planner
 from tfdist_ext.synchronous.steps.replica_run import ReplicaRun
 from tfdist_ext.synchronous.steps.step_batches import ReplicaBatches
 
@@ -36,6 +38,7 @@ class Step(DistributedStep):
     Attributes:
         method: The name of the model's method.
         plan: The plan of the latest trace.
+        planner: What finds the plan.
         marks: The times of the latest trace.
     """
 
@@ -46,7 +49,8 @@ class Step(DistributedStep):
         self.model, self._clock = model, clock
         self.plan = StepPlan(f"`{self.method}` of model `{model.name}`")
         self.marks = step_clock.StepMarks()
-        self._verdicts: dict[str, Verdict] = {}
+        self.planner = Planner(model, self.method)
+        self._reported: Verdict | None = None
         self._has_checked_randomness = False
 
     def __call__(self, data: Any) -> Any:
@@ -103,20 +107,29 @@ class Step(DistributedStep):
 
     def _capture(self, strategy: tf.distribute.Strategy, batch: ReplicaBatches) -> ReplicaRun:
         """Plans the step, and runs it on the local replicas."""
-        specs = batch.specs
-        known = self._verdicts.get(repr(specs))
-        verdict = known or analyzed_steps.verdict_of(strategy, self.model, self.method, specs)
-        whole = functools.cache(
-            lambda: step_batches.all_on_the_first(strategy, batch, verdict.needs_static_shapes)
-        )
+        gathered = functools.cache(functools.partial(step_batches.on_all_replicas, strategy, batch))
+
+        def step(data: Any) -> tuple[Any, Any]:
+            with self.planner.watching_path():
+                return self._logs_and_outputs(data)
 
         def trace(plan: StepPlan) -> ReplicaRun:
-            parts = whole() if plan.verdict.needs_whole_batch else batch
-            return ReplicaRun(self.model, self._logs_and_outputs, self._optimizer, plan, parts)
+            verdict, parts = plan.verdict, batch
+            if verdict.needs_whole_batch:
+                parts = step_batches.counted_on_the_first(strategy, gathered(verdict.needs_static_shapes))
+            elif verdict.split:
+                parts = gathered(verdict.needs_static_shapes)
+            elif batch.may_be_empty and batch.size and savable(strategy).elastic_job is None:
+                parts = step_batches.with_static_rows(strategy, batch)
+            return ReplicaRun(self.model, step, self._optimizer, plan, parts)
 
-        self.plan, run = settle(self.plan.following(verdict), trace)
-        if self.plan.verdict is not known:
-            self._verdicts[repr(specs)] = self.plan.verdict
+        def capture(verdict: Verdict) -> ReplicaRun:
+            self.plan, run = settle(self.plan.following(verdict), trace)
+            return run
+
+        run = self.planner.run(batch, capture)
+        if self.plan.verdict != self._reported:
+            self._reported = self.plan.verdict
             analyzed_steps.report(self.model, self.method, self.plan.verdict, strategy.num_replicas_in_sync)
         return run
 
@@ -127,7 +140,7 @@ class Step(DistributedStep):
             gradients, updates, logged, counts = packed.divide([copies[local] for copies in sums])
             new_values = packing.new_values(packed.updates, updates, counts[0])
             if (call := packed.application) is not None:
-                update.apply(call.optimizer, gradients, call.variables, call.method)
+                update.apply_if(counts[-1] == 0 if packed.is_conditional else None, call, gradients)
             logs = None if local else packed.logs.resolve(logged, new_values)
             for variable, value in new_values:
                 variable.assign(value)

@@ -19,11 +19,13 @@ class ReplicaBatches(NamedTuple):
         data: The batch, as distributed values.
         rows: int64 vector, the rows of each replica.
         may_be_empty: Whether a local replica may have no rows.
+        size: The size of the global batch, if one device would see it as static.
     """
 
     data: Any
     rows: tf.Tensor
     may_be_empty: bool
+    size: int | None = None
 
     @property
     def specs(self) -> Any:
@@ -37,13 +39,19 @@ def as_replica_batches(strategy: tf.distribute.Strategy, data: Any) -> ReplicaBa
     extended = strategy.extended
     if rows is not None:
         fixed = [batches.static_num_rows(spec) for spec in _first_component_specs(data)]
-        return ReplicaBatches(data, rows, any(not count for count in fixed))
+        may_be_empty = any(not count for count in fixed)
+        if tf.executing_eagerly():
+            return ReplicaBatches(data, rows, may_be_empty)
+        # Workers that read their own input are assumed to have equal batches.
+        size = None if may_be_empty else sum(filter(None, fixed)) * extended.num_workers
+        return ReplicaBatches(data, rows, may_be_empty, extended.static_batch_size or size)
     if any(isinstance(leaf, compat.DistributedValues) for leaf in tf.nest.flatten(data)):
         num_replicas = strategy.num_replicas_in_sync
         return ReplicaBatches(data, tf.ones([num_replicas], tf.int64), False)
     # A batch given whole (train_on_batch, a Python generator): every worker has all of it, and takes its rows.
-    data = keras.tree.map_structure(_as_tensor, data)
+    data = keras.tree.map_structure(as_tensor, data)
     known = batches.static_num_rows(tf.nest.map_structure(tf.type_spec_from_value, _without_none(data)))
+    size = None if tf.executing_eagerly() else known
     if (active := extended.replicas_for_single_batch()) is not None:
         known = None
     parts, rows = batches.split_over_replicas(
@@ -57,7 +65,7 @@ def as_replica_batches(strategy: tf.distribute.Strategy, data: Any) -> ReplicaBa
         *parts,
     )
     empty = known is None or known < strategy.num_replicas_in_sync
-    return ReplicaBatches(data, rows, empty)
+    return ReplicaBatches(data, rows, empty, size)
 
 
 def spec_of_rows(value):
@@ -71,15 +79,40 @@ def spec_of_rows(value):
     return batches.with_unknown_rows(spec)
 
 
-def all_on_the_first(
+def with_static_rows(strategy: tf.distribute.Strategy, batch: ReplicaBatches) -> ReplicaBatches:
+    """Restores the static sizes of the local parts, which input of unknown length loses."""
+    quotient, remainder = divmod(batch.size or 0, strategy.num_replicas_in_sync)
+    if not quotient:
+        return batch
+
+    def restored(value: Any) -> Any:
+        if value is None or not isinstance(value.values[0], tf.Tensor):
+            return value
+        parts = [
+            tf.ensure_shape(part, [quotient + (index < remainder), *part.shape[1:]])
+            for part, index in zip(value.values, strategy.extended.local_replica_ids, strict=True)
+        ]
+        return replica_values.PerReplicaBatch(parts, value.rows, value.digest)
+
+    return batch._replace(data=tf.nest.map_structure(restored, batch.data), may_be_empty=False)
+
+
+def counted_on_the_first(strategy: tf.distribute.Strategy, batch: ReplicaBatches) -> ReplicaBatches:
+    """Returns a batch of `on_all_replicas` with row counts under which only one replica contributes."""
+    first = strategy.extended.replica_for_whole_batch(batch.rows)
+    rows = tf.reduce_sum(batch.rows) * tf.one_hot(
+        first, strategy.num_replicas_in_sync, dtype=batch.rows.dtype
+    )
+    return batch._replace(rows=rows, may_be_empty=True)
+
+
+def on_all_replicas(
     strategy: tf.distribute.Strategy, batch: ReplicaBatches, needs_static_shapes: bool
 ) -> ReplicaBatches:
-    """Gives every replica the global batch, and returns it with row counts under which only the first contributes."""
-    extended, (data, rows, _) = strategy.extended, batch
+    """Gives every replica the global batch."""
+    extended, data, rows = strategy.extended, batch.data, batch.rows
     before = tf.cumsum(rows, exclusive=True)
     total = tf.reduce_sum(rows)
-    first = extended.replica_for_whole_batch(rows)
-    rows = total * tf.one_hot(first, strategy.num_replicas_in_sync, dtype=rows.dtype)
 
     def gather_sparse(parts: list[tf.SparseTensor]) -> tf.SparseTensor:
         first_axis = tf.one_hot(0, parts[0].shape.rank, dtype=tf.int64)
@@ -100,27 +133,24 @@ def all_on_the_first(
         is_sparse = isinstance(parts[0], tf.SparseTensor)
         whole = gather_sparse(parts) if is_sparse else extended.gather_replicas([parts])[0]
         if isinstance(whole, tf.Tensor):
-            sizes = [part.shape[0] for part in parts]
-            is_static = needs_static_shapes and None not in sizes and not tf.executing_eagerly()
-            size = sum(sizes) * extended.num_workers if is_static else None
-            size = size or (extended.static_batch_size if needs_static_shapes else None)
-            whole = tf.ensure_shape(whole, [size, *parts[0].shape[1:]])
+            whole = tf.ensure_shape(whole, [batch.size if needs_static_shapes else None, *parts[0].shape[1:]])
         return replica_values.PerReplicaBatch([whole] * len(parts), rows, replica_values.digest_of(data))
 
-    return ReplicaBatches(tf.nest.map_structure(regroup, data), rows, may_be_empty=True)
+    return batch._replace(data=tf.nest.map_structure(regroup, data))
 
 
 def updates_tables(local_replica: int, cannot_skip: bool) -> bool:
     """Returns whether a replica runs a step that writes to lookup tables, which the replicas of a worker share."""
     if local_replica and cannot_skip:
         raise NotImplementedError(
-            "The step writes to a lookup table, which the devices of a worker share, and all of them must run it "
-            "(`run_eagerly=True`, or several applications of gradients). Use one device per worker."
+            "The step changes a lookup table or an iterator, which the devices of a worker share, and all of them must "
+            "run it (`run_eagerly=True`, or several applications of gradients). Use one device per worker."
         )
     return not local_replica
 
 
-def _as_tensor(leaf):
+def as_tensor(leaf):
+    """Returns a component of a batch as a tensor of any kind, or None."""
     if leaf is None or isinstance(leaf, (tf.Tensor, tf.RaggedTensor, tf.SparseTensor)):
         return leaf
     return tf.convert_to_tensor(leaf)

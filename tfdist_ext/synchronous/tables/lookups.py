@@ -21,6 +21,7 @@ from tfdist_ext.sharding import ids as ids_lib
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
 from tfdist_ext.step_analysis import trace as trace_lib
+from tfdist_ext.step_check.isolation import trial_rows
 from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.tables import routing
 from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, table_over_workers
@@ -143,6 +144,8 @@ def _fetch(lookup: _Lookup) -> tf.Tensor:
 
 
 def _sharded_rows(variable: keras.Variable, table: WorkerShardedVariable, ids: tf.Tensor) -> tf.Tensor:
+    if replica_state.is_trial():  # Any fixed rows serve, so those of this worker's shard are used.
+        return trial_rows(table, ids, lambda flat: tf.gather(table.shard, flat % table.shard.shape[0]))
     with compat.without_autocast(variable):
         variable.value  # noqa: B018 - a step's scope notices reads that follow the update
     if trace_lib.current() is not None:  # Never executed; the analysis only needs the structure of a lookup.

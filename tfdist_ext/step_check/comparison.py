@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import numpy as np
 
-from tfdist_ext.diagnostics.equivalence.model_run import Values
+# By kind, such as "variable" or "log", and a key that is the same for both steps.
+Values = dict[tuple[str, str], np.ndarray]
 
 # About the square root of the machine epsilon. Keras computes some float64 operations in float32.
 _RELATIVE_TOLERANCES = {"bfloat16": 1e-1, "float16": 3e-2, "float32": 3e-4, "float64": 1e-6}
@@ -14,6 +15,9 @@ _EPSILONS = {"bfloat16": 2.0**-7, "float16": 2.0**-10, "float32": 2.0**-23, "flo
 _ROUNDING_UNITS = 4
 # A few perturbed runs underestimate the tail of the rounding error.
 _NOISE_FACTOR = 8
+# The rounding error of a scalar takes few distinct values, so several runs can agree by chance.
+_MAX_PERTURBED_RUNS = 16
+_RUNS_TO_CONFIRM_A_LOSS = 3
 
 # The expected value, the actual value and the tolerance of each entry that differs.
 Mismatches = dict[tuple[str, str], tuple[float, float, float]]
@@ -70,6 +74,39 @@ def mismatches(
             worst = int(np.argmax(error))
             found[key] = (float(wanted.flat[worst]), float(got.flat[worst]), tolerance)
     return found
+
+
+def confirmed(
+    before: Values,
+    expected: Values,
+    actual: Values,
+    rtol: float,
+    repeat: Callable[[np.random.Generator | None], Values],
+    noise: Mapping[tuple[str, str], float] | None = None,
+) -> tuple[Mismatches, bool]:
+    """Returns the `mismatches` that amplified rounding does not explain, and whether the step is not repeatable.
+
+    Args:
+        before: See `mismatches`.
+        expected: See `mismatches`.
+        actual: See `mismatches`.
+        rtol: See `mismatches`.
+        repeat: Computes `expected` again, with `perturbed` weights if it receives a generator.
+        noise: The noise that is known in advance.
+    """
+    noise = dict(noise or {})
+    if not (found := mismatches(before, expected, actual, rtol, noise)):
+        return found, False
+    if mismatches(before, expected, repeat(None), rtol, noise):
+        return found, True  # Perturbed runs would mistake this randomness for rounding.
+    generator = np.random.default_rng(0)
+    for number in range(1, _MAX_PERTURBED_RUNS + 1):
+        result = repeat(generator)
+        noise |= {key: max(noise.get(key, 0.0), distance(expected[key], result[key])) for key in found}
+        found = mismatches(before, expected, actual, rtol, noise)
+        if not found or (("log", "loss") in found and number >= _RUNS_TO_CONFIRM_A_LOSS):
+            break
+    return found, False
 
 
 def distance(first: np.ndarray, second: np.ndarray) -> float:

@@ -10,31 +10,35 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.step.capture import Application
 from tfdist_ext.step.contribution import Contribution, Logs, Update
 from tfdist_ext.step.plan import Communicates
 from tfdist_ext.step.replica_state import ReplicaState
 from tfdist_ext.step.rules import Rule
+from tfdist_ext.step.weighting import Value
 
 _T = TypeVar("_T")
 
 
 @dataclasses.dataclass(frozen=True)
 class Packing:
-    """The meaning of packed values: gradients, updates, logs, and last `[rows, digest, 1]` for `check_rows`.
+    """The meaning of packed values: gradients, updates, logs, and last the counts.
+
+    These are `[rows, digest, 1]` for `check_rows`, and 1 if the replica has skipped the branch that applies gradients.
 
     Attributes:
         application: The call of the optimizer, or None.
         updates: The assigned variables.
         logs: The logs.
         specs: The type of each value.
+        is_conditional: Whether the optimizer is called in a branch.
     """
 
     application: Application | None
     updates: Sequence[Update]
     logs: Logs
     specs: Sequence[tf.TypeSpec]
+    is_conditional: bool = False
 
     @property
     def variables(self) -> list[keras.Variable]:
@@ -85,12 +89,15 @@ def pack(
         values.append(_of_first(is_first, value) if log.rule is Rule.FIRST else _widened(value))
     # In a dtype that is there already, so that the counts need no message of their own.
     has_doubles = any(isinstance(value, tf.Tensor) and value.dtype == tf.float64 for value in values)
-    counts = tf.stack([replica.num_rows, digest, tf.ones([], tf.int64)])
+    condition = None if application is None else application.condition
+    skipped = [] if condition is None else [tf.cast(~condition, tf.int64)]
+    counts = tf.stack([replica.num_rows, digest, tf.ones([], tf.int64), *skipped])
     values.append(tf.cast(counts, tf.float64 if has_doubles else tf.float32))
     values = [value if isinstance(value, tf.IndexedSlices) else _masked(replica, value) for value in values]
     updates = [*contribution.updates, *(Update(generator.state, Rule.FIRST) for generator in generators)]
     specs = list(map(tf.type_spec_from_value, values))
-    return values, Packing(application and application.without_tensors(), updates, contribution.logs, specs)
+    call = application and application.without_tensors()
+    return values, Packing(call, updates, contribution.logs, specs, condition is not None)
 
 
 def summable_updates(

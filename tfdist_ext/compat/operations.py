@@ -1,0 +1,150 @@
+"""Intercepts the Python functions of TensorFlow's operations for the duration of a trace."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import functools
+import inspect
+import re
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, TypeAlias
+
+import tensorflow as tf
+from tensorflow.python.eager import context
+from tensorflow.python.framework import op_callbacks
+from tensorflow.python.ops import (
+    control_flow_v2_func_graphs,
+    gen_array_ops,
+    gen_dataset_ops,
+    gen_linalg_ops,
+    gen_logging_ops,
+    gen_lookup_ops,
+    gen_math_ops,
+    gen_nn_ops,
+    gen_random_ops,
+    gen_resource_variable_ops,
+    gen_state_ops,
+    gen_stateful_random_ops,
+    gen_stateless_random_ops,
+    gen_stateless_random_ops_v2,
+    script_ops,
+)
+
+# Receives the name of the operation, its function and its arguments by name, and returns its result.
+Interceptor: TypeAlias = Callable[[str, Callable[..., Any], dict[str, Any]], Any]
+
+_MODULES = (
+    gen_array_ops,
+    gen_dataset_ops,
+    gen_linalg_ops,
+    gen_logging_ops,
+    gen_lookup_ops,
+    gen_math_ops,
+    gen_nn_ops,
+    gen_random_ops,
+    gen_resource_variable_ops,
+    gen_stateful_random_ops,
+    gen_stateless_random_ops,
+    gen_stateless_random_ops_v2,
+    gen_state_ops,
+    script_ops,
+    # These export some of the functions as they are.
+    tf,
+    tf.math,
+    tf.nn,
+)
+RANDOM_FUNCTIONS = tuple(
+    name
+    for module in (gen_random_ops, gen_stateless_random_ops, gen_stateless_random_ops_v2)
+    for name in vars(module)
+    if re.search("random_|_normal|multinomial|shuffle", name)
+    and not re.search("_get_|_grad|_fallback|^_", name)
+)
+PYTHON_FUNCTIONS = ("py_func_common", "_internal_py_func")
+ANONYMOUS_NAME = context.anonymous_name()
+
+_lock = threading.Lock()
+_users: collections.Counter[str] = collections.Counter()
+_originals: dict[str, tuple[Callable[..., Any], list[Any]]] = {}
+
+
+class _Interceptors(threading.local):
+    def __init__(self) -> None:
+        self.by_name: dict[str, tuple[Interceptor, ...]] = {}
+
+
+_interceptors = _Interceptors()
+
+
+@functools.cache
+def _parameters(function: Callable[..., Any]) -> list[str]:
+    return list(inspect.signature(function).parameters)
+
+
+def _wrapped(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
+    parameters = _parameters(original)
+
+    @tf.autograph.experimental.do_not_convert
+    @functools.wraps(original)
+    def operation(*args: Any, **kwargs: Any) -> Any:
+        if not (interceptors := _interceptors.by_name.get(name)):
+            return original(*args, **kwargs)
+        return intercept(interceptors, dict(zip(parameters, args, strict=False), **kwargs))
+
+    def intercept(interceptors: Sequence[Interceptor], arguments: dict[str, Any]) -> Any:
+        *outer, inner = interceptors
+        return inner(name, (lambda **given: intercept(outer, given)) if outer else original, arguments)
+
+    return operation
+
+
+@contextlib.contextmanager
+def intercepting_operations(names: Iterable[str], interceptor: Interceptor) -> Iterator[None]:
+    """Passes this thread's calls of some operations to an interceptor, ahead of any earlier one."""
+    names, outer = tuple(names), _interceptors.by_name
+    with _lock:
+        for name in names:
+            if not _users[name]:
+                original = next(vars(module)[name] for module in _MODULES if name in vars(module))
+                owners = [module for module in _MODULES if getattr(module, name, None) is original]
+                _originals[name], wrapped = (original, owners), _wrapped(name, original)
+                for owner in owners:
+                    setattr(owner, name, wrapped)
+            _users[name] += 1
+    _interceptors.by_name = outer | {
+        name: (*(other for other in outer.get(name, ()) if other is not interceptor), interceptor)
+        for name in names
+    }
+    try:
+        yield
+    finally:
+        _interceptors.by_name = outer
+        with _lock:
+            for name in names:
+                _users[name] -= 1
+                if not _users[name]:
+                    original, owners = _originals.pop(name)
+                    for owner in owners:
+                        setattr(owner, name, original)
+
+
+@contextlib.contextmanager
+def watching_eager_operations(note: Callable[[str, Sequence[Any]], None]) -> Iterator[None]:
+    """Calls a function with the type and the inputs of each operation that this thread executes eagerly."""
+
+    def callback(kind: str, inputs: Sequence[Any], *_: Any, graph: tf.Graph | None = None, **__: Any) -> None:
+        if graph is None:
+            note(kind, inputs)
+
+    op_callbacks.add_op_callback(callback)
+    try:
+        yield
+    finally:
+        op_callbacks.remove_op_callback(callback)
+
+
+def is_branch(graph: tf.Graph) -> bool:
+    """Returns whether a graph is a branch of `tf.cond` or `tf.switch_case`."""
+    return isinstance(graph, control_flow_v2_func_graphs.CondBranchFuncGraph)

@@ -1,0 +1,82 @@
+"""Carries captured effects out of branches, loops and nested functions.
+
+A tensor of an inner graph cannot be used outside of it. Such effects are written to cells instead: unnamed variables
+that exist for one run of the step, and whose reads and writes TensorFlow keeps in program order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import tensorflow as tf
+
+from tfdist_ext import compat
+
+
+class Cell:
+    """A variable that belongs to one run of a graph.
+
+    Args:
+        graph: The graph, which encloses the current one.
+        initial: Returns the first value; it is called in that graph.
+        shape: The shape of all values, if it is not that of the first.
+    """
+
+    def __init__(
+        self, graph: tf.Graph, initial: Callable[[], tf.Tensor], shape: tf.TensorShape | None = None
+    ):
+        with graph.as_default(), tf.control_dependencies(None), compat.no_recording():
+            value = tf.convert_to_tensor(initial())
+            self._dtype = value.dtype
+            self._handle = tf.raw_ops.VarHandleOp(
+                dtype=value.dtype,
+                shape=value.shape if shape is None else shape,
+                shared_name=compat.ANONYMOUS_NAME,
+            )
+            self.write(value)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the condition whose branch writes it has been added to the graph."""
+        return any(op.type.endswith(("If", "Case")) for op in self._handle.consumers())
+
+    def read(self) -> tf.Tensor:
+        """Returns the value, without a gradient."""
+        with compat.no_recording():
+            return tf.raw_ops.ReadVariableOp(resource=self._handle, dtype=self._dtype)
+
+    def write(self, value: tf.Tensor) -> None:
+        """Replaces the value."""
+        with compat.no_recording():
+            tf.raw_ops.AssignVariableOp(resource=self._handle, value=value)
+
+
+def inner_graphs(outer: tf.Graph | None) -> list[tf.Graph]:
+    """Returns the graphs from the current one up to, and without, `outer`; none unless that encloses them."""
+    graph, found = tf.compat.v1.get_default_graph(), []
+    while isinstance(graph, compat.FuncGraph) and graph is not outer:
+        found.append(graph)
+        graph = graph.outer_graph
+    return found if graph is outer and not tf.executing_eagerly() else []
+
+
+def runs_at_most_once(graphs: Iterable[tf.Graph]) -> bool:
+    """Returns whether inner graphs are all branches, and not loops or functions that may be called again."""
+    return all(map(compat.is_branch, graphs))
+
+
+def lifted(
+    graph: tf.Graph, value: tf.Tensor | tf.IndexedSlices, shape: tf.TensorShape
+) -> Callable[[], tf.Tensor | tf.IndexedSlices]:
+    """Stores a value of a branch. The result reads it in `graph`, where it is zero if the branch was not taken."""
+    if not isinstance(value, tf.IndexedSlices):
+        cell = Cell(graph, lambda: tf.zeros(shape, value.dtype))
+        cell.write(value)
+        return cell.read
+    rows = Cell(graph, lambda: tf.zeros([0, *shape[1:]], value.dtype), tf.TensorShape([None, *shape[1:]]))
+    indices = Cell(graph, lambda: tf.zeros([0], value.indices.dtype), tf.TensorShape([None]))
+    rows.write(value.values)
+    indices.write(value.indices)
+    return lambda: tf.IndexedSlices(
+        rows.read(), indices.read(), tf.constant(list(shape), value.indices.dtype)
+    )

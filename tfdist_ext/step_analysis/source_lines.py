@@ -1,0 +1,90 @@
+"""Relates the operations of a trace to the lines of the user's program."""
+
+from __future__ import annotations
+
+import os
+import traceback
+from collections.abc import Hashable, Iterable, Iterator
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat
+
+_KERAS, _TENSORFLOW, _PACKAGE, _PYTHON = (
+    os.path.dirname(path) + os.sep
+    for path in (keras.__file__, tf.__file__, os.path.dirname(__file__), os.__file__)
+)
+_KERAS_OPERATIONS = tuple(os.path.join(_KERAS, "src", name) for name in ("ops", "backend", "utils", "random"))
+# Whether the batch size is static decides which of these the same line creates.
+_SHAPE_OPERATIONS = frozenset(
+    """BroadcastTo Cast Const EnsureShape ExpandDims Fill Identity OnesLike Pack Placeholder PlaceholderWithDefault
+    Reshape Snapshot Squeeze StridedSlice Tile ZerosLike""".split()
+)
+
+
+def functions_of(op: tf.Operation) -> list[tf.Graph]:
+    """Returns the graphs of a call, a condition or a loop."""
+    if not op.type.endswith(("If", "Case", "While", "Call")):
+        return []
+    attributes = [op.node_def.attr[name] for name in sorted(op.node_def.attr)]
+    names = [function.name for a in attributes for function in (a.func, *a.list.func) if function.name]
+    return [graph for name in names if (graph := compat.function_graph(op.graph, name)) is not None]
+
+
+def with_inner(operations: Iterable[tf.Operation]) -> Iterator[tf.Operation]:
+    """Yields operations, and those of their functions."""
+    for op in operations:
+        yield op
+        for graph in functions_of(op):
+            yield from with_inner(graph.get_operations())
+
+
+def _is_of_user(filename: str) -> bool:
+    is_standard = filename.startswith(_PYTHON) and "-packages" not in filename
+    return not (is_standard or filename.startswith((_KERAS, _TENSORFLOW, _PACKAGE)))
+
+
+def _place(frames: Iterable[Any]) -> str | None:
+    own = [frame for frame in frames if _is_of_user(frame.filename)]
+    return f"{own[-1].filename}:{own[-1].lineno}" if own else None
+
+
+def place_of(op: tf.Operation) -> str:
+    """Returns the user's line that created an operation, or else its name, which includes that of its layer."""
+    place = _place(op.traceback or ())
+    return f"`{op.name}`" if place is None else f"at {place}"
+
+
+def place_of_error(error: BaseException) -> str | None:
+    """Returns the user's line that raised an error."""
+    return _place(traceback.extract_tb(error.__traceback__))
+
+
+def _path(graph: tf.Graph) -> tuple[set[Hashable], set[Hashable]]:
+    """Returns the floating-point operations and the floating-point scalars of each of the user's lines."""
+    operations: set[Hashable] = set()
+    scalars: set[Hashable] = set()
+    for op in with_inner(graph.get_operations()):
+        if not (op.outputs and op.outputs[0].dtype.is_floating):
+            continue
+        is_scalar = op.type == "Const" and op.outputs[0].shape.rank == 0
+        if op.type in _SHAPE_OPERATIONS and not is_scalar:
+            continue
+        is_direct = True
+        for frame in reversed(op.traceback or ()):
+            if _is_of_user(frame.filename):
+                if not is_scalar:
+                    operations.add((frame.filename, frame.lineno, is_direct and op.type))
+                elif is_direct:
+                    scalars.add((frame.filename, frame.lineno, repr(tf.get_static_value(op.outputs[0]))))
+                break
+            is_direct &= not frame.filename.startswith(_KERAS) or frame.filename.startswith(_KERAS_OPERATIONS)
+    return operations, scalars
+
+
+def takes_same_path(dynamic: tf.Graph, static: tf.Graph) -> bool:
+    """Returns whether the user's code computes the same for an unknown and for a static batch size."""
+    (operations, scalars), (static_operations, static_scalars) = _path(dynamic), _path(static)
+    return operations == static_operations and scalars <= static_scalars

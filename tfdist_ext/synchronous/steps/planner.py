@@ -1,0 +1,173 @@
+"""Decides how a step runs on the replicas: by the analysis, and then by the check on real examples."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.contracts import savable
+from tfdist_ext.data import batches
+from tfdist_ext.data.replicas import replica_values
+from tfdist_ext.keras_seams import analyzed_steps, batch_functions, python_state
+from tfdist_ext.step import replica_state
+from tfdist_ext.step_analysis import planning
+from tfdist_ext.step_analysis.verdict import Kind, Verdict
+from tfdist_ext.step_check import check
+from tfdist_ext.synchronous.steps import step_batches
+from tfdist_ext.synchronous.steps.step_batches import ReplicaBatches
+
+_REDUCTIONS = frozenset(("Sum", "Mean", "Max", "Min", "Prod", "ArgMax", "ArgMin"))
+
+
+class Planner:
+    """Gives each trace of a step its verdict. Runs on every worker.
+
+    Attributes:
+        offered: The eager batch that the next trace is checked on, or None.
+    """
+
+    def __init__(self, model: keras.Model, method: str):
+        self._model, self._method = model, method
+        self.offered: Any = None
+        self._difference = ""
+        # For eager steps: by the specs of the batch, and by the operations that the step executed.
+        self._latest: dict[str, Verdict] = {}
+        self._by_path: dict[Hashable, Verdict] = {}
+        self._path: set[Hashable] | None = None
+
+    @property
+    def _strategy(self) -> Any:
+        return self._model.distribute_strategy
+
+    def run(self, batch: ReplicaBatches, capture: Callable[[Verdict], Any]) -> Any:
+        """Returns the result of `capture` under the verdict that fits the step. That result has a `plan`."""
+        if not tf.executing_eagerly():
+            return capture(self._verdict(batch, self.offered))
+        if not check.applies_to(self._model, self._method):
+            key = repr(batch.specs)
+            run = capture(self._latest.get(key) or self._verdict(batch, None))
+            self._latest[key] = run.plan.verdict
+            return run
+        return self._run_eagerly(batch, capture)
+
+    def _verdict(self, batch: ReplicaBatches, offered: Any) -> Verdict:
+        strategy, model, method, self.offered = self._strategy, self._model, self._method, None
+        size = planning.STATIC_BATCH_SIZES[0] if tf.executing_eagerly() else batch.size
+        is_plain = strategy.extended.groups.layout.workers_per_copy == 1
+        verdict = analyzed_steps.verdict_of(
+            strategy,
+            model,
+            method,
+            batch.specs,
+            batch_size=size,
+            may_split=is_plain and method != "predict_step",
+        )
+        is_elastic = savable(strategy).elastic_job is not None
+        if offered is not None and is_plain and not is_elastic:
+            examples, total = replica_state.outside_of_everything(lambda: _local_examples(offered, strategy))
+            self._reject_fixed_replica_size(verdict, batch.specs, total)
+            found = self._difference or check.difference(model, method, verdict, lambda: examples)
+            self._difference = next(filter(None, self._of_all_workers(found)), "")
+        if self._difference and not verdict.needs_whole_batch:
+            return check.after_difference(verdict, self._difference, is_static=size is not None)
+        if is_elastic and verdict.needs_static_shapes and not (verdict.needs_whole_batch or verdict.split):
+            reason = "it uses the static batch size, which an elastic worker does not have"
+            return verdict.on_whole_batch(reason, remedy=planning.USE_DYNAMIC_SIZE)
+        return verdict
+
+    def _of_all_workers(self, text: str) -> list[str]:
+        strategy = self._strategy
+        if strategy.process_group is None or savable(strategy).elastic_job is not None:
+            return [text]
+        with strategy.translating_failures():
+            return [
+                one.decode()
+                for one in strategy.process_group.all_gather_bytes(text.encode(), name="step check")
+            ]
+
+    def _reject_fixed_replica_size(self, verdict: Verdict, specs: Any, total: int) -> None:
+        """Raises `ValueError` for a step that works on a replica's part of the batch, but not on the whole."""
+        own = total // self._strategy.num_replicas_in_sync
+
+        def accepts(size: int) -> bool:
+            return analyzed_steps.graph_of(self._strategy, self._model, self._method, specs, size) is not None
+
+        if verdict.needs_whole_batch and own and not accepts(total) and accepts(own):
+            raise ValueError(
+                f"`{self._method}` of model `{self._model.name}` works for the {own} examples of one replica, but "
+                f"not for the {total} of the global batch: {verdict.coupling}. Take the batch size from "
+                "`tf.shape(x)[0]`. To run the step on each replica as it is written, declare its loss with "
+                '`@tfdist_ext.batch.reduction("mean")` or `("sum")`.'
+            )
+
+    # An eager step is never traced again, but Python can change it between any two batches.
+
+    @contextlib.contextmanager
+    def watching_path(self) -> Iterator[None]:
+        """Notes which operations follow each other in an eager step. Enclose the step of each replica with it."""
+        path, previous = self._path, [""]
+
+        def note(kind: str, inputs: Sequence[Any]) -> None:
+            assert path is not None
+            path.add(
+                (previous[0], kind, tf.get_static_value(inputs[1]).tobytes() if kind in _REDUCTIONS else None)
+            )
+            previous[0] = kind
+
+        with contextlib.nullcontext() if path is None else compat.watching_eager_operations(note):
+            yield
+
+    def _run_eagerly(self, batch: ReplicaBatches, capture: Callable[[Verdict], Any]) -> Any:
+        key, before = repr(batch.specs), python_state.Snapshot(self._model)
+        is_first = key not in self._latest
+        used = self._verdict(batch, batch.data) if is_first else self._latest[key]
+        self._path = None if used.needs_whole_batch else set()
+        run = capture(used)
+        self._latest[key] = used = run.plan.verdict
+        if used.needs_whole_batch or self._path is None:
+            return run
+        path, after = (key, frozenset(self._path)), python_state.Snapshot(self._model)
+        if is_first:
+            self._by_path[path] = used
+        elif any(self._of_all_workers("" if path in self._by_path else "new")):
+            before.restore()
+            batch_functions.forget()
+            self._by_path[path] = self._verdict(batch, batch.data)
+            after.restore()
+        self._latest[key] = fitting = self._by_path[path]
+        if fitting == used:
+            return run
+        if not run.plan.applies_in_place:
+            before.restore()
+            return capture(fitting)
+        if _weighting(fitting) != _weighting(used):
+            raise NotImplementedError(
+                f"{run.plan.name} has changed how it combines examples, which an eager step that applies gradients in "
+                "place shows only after it has applied them. Compile the model again before that change, or decorate "
+                'the step with `@tfdist_ext.batch.reduction("global")`.'
+            )
+        self._latest[key] = dataclasses.replace(fitting, updates=used.updates | fitting.updates)
+        return run
+
+
+def _weighting(verdict: Verdict) -> object:
+    """Returns the parts of a verdict that gradients depend on."""
+    sums = [index for index, kind in enumerate(verdict.applications) if kind is Kind.SUM]
+    return verdict.coupling, verdict.adjustments, verdict.gathered, verdict.split, verdict.broadcasts, sums
+
+
+def _local_examples(batch: Any, strategy: tf.distribute.Strategy) -> tuple[Any, int]:
+    """Returns examples that this worker has, and the size of the global batch."""
+    batch = keras.tree.map_structure(batches.none_for_optional, batch)
+    if not any(isinstance(leaf, compat.DistributedValues) for leaf in tf.nest.flatten(batch)):
+        batch = keras.tree.map_structure(step_batches.as_tensor, batch)
+        return batch, int(step_batches.known_rows(batch))
+    parts = [compat.select_replica(local, batch) for local in range(len(strategy.extended.worker_devices))]
+    rows = replica_values.rows_of(batch)
+    return check.first_examples(parts), 0 if rows is None else int(tf.reduce_sum(rows))
