@@ -1,0 +1,32 @@
+"""Every program equals its single-device run, and is data-parallel unless it is listed as serial."""
+
+import pytest
+
+from tests.papers import running
+from tests.papers.catalog import LAYOUTS, PROGRAMS, SERIAL, SYNCHRONOUS_LAYOUTS
+
+pytestmark = pytest.mark.full
+
+
+@pytest.fixture(scope="module")
+def runner():
+    with running.runner() as instance:
+        yield instance
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_equals_one_device(runner, name, layout):
+    expected = runner.reference(name)
+    for result in runner.run(name, layout):
+        assert "error" not in result, result["traceback"]
+        assert running.difference(result["values"], expected) == ""
+        assert "train_step" in result["planned"]
+        assert bool(result["serial"]) == (name in SERIAL[layout]), result["serial"]
+
+
+@pytest.mark.parametrize("layout", SYNCHRONOUS_LAYOUTS)
+def test_most_programs_are_data_parallel(layout):
+    """The test above holds the table to the observed plans."""
+    assert set(SERIAL[layout]) <= PROGRAMS.keys()
+    assert len(PROGRAMS.keys() - set(SERIAL[layout])) >= 0.85 * len(PROGRAMS)
