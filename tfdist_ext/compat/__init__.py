@@ -137,6 +137,7 @@ from tfdist_ext.compat.keras_loops import (
     replace_keras_shuffles,
     set_first_epoch,
     show_metrics_without_steps,
+    traces_static_batches,
     without_optionals,
     without_restoring,
     wrap_backup_writers,
@@ -226,6 +227,7 @@ from tfdist_ext.compat.operations import (
     RANDOM_FUNCTIONS,
     intercepting_operations,
     is_branch,
+    local_update,
     watching_eager_operations,
 )
 from tfdist_ext.compat.patches import TensorFlowTrainer, replace, replace_property

@@ -17,6 +17,7 @@ from tensorflow.python.autograph.impl import api as autograph
 from tfdist_ext.compat import patches
 from tfdist_ext.compat.keras_optimizers import replaced
 from tfdist_ext.compat.strategies import global_seed
+from tfdist_ext.compat.versions import KERAS_LOGS_OUTPUTS_BY_ROWS
 
 KerasArrayDataAdapter = array_data_adapter.ArrayDataAdapter
 
@@ -113,6 +114,11 @@ def function_of_steps(model, step, fetched=lambda: [], note=lambda values: None)
         return outputs
 
     return function
+
+
+def traces_static_batches(model: keras.Model) -> bool:
+    """Returns whether one device traces steps for the size of the first batch, whatever the spec of the dataset."""
+    return KERAS_LOGS_OUTPUTS_BY_ROWS and model.steps_per_execution == 1  # Both came with Keras 3.16.
 
 
 def without_optionals(model, function) -> Callable:

@@ -148,3 +148,11 @@ def watching_eager_operations(note: Callable[[str, Sequence[Any]], None]) -> Ite
 def is_branch(graph: tf.Graph) -> bool:
     """Returns whether a graph is a branch of `tf.cond` or `tf.switch_case`."""
     return isinstance(graph, control_flow_v2_func_graphs.CondBranchFuncGraph)
+
+
+def local_update(merge_fn: Callable[..., Any]) -> Callable[..., Any] | None:
+    """Returns the write to this replica's copy if `merge_fn` would aggregate a write to a mirrored variable."""
+    if not getattr(merge_fn, "__qualname__", "").startswith("_on_write_update_replica."):
+        return None
+    found = inspect.getclosurevars(merge_fn).nonlocals
+    return functools.partial(found["update_fn"], found["var"]._get_on_device_or_primary())

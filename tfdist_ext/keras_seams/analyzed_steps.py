@@ -66,19 +66,17 @@ def verdict_of(
         in_loops.update(recording.assigned_in_loops)
         return recording.judge_outputs if method == "predict_step" else recording.judge
 
-    def has_impure_functions() -> bool:
-        trace = Trace(planning.STATIC_BATCH_SIZES[0] if is_static else None)
-        with contextlib.suppress(Exception):  # An eager step need not be traceable.
-            record(trace)
-        return trace.has_impure_functions
-
     def progress() -> object:
         return len(known_code.metrics_of(model)), compat.is_built(model), len(in_loops)
 
     def analyze() -> Verdict:
         # Loss and metric functions that depend on their arguments alone are classified when the step calls them.
-        if declared is None and not (known_code.needs_analysis(model, method) or has_impure_functions()):
-            return Verdict()
+        if declared is None and not known_code.needs_analysis(model, method):
+            trace = Trace(planning.STATIC_BATCH_SIZES[0] if is_static else None)
+            with contextlib.suppress(Exception):  # An eager step need not be traceable.
+                record(trace)
+            if not trace.has_impure_functions:
+                return Verdict(needs_static_shapes=trace.has_static_functions)
         before, verdict = progress(), planning.analyze(record, is_static)
         # The first trace may have built the compiled losses and metrics, too late to intercept their calls.
         if before != progress():

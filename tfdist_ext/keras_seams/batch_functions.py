@@ -85,9 +85,10 @@ def classify(owner: object, function: Callable[..., Any], arguments: list[Any]) 
             lambda: _analyze(strategy, function, arguments, is_static)
         )
     verdict = known[key]
+    if trace := trace_lib.current():
+        trace.has_impure_functions |= verdict.logs == [Kind.IMPURE]
+        trace.has_static_functions |= verdict.needs_static_shapes
     if verdict.logs == [Kind.IMPURE]:
-        if trace := trace_lib.current():
-            trace.has_impure_functions = True
         return Kind.IMPURE, verdict
     widths = [tf.TensorShape(leaf.shape)[1:].num_elements() for leaf in leaves]
     is_small = all(width is not None and width <= _MAX_GATHERED_WIDTH for width in widths)

@@ -56,9 +56,12 @@ def _on_size(name: str, operation: _Operation, arguments: dict[str, Any]) -> tf.
         if (trace := trace_lib.current()) and site is not None:
             arguments[key] = annotate.size(trace, site, value)
         elif replica is not None and site in call_sites.verdict().adjustments:
-            share = tf.where(tf.greater(replica.share, 0), replica.share, 1)
-            arguments[key] = tf.cast(tf.round(tf.cast(value, tf.float64) / share), value.dtype)
+            arguments[key] = _global_size(value, replica.share)
     return operation(**arguments)
+
+
+def _global_size(size: tf.Tensor, share: tf.Tensor) -> tf.Tensor:
+    return tf.cast(tf.round(tf.cast(size, tf.float64) / tf.where(tf.greater(share, 0), share, 1)), size.dtype)
 
 
 @call_sites.forwards_user_calls

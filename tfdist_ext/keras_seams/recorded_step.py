@@ -216,14 +216,14 @@ class RecordedStep(Capture):
             is_mirrored and is_shared and not (self._model.run_eagerly or verdict.applies_in_place)
         )
         verdict.writes_tables = bool(found.table_writes or (found.reads and is_shared))
-        verdict.writes_variables = bool(found.reads)
+        verdict.writes_variables = bool(found.reads) and not is_shared
         yield from (Unknown(op, effect="writes to a lookup table") for op in found.table_writes)
         yield from (Unknown(op, effect="advances an iterator") for op in found.reads if is_shared)
         for key, variable in self._written_variables().items():
-            is_copied = isinstance(variable, compat.DistributedVariable)
-            verdict.writes_variables = True
-            verdict.writes_tables |= has_one_writer and not is_copied
-            if key in found.batch_writes or (has_one_writer and not is_copied):
+            is_written_once = has_one_writer and not isinstance(variable, compat.DistributedVariable)
+            verdict.writes_variables |= not is_written_once
+            verdict.writes_tables |= is_written_once
+            if key in found.batch_writes or is_written_once:
                 yield Unknown(found.variable_writes[key], effect="writes to a `tf.Variable`")
         if self._trace.split:
             for op in source_lines.with_inner(self._trace.graph.get_operations()):

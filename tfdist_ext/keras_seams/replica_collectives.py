@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
+from tfdist_ext import compat
 from tfdist_ext.contracts import savable
 from tfdist_ext.keras_seams.hooks import hooks_of
 from tfdist_ext.step import replica_state, weighting
@@ -128,6 +129,11 @@ def _merge_call(original):
     def merge_call(self, merge_fn, args=(), kwargs=None):
         replica = replica_state.current_replica()
         if not _ours.depth and replica is not None and _forbids_merge_call(replica):
+            # The analysis has all replicas write the same value, so there is nothing to aggregate.
+            if (trace_lib.current() or replica.verdict.writes_variables) and (
+                write := compat.local_update(merge_fn)
+            ):
+                return write(*args, **(kwargs or {}))
             raise NotImplementedError(
                 "`merge_call` was called in the step of a Keras model. This is unsupported: its result has no "
                 "gradient, and replicas with empty batches would take part. Use `all_reduce` or `all_gather` of "

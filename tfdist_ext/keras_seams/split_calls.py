@@ -29,6 +29,7 @@ _Function = Callable[..., Any]
 # Each call costs a collective in both passes.
 _MAX_CALLS = 32
 _MAX_TRACES = 4
+_SMALL_SIZES = (5, 7)
 
 
 @dataclasses.dataclass
@@ -50,8 +51,7 @@ def verdict_of(record: Callable[[Trace], planning.Judge], batch_size: int | None
     """
     excluded: set[Hashable] = set()
     with contextlib.suppress(Exception):  # The step then runs on one replica.
-        whole = Trace(batch_size or planning.STATIC_BATCH_SIZES[0])
-        record(whole)
+        whole = _with_static_size(record, batch_size)
         for _ in range(_MAX_TRACES):
             chosen = list(_outermost(whole.calls, excluded))
             if not 0 < len(chosen) <= _MAX_CALLS or 2 * _num_weights(chosen) < _num_weights(whole.calls):
@@ -68,6 +68,25 @@ def verdict_of(record: Callable[[Trace], planning.Judge], batch_size: int | None
                 break
             excluded |= failed
     return None
+
+
+def _with_static_size(record: Callable[[Trace], planning.Judge], batch_size: int | None) -> Trace:
+    """Returns a trace whose static shapes show which tensors have a fixed number of rows per example."""
+    if batch_size is not None:
+        record(trace := Trace(batch_size))
+        return trace
+    # A step may limit the batch size from above, as a queue does, or from below.
+    try:
+        record(trace := Trace(_SMALL_SIZES[0]))
+        record(other := Trace(_SMALL_SIZES[1]))
+    except Exception:
+        record(trace := Trace(planning.STATIC_BATCH_SIZES[0]))
+        record(other := Trace(planning.STATIC_BATCH_SIZES[1]))
+    pending = list(zip(trace.calls, other.calls, strict=True))
+    for call, counterpart in pending:
+        pending += zip(call.inner, counterpart.inner, strict=True)
+        call.split = call.split and counterpart.split and call.split.common_with(counterpart.split)
+    return trace
 
 
 def _outermost(calls: Iterable[_Call], excluded: Container[Hashable]) -> Iterator[_Call]:

@@ -98,7 +98,8 @@ def gradients(
 
     results = [
         trace.stand_in(
-            source if isinstance(source, tf.Tensor) else tf.fill(source.shape, tf.zeros([], source.dtype)),
+            # Not a constant, from which `keras.ops.cond` would choose a branch while it is traced.
+            tf.compat.v1.placeholder(source.dtype, source.shape),
             functools.partial(annotation, index),
         )
         for index, source in enumerate(sources)

@@ -87,6 +87,7 @@ class Trace:
         degrees: The degree of each adjustable call in the current pass.
         calls: With a static batch size, the outermost calls of layers.
         has_impure_functions: Whether a loss or metric function uses more than its arguments.
+        has_static_functions: Whether one needs a static batch size.
         coupled_calls: In the current pass, those of `split` that combine examples.
         seeds: The call that created each Keras seed, by `id`.
         draws: The call that created each random operation.
@@ -97,7 +98,7 @@ class Trace:
 
     def __init__(self, batch_size: int | None = None, split: dict[Hashable, SplitCall] | None = None):
         self.batch_size, self.split = batch_size, split or {}
-        self.has_impure_functions = False
+        self.has_impure_functions = self.has_static_functions = False
         self.calls: list[Any] = []
         self.coupled_calls: set[Hashable] = set()
         self.seeds: dict[int, Site | None] = {}

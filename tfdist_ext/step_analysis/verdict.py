@@ -44,6 +44,12 @@ class SplitCall:
     inputs: dict[Hashable, int]
     outputs: dict[Hashable, int]
 
+    def common_with(self, other: SplitCall) -> SplitCall | None:
+        """Returns what also holds for the same call with another batch size, or None if nothing is left to split."""
+        inputs = {key: rows for key, rows in self.inputs.items() if other.inputs.get(key) == rows}
+        outputs = {key: rows for key, rows in self.outputs.items() if other.outputs.get(key) == rows}
+        return SplitCall(inputs, outputs) if inputs and outputs else None
+
 
 @dataclasses.dataclass
 class Verdict:

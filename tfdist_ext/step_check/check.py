@@ -13,7 +13,7 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.cluster import environment
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import known_code, python_state
+from tfdist_ext.keras_seams import batch_functions, known_code, python_state
 from tfdist_ext.step import replica_state
 from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.step_check import comparison
@@ -65,6 +65,7 @@ def _difference(model: keras.Model, method: str, verdict: Verdict, batch: Any) -
     if others or size < 2:
         raise UncheckableStep("it needs two examples, and as many in all components of the batch")
     size = min(size, NUM_EXAMPLES)
+    batch_functions.forget()
     trial, python = Trial(model, method, batches.slice_rows(batch, 0, size)), python_state.Snapshot(model)
 
     def whole(noise: np.random.Generator | None = None) -> comparison.Values:

@@ -76,9 +76,10 @@ SEVERAL_EXCHANGES = {
     ),
     "all_gather with offsets": with_offsets,
 }
-SERIAL_LOSSES = {
+SERIAL_LOSSES = {"Python": lambda m, x, y: MSE()(y, m(in_python(x)))}
+# Synchronous replicas run these on the global batch, and the networks on their own rows.
+SPLIT_LOSSES = {
     "in-batch negatives": lambda m, x, y: tf.reduce_mean(in_batch(m.net(x), m.keys(x))),
-    "Python": lambda m, x, y: MSE()(y, m(in_python(x))),
     "clipped in the backward pass": lambda m, x, y: MSE()(
         y, with_backward(lambda g: tf.clip_by_norm(g, 0.1), m(x))
     ),

@@ -8,7 +8,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tests.conformance.matrix import analyzed, models
+from tests.conformance.matrix import analyzed, boundary, models
 from tests.single_host import optimizer_arguments, oracle
 from tests.single_host import programs_of_a_kind as custom
 
@@ -303,6 +303,7 @@ ANALYZED_STEPS = {
     **variants(
         "analyzed", analyzed.step, analyzed.SERIAL_LOSSES, {"Python": (WORKERS,)}, train=fit, serial=DIVIDING
     ),
+    **variants("analyzed", analyzed.step, analyzed.SPLIT_LOSSES, train=fit, serial=(ROUNDS,)),
     **variants("declared", analyzed.declared, analyzed.DECLARED, {"sum": (MIRRORED,)}, train=fit),
     **variants(
         "analyzed",
@@ -347,6 +348,60 @@ ANALYZED_STEPS = {
     "analyzed: bags": Case(partial(analyzed.bags, False), analyzed.bags_data, oracle.batched),
     "analyzed: mixed bags": Case(
         partial(analyzed.bags, True), analyzed.bags_data, oracle.batched, serial=DIVIDING
+    ),
+    "boundary: loss reads the model": Case(boundary.reads_the_model, ci=(MIRRORED,)),
+    "boundary: loss reads the model after a collective": Case(
+        partial(boundary.reads_the_model, centers=True), serial=(ROUNDS,)
+    ),
+    "boundary: loss counts classes": Case(boundary.counts_classes, train=fit),
+    **variants(
+        "boundary: loss counts in a tf.Variable",
+        boundary.counts_in_tf_variable,
+        {kind.name: kind for kind in (tf.VariableAggregation.NONE, tf.VariableAggregation.SUM)},
+        train=fit,
+        serial=(*DIVIDING, SEQUENTIAL),
+    ),
+    "boundary: static size in a loss": Case(
+        boundary.static_negatives, batches=boundary.full_batches, train=fit
+    ),
+    "boundary: static branch": Case(
+        lambda: boundary.network(boundary.CentersIfStatic()),
+        batches=boundary.full_batches,
+        train=fit,
+        serial=(ROUNDS,),
+    ),
+    "boundary: attention over examples": Case(boundary.attention_over_examples, train=fit, serial=(ROUNDS,)),
+    "boundary: softmax over examples": Case(boundary.softmax_over_examples, train=fit, serial=(ROUNDS,)),
+    "boundary: assignment in a loop": Case(
+        lambda: boundary.network(boundary.CountsInALoop()), tolerance=1e-9, train=fit, serial=SERVERS
+    ),
+    **variants("boundary", boundary.with_seeds, boundary.ONE_EXCHANGE, train=fit),
+    **variants(
+        "boundary",
+        boundary.with_seeds,
+        boundary.ON_WORKERS_ONLY,
+        {"mixup": (WORKERS,)},
+        train=fit,
+        serial=(ROUNDS,),
+        full=("workers 2x2",),
+    ),
+    **variants(
+        "boundary: in branches",
+        boundary.with_update,
+        boundary.IN_BRANCHES,
+        {"accumulation": (MIRRORED,)},
+        train=fit,
+        serial=SERVERS,
+        full=("workers 2x2",),
+    ),
+    "boundary: queue": Case(partial(boundary.with_update, boundary.queue), train=fit, serial=(ROUNDS,)),
+    "boundary: second dataset": Case(boundary.second_dataset, train=fit, serial=(MIRRORED, ROUNDS)),
+    "boundary: eager switch": Case(boundary.eager_switch, train=boundary.fit_in_phases, serial=SERVERS),
+    "boundary: changed loss": Case(
+        lambda: boundary.network(loss=boundary.Switched()), train=boundary.fit_with_changed_loss
+    ),
+    "boundary: summed and ratio outputs": Case(
+        boundary.summed_and_ratio, lambda: (regression()[0], (regression()[1],) * 2), oracle.batched
     ),
 }
 

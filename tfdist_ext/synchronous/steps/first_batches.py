@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import weakref
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Any
 
 import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.data.replicas.distributed_iterator import DistributedIterator
-from tfdist_ext.synchronous.steps.planner import Planner
+from tfdist_ext.synchronous.steps.planner import NeedsStaticBatches, Planner
 
 _StepFunction = Callable[[Any], Any]
 
@@ -30,58 +32,73 @@ class FirstBatches:
         self._model, self._planner, self._create = model, planner, create
         # One for each kind of input, so that all workers trace, and check, in the same step.
         self._functions: dict[Hashable, _StepFunction] = {}
+        self._extended = model.distribute_strategy.extended
+        # The kinds of input for which `NeedsStaticBatches` was raised.
+        self._by_size: set[Hashable] = set()
         self._keys: weakref.WeakKeyDictionary[DistributedIterator, Hashable] = weakref.WeakKeyDictionary()
 
     def __call__(self, iterator: Any) -> Any:
         """Runs the next execution."""
-        if isinstance(iterator, (tf.data.Iterator, tf.distribute.DistributedIterator)):
-            if not isinstance(iterator, DistributedIterator):
-                return self._function(None)(iterator)
-            if iterator not in self._keys:
-                self._keys[iterator] = tf.type_spec_from_value(iterator), iterator.batch_size
-            key = self._keys[iterator]
-            with compat.replaced(
-                self._model.distribute_strategy.extended, static_batch_size=iterator.batch_size
-            ):
-                return (
-                    self._functions[key](iterator) if key in self._functions else self._first(key, iterator)
-                )
-        try:
-            return self._function(None)(self._offering(iterator))
-        finally:
-            self._planner.offered = None
+        if not isinstance(iterator, (tf.data.Iterator, tf.distribute.DistributedIterator)):
+            with self._offering(None):
+                return self._function(None)(self._offered(iterator))
+        if not isinstance(iterator, DistributedIterator):
+            return self._function(None)(iterator)
+        if iterator not in self._keys:
+            self._keys[iterator] = tf.type_spec_from_value(iterator), iterator.batch_size
+        key = self._keys[iterator]
+        if key in self._by_size:
+            return self._with_static_size(key, next(iterator))
+        with compat.replaced(self._extended, static_batch_size=iterator.batch_size):
+            if key in self._functions:
+                return self._functions[key](iterator)
+            batch = next(iterator)
+            with contextlib.suppress(NeedsStaticBatches):
+                return self._first(key, iterator, batch)
+        self._by_size.add(key)
+        return self._with_static_size(key, batch)
 
     def _function(self, key: Hashable) -> _StepFunction:
         if key not in self._functions:
             self._functions[key] = self._create()
         return self._functions[key]
 
-    def _offering(self, batches: Any) -> Iterator[Any]:
-        for self._planner.offered in batches:
-            yield self._planner.offered
+    @contextlib.contextmanager
+    def _offering(self, batch: Any, may_ask: bool = False) -> Iterator[None]:
+        with compat.replaced(self._planner, offered=batch, may_ask_for_static_batches=may_ask):
+            yield
 
-    def _first(self, key: Hashable, iterator: DistributedIterator) -> Any:
+    def _offered(self, batches: Iterable[Any]) -> Iterator[Any]:
+        for batch in batches:
+            self._planner.offered = batch
+            yield batch
+
+    def _first(self, key: Hashable, iterator: DistributedIterator, batch: Any) -> Any:
         """Runs an execution one batch at a time, through iterators for which the trace of `iterator` serves."""
-        self._planner.offered = batch = next(iterator)
         function = self._create()
-        try:
+        with self._offering(batch, may_ask=True):
             logs = function(iterator.over(batch))
-        finally:
-            self._planner.offered = None
         self._functions[key] = function
         for batch in itertools.islice(iterator, self._model.steps_per_execution - 1):
             logs = function(iterator.over(batch))
         return logs
+
+    def _with_static_size(self, key: Hashable, batch: Any) -> Any:
+        """Runs a step under a trace for its batch size."""
+        size = int(tf.reduce_sum(replica_values.rows_of(batch)))
+        is_new = (key, size) not in self._functions
+        with (
+            compat.replaced(self._extended, static_batch_size=size),
+            self._offering(batch if is_new else None),
+        ):
+            return self._function((key, size))([batch])
 
 
 def offering_first(planner: Planner, function: _StepFunction) -> _StepFunction:
     """Returns a function of a list of batches that shows the planner the first."""
 
     def offering(batches: list[Any]) -> Any:
-        planner.offered = batches[0]
-        try:
+        with compat.replaced(planner, offered=batches[0]):
             return function(batches)
-        finally:
-            planner.offered = None
 
     return offering

@@ -25,16 +25,22 @@ from tfdist_ext.synchronous.steps.step_batches import ReplicaBatches
 _REDUCTIONS = frozenset(("Sum", "Mean", "Max", "Min", "Prod", "ArgMax", "ArgMin"))
 
 
+class NeedsStaticBatches(Exception):  # noqa: N818 - a signal between two traces, not an error
+    """The step must be traced for the size of each batch, which it sees on one device although the input lacks it."""
+
+
 class Planner:
     """Gives each trace of a step its verdict. Runs on every worker.
 
     Attributes:
         offered: The eager batch that the next trace is checked on, or None.
+        may_ask_for_static_batches: Whether that trace may raise `NeedsStaticBatches`.
     """
 
     def __init__(self, model: keras.Model, method: str):
         self._model, self._method = model, method
         self.offered: Any = None
+        self.may_ask_for_static_batches = False
         self._difference = ""
         # For eager steps: by the specs of the batch, and by the operations that the step executed.
         self._latest: dict[str, Verdict] = {}
@@ -60,24 +66,33 @@ class Planner:
         strategy, model, method, self.offered = self._strategy, self._model, self._method, None
         size = planning.STATIC_BATCH_SIZES[0] if tf.executing_eagerly() else batch.size
         is_plain = strategy.extended.groups.layout.workers_per_copy == 1
-        verdict = analyzed_steps.verdict_of(
-            strategy,
-            model,
-            method,
-            batch.specs,
-            batch_size=size,
-            may_split=is_plain and method != "predict_step",
-        )
         is_elastic = savable(strategy).elastic_job is not None
-        if offered is not None and is_plain and not is_elastic:
+        examples, total = None, 0
+        if offered is not None:
             examples, total = replica_state.outside_of_everything(lambda: _local_examples(offered, strategy))
+        asks = size is None and self.may_ask_for_static_batches and compat.traces_static_batches(model)
+        may_split = is_plain and method != "predict_step"
+        verdict = analyzed_steps.verdict_of(
+            strategy, model, method, batch.specs, batch_size=total if asks else size, may_split=may_split
+        )
+        if asks and verdict.needs_static_shapes:
+            raise NeedsStaticBatches
+        if offered is not None and is_plain and not is_elastic:
             self._reject_fixed_replica_size(verdict, batch.specs, total)
             found = self._difference or check.difference(model, method, verdict, lambda: examples)
             self._difference = next(filter(None, self._of_all_workers(found)), "")
+            if asks and self._difference:  # The trials have run with static shapes.
+                raise NeedsStaticBatches
         if self._difference and not verdict.needs_whole_batch:
             return check.after_difference(verdict, self._difference, is_static=size is not None)
-        if is_elastic and verdict.needs_static_shapes and not (verdict.needs_whole_batch or verdict.split):
-            reason = "it uses the static batch size, which an elastic worker does not have"
+        may_vary = is_elastic or (batch.size is not None and batch.size < strategy.num_replicas_in_sync)
+        if (
+            may_vary
+            and verdict.needs_static_shapes
+            and verdict.is_analyzed
+            and not (verdict.coupling or verdict.split)
+        ):
+            reason = "it uses the static batch size, which elastic workers and replicas without examples do not have"
             return verdict.on_whole_batch(reason, remedy=planning.USE_DYNAMIC_SIZE)
         return verdict
 
