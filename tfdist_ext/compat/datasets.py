@@ -162,14 +162,25 @@ def drops_remainder(node) -> bool:
 
 
 def dataset_variables(dataset) -> Iterator[tuple[str, Any]]:
-    """Yields the variables that functions of a pipeline read, each once, with the type of the step."""
+    """Yields the variables that functions of a pipeline read, each once, with the type of the step.
+
+    They are in the order of first use. That of `graph.variables` depends on addresses, so it differs by process.
+    """
     found = set()
     for node in dataset_nodes(dataset):
         for function in dataset_functions(node):
-            for variable in function.graph.variables:
+            places = {id(tensor): place for place, tensor in enumerate(function.captured_inputs)}
+            for variable in sorted(function.graph.variables, key=lambda one: _place(one, places)):
                 if id(variable) not in found:
                     found.add(id(variable))
                     yield dataset_type_name(node).removeprefix("_"), variable
+
+
+def _place(variable: Any, places: dict[int, int]) -> tuple[int, str]:
+    # A distributed variable is captured through one of its components.
+    parts = getattr(variable, "_values", None) or [variable]
+    handles = (getattr(part, "_handle", None) for part in parts)
+    return min(places.get(id(handle), len(places)) for handle in handles), variable.name
 
 
 def dataset_variant(dataset) -> tf.Tensor:

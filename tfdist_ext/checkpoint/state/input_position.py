@@ -440,9 +440,5 @@ def _counting_kind(kind: Any) -> type:
 
 def _captured_variables(pipelines: list[tf.data.Dataset]) -> dict[str, tf.Variable]:
     """Returns the variables that functions of a dataset use, such as the state of a random generator."""
-    found: dict[int, tf.Variable] = {}
-    for node in itertools.chain.from_iterable(map(compat.dataset_nodes, pipelines)):
-        for function in compat.dataset_functions(node):
-            for variable in function.graph.variables:
-                found[id(variable)] = variable
+    found = {id(variable): variable for one in pipelines for _, variable in compat.dataset_variables(one)}
     return {f"{number}": variable for number, variable in zip(itertools.count(), found.values())}
