@@ -81,6 +81,7 @@ from tfdist_ext.compat.datasets import (
     move_to_current_job,
     next_element,
     ordered_options,
+    repeats,
     serialized_graph,
     steps_with_readers,
     unordered_steps,

@@ -14,8 +14,6 @@ from tfdist_ext.data import batches
 
 _READERS = ("tfrecorddataset", "textlinedataset", "fixedlengthrecorddataset", "csvdataset")
 _LIST_STAGES = ("_TensorSlice", "_Shuffle", "_Repeat", "_Prefetch", "_Options", "_Map", "_ParallelMap")
-_NUM_SAMPLED_FILES = 64
-_MIN_SIZE_RATIO = 0.9
 
 
 def opens_files(stage: tf.data.Dataset) -> bool:
@@ -43,18 +41,13 @@ def names_of(reader: tf.data.Dataset) -> np.ndarray | None:
     return np.reshape(np.array(lists[0].numpy(), object), -1) if len(lists) == 1 else None
 
 
-def why_inexact(dataset: tf.data.Dataset, names: np.ndarray, num_workers: int) -> str | None:
-    """Returns how sharding by file would change more than the order of the examples, or None."""
+def why_stateful(dataset: tf.data.Dataset) -> str | None:
+    """Returns why the functions of a pipeline should see the examples of all files, or None."""
     for stage in compat.dataset_nodes(dataset):
         for function in compat.dataset_functions(stage):
             nodes = [node for op in function.graph.get_operations() for node in compat.nested_nodes(op)]
             if function.graph.variables or any("seed2" in n.attr or n.op.endswith("PyFunc") for n in nodes):
                 return "a function has random or Python state, which every worker would repeat"
-    if not _is_endless(dataset):
-        return None
-    sizes = [tf.io.gfile.stat(name).length for name in names[:: -(len(names) // _NUM_SAMPLED_FILES + 1)]]
-    if len(names) % num_workers or min(sizes) <= _MIN_SIZE_RATIO * max(sizes):
-        return "the files do not divide evenly, so `repeat` would yield some examples more often than others"
     return None
 
 

@@ -19,8 +19,9 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.data import batches
-from tfdist_ext.data.replicas import file_lists, input_agreement
+from tfdist_ext.data import batches, dataset_graphs
+from tfdist_ext.data.replicas import file_balance, file_lists, input_agreement
+from tfdist_ext.data.seeded_graph import SeededGraph
 
 _FILE_READERS = ("TFRecordDataset", "TextLineDataset", "FixedLengthRecordDataset", "ParquetDataset")
 # Steps that give the same rows, in whatever order, when each worker does them on files of its own.
@@ -118,13 +119,19 @@ def _choose(dataset, extended, may_slice_file_list: bool) -> tuple[Sharding, tf.
         return Sharding("DATA", "an elastic job reads the same batches on any number of workers"), dataset
     sharded, problem = _shard_by_file(dataset, extended, policy)
     problem = _first_problem(problem, extended)
-    if problem is None:
-        return Sharding("FILE", f"the source is files ({policy.name})"), sharded
-    if may_slice_file_list or policy == _POLICIES.FILE:
+    slices_file_list = problem is not None and (may_slice_file_list or policy == _POLICIES.FILE)
+    if slices_file_list:
         sharded, problem = _slice_file_list(dataset, extended, policy)
         problem = _first_problem(problem, extended)
-        if problem is None:
-            return Sharding("FILE", f"the source is files ({policy.name})", slices_file_list=True), sharded
+    if problem is None:
+        problem = _first_problem(_why_unbalanced(dataset, extended.num_workers), extended)
+        if problem is not None and policy == _POLICIES.FILE:
+            logging.warning(
+                "auto_shard_policy=FILE may change the distribution of the examples: %s. Set the policy to DATA.",
+                problem,
+            )
+        if problem is None or policy == _POLICIES.FILE:
+            return Sharding("FILE", f"the source is files ({policy.name})", slices_file_list), sharded
     if policy == _POLICIES.FILE:
         raise ValueError(
             f"auto_shard_policy=FILE cannot divide this dataset over {extended.num_workers} workers: {problem}. "
@@ -150,13 +157,32 @@ def _shard_by_file(dataset, extended, policy):
             return None, problem
     try:
         sharded = _sharded(dataset, extended)
-        iter(sharded)
         for source in sources:
             # Too few files are reported when the first element is read; here that is one record, not a batch.
-            next(iter(_sharded(source, extended)), None)
+            # The copy has its own seed generators, because opening a shuffle uses up the order of a pass.
+            copy = SeededGraph(dataset_graphs.graph_of(source), 0).open(0, source.element_spec)
+            next(iter(_sharded(copy, extended)), None)
         return sharded, None
     except (tf.errors.OpError, ValueError) as error:
         return None, str(getattr(error, "message", error)).split(". ")[0].strip().rstrip(".").split("\n")[0]
+
+
+def skip_legacy_orders(dataset: tf.data.Dataset, extended: Any) -> None:
+    """Opens the shuffles of a pipeline as often as earlier releases did while they chose its policy."""
+    policy = dataset.options().experimental_distribute.auto_shard_policy
+    if extended.num_workers == 1 or policy not in (_POLICIES.AUTO, _POLICIES.FILE) or extended.may_resize:
+        return
+    sources, steps = _file_sources(dataset)
+    if sources and not any(_why_indivisible(step, policy) for step in steps):
+        with contextlib.suppress(tf.errors.OpError, ValueError):
+            iter(_sharded(dataset, extended))
+            for source in sources:
+                next(iter(_sharded(source, extended)), None)
+
+
+def _why_unbalanced(dataset: tf.data.Dataset, num_workers: int) -> str | None:
+    (reader,), later = _file_sources(dataset, file_lists.opens_files)
+    return file_balance.why_unbalanced(reader, later, file_lists.names_of(reader), num_workers)
 
 
 def _slice_file_list(dataset: tf.data.Dataset, extended: Any, policy: Any) -> tuple[Any, str | None]:
@@ -178,15 +204,27 @@ def _slice_file_list(dataset: tf.data.Dataset, extended: Any, policy: Any) -> tu
         sharded = file_lists.shard(dataset, names, extended.num_workers, extended.worker_index)
         if policy == _POLICIES.FILE:
             return sharded, None
-        return sharded, file_lists.why_inexact(dataset, names, extended.num_workers)
+        return sharded, file_lists.why_stateful(dataset)
     except (tf.errors.OpError, ValueError) as error:
         return None, str(error).splitlines()[0]
 
 
 def _sharded(dataset, extended) -> tf.data.Dataset:
+    if not any(compat.dataset_type_name(node) == "CacheDataset" for node in compat.dataset_nodes(dataset)):
+        return _auto_sharded(dataset, compat.dataset_variant(dataset), extended)
+
+    def with_own_cache() -> tf.data.Dataset:
+        graph = dataset_graphs.graph_of(dataset).SerializeToString()
+        return _auto_sharded(dataset, compat.dataset_from_graph(graph), extended)
+
+    key = "files", extended.num_workers, extended.worker_index
+    return dataset_graphs.remembered(dataset, key, with_own_cache)
+
+
+def _auto_sharded(dataset: tf.data.Dataset, variant: tf.Tensor, extended: Any) -> tf.data.Dataset:
     specs = tf.nest.flatten(dataset.element_spec, expand_composites=True)
     variant = compat.auto_shard_dataset(
-        compat.dataset_variant(dataset),
+        variant,
         num_workers=extended.num_workers,
         index=extended.worker_index,
         auto_shard_policy=_POLICIES.FILE.value,

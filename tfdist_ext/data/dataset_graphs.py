@@ -1,0 +1,33 @@
+"""Creates copies of a pipeline from its serialized graph."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from typing import TypeVar
+
+import tensorflow as tf
+
+from tfdist_ext import compat
+
+_Copy = TypeVar("_Copy")
+
+
+def graph_of(dataset: tf.data.Dataset) -> tf.compat.v1.GraphDef:
+    """Returns the graph of a pipeline. It refers to the seed generators of the original, but not to its caches.
+
+    A copy that shared a memory cache would yield the examples of the original, or leave its own in their place.
+    """
+    graph = tf.compat.v1.GraphDef.FromString(compat.serialized_graph(dataset).numpy())
+    for node in graph.node:
+        if node.op == "CacheDatasetV2":
+            node.op = "CacheDataset"
+            del node.input[2:]
+    return graph
+
+
+def remembered(dataset: tf.data.Dataset, key: Hashable, create: Callable[[], _Copy]) -> _Copy:
+    """Creates a copy once per pipeline and key, so that its caches and pass count outlive a call of `fit`."""
+    copies = vars(dataset).setdefault("tfdist_copies", {})
+    if key not in copies:
+        copies[key] = create()
+    return copies[key]
