@@ -50,16 +50,21 @@ from tfdist_ext.compat.dataset_sources import (
     source_tensors,
 )
 from tfdist_ext.compat.dataset_stages import (
+    called_graph,
     collate,
     copy_operations,
     element_from_tensors,
     element_to_tensors,
+    function_names,
     is_positional_stage,
     is_stateful_type,
     map_parallelism,
     nested_nodes,
     paced_by,
+    padding_values,
+    rebuild_interleave,
     rebuild_stage,
+    stage_name,
     zipped_element,
 )
 from tfdist_ext.compat.datasets import (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import tensorflow as tf
@@ -66,6 +66,28 @@ def rebuild_stage(stage: tf.data.Dataset, source: tf.data.Dataset) -> tf.data.Da
     return source.batch(stage._batch_size, stage._drop_remainder)
 
 
+def rebuild_interleave(stage: tf.data.Dataset, function: Callable[..., tf.data.Dataset]) -> tf.data.Dataset:
+    """Returns an `interleave` or a `flat_map` with the input and the settings of a stage, and another function."""
+    source, name = stage._input_dataset, dataset_type_name(stage)
+    if name == "_FlatMapDataset":
+        return source.flat_map(function)
+    if name == "_InterleaveDataset":
+        return source.interleave(function, stage._cycle_length, stage._block_length)
+    return source.interleave(
+        function, stage._cycle_length, stage._block_length, stage._num_parallel_calls, deterministic=True
+    )
+
+
+def stage_name(stage: tf.data.Dataset) -> str | None:
+    """Returns the `name` argument of a stage."""
+    return getattr(stage, "_name", None)
+
+
+def padding_values(stage: tf.data.Dataset) -> list[tf.Tensor]:
+    """Returns the padding value of each component of a `padded_batch`."""
+    return nest.flatten(stage._padding_values)
+
+
 def paced_by(zeros: tf.Tensor, dataset: tf.data.Dataset) -> tf.data.Dataset:
     """Returns `dataset`, reading one element of `zeros`, the variant of a dataset of int64 zeros, before each."""
     variant = tf.raw_ops.DirectedInterleaveDataset(
@@ -81,6 +103,11 @@ def collate(stage: tf.data.Dataset, examples: tf.data.Dataset, size: tf.Tensor) 
     """Batches examples with the padding of a batching stage."""
     if dataset_type_name(stage) == "_PaddedBatchDataset":
         return examples.padded_batch(size, stage._padded_shapes, stage._padding_values)
+    if dataset_type_name(stage._input_dataset) == "_DenseToRaggedDataset":
+        specs = zip(nest.flatten(examples.element_spec), nest.flatten(stage.element_spec), strict=True)
+        for before, after in specs:
+            if isinstance(before, tf.TensorSpec) and isinstance(after, tf.RaggedTensorSpec):
+                return examples.ragged_batch(size, row_splits_dtype=after.row_splits_dtype)
     return examples.batch(size)
 
 
@@ -101,7 +128,13 @@ def is_stateful_type(operation_type: str) -> bool:
     return definition is None or definition.is_stateful
 
 
-def _function_names(node: Any) -> list[str]:
+def called_graph(operation: tf.Operation) -> tf.Graph:
+    """Returns the traced graph of the function in an operation's attribute `f`."""
+    return operation.graph._get_function(operation.get_attr("f").name).graph
+
+
+def function_names(node: Any) -> list[str]:
+    """Returns the names of the functions in the attributes of a NodeDef."""
     attributes = (node.attr[key] for key in sorted(node.attr))
     return [one.name for value in attributes for one in (value.func, *value.list.func) if one.name]
 
@@ -112,7 +145,7 @@ def nested_nodes(operation: tf.Operation) -> Iterator[Any]:
     while pending:
         node = pending.pop()
         yield node
-        for name in _function_names(node):
+        for name in function_names(node):
             if name not in seen:
                 seen.add(name)
                 pending.extend(operation.graph._get_function(name).cached_definition.node_def)
@@ -129,7 +162,7 @@ def copy_operations(operations: Iterable[tf.Operation], tensors: dict[str, tf.Te
     copies: dict[str, tf.Operation] = {}
     for operation in operations:
         for node in nested_nodes(operation):
-            for name in _function_names(node):
+            for name in function_names(node):
                 if not graph._is_function(name):
                     graph._add_function_recursive(operation.graph._get_function(name))
         attributes = operation.node_def.attr

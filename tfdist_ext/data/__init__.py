@@ -11,6 +11,7 @@ from tfdist_ext import deprecated, lazy
 
 if TYPE_CHECKING:
     from tfdist_ext.data.digits import load_digits as load_digits
+    from tfdist_ext.data.example_shards import shard_examples as shard_examples
     from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset as DistributedDataset
     from tfdist_ext.data.replicas.inspection import SharedRows as SharedRows
     from tfdist_ext.data.replicas.inspection import find_shared_rows as find_shared_rows
@@ -26,6 +27,7 @@ _HOMES = {
     "load_digits": "digits",
     "rows_of_step": "replicas.inspection",
     "rows_per_replica": "sharding",
+    "shard_examples": "example_shards",
 }
 __all__ = [*_HOMES]
 __getattr__, __dir__ = lazy.public_names(__name__, _HOMES)

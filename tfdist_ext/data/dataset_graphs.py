@@ -18,10 +18,10 @@ def graph_of(dataset: tf.data.Dataset) -> tf.compat.v1.GraphDef:
     A copy that shared a memory cache would yield the examples of the original, or leave its own in their place.
     """
     graph = tf.compat.v1.GraphDef.FromString(compat.serialized_graph(dataset).numpy())
+    handles = {node.input[2] for node in graph.node if node.op == "CacheDatasetV2"}
     for node in graph.node:
-        if node.op == "CacheDatasetV2":
-            node.op = "CacheDataset"
-            del node.input[2:]
+        if node.name in handles:  # TensorFlow creates a new cache if it does not find the named one.
+            node.attr["value"].tensor.resource_handle_val[0].name = "tfdist_ext_no_cache"
     return graph
 
 

@@ -8,7 +8,7 @@ in the graph share, as they shared the original one.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import tensorflow as tf
@@ -23,9 +23,13 @@ class SeededGraph:
     Args:
         graph: Its GraphDef.
         base: What seeds are made of for steps that have none.
+        own_functions: Names of functions whose random numbers need not be those of other workers.
+        worker: Distinguishes the seeds of these functions.
     """
 
-    def __init__(self, graph, base: int):
+    def __init__(self, graph, base: int, own_functions: Collection[str] = (), worker: int = 0):
+        self._own_functions, self._worker = own_functions, worker
+        self._unseeded_functions: Collection[str] = ()
         _with_generators(graph)
         self._graph, self._base = graph, base
         self._draws = SeedDraws(graph)
@@ -54,6 +58,10 @@ class SeededGraph:
         return self.functions_draw or any(
             node.op in GENERATOR_INPUTS or compat.has_no_seed(node, constants) for node in self._graph.node
         )
+
+    def leave_own_functions_unseeded(self) -> None:
+        """For a dataset that serves all passes, in which these functions would otherwise repeat their numbers."""
+        self._unseeded_functions = self._own_functions
 
     def use_legacy_order(self) -> None:
         """Orders later passes as release 0.1.0 did on parameter servers: as if all earlier ones had been read."""
@@ -111,16 +119,19 @@ class SeededGraph:
 
     def _seed_functions(self, graph, number: int) -> None:
         for function in graph.library.function:
+            if function.signature.name in self._unseeded_functions:
+                continue
+            offset = self._worker if function.signature.name in self._own_functions else 0
             of_pass = 0 if function.signature.name in self._kept_functions else number
             constants = _constants(function.node_def)
             for place, node in enumerate(list(function.node_def)):
                 first = compat.seed_inputs(node.op)
                 if compat.is_unseeded_random(node):
                     node.attr["seed"].i = _seed(self._base, of_pass, place)
-                    node.attr["seed2"].i = _seed(self._base, of_pass, place, "second")
+                    node.attr["seed2"].i = _seed(self._base, of_pass, place, "second") + offset
                 elif first is not None and compat.has_no_seed(node, constants):
                     seed = _seed(self._base, of_pass, place)
-                    _give_inputs(function.node_def, node, first, [seed, seed + 1], ":output:0")
+                    _give_inputs(function.node_def, node, first, [seed, seed + 1 + offset], ":output:0")
 
 
 class SeedGenerator:

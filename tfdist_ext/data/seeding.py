@@ -38,7 +38,7 @@ def agreed_order(dataset, extended):
     if extended.num_workers == 1:
         return (lambda _: dataset), True
     group = extended.process_group
-    base = int(group.broadcast(_fresh_seed(), name="input/seed")[0])
+    base = agreed_seed(group)
     return order_of_seed(
         dataset, base, group.rank, lambda graph: _require_equal_variables(dataset, graph, extended)
     )
@@ -159,8 +159,14 @@ def pass_order(graph) -> SeededGraph:
         graph: The GraphDef of the dataset; it is changed.
     """
     keep_order(graph)
-    return SeededGraph(graph, int(_fresh_seed()[0]))
+    return SeededGraph(graph, int(fresh_seed()[0]))
 
 
-def _fresh_seed() -> np.ndarray:
+def agreed_seed(group: Any) -> int:
+    """Returns a new seed that the chief of a process group has generated."""
+    return int(group.broadcast(fresh_seed(), name="input/seed")[0])
+
+
+def fresh_seed() -> np.ndarray:
+    """Returns a vector of one random seed."""
     return np.random.SeedSequence().generate_state(1).astype(np.int64)

@@ -28,6 +28,7 @@ from tfdist_ext.contracts import SavableStrategy
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.elastic.options import Elastic
 from tfdist_ext.keras_seams.hooks import HookedStrategy
+from tfdist_ext.loop import loop as loops
 from tfdist_ext.parameter_server import arguments, elastic_setup, keras_loop
 from tfdist_ext.parameter_server.connection import connect, require_one_cluster
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
@@ -112,7 +113,9 @@ class ParameterServerExtended(compat.ParameterServerExtended):
     def _experimental_distribute_dataset(self, dataset, options):
         if tf.inside_function():
             return super()._experimental_distribute_dataset(dataset, options)
-        distributed = WorkerDataset.from_dataset(dataset, self._container_strategy().max_workers)
+        loop = loops.current()
+        predicts = loop is not None and loop.kind == "predict"
+        distributed = WorkerDataset.from_dataset(dataset, self._container_strategy().max_workers, predicts)
         distributed.source_datasets = [dataset]
         return self._owned(distributed)
 

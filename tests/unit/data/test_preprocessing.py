@@ -9,7 +9,7 @@ import pytest
 import tensorflow as tf
 
 from tfdist_ext.checkpoint.state.input_position import InputPosition
-from tfdist_ext.data.preprocessing import deferral, skipping
+from tfdist_ext.data.preprocessing import costs, deferral, skipping
 from tfdist_ext.data.replicas import early_split
 from tfdist_ext.data.workers.shard_reader import ShardReader
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
@@ -221,6 +221,6 @@ def test_tfds_is_split_before_parsing(tmp_path, monkeypatch):
     builder.download_and_prepare()
     config = tfds.ReadConfig(try_autocache=False)
     dataset = builder.as_dataset(split="test[:8]", as_supervised=True, read_config=config).batch(8)
-    assert not deferral.is_expensive(early_split.plan(dataset, GROUP).source)
+    assert not costs.is_expensive(early_split.plan(dataset, GROUP).source)
     ((parts, _),) = local(dataset, [1], 2)
     assert examples(parts) == examples(next(iter(dataset)))[4:]

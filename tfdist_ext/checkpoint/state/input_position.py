@@ -307,8 +307,9 @@ class InputPosition:
         """Divides the input as the restored run did, in this and all later passes."""
         self._layout = {}
         if isinstance(dataset, SourcedDataset):
-            if self._restored_layout is not None:
-                dataset.restore_input_layout(*self._restored_layout)
+            layout, restores_iterator = self._restored_layout or (dataset.input_layout, False)
+            if self._restored_layout is not None or self.how == ITERATOR:
+                dataset.restore_input_layout(layout, restores_iterator or self.how == ITERATOR)
             self._layout = dataset.input_layout
 
     def _is_whole(self, num_batches: int) -> bool:

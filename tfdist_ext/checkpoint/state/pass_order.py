@@ -14,6 +14,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.contracts import SourcedDataset, position_of
+from tfdist_ext.data import example_shards
 
 # Seen for each: what they read from is opened with them.
 _OPEN_AT_ONCE = frozenset(
@@ -130,6 +131,8 @@ def why_replay_is_needed(dataset: object) -> str | None:
             "TensorFlow cannot restore `sample_from_datasets` or `choose_from_datasets` after one input has ended. To "
             "save the iterator, repeat the inputs or pass stop_on_empty_dataset=True"
         )
+    if any(map(example_shards.is_requested, pipelines_of(dataset))):
+        return "workers that read with `shard_examples` cannot save their iterators at the same batch"
     if isinstance(dataset, tf.data.Dataset):
         return None
     # This is an error for plain datasets, but earlier releases accepted distributed ones.

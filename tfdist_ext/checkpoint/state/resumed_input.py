@@ -62,6 +62,9 @@ def adapted(
     file_shards = (state.get("layout") or {}).get("file_shards")
     if file_shards and file_shards != _layout(dataset).get("file_shards"):
         own["sharding"] = f"the division of the files (they were sharded over {file_shards} workers)"
+    example_shards = (state.get("layout") or {}).get("example_shards", 0)
+    if state["num_opened"] and example_shards != _layout(dataset).get("example_shards", 0):
+        own["sharding"] = f"the division by `shard_examples` (there were {example_shards or 'no'} shards)"
     changes = {
         key: text
         for one in participants.gather(own, "input changes", stream="restore")
@@ -144,7 +147,8 @@ def _batchings(
 ) -> tuple[Batching, Batching] | None:
     """Returns both batchings if reopening the pass yields the same sequence of examples as before."""
     current = position.description.batching
-    if saved.batching is None or current is None or (state.get("layout") or {}).get("file_shards"):
+    layout = state.get("layout") or {}
+    if saved.batching is None or current is None or layout.get("file_shards") or layout.get("example_shards"):
         return None
     if isinstance(dataset, SourcedDataset) and not dataset.is_one_sequence:
         return None

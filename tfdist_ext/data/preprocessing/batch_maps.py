@@ -7,7 +7,7 @@ import functools
 import tensorflow as tf
 
 from tfdist_ext.data import batches
-from tfdist_ext.data.preprocessing.deferral import is_dense
+from tfdist_ext.data.preprocessing.costs import is_dense
 from tfdist_ext.data.preprocessing.map_function import MapFunction
 from tfdist_ext.step_analysis import planning, values
 from tfdist_ext.step_analysis.interpreter import Annotation, Interpreter

@@ -15,11 +15,16 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches, seed_draws
+from tfdist_ext.data.preprocessing import costs, function_cut, nested_maps
 from tfdist_ext.data.preprocessing.map_function import MapFunction, NotDeferrableError, on_element
 
 _MAPS = ("_MapDataset", "_ParallelMapDataset")
 _BATCHES = ("_BatchDataset", "_ParallelBatchDataset", "_PaddedBatchDataset")
-_EXPENSIVE = ("Decode", "Parse", "ReadFile", "Resize", "PyFunc", "EagerPyFunc")
+_TOO_LARGE = "the input of `map` is much larger than its result. Cut out the example in the first `map`"
+SHARD_EXAMPLES = (
+    "To divide the work among the workers, with each example once per epoch but in another order, use "
+    "`dataset = tfdist_ext.data.shard_examples(dataset)`."
+)
 OWN_INPUT = "give each worker its own input with `strategy.distribute_datasets_from_function`"
 
 
@@ -33,6 +38,7 @@ class Deferred:
         join: The `batch` or `zip` that produces the input of `maps`, or None.
         inputs: The inputs of `join`, if any of them has pending work.
         obstacle: Why expensive work remains in `source`, with the remedy, or None.
+        is_cached: Whether a `cache` was taken out too. The reader must cache the results, which all passes share.
     """
 
     source: tf.data.Dataset
@@ -40,6 +46,7 @@ class Deferred:
     join: tf.data.Dataset | None = None
     inputs: tuple[Deferred, ...] = ()
     obstacle: str | None = None
+    is_cached: bool = False
 
     @property
     def has_work(self) -> bool:
@@ -80,7 +87,7 @@ class Deferred:
         size = batches.static_num_rows(pairs.element_spec[0])
 
         def preprocess(example: Any) -> Any:
-            return examples._apply(tf.nest.map_structure(_unpack, example, examples.source.element_spec))
+            return examples.apply(tf.nest.map_structure(_unpack, example, examples.source.element_spec))
 
         def with_size(leaf: Any) -> Any:
             if isinstance(leaf, tf.Tensor) and leaf.shape.rank:
@@ -109,47 +116,64 @@ class Deferred:
             return dataset.map(on_element(function, dataset))
         return dataset.map(on_element(function, dataset), calls, deterministic=True)
 
-    def _apply(self, element: Any) -> Any:
+    def apply(self, element: Any) -> Any:
+        """Preprocesses one element of `source`, unless `join` is a batching stage with pending inputs."""
         element, draws = self.separate_draws(element)
         return self.apply_maps(self._zip(element) if self.inputs else element, draws)
 
     def _zip(self, parts: Sequence[Any]) -> Any:
-        done = [branch._apply(part) for branch, part in zip(self.inputs, parts, strict=True)]
+        done = [branch.apply(part) for branch, part in zip(self.inputs, parts, strict=True)]
         return compat.zipped_element(self.join, done)
 
 
-def defer(dataset: tf.data.Dataset, allows_unseeded: bool = False) -> Deferred:
-    """Takes as much preprocessing out of a pipeline as is exact. The result shares its shuffle and cache state.
+@dataclasses.dataclass(frozen=True)
+class Rules:
+    """What a rewrite may do.
 
-    Args:
-        dataset: The pipeline.
+    Attributes:
         allows_unseeded: See `MapFunction`.
+        is_legacy: Whether to rewrite as earlier releases did, whose saved iterators have that structure.
     """
+
+    allows_unseeded: bool = False
+    is_legacy: bool = False
+
+
+def defer(dataset: tf.data.Dataset, rules: Rules | None = None) -> Deferred:
+    """Takes as much preprocessing out of a pipeline as is exact. The result shares its shuffle and cache state."""
     if not tf.executing_eagerly():
         return Deferred(dataset)
     try:
-        return _defer_stage(dataset, allows_unseeded)
+        return _defer_stage(dataset, rules or Rules())
     except NotDeferrableError as error:
-        return Deferred(dataset, obstacle=str(error) if is_expensive(dataset) else None)
+        return _in_place(dataset, str(error))
 
 
-def _defer_stage(stage: tf.data.Dataset, allows_unseeded: bool) -> Deferred:
+def _in_place(dataset: tf.data.Dataset, obstacle: str) -> Deferred:
+    return Deferred(dataset, obstacle=obstacle if costs.is_expensive(dataset) else None)
+
+
+def _needs_every_element(name: str) -> str:
+    return f"`{name.lstrip('_')}` needs every element. Move expensive `map` stages after it"
+
+
+def _defer_stage(stage: tf.data.Dataset, rules: Rules) -> Deferred:
     name = compat.dataset_type_name(stage)
     if name not in (*_MAPS, *_BATCHES, "_ZipDataset") and not compat.is_positional_stage(stage):
-        if "GeneratorDataset" in _operation_types(stage):
+        if "GeneratorDataset" in costs.operation_types(stage):
             raise NotDeferrableError(
                 f"a generator or `PyDataset` loads the data in Python. Load it in a `map` over indices, or "
                 f"{OWN_INPUT}. If the batches of a `PyDataset` depend only on the index and the epoch, set "
                 "`shard_across_workers = True` in its class"
             )
-        raise NotDeferrableError(
-            f"`{name.lstrip('_')}` needs every element. Move expensive `map` stages after it, or {OWN_INPUT}"
-        )
-    inputs = tuple(defer(source, allows_unseeded) for source in compat.dataset_inputs(stage))
+        if rules.is_legacy or (deferred := _defer_special(stage, rules)) is None:
+            raise NotDeferrableError(_needs_every_element(name))
+        return deferred
+    inputs = tuple(_defer_input(name, source, rules) for source in compat.dataset_inputs(stage))
     first, obstacle = inputs[0], next(filter(None, (branch.obstacle for branch in inputs)), None)
     if name in _MAPS:
         # All parts of a batch must see the same draws for that batch.
-        return _defer_map(MapFunction(stage, allows_unseeded and not first.is_batched), first)
+        return _defer_map(MapFunction(stage, rules.allows_unseeded and not first.is_batched), first)
     if compat.is_positional_stage(stage):
         try:
             source = compat.rebuild_stage(stage, first.source) if first.has_work else stage
@@ -168,17 +192,80 @@ def _defer_stage(stage: tf.data.Dataset, allows_unseeded: bool) -> Deferred:
         source = tf.data.Dataset.zip(tuple(branch.source for branch in inputs))
     else:
         source = compat.rebuild_stage(stage, _batchable(first.source))
-    return Deferred(source, (), stage, inputs, obstacle)
+    return Deferred(source, (), stage, inputs, obstacle, first.is_cached)
+
+
+def _defer_input(reader: str, stage: tf.data.Dataset, rules: Rules) -> Deferred:
+    """Defers the input of a stage of type `reader`."""
+    if rules.is_legacy:
+        return defer(stage, rules)
+    if reader in _BATCHES and compat.dataset_type_name(stage) == "_DenseToRaggedDataset":
+        (stage,) = compat.dataset_inputs(stage)  # `compat.collate` converts the examples.
+    deferred = defer(stage, rules)
+    if deferred.is_cached and reader not in (*_BATCHES, "_PrefetchDataset", "_OptionsDataset"):
+        return _in_place(stage, _needs_every_element("CacheDataset"))
+    holds_elements = reader in (*_BATCHES, "_ShuffleDataset")
+    if not holds_elements or not deferred.has_work or (deferred.is_batched and deferred.inputs):
+        return deferred
+    # Raw elements take the place of preprocessed ones in the batch or buffer, so they must not be much larger.
+    function = function_cut.trace(deferred.source, deferred.apply)
+    if selections := function_cut.selections(function):
+        cut = function_cut.FunctionCut(function, selections)
+        if not cut.second_types:
+            return _in_place(stage, _TOO_LARGE)
+        deferred = _defer_second_half(cut, deferred, rules, filters=False)
+        function = function_cut.trace(deferred.source, deferred.apply)
+    return _in_place(stage, _TOO_LARGE) if function_cut.is_input_too_large(function) else deferred
+
+
+def _defer_special(stage: tf.data.Dataset, rules: Rules) -> Deferred | None:
+    """Defers work past the stages that need every element only in some pipelines."""
+    name = compat.dataset_type_name(stage)
+    if name in nested_maps.STAGES:
+        hoisted = nested_maps.hoist(stage)
+        if hoisted is None:
+            return None
+        (records,) = compat.dataset_inputs(hoisted)
+        below = _in_place(records, _needs_every_element(name))
+        return _defer_map(MapFunction(hoisted, rules.allows_unseeded), below)
+    if name not in ("_FilterDataset", "CacheDataset") or not costs.is_expensive(stage):
+        return None
+    below = _defer_input(name, compat.dataset_inputs(stage)[0], rules)
+    if not below.has_work:
+        return None
+    if name == "CacheDataset":
+        # A cache would freeze the first result of anything random, and the original may already hold it.
+        is_random = compat.unseeded_steps(stage) or any(one.draws for one in below.functions())
+        if is_random or compat.cache_file(stage) or any(map(compat.differs_by_pass, compat.dataset_nodes(stage))):
+            return None
+        return dataclasses.replace(below, is_cached=True)
+    predicate = MapFunction(stage, rules.allows_unseeded)
+    if predicate.draws or below.is_batched:
+        return None
+    function = function_cut.trace(below.source, below.apply, lambda one: predicate.flat_results(one, ())[0])
+    cut = function_cut.FunctionCut(function)
+    return _defer_second_half(cut, below, rules, filters=True) if costs.has_expensive(cut.second_types) else None
+
+
+def _defer_second_half(cut: function_cut.FunctionCut, below: Deferred, rules: Rules, filters: bool) -> Deferred:
+    if cut.has_first_draws:  # Parallel calls would take the random numbers in another order on each worker.
+        source = below.source.map(on_element(cut.first, below.source))
+    else:
+        source = below.map(below.source, cut.first)
+    if filters:
+        source = source.filter(on_element(lambda pair: pair[0], source))
+    second = MapFunction(below.map(source, cut.second), rules.allows_unseeded)
+    return _defer_map(second, Deferred(source, obstacle=below.obstacle, is_cached=below.is_cached))
 
 
 def _defer_map(function: MapFunction, below: Deferred) -> Deferred:
     source = below.source
-    if not is_dense(source.element_spec) or compat.captures_datasets(function.stage):
+    if not costs.is_dense(source.element_spec) or compat.captures_datasets(function.stage):
         raise NotDeferrableError(
             f"the first `map` reads other values than dense tensors. Convert them, or {OWN_INPUT}"
         )
     if any(node.op.startswith("LookupTable") for node in function.nodes):
-        earlier = (kind for stage in compat.dataset_nodes(source) for kind in _operation_types(stage))
+        earlier = (kind for stage in compat.dataset_nodes(source) for kind in costs.operation_types(stage))
         if any(kind.startswith(("LookupTableInsert", "LookupTableRemove")) for kind in earlier):
             raise NotDeferrableError(
                 "`map` reads a table that an earlier stage may modify. Fill the table first"
@@ -197,7 +284,7 @@ def _defer_map(function: MapFunction, below: Deferred) -> Deferred:
 
 def _batchable(examples: tf.data.Dataset) -> tf.data.Dataset:
     """Serializes the components whose shapes may differ until they are preprocessed."""
-    if not is_dense(examples.element_spec):
+    if not costs.is_dense(examples.element_spec):
         raise NotDeferrableError(f"`zip` reads other values than dense tensors. Convert them, or {OWN_INPUT}")
     if all(spec.shape.is_fully_defined() for spec in tf.nest.flatten(examples.element_spec)):
         return examples
@@ -214,28 +301,9 @@ def _unpack(leaf: tf.Tensor, spec: tf.TensorSpec) -> tf.Tensor:
     return tf.ensure_shape(tf.io.parse_tensor(leaf, spec.dtype), spec.shape)
 
 
-def is_dense(specs: Any) -> bool:
-    """Returns whether all components of an element are ordinary tensors."""
-    return all(
-        isinstance(spec, tf.TensorSpec) and spec.dtype not in (tf.variant, tf.resource)
-        for spec in tf.nest.flatten(specs)
-    )
-
-
-def _operation_types(stage: tf.data.Dataset) -> set[str]:
-    return {kind for one in compat.dataset_functions(stage) for kind in compat.operation_types(one.graph)}
-
-
-def is_expensive(dataset: tf.data.Dataset) -> bool:
-    """Returns whether a pipeline decodes, parses or calls Python."""
-    stages = list(compat.dataset_nodes(dataset))
-    # Keras' array input calls Python only to obtain the seed of its permutation.
-    kinds = (found for found in map(_operation_types, stages) if "StatelessShuffle" not in found)
-    return any(kind.startswith(_EXPENSIVE) for found in kinds for kind in found)
-
-
 @functools.cache
-def report_obstacle(obstacle: str | None) -> None:
-    """Logs once why workers repeat each other's preprocessing."""
+def report_obstacle(obstacle: str | None, suggests_shards: bool) -> None:
+    """Logs once why preprocessing is not divided, and whether `shard_examples` would divide it."""
     if obstacle is not None:
-        logging.warning("Every worker preprocesses all examples, which only affects speed: %s.", obstacle)
+        remedy = f" {SHARD_EXAMPLES}" if suggests_shards else ""
+        logging.warning("Every worker preprocesses all examples, which only affects speed: %s.%s", obstacle, remedy)

@@ -48,10 +48,11 @@ class MapFunction:
     """The traced function of a `map`. The user's Python code is not called again.
 
     Args:
-        stage: The `map`.
+        stage: The `map`, or a `filter`.
         allows_unseeded: Whether unseeded random operations may stay in the remainder, with a stream per process.
 
     Attributes:
+        operations: The operations of the function, without its inputs.
         nodes: The NodeDefs of the function, including nested ones.
         draws: The tensors that the remainder needs from the stateful operations.
 
@@ -66,11 +67,11 @@ class MapFunction:
         graph = self.function.graph
         self.arguments = graph.inputs[: len(graph.inputs) - len(self.function.captured_inputs)]
         inputs = {tensor.op for tensor in graph.inputs}
-        operations = [op for op in graph.get_operations() if op not in inputs]
+        self.operations = operations = [op for op in graph.get_operations() if op not in inputs]
         self.nodes = [node for op in operations for node in compat.nested_nodes(op)]
         dependent, stateful = {tensor.op for tensor in self.arguments}, set()
         for op in operations:
-            state = [node for node in compat.nested_nodes(op) if _has_state(node)]
+            state = [node for node in compat.nested_nodes(op) if has_state(node)]
             is_free = allows_unseeded and state and all(map(compat.is_unseeded_random, state))
             if is_free or any(tensor.op in dependent for tensor in op.inputs):
                 dependent.add(op)
@@ -93,27 +94,34 @@ class MapFunction:
         """Runs the stateful operations and pairs an element with their results."""
         for variable in self.function.graph.variables:
             tf.compat.v1.get_default_graph().watch_variable(variable)
-        tensors = self._captures()
+        tensors = self.captures()
         compat.copy_operations(self._early, tensors)
         return element, tuple(tensors[tensor.name] for tensor in self.draws)
 
     def __call__(self, element: Any, draws: Sequence[tf.Tensor]) -> Any:
         """Runs the remainder."""
-        values = [*compat.element_to_tensors(self.input_spec, element), *draws]
-        tensors = self._captures()
-        tensors.update(
-            {old.name: new for old, new in zip([*self.arguments, *self.draws], values, strict=True)}
-        )
-        compat.copy_operations(self._late, tensors)
-        outputs = [tensors[tensor.name] for tensor in self.function.graph.outputs]
-        return compat.element_from_tensors(self.stage.element_spec, outputs)
+        return compat.element_from_tensors(self.stage.element_spec, self.flat_results(element, draws))
 
-    def _captures(self) -> dict[str, tf.Tensor]:
+    def flat_results(self, element: Any, draws: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        """Runs the remainder, and returns its results as tensors."""
+        tensors = self.bind(element)
+        tensors.update({old.name: new for old, new in zip(self.draws, draws, strict=True)})
+        compat.copy_operations(self._late, tensors)
+        return [tensors[tensor.name] for tensor in self.function.graph.outputs]
+
+    def bind(self, element: Any) -> dict[str, tf.Tensor]:
+        """Returns the values of all inputs of the function by name."""
+        values = compat.element_to_tensors(self.input_spec, element)
+        return {**self.captures(), **{old.name: new for old, new in zip(self.arguments, values, strict=True)}}
+
+    def captures(self) -> dict[str, tf.Tensor]:
+        """Returns the values of the captured inputs by name."""
         names = [tensor.name for tensor in self.function.graph.inputs[len(self.arguments) :]]
         return dict(zip(names, self.function.captured_inputs, strict=True))
 
 
-def _has_state(node: Any) -> bool:
+def has_state(node: Any) -> bool:
+    """Returns whether the result of a NodeDef can depend on earlier calls."""
     return node.op not in _REPEATABLE and compat.is_stateful_type(node.op)
 
 

@@ -60,4 +60,6 @@ def skip_ahead(dataset: tf.data.Dataset, count: int) -> tf.data.Dataset | None:
     deferred = deferral.defer(dataset)
     if deferred.obstacle is not None:
         logging.log_first_n(logging.WARNING, "Resuming repeats preprocessing: %s.", 1, deferred.obstacle)
-    return deferred.finish(skip(deferred.source, count)).prefetch(2) if deferred.has_work else None
+    if not deferred.has_work or deferred.is_cached:  # Later passes need the whole cache.
+        return None
+    return deferred.finish(skip(deferred.source, count)).prefetch(2)

@@ -19,7 +19,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.contracts import BatchedDataset
-from tfdist_ext.data import batches, seeding
+from tfdist_ext.data import batches, dataset_graphs, seeding
 from tfdist_ext.data.preprocessing import batch_maps, deferral, skipping
 from tfdist_ext.data.replicas import early_split, file_lists, sharding_policy
 from tfdist_ext.data.replicas.device_prefetch import open_iterator
@@ -28,9 +28,12 @@ from tfdist_ext.data.replicas.exchanging_pipeline import (
     ExchangingPipeline,
     allows_read_ahead,
     endless,
+    endless_unpadded,
     plain,
     prefetched,
 )
+from tfdist_ext.data.replicas.joint_padding import JointPadding
+from tfdist_ext.data.replicas.own_shard import OwnShard
 from tfdist_ext.data.replicas.replica_values import PerReplicaBatchSpec
 
 
@@ -45,6 +48,9 @@ class OpenLocal:
         open_at: Function of a number of steps that returns the local pipeline without these
             steps, or None if that saves no preprocessing.
         splits_early: Whether batches are split before they are preprocessed.
+        padding: Set if the local pipelines yield batches that the exchange must pad.
+        open_alone: With `padding`, returns a complete local pipeline that needs no exchange, if there is one.
+        num_rounds: See `ExchangingPipeline`.
     """
 
     open_pass: Callable
@@ -52,6 +58,9 @@ class OpenLocal:
     exchanges: bool = True
     open_at: Callable[[int], tf.data.Dataset | None] = lambda num_steps: None
     splits_early: bool = False
+    padding: JointPadding | None = None
+    open_alone: Callable[[], tf.data.Dataset] | None = None
+    num_rounds: int = 1
 
     def __call__(self, number: int):
         """Returns the local pipeline of a pass."""
@@ -87,6 +96,7 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         self.is_one_sequence = sharding.policy in ("NONE", "DATA")
         self.fetch_to_device = False
         self.batch_size: int | None = None
+        self._is_legacy = False
         self.batches_a_pass: float | None = batches_a_pass
 
     @property
@@ -120,9 +130,11 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
     def input_layout(self) -> dict[str, Any]:
         """See `SourcedDataset`."""
         splits_early = self._plain is None and self._open_local.splits_early
-        file_shards = self._strategy.extended.num_workers if self.sharding.policy == "FILE" else 0
+        num_workers = self._strategy.extended.num_workers
         return {
-            "file_shards": file_shards,
+            "is_current": not self._is_legacy,
+            "example_shards": num_workers if self.sharding.policy == "EXAMPLE" else 0,
+            "file_shards": num_workers if self.sharding.policy == "FILE" else 0,
             "slices_file_list": self.sharding.slices_file_list,
             "splits_early": splits_early,
         }
@@ -135,8 +147,23 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         # An early split yields the same examples, but its iterator has another state.
         may_split = layout.get("splits_early", False) or not restores_iterator
         own = self.input_layout
-        if (own["slices_file_list"] and not may_slice) or (own["splits_early"] and not may_split):
-            other = from_global_dataset(self.source_datasets[0], self._strategy, may_slice, may_split)
+        # Earlier releases rewrote fewer pipelines, and used up the first order of shuffles over files.
+        is_legacy = (
+            self.sharding.policy in ("DATA", "FILE")
+            and not layout.get("is_current")
+            and ("splits_early" in layout or self.sharding.policy == "FILE")
+        )
+        becomes_legacy = is_legacy and not self._is_legacy and bool(self.source_datasets)
+        # Saved iterators have read ahead by different amounts, so restored ones would exchange the wrong shapes.
+        stops_padding = restores_iterator and self._plain is None and self._open_local.padding is not None
+        if becomes_legacy:
+            self._is_legacy = True
+            sharding_policy.skip_legacy_orders(self.source_datasets[0], self._strategy.extended)
+        has_changed = (own["slices_file_list"] and not may_slice) or (own["splits_early"] and not may_split)
+        if has_changed or stops_padding or (becomes_legacy and self.sharding.policy == "DATA"):
+            other = from_global_dataset(
+                self.source_datasets[0], self._strategy, may_slice, may_split, not restores_iterator, is_legacy
+            )
             self.sharding, self._open_local, self._cardinality = (
                 other.sharding,
                 other._open_local,
@@ -157,7 +184,7 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         if not all(answers):
             return None
         if self._open_local.exchanges:
-            self._resumed = ExchangingPipeline(endless(local, extended), extended)
+            self._resumed = self._exchanging(self._endless(local))
             return self._resumed.open(self._strategy.next_input_number(), self._open)
         iterator = self._open(prefetched(local))
         iterator.close_when_garbage()
@@ -193,6 +220,11 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         """
         if self._plain is not None:
             iterator, batch_of = iter(self._plain), lambda element: element
+        elif self._open_local.open_alone is not None:
+            with tf.init_scope():
+                alone = prefetched(self._open_local.open_alone())
+            iterator = iter(alone)
+            batch_of = DistributedIterator(self._strategy, iterator).packed
         elif self._open_local.exchanges or not self._open_local.same_each_pass:
             raise RuntimeError(
                 "This distributed dataset cannot be iterated inside a tf.function: its length is not known to all "
@@ -231,21 +263,34 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
 
     def _pipeline(self) -> ExchangingPipeline:
         """Returns a pipeline that nobody reads: an earlier one where it serves all passes, or a new one."""
-        extended = self._strategy.extended
         if not self._open_local.same_each_pass:
-            return ExchangingPipeline(endless(self._open_local(next(self._passes)), extended), extended)
+            return self._exchanging(self._endless(self._open_local(next(self._passes))))
         for pipeline in self._pipelines:
             if pipeline.is_free:
                 return pipeline
         # All pipelines share one dataset, so that the order of a pass depends on how many were opened before, and
         # not on which pipeline happened to be free.
-        self._local = self._local or endless(self._open_local(0), extended)
-        self._pipelines.append(ExchangingPipeline(self._local, extended))
+        self._local = self._local or self._endless(self._open_local(0))
+        self._pipelines.append(self._exchanging(self._local))
         return self._pipelines[-1]
+
+    def _endless(self, local: tf.data.Dataset) -> tf.data.Dataset:
+        if self._open_local.padding is not None:
+            return endless_unpadded(local)
+        return endless(local, self._strategy.extended)
+
+    def _exchanging(self, elements: tf.data.Dataset) -> ExchangingPipeline:
+        opening = self._open_local
+        return ExchangingPipeline(elements, self._strategy.extended, opening.padding, opening.num_rounds)
 
 
 def from_global_dataset(
-    dataset, strategy, may_slice_file_list: bool = True, may_split_early: bool = True
+    dataset,
+    strategy,
+    may_slice_file_list: bool = True,
+    may_split_early: bool = True,
+    may_exchange_shapes: bool = True,
+    is_legacy: bool = False,
 ) -> DistributedDataset:
     """Distributes a dataset of global batches.
 
@@ -257,6 +302,8 @@ def from_global_dataset(
         strategy: The strategy.
         may_slice_file_list: See `sharding_policy.decide`.
         may_split_early: False to preprocess whole batches on every worker.
+        may_exchange_shapes: False to do so if they are padded to their longest example.
+        is_legacy: See `deferral.Rules`.
 
     Returns:
         A `DistributedDataset`.
@@ -273,13 +320,15 @@ def from_global_dataset(
     if strategy.num_replicas_in_sync == 1:
         return DistributedDataset(strategy, None, sharding, dataset.element_spec, cardinality, plain=dataset)
     if sharding.by_rows:
-        opening = _open_shared_batches(
-            dataset, local, strategy, sharding.policy == "DATA" and may_split_early
-        )
+        early = None
+        if sharding.policy == "DATA" and may_split_early:
+            early = early_split.plan(dataset, extended.process_group, may_exchange_shapes, is_legacy)
+        opening = _open_shared_batches(dataset, local, strategy, early)
     else:
         local = sharding_policy.split_batches(local, extended.num_workers)
         opening = _open_own_batches(dataset, local, strategy, sharding)
-        cardinality = tf.data.UNKNOWN_CARDINALITY if opening.exchanges else tf.data.INFINITE_CARDINALITY
+        is_endless = not opening.exchanges or opening.num_rounds < 0
+        cardinality = tf.data.INFINITE_CARDINALITY if is_endless else tf.data.UNKNOWN_CARDINALITY
     spec = batches.with_unknown_rows(local.element_spec)
     repeats = compat.batches_before_repeat(dataset)
     distributed = DistributedDataset(strategy, opening, sharding, spec, cardinality, batches_a_pass=repeats)
@@ -289,12 +338,14 @@ def from_global_dataset(
 
 
 def _open_shared_batches(
-    dataset: tf.data.Dataset, local: tf.data.Dataset, strategy: tf.distribute.Strategy, may_split_early: bool
+    dataset: tf.data.Dataset,
+    local: tf.data.Dataset,
+    strategy: tf.distribute.Strategy,
+    early: deferral.Deferred | None,
 ) -> OpenLocal:
     """Plans the passes of a worker that reads every global batch of `local` and keeps its own examples."""
     extended = strategy.extended
     replica_ids, num_replicas = extended.local_replica_ids, strategy.num_replicas_in_sync
-    early = early_split.plan(dataset, extended.process_group) if may_split_early else None
     reopen, same_each_pass = seeding.agreed_order(local if early is None else early.source, extended)
     if same_each_pass:
         reopen = functools.cache(reopen)  # A resumed pass shares the seed generators of the others.
@@ -314,20 +365,37 @@ def _open_shared_batches(
         digest = batches.digest(batch) if extended.num_workers > 1 else tf.zeros([], tf.int64)
         return parts, tf.concat([counts, [digest]], axis=0)
 
+    pads = early is not None and early_split.pads_to_longest(early)
+    is_cached = early is not None and early.is_cached
+
     def divide(source: tf.data.Dataset) -> tf.data.Dataset:
-        if early is not None:
-            return early_split.local_pipeline(early, source, replica_ids, num_replicas)
-        return _map_in_order(source, split, allows_read_ahead(dataset))
+        if early is None:
+            return _map_in_order(source, split, allows_read_ahead(dataset))
+        own_part = early_split.own_examples if pads else early_split.local_pipeline
+        return own_part(early, source, replica_ids, num_replicas)
+
+    def open_pass(index: int) -> tf.data.Dataset:
+        if not is_cached:
+            return divide(reopen(index))
+        key = "cache", tuple(replica_ids), num_replicas
+        return dataset_graphs.remembered(dataset, key, lambda: divide(reopen(index)).cache())
 
     def open_at(num_steps: int) -> tf.data.Dataset | None:
         skip = skipping.skip_ahead if early is None else skipping.skip
-        rest = skip(reopen(0), num_steps)
+        rest = None if is_cached else skip(reopen(0), num_steps)
         return None if rest is None else divide(rest)
 
     exchanges = not _all_know_the_end(int(dataset.cardinality()), extended)
-    return OpenLocal(
-        lambda index: divide(reopen(index)), same_each_pass, exchanges, open_at, early is not None
-    )
+    opening = OpenLocal(open_pass, same_each_pass, exchanges, open_at, early is not None)
+    if early is None or not pads:
+        return opening
+
+    def open_alone() -> tf.data.Dataset:
+        return (dataset if is_cached else early.finish(reopen(0))).map(split)
+
+    padding = JointPadding(early.join, lambda own: early_split.complete(early, own, replica_ids, num_replicas))
+    alone = open_alone if same_each_pass and not exchanges else None
+    return dataclasses.replace(opening, exchanges=True, padding=padding, open_alone=alone)
 
 
 def _open_own_batches(
@@ -359,6 +427,14 @@ def _open_own_batches(
     def divide(source: tf.data.Dataset) -> tf.data.Dataset:
         return _map_in_order(source, split, allows_read_ahead(dataset))
 
+    if sharding.policy == "EXAMPLE":
+        shard = OwnShard.of(dataset, extended)
+        return OpenLocal(
+            lambda _: divide(sharding_policy.split_batches(shard.open(), extended.num_workers)),
+            shard.same_each_pass,
+            num_rounds=shard.num_rounds,
+        )
+
     def open_at(num_steps: int) -> tf.data.Dataset | None:
         rest = _own_batches_from(num_steps, dataset, sharding, extended)
         return None if rest is None else divide(rest)
@@ -379,7 +455,7 @@ def _own_batches_from(
 ) -> tf.data.Dataset | None:
     """Returns a worker's batches under FILE or OFF from a step on, or None if they must be replayed."""
     deferred = deferral.defer(dataset)
-    if not deferred.has_work or early_split.why_whole_batches(deferred):
+    if not deferred.has_work or deferred.is_cached or early_split.why_whole_batches(deferred):
         return None
     if any(one.draws for one in deferred.functions()) or any(map(batch_maps.needs_full_size, deferred.maps)):
         return None

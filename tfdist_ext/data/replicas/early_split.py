@@ -8,19 +8,30 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.data import batches, fingerprints
-from tfdist_ext.data.preprocessing import batch_maps, deferral
+from tfdist_ext.data import batches, example_shards, fingerprints
+from tfdist_ext.data.preprocessing import batch_maps, costs, deferral
 from tfdist_ext.data.preprocessing.map_function import on_element
 from tfdist_ext.data.replicas.input_agreement import Workers
 
 
-def plan(dataset: tf.data.Dataset, group: Workers | None) -> deferral.Deferred | None:
+def plan(
+    dataset: tf.data.Dataset, group: Workers | None, may_exchange: bool = True, is_legacy: bool = False
+) -> deferral.Deferred | None:
     """Returns the deferred pipeline if all workers can split it early, and logs what prevents that.
 
-    Without a group, the workers' functions are not compared.
+    Args:
+        dataset: The pipeline.
+        group: The workers. None for elastic workers, which neither compare their functions nor keep their examples.
+        may_exchange: Whether the workers may exchange the shapes of their examples.
+        is_legacy: See `deferral.Rules`.
     """
-    deferred = deferral.defer(dataset, allows_unseeded=True)
-    obstacle = why_whole_batches(deferred) if deferred.has_work else None
+    deferred = deferral.defer(dataset, deferral.Rules(allows_unseeded=True, is_legacy=is_legacy))
+    is_expensive = costs.is_expensive(dataset)
+    # An exchange would take longer than cheap preprocessing.
+    may_pad = may_exchange and is_expensive and group is not None and not is_legacy
+    obstacle = why_whole_batches(deferred, may_pad) if deferred.has_work else None
+    if deferred.is_cached and (group is None or (pads_to_longest(deferred) and deferred.maps)):
+        obstacle = obstacle or "`CacheDataset` needs every element. Move expensive `map` stages after it"
     own = _fingerprint(deferred) if deferred.has_work and obstacle is None else ""
     # The per-step digest covers raw data. It stands for the preprocessed data only if the functions are equal.
     if group is not None and len(set(group.all_gather_bytes(own.encode(), name="input/preprocessing"))) > 1:
@@ -28,21 +39,30 @@ def plan(dataset: tf.data.Dataset, group: Workers | None) -> deferral.Deferred |
             "",
             "the workers have different paths or constants in `map`. Use the same on all workers",
         )
-    if deferral.is_expensive(dataset):
-        deferral.report_obstacle(deferred.obstacle or obstacle)
+    if is_expensive:
+        suggests_shards = group is not None and example_shards.may_help(dataset)
+        deferral.report_obstacle(deferred.obstacle or obstacle, suggests_shards)
     return deferred if own else None
 
 
-def why_whole_batches(deferred: deferral.Deferred) -> str | None:
+def pads_to_longest(deferred: deferral.Deferred) -> bool:
+    """Returns whether the shape of a batch depends on examples that are not preprocessed yet."""
+    if deferred.join is None or not deferred.inputs or "Padded" not in compat.dataset_type_name(deferred.join):
+        return False
+    return not all(spec.shape[1:].is_fully_defined() for spec in tf.nest.flatten(deferred.join.element_spec))
+
+
+def why_whole_batches(deferred: deferral.Deferred, may_pad: bool = False) -> str | None:
     """Returns why the pending work cannot run on a part of a batch, with the remedy, or None."""
     if deferred.join is None or not deferred.is_batched:
         return f"`map` reads elements that are already batches. Map single examples, or {deferral.OWN_INPUT}"
-    is_padded = bool(deferred.inputs) and "Padded" in compat.dataset_type_name(deferred.join)
+    if pads_to_longest(deferred) and not may_pad:
+        return "`padded_batch` takes its shape from the longest example. Use a fixed shape"
     for spec in tf.nest.flatten(deferred.join.element_spec):
         if not isinstance(spec, (tf.TensorSpec, tf.RaggedTensorSpec, tf.SparseTensorSpec)):
             return "`batch` has a component that is not a tensor. Remove it"
-        if (is_padded or isinstance(spec, tf.SparseTensorSpec)) and not spec.shape[1:].is_fully_defined():
-            return "`padded_batch` or a sparse `batch` takes its shape from the longest example. Use a fixed shape"
+        if isinstance(spec, tf.SparseTensorSpec) and not spec.shape[1:].is_fully_defined():
+            return "a sparse `batch` takes its shape from the longest example. Use a fixed shape"
     if not all(map(batch_maps.is_per_example, deferred.maps)):
         return "a `map` after `batch` may combine examples. Move it before `batch` or into the model"
     return None
@@ -80,10 +100,18 @@ def local_pipeline(
         num_replicas: The number of replicas of all workers.
         is_elastic: Whether each element of `raw` is paired with `active`; see `batches.split_over_replicas`.
     """
-    size = None if is_elastic else batches.static_num_rows(deferred.separate_draws(raw.element_spec)[0])
-    own_size = None
-    if size is not None and size >= num_replicas:
-        own_size = sum(len(range(index, size, num_replicas)) for index in replica_ids)
+    pairs = own_examples(deferred, raw, replica_ids, num_replicas, is_elastic)
+    return complete(deferred, pairs, replica_ids, num_replicas, is_elastic)
+
+
+def own_examples(
+    deferred: deferral.Deferred,
+    raw: tf.data.Dataset,
+    replica_ids: Sequence[int],
+    num_replicas: int,
+    is_elastic: bool = False,
+) -> tf.data.Dataset:
+    """The first half of `local_pipeline`: batches of this worker's examples, with a context that ends in the sizes."""
 
     def select(element: Any) -> tuple[Any, Any]:
         element, active = element if is_elastic else (element, None)
@@ -96,7 +124,24 @@ def local_pipeline(
         hashes = [tf.fingerprint(tf.reshape(leaf, [1, -1])) for leaf in tf.nest.flatten(element)]
         return _gather(batch, taken), (draws, own, tf.concat([counts, [batches.digest(hashes)]], axis=0))
 
-    def complete(pair: tuple[Any, Any]) -> tuple[Any, tf.Tensor]:
+    return deferred.join_inputs(raw.map(on_element(select, raw)))
+
+
+def complete(
+    deferred: deferral.Deferred,
+    pairs: tf.data.Dataset,
+    replica_ids: Sequence[int],
+    num_replicas: int,
+    is_elastic: bool = False,
+) -> tf.data.Dataset:
+    """The second half of `local_pipeline`: applies the functions of whole batches, and splits among the replicas."""
+    raw_spec = deferred.separate_draws(deferred.source.element_spec)[0]
+    size = None if is_elastic else batches.static_num_rows(raw_spec)
+    own_size = None
+    if size is not None and size >= num_replicas:
+        own_size = sum(len(range(index, size, num_replicas)) for index in replica_ids)
+
+    def split(pair: tuple[Any, Any]) -> tuple[Any, tf.Tensor]:
         batch, (draws, own, summary) = pair
         if any(map(batch_maps.needs_full_size, deferred.maps)):
             # Copies of a local example stand in for those of other workers.
@@ -107,7 +152,7 @@ def local_pipeline(
         num_local = len(replica_ids)
         return batches.split_over_replicas(batch, range(num_local), num_local, own_size)[0], summary
 
-    return deferred.map(deferred.join_inputs(raw.map(on_element(select, raw))), complete)
+    return deferred.map(pairs, split)
 
 
 def _gather(batch: Any, positions: tf.Tensor) -> Any:

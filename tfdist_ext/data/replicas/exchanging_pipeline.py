@@ -14,6 +14,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.data import batches
 from tfdist_ext.data.held_iterator import HeldIterator
+from tfdist_ext.data.replicas.joint_padding import JointPadding
 
 # AutoGraph has nothing to do in our own functions, and says so at length.
 plain = tf.autograph.experimental.do_not_convert
@@ -25,10 +26,13 @@ class ExchangingPipeline:
     Args:
         elements: What `endless` returned; pipelines may share it.
         extended: Extended object of the strategy.
+        padding: Set if `elements` come from `endless_unpadded`.
+        num_rounds: How often a pass reads the elements, -1 for ever. A round ends when all workers have run out.
     """
 
-    def __init__(self, elements, extended):
+    def __init__(self, elements, extended, padding: JointPadding | None = None, num_rounds: int = 1):
         self._extended = extended
+        self._padding, self._num_rounds = padding, num_rounds
         self._next_number = -1
         self._read: HeldIterator | None = None
         with compat.owning_dataset_functions() as self._functions:
@@ -60,7 +64,7 @@ class ExchangingPipeline:
         """Is a method so that the finalizer keeps `_functions` alive as long as the iterator."""
         self._extended.data_group.abandon(_stream(number))
 
-    def _exchange(self, number, index, count, has_data, rows):
+    def _exchange(self, number, index, count, has_data, rows, extents):
         if index != count:
             # An element before this one failed, which whoever reads hears first. TensorFlow goes on to the next, and
             # the others must not take this one for it.
@@ -68,13 +72,17 @@ class ExchangingPipeline:
         # A pass knows its number from its first element on: later ones may be computed while the next pass opens.
         number = int(number) if number >= 0 else self._next_number
         num_replicas = _num_replicas(self._extended)
-        record = np.concatenate([[has_data], rows]).astype(np.int64)
+        record = np.concatenate([[has_data], rows, extents]).astype(np.int64)
         gathered = self._extended.exchange_input(_stream(number), record)
         if gathered is None:
-            return np.int64(number), np.bool_(False), np.zeros(num_replicas, np.int64)
+            if self._num_rounds != 1:  # An end would start the next round.
+                raise RuntimeError("The iterator was discarded.")
+            return np.int64(number), np.bool_(False), np.zeros(num_replicas, np.int64), extents
+        flags, all_rows, all_extents = np.split(np.stack(gathered), [1, 1 + len(rows)], axis=1)
+        if self._padding is not None and flags.any() and not flags.all():
+            raise ValueError("The workers read different numbers of batches. Give all of them the same dataset.")
         # Slot = local replica * number of workers + worker.
-        by_replica = np.stack([record[1:] for record in gathered], axis=1).reshape(-1)
-        return np.int64(number), np.bool_(any(record[0] for record in gathered)), by_replica
+        return np.int64(number), np.bool_(flags.any()), all_rows.T.reshape(-1), all_extents.max(axis=0)
 
     def _with_exchange(self, elements):
         num_replicas = _num_replicas(self._extended)
@@ -85,12 +93,17 @@ class ExchangingPipeline:
             number, count = state
             index, (has_data, parts, rows) = element
             own = tf.gather(rows, local_replica_ids) * tf.cast(has_data, tf.int64)
-            number, anyone, all_rows = tf.numpy_function(
-                self._exchange, [number, index, count, has_data, own], [tf.int64, tf.bool, tf.int64]
+            extents = tf.zeros([0], tf.int64) if self._padding is None else self._padding.extents(parts)
+            number, anyone, all_rows, largest = tf.numpy_function(
+                self._exchange,
+                [number, index, count, has_data, own, extents],
+                [tf.int64, tf.bool, tf.int64, tf.int64],
             )
             number.set_shape([])
             anyone.set_shape([])
             all_rows.set_shape([num_replicas])
+            if self._padding is not None:
+                return (number, count + 1), (anyone, parts, tf.ensure_shape(largest, extents.shape))
             return (number, count + 1), (anyone, parts, tf.concat([all_rows, rows[-1:]], axis=0))
 
         @plain
@@ -105,7 +118,10 @@ class ExchangingPipeline:
         # The counter moves on where an element fails, and the count of exchanges does not.
         numbered = tf.data.Dataset.zip(tf.data.Dataset.counter(), elements)
         exchanges = numbered.scan((tf.constant(-1, tf.int64), tf.constant(0, tf.int64)), exchanged)
-        return exchanges.take_while(anyone_has_data).map(without_flag)
+        one_round = exchanges.take_while(anyone_has_data).map(without_flag)
+        if self._padding is not None:
+            return self._padding.finish(one_round)
+        return one_round if self._num_rounds == 1 else one_round.repeat(self._num_rounds)
 
 
 def allows_read_ahead(dataset: tf.data.Dataset) -> bool:
@@ -145,6 +161,23 @@ def endless(local, extended):
         return False, as_spec(empty, specs), tf.zeros([_num_replicas(extended) + 1], tf.int64)
 
     return local.map(mark).concatenate(tf.data.Dataset.from_tensors(0).repeat().map(nothing))
+
+
+def endless_unpadded(pairs: tf.data.Dataset) -> tf.data.Dataset:
+    """Like `endless`, for the result of `early_split.own_examples`."""
+    specs = pairs.element_spec
+
+    @plain
+    def mark(batch, context):
+        return True, (batch, context), context[-1]
+
+    @plain
+    def nothing(_):
+        zeros = tf.nest.map_structure(lambda spec: tf.zeros([n or 0 for n in spec.shape], spec.dtype), specs)
+        return False, as_spec(zeros, specs), zeros[1][-1]
+
+    # Reading ahead keeps the preprocessing of the next batch from waiting for the exchange.
+    return prefetched(pairs).map(mark).concatenate(tf.data.Dataset.from_tensors(0).repeat().map(nothing))
 
 
 def _num_replicas(extended) -> int:

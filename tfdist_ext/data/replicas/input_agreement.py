@@ -80,6 +80,12 @@ def check_tables(dataset: tf.data.Dataset, group: Workers) -> None:
     _require_equal(group, "content of the lookup tables", contents or "absent", "input_tables", remedy)
 
 
+def check_source(fingerprint: str, group: Workers) -> None:
+    """Compares the stages that precede the division by `shard_examples`, which no later check covers."""
+    remedy = "Examples would be skipped or repeated. Use the same data, order and seeds on every worker."
+    _require_equal(group, "fingerprint of the source", fingerprint, "input_source", remedy)
+
+
 def _computed_names(source: tf.data.Dataset) -> list[tf.Tensor]:
     """Returns file names that are computed or filtered, if reading them does not advance a shuffle."""
     while compat.dataset_type_name(source) in _KEEP_NAMES:

@@ -19,8 +19,8 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.data import batches, dataset_graphs
-from tfdist_ext.data.replicas import file_balance, file_lists, input_agreement
+from tfdist_ext.data import batches, dataset_graphs, example_shards
+from tfdist_ext.data.replicas import file_balance, file_lists, input_agreement, own_shard
 from tfdist_ext.data.seeded_graph import SeededGraph
 
 _FILE_READERS = ("TFRecordDataset", "TextLineDataset", "FixedLengthRecordDataset", "ParquetDataset")
@@ -53,7 +53,7 @@ class Sharding:
     """What was decided about a dataset.
 
     Attributes:
-        policy: "DATA", "FILE", "OFF", "FUNCTION" or "NONE" (one worker).
+        policy: "DATA", "FILE", "EXAMPLE" (`shard_examples`), "OFF", "FUNCTION" or "NONE" (one worker).
         reason: One sentence.
         slices_file_list: Whether FILE is implemented by `file_lists`.
     """
@@ -111,6 +111,14 @@ def _choose(dataset, extended, may_slice_file_list: bool) -> tuple[Sharding, tf.
     policy = dataset.options().experimental_distribute.auto_shard_policy
     if policy == _POLICIES.OFF:
         return Sharding("OFF", "the dataset's auto_shard_policy is OFF: every worker reads all rows"), dataset
+    if policy != _POLICIES.FILE and example_shards.is_requested(dataset) and not _keeps_order.get():
+        if extended.may_resize:
+            problem = "an elastic job reads the same batches on any number of workers"
+        else:
+            problem = _first_problem(own_shard.why_indivisible(dataset), extended)
+        if problem is None:
+            return Sharding("EXAMPLE", "the dataset has `shard_examples`"), dataset
+        example_shards.report_refusal(problem)
     if policy == _POLICIES.DATA or policy == _POLICIES.HINT:
         return Sharding("DATA", f"the dataset's auto_shard_policy is {policy.name}"), dataset
     if policy == _POLICIES.AUTO and _keeps_order.get():

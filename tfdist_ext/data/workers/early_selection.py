@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tensorflow as tf
 
-from tfdist_ext import compat
+from tfdist_ext.data import dataset_graphs, example_shards
 from tfdist_ext.data.preprocessing import deferral
 from tfdist_ext.data.preprocessing.map_function import on_element
 from tfdist_ext.data.workers import replay_progress
@@ -19,13 +19,13 @@ def graph_of(dataset: tf.data.Dataset, is_shared: bool) -> tf.compat.v1.GraphDef
     """
     deferred = deferral.defer(dataset)
     if is_shared:
-        deferral.report_obstacle(deferred.obstacle)
+        deferral.report_obstacle(deferred.obstacle, example_shards.may_help(dataset))
     if not deferred.has_work:
         return None
     # The filter makes the source produce skipped elements normally, as it did for the `map` that was removed.
     raw = deferred.source.filter(on_element(lambda _: True, deferred.source))
     pipeline = deferred.finish(raw.shard(1, 0).skip(0))
-    return tf.compat.v1.GraphDef.FromString(compat.serialized_graph(pipeline).numpy())
+    return dataset_graphs.graph_of(pipeline.cache() if deferred.is_cached else pipeline)
 
 
 def select(num_shards: int, shard: int, position: int, graph: tf.compat.v1.GraphDef) -> None:

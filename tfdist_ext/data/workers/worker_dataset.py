@@ -18,8 +18,8 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.contracts import SourcedDataset
-from tfdist_ext.data import seeding, shuffle_races
-from tfdist_ext.data.preprocessing import skipping
+from tfdist_ext.data import example_shards, seeding, shuffle_races
+from tfdist_ext.data.preprocessing import costs, deferral, skipping
 from tfdist_ext.data.workers import early_selection, replay_progress
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 
@@ -128,9 +128,10 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         self._passes = itertools.count()
         self._num_opened_here = 0
         self._has_legacy_order = False
+        self._num_example_shards = 0
 
     @classmethod
-    def from_dataset(cls, dataset, num_workers: int) -> WorkerDataset:
+    def from_dataset(cls, dataset, num_workers: int, keeps_order: bool = False) -> WorkerDataset:
         """Divides a dataset by batches.
 
         Runs on: chief.
@@ -138,6 +139,7 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         Args:
             dataset: Batched `tf.data.Dataset`. With `auto_shard_policy` OFF every worker reads all of it.
             num_workers: Number of workers.
+            keeps_order: Whether to ignore `shard_examples`.
         """
         if not isinstance(dataset, tf.data.Dataset):
             raise ValueError(
@@ -146,6 +148,12 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         compat.move_to_current_job(dataset)
         policy = dataset.options().experimental_distribute.auto_shard_policy
         everything = policy == tf.data.experimental.AutoShardPolicy.OFF
+        may_divide = num_workers > 1 and not everything and not keeps_order
+        if may_divide and example_shards.is_requested(dataset):
+            try:
+                return cls._from_example_shards(dataset, num_workers)
+            except example_shards.NotDivisibleError as error:
+                example_shards.report_refusal(str(error))
         number = int(dataset.cardinality())
         known = number >= 0
         lengths = [
@@ -168,6 +176,14 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
             )
         if reason is not None:
             logging.info("The chief reads this dataset and sends its batches to the workers: %s.", reason)
+            if may_divide and _has_only_tables(dataset):
+                logging.log_first_n(
+                    logging.WARNING,
+                    "The chief preprocesses all examples, which only affects speed: %s. %s",
+                    1,
+                    reason,
+                    deferral.SHARD_EXAMPLES,
+                )
             return cls([dataset], dataset.element_spec, num_workers, lengths, infinite, reason, True)
         sources = [
             GraphSource(dataset, order, num_workers, None if everything else index, early is not None)
@@ -176,6 +192,19 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         return cls(
             sources, dataset.element_spec, num_workers, lengths, infinite, is_one_sequence=not everything
         )
+
+    @classmethod
+    def _from_example_shards(cls, dataset: tf.data.Dataset, num_workers: int) -> WorkerDataset:
+        shards = example_shards.ExampleShards(dataset, has_rounds=False)
+        if any("PyFunc" in kind or kind.startswith("Mutable") for kind in shards.operation_types):
+            raise example_shards.NotDivisibleError("only the chief can call Python functions or change tables")
+        if shards.num_bytes > _LARGEST_GRAPH_BYTES:
+            raise example_shards.NotDivisibleError("its arrays are too large to send. Read them from files")
+        base = int(seeding.fresh_seed()[0])
+        sources = [GraphSource(dataset, shards.order(num_workers, index, base)) for index in range(num_workers)]
+        distributed = cls(sources, dataset.element_spec, num_workers, [None] * num_workers, shards.is_endless)
+        distributed._num_example_shards = num_workers
+        return distributed
 
     @classmethod
     def from_function(cls, dataset_fn, num_workers: int) -> WorkerDataset:
@@ -241,7 +270,7 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
     @property
     def input_layout(self) -> dict[str, Any]:
         """See `SourcedDataset`."""
-        return {"legacy_order": self._has_legacy_order}
+        return {"legacy_order": self._has_legacy_order, "example_shards": self._num_example_shards}
 
     def restore_input_layout(self, layout: Mapping[str, Any], restores_iterator: bool) -> None:
         """See `SourcedDataset`."""
@@ -322,6 +351,13 @@ def _shippable_graph(dataset):
     if any(node.op == "VarHandleOp" for node in graph.node):
         return None, "it uses a variable of this process"
     return graph, None
+
+
+def _has_only_tables(dataset: tf.data.Dataset) -> bool:
+    """Returns whether lookup tables, which `shard_examples` copies, are all that keeps a pipeline on the chief."""
+    kinds = {kind for stage in compat.dataset_nodes(dataset) for kind in costs.operation_types(stage)}
+    has_state = any("PyFunc" in kind for kind in kinds) or any(compat.dataset_variables(dataset))
+    return "LookupTableFindV2" in kinds and not has_state and example_shards.may_help(dataset)
 
 
 def _reads_data_service(graph: tf.compat.v1.GraphDef) -> bool:

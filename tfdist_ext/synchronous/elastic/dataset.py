@@ -18,7 +18,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.state import pass_order
 from tfdist_ext.contracts import BatchedDataset
-from tfdist_ext.data import batches, fingerprints, seeding
+from tfdist_ext.data import batches, example_shards, fingerprints, seeding
 from tfdist_ext.data.held_iterator import HeldIterator
 from tfdist_ext.data.replicas import distributed_dataset, early_split, input_agreement
 from tfdist_ext.data.replicas.replica_values import PerReplicaBatch
@@ -67,6 +67,8 @@ class ElasticDataset(compat.DistributedDataset, BatchedDataset):
         policy = dataset.options().experimental_distribute.auto_shard_policy
         if policy in (_POLICIES.FILE, _POLICIES.OFF):
             reject_input(f"auto_shard_policy={policy.name}", "Use AUTO or DATA")
+        if example_shards.is_requested(dataset):
+            example_shards.report_refusal("an elastic job reads the same batches on any number of workers")
         nodes = list(compat.dataset_nodes(dataset))
         if any("DataService" in compat.dataset_type_name(node) for node in nodes):
             reject_input("The tf.data service", "Read the data on each worker")
