@@ -1,6 +1,7 @@
 """Synchronous workers divide text and dirty data, and keep the distribution and the order of files."""
 
 import collections
+import contextlib
 import itertools
 
 import keras
@@ -13,6 +14,7 @@ from tests.processes.multi_worker.agreement import logged, make_strategy
 from tests.processes.multi_worker.test_input import AUTO_SHARD, with_policy, write_files
 from tests.tiers import short
 from tests.unit.data import text_pipelines as text
+from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
 from tfdist_ext.checkpoint.state.input_position import InputPosition
 from tfdist_ext.data import shard_examples
 
@@ -93,7 +95,7 @@ def resume(name):
         if name == "sharded":
             dataset = shard_examples(text.bucketed(text.shuffled().map(text.tokenizer()).shuffle(5, seed=2)))
         else:
-            dataset = text.EXACT[name](text.tokenizer())
+            dataset = text.EXACT[name](text.tokenizer([]))
         return InputPosition(strategy.experimental_distribute_dataset(dataset))
 
     strategy = make_strategy()
@@ -114,7 +116,7 @@ def test_resume_continues_with_the_same_text(worker_pool, name):
 
 def sum_in_function():
     strategy = make_strategy()
-    distributed = strategy.experimental_distribute_dataset(text.EXACT["padded"](text.tokenizer()))
+    distributed = strategy.experimental_distribute_dataset(text.EXACT["padded"](text.tokenizer([])))
 
     @tf.function
     def total():
@@ -271,3 +273,57 @@ def test_a_whole_job_on_text(worker_pool, name):
         assert history["val_loss"] == pytest.approx(expected["val_loss"], rel=1e-5)  # Float32 sums.
         np.testing.assert_allclose(found, predictions, rtol=1e-5)
         assert own_calls < 0.75 * num_calls
+
+
+def fit_with_checkpoints(name, how, directory, num_steps=None):
+    """Returns the weight and the number of updates, after an interruption at `num_steps` or after three epochs."""
+    strategy, tokenize = make_strategy(), text.tokenizer([])
+    pairs = (text.lines() if name in ("padded", "cached") else text.shuffled()).map(
+        lambda line: (tf.cast(tokenize(line), tf.float32) / 40, 1.0)
+    )
+    if name == "endless":
+        pairs = pairs.filter(lambda x, _: tf.size(x) > 1).cache().shuffle(9, seed=1).repeat()
+    if name in ("padded", "cached"):
+        dataset = (pairs.cache() if name == "cached" else pairs).padded_batch(4)
+    else:
+        dataset = shard_examples(pairs.bucket_by_sequence_length(lambda x, _: tf.size(x), [3], [4, 4]))
+    with strategy.scope():
+        tokens = keras.Input((None,))
+        total = keras.ops.sum(tokens, axis=1, keepdims=True)
+        model = keras.Model(tokens, keras.layers.Dense(1, kernel_initializer="ones")(total))
+        model.compile(keras.optimizers.SGD(0.01), "mse")
+
+    def interrupt(batch, logs):
+        if int(model.optimizer.iterations) == num_steps:
+            raise InterruptedError
+
+    state = TrainingState(model, dataset, input_position=how)
+    manager = TrainingCheckpointManager(state, directory, save=EverySteps(2), asynchronous=False)
+    callbacks = [manager.keras_callback(), keras.callbacks.LambdaCallback(on_train_batch_begin=interrupt)]
+    steps = 10 if name == "endless" else None
+    with contextlib.suppress(InterruptedError):
+        model.fit(
+            state.dataset, epochs=3, steps_per_epoch=steps, callbacks=callbacks, shuffle=False, verbose=0
+        )
+    return model.get_weights()[0].item(), int(model.optimizer.iterations)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("name", "how"),
+    [
+        ("padded", "iterator"),
+        ("cached", "replay"),
+        ("cached", "iterator"),
+        ("bucketed", "iterator"),
+        ("endless", "replay"),
+    ],
+)
+def test_an_interrupted_job_on_text_ends_like_a_whole_one(worker_pool, tmp_path, name, how):
+    def run(directory, **arguments):
+        return worker_pool.run(
+            fit_with_checkpoints, name=name, how=how, directory=str(tmp_path / directory), **arguments
+        )
+
+    assert run("interrupted", num_steps=17)[0][1] == 17
+    assert run("interrupted") == run("whole")

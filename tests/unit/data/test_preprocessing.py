@@ -16,7 +16,7 @@ from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 
 pytestmark = pytest.mark.ci
 Dataset = tf.data.Dataset
-GROUP = types.SimpleNamespace(all_gather_bytes=lambda payload, name: [payload])
+GROUP = types.SimpleNamespace(all_gather_bytes=lambda payload, name: [payload], task_names=["a", "b"])
 
 
 def numbers():

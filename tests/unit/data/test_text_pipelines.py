@@ -67,8 +67,14 @@ NOT_EXACT = {
 @pytest.mark.parametrize("name", NOT_EXACT)
 def test_the_warning_names_the_option_where_the_order_cannot_be_kept(name, caplog):
     deferral.report_obstacle.cache_clear()
-    assert early_split.plan(NOT_EXACT[name](text.tokenizer()).padded_batch(4), GROUP) is None
+    assert early_split.plan(NOT_EXACT[name](text.tokenizer([])).padded_batch(4), GROUP) is None
     assert "tfdist_ext.data.shard_examples(dataset)" in caplog.text
+
+
+def test_shapes_are_exchanged_only_if_that_saves_time():
+    tokens = text.lines().map(text.tokenizer())
+    assert early_split.plan(tokens.padded_batch(32), GROUP) is None
+    assert early_split.pads_to_longest(early_split.plan(tokens.padded_batch(64), GROUP))
 
 
 SERIES = np.arange(40_000, dtype="float32").reshape(-1, 4)

@@ -13,11 +13,20 @@ _EXPENSIVE = (
     "Decode", "Parse", "ReadFile", "Resize", "PyFunc", "EagerPyFunc", "FFT", "RFFT", "LookupTableFind",
     "RegexReplace", "StaticRegexReplace", "StringNGrams", "StringSplit", "Unicode",
 )  # fmt: skip
+# The cheapest of those, at about 0.1 ms per example.
+_LIGHT = (
+    "Parse", "DecodeRaw", "DecodeCSV", "LookupTableFind", "RegexReplace", "StaticRegexReplace", "String", "Unicode",
+)  # fmt: skip
 
 
 def has_expensive(operation_types: Iterable[str]) -> bool:
     """Returns whether any operation decodes, parses, tokenizes or calls Python."""
     return any(kind.startswith(_EXPENSIVE) or "Tokenize" in kind for kind in operation_types)
+
+
+def has_heavy(operation_types: Iterable[str]) -> bool:
+    """Returns whether any operation is more expensive than parsing or splitting a string."""
+    return has_expensive(kind for kind in operation_types if not kind.startswith(_LIGHT))
 
 
 def operation_types(stage: tf.data.Dataset) -> set[str]:

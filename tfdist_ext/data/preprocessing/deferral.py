@@ -199,7 +199,8 @@ def _defer_input(reader: str, stage: tf.data.Dataset, rules: Rules) -> Deferred:
     """Defers the input of a stage of type `reader`."""
     if rules.is_legacy:
         return defer(stage, rules)
-    if reader in _BATCHES and compat.dataset_type_name(stage) == "_DenseToRaggedDataset":
+    is_ragged = reader in _BATCHES and compat.dataset_type_name(stage) == "_DenseToRaggedDataset"
+    if is_ragged and costs.is_expensive(stage):
         (stage,) = compat.dataset_inputs(stage)  # `compat.collate` converts the examples.
     deferred = defer(stage, rules)
     if deferred.is_cached and reader not in (*_BATCHES, "_PrefetchDataset", "_OptionsDataset"):

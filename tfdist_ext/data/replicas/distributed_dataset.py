@@ -265,6 +265,8 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         """Returns a pipeline that nobody reads: an earlier one where it serves all passes, or a new one."""
         if not self._open_local.same_each_pass:
             return self._exchanging(self._endless(self._open_local(next(self._passes))))
+        if self._open_local.padding is not None and self._open_local.padding.is_cached:
+            return self._caching_pipeline()
         for pipeline in self._pipelines:
             if pipeline.is_free:
                 return pipeline
@@ -273,6 +275,17 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         self._local = self._local or self._endless(self._open_local(0))
         self._pipelines.append(self._exchanging(self._local))
         return self._pipelines[-1]
+
+    def _caching_pipeline(self) -> ExchangingPipeline:
+        """Returns a pipeline whose cache is full on all workers, which then all skip the exchange, or a new one."""
+        extended = self._strategy.extended
+        recent: list[ExchangingPipeline] = dataset_graphs.remembered(self.source_datasets[0], id(extended), list)
+        own = bytes(pipeline.is_cache_full for pipeline in recent)
+        answers = extended.process_group.all_gather_bytes(own, name="input/cache")
+        full = [pipeline for pipeline, *flags in zip(recent, *answers, strict=True) if all(flags)]
+        # Keras opens a pass that it never reads right after the last step, when the cache may be about to fill.
+        recent[:] = full[:1] or [*recent[-1:], self._exchanging(self._endless(self._open_local(0)))]
+        return recent[-1]
 
     def _endless(self, local: tf.data.Dataset) -> tf.data.Dataset:
         if self._open_local.padding is not None:
@@ -375,7 +388,7 @@ def _open_shared_batches(
         return own_part(early, source, replica_ids, num_replicas)
 
     def open_pass(index: int) -> tf.data.Dataset:
-        if not is_cached:
+        if pads or not is_cached:
             return divide(reopen(index))
         key = "cache", tuple(replica_ids), num_replicas
         return dataset_graphs.remembered(dataset, key, lambda: divide(reopen(index)).cache())
@@ -393,7 +406,8 @@ def _open_shared_batches(
     def open_alone() -> tf.data.Dataset:
         return (dataset if is_cached else early.finish(reopen(0))).map(split)
 
-    padding = JointPadding(early.join, lambda own: early_split.complete(early, own, replica_ids, num_replicas))
+    complete = functools.partial(early_split.complete, early, replica_ids=replica_ids, num_replicas=num_replicas)
+    padding = JointPadding(early.join, complete, is_cached, -1 if exchanges else int(dataset.cardinality()))
     alone = open_alone if same_each_pass and not exchanges else None
     return dataclasses.replace(opening, exchanges=True, padding=padding, open_alone=alone)
 

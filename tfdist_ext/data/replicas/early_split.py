@@ -13,6 +13,9 @@ from tfdist_ext.data.preprocessing import batch_maps, costs, deferral
 from tfdist_ext.data.preprocessing.map_function import on_element
 from tfdist_ext.data.replicas.input_agreement import Workers
 
+# Exchanging the shapes of a batch takes about as much CPU time as splitting and looking up this many sentences.
+_EXAMPLES_PER_EXCHANGE = 32
+
 
 def plan(
     dataset: tf.data.Dataset, group: Workers | None, may_exchange: bool = True, is_legacy: bool = False
@@ -27,10 +30,11 @@ def plan(
     """
     deferred = deferral.defer(dataset, deferral.Rules(allows_unseeded=True, is_legacy=is_legacy))
     is_expensive = costs.is_expensive(dataset)
-    # An exchange would take longer than cheap preprocessing.
-    may_pad = may_exchange and is_expensive and group is not None and not is_legacy
+    may_pad = False
+    if may_exchange and group is not None and not is_legacy and pads_to_longest(deferred):
+        may_pad = _is_worth_an_exchange(deferred, len(group.task_names))
     obstacle = why_whole_batches(deferred, may_pad) if deferred.has_work else None
-    if deferred.is_cached and (group is None or (pads_to_longest(deferred) and deferred.maps)):
+    if deferred.is_cached and group is None:
         obstacle = obstacle or "`CacheDataset` needs every element. Move expensive `map` stages after it"
     own = _fingerprint(deferred) if deferred.has_work and obstacle is None else ""
     # The per-step digest covers raw data. It stands for the preprocessed data only if the functions are equal.
@@ -52,12 +56,18 @@ def pads_to_longest(deferred: deferral.Deferred) -> bool:
     return not all(spec.shape[1:].is_fully_defined() for spec in tf.nest.flatten(deferred.join.element_spec))
 
 
+def _is_worth_an_exchange(deferred: deferral.Deferred, num_workers: int) -> bool:
+    kinds = [node.op for function in deferred.inputs[0].functions() for node in function.nodes]
+    num_saved = compat.dataset_settings(deferred.join)["batch_size"] * (1 - 1 / num_workers)
+    return costs.has_heavy(kinds) or (costs.has_expensive(kinds) and num_saved >= _EXAMPLES_PER_EXCHANGE)
+
+
 def why_whole_batches(deferred: deferral.Deferred, may_pad: bool = False) -> str | None:
     """Returns why the pending work cannot run on a part of a batch, with the remedy, or None."""
     if deferred.join is None or not deferred.is_batched:
         return f"`map` reads elements that are already batches. Map single examples, or {deferral.OWN_INPUT}"
     if pads_to_longest(deferred) and not may_pad:
-        return "`padded_batch` takes its shape from the longest example. Use a fixed shape"
+        return "`padded_batch` takes its shape from the longest example. Use a fixed shape or larger batches"
     for spec in tf.nest.flatten(deferred.join.element_spec):
         if not isinstance(spec, (tf.TensorSpec, tf.RaggedTensorSpec, tf.SparseTensorSpec)):
             return "`batch` has a component that is not a tensor. Remove it"

@@ -28,10 +28,14 @@ class ExchangingPipeline:
         extended: Extended object of the strategy.
         padding: Set if `elements` come from `endless_unpadded`.
         num_rounds: How often a pass reads the elements, -1 for ever. A round ends when all workers have run out.
+
+    Attributes:
+        is_cache_full: Whether `padding` has cached a whole pass, so that later ones exchange nothing.
     """
 
     def __init__(self, elements, extended, padding: JointPadding | None = None, num_rounds: int = 1):
         self._extended = extended
+        self.is_cache_full = False
         self._padding, self._num_rounds = padding, num_rounds
         self._next_number = -1
         self._read: HeldIterator | None = None
@@ -75,7 +79,8 @@ class ExchangingPipeline:
         record = np.concatenate([[has_data], rows, extents]).astype(np.int64)
         gathered = self._extended.exchange_input(_stream(number), record)
         if gathered is None:
-            if self._num_rounds != 1:  # An end would start the next round.
+            # An end would start the next round, or complete a cache.
+            if self._num_rounds != 1 or self._padding is not None:
                 raise RuntimeError("The iterator was discarded.")
             return np.int64(number), np.bool_(False), np.zeros(num_replicas, np.int64), extents
         flags, all_rows, all_extents = np.split(np.stack(gathered), [1, 1 + len(rows)], axis=1)
@@ -120,8 +125,18 @@ class ExchangingPipeline:
         exchanges = numbered.scan((tf.constant(-1, tf.int64), tf.constant(0, tf.int64)), exchanged)
         one_round = exchanges.take_while(anyone_has_data).map(without_flag)
         if self._padding is not None:
-            return self._padding.finish(one_round)
+            padded = self._padding.finish(one_round)
+            return self._cached(padded) if self._padding.is_cached else padded
         return one_round if self._num_rounds == 1 else one_round.repeat(self._num_rounds)
+
+    def _cached(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
+        def note_end() -> bool:
+            self.is_cache_full = True
+            return False
+
+        cached = dataset.cache()
+        end = tf.data.Dataset.range(1).filter(plain(lambda _: tf.reshape(tf.numpy_function(note_end, [], tf.bool), [])))
+        return cached.concatenate(end.flat_map(plain(lambda _: cached)))  # Adds no element.
 
 
 def allows_read_ahead(dataset: tf.data.Dataset) -> bool:

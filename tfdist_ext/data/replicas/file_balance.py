@@ -20,7 +20,15 @@ _MAX_READ_RECORDS, _MAX_READ_BYTES = 4096, 2 << 20
 _MIN_SIZE_RATIO, _MIN_COUNT_RATIO = 0.9, 0.98
 # An estimated number of records is trusted up to this many standard errors plus this fraction.
 _NUM_ERRORS, _ESTIMATE_MARGIN = 4, 0.02
-_CHANGE_COUNT = ("Filter", "IgnoreErrors", "FlatMap", "Interleave", "ParallelInterleave", "Unbatch", "TakeWhile")
+_CHANGE_COUNT = (
+    "Filter",
+    "IgnoreErrors",
+    "FlatMap",
+    "Interleave",
+    "ParallelInterleave",
+    "Unbatch",
+    "TakeWhile",
+)
 _EFFECT = "so `repeat` would yield some examples more often than others"
 
 
@@ -94,6 +102,8 @@ def _record_lengths(name: bytes, is_tfrecord: bool) -> tuple[list[int], bool]:
     with tf.io.gfile.GFile(name.decode(), "rb") as file:
         start = file.read(2)
     if start == b"\x1f\x8b" or start.startswith(b"\x78"):
-        with contextlib.suppress(tf.errors.DataLossError):  # Uncompressed data can start with these bytes too.
+        with contextlib.suppress(
+            tf.errors.DataLossError
+        ):  # Uncompressed data can start with these bytes too.
             return read("GZIP" if start == b"\x1f\x8b" else "ZLIB")
     return read("")

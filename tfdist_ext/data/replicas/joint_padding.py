@@ -22,10 +22,14 @@ class JointPadding:
     Attributes:
         stage: The user's `padded_batch`.
         complete: Turns a dataset of fully padded elements into the local pipeline.
+        is_cached: Whether the results are cached.
+        length: The number of batches if all workers know it, else -1.
     """
 
     stage: tf.data.Dataset
     complete: Callable[[tf.data.Dataset], tf.data.Dataset]
+    is_cached: bool
+    length: int
 
     def extents(self, element: Any) -> tf.Tensor:
         """Returns the dimensions of all components, without the batch dimension, as one vector."""
@@ -41,7 +45,8 @@ class JointPadding:
             padded = [_pad(*arguments) for arguments in zip(leaves, targets, values, strict=True)]
             return tf.nest.pack_sequence_as(batch, padded), context
 
-        return self.complete(exchanged.map(on_element(pad, exchanged)))
+        # Keras does not read past a known end, so a cache must be complete without another exchange.
+        return self.complete(exchanged.take(self.length).map(on_element(pad, exchanged)))
 
 
 def _pad(leaf: tf.Tensor, extents: tf.Tensor, value: tf.Tensor) -> tf.Tensor:

@@ -172,7 +172,7 @@ def _shard_by_file(dataset, extended, policy):
             next(iter(_sharded(copy, extended)), None)
         return sharded, None
     except (tf.errors.OpError, ValueError) as error:
-        return None, str(getattr(error, "message", error)).split(". ")[0].strip().rstrip(".").split("\n")[0]
+        return None, str(getattr(error, "message", error)).split("}} ")[-1].split(". ")[0].strip().rstrip(".").split("\n")[0]
 
 
 def skip_legacy_orders(dataset: tf.data.Dataset, extended: Any) -> None:
