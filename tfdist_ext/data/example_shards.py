@@ -22,6 +22,7 @@ from tfdist_ext.data.seeded_graph import SeededGraph
 from tfdist_ext.graph_walk import reachable
 
 Node = Any  # A NodeDef.
+ELASTIC = "an elastic job reads the same batches on any number of workers"
 _MARKER = "tfdist_ext_shard_examples"
 # Prefixes of the operations that yield the same examples, in some order, when they run on each shard.
 _ONLY_ORDER = (

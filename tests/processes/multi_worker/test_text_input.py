@@ -278,7 +278,7 @@ def test_a_whole_job_on_text(worker_pool, name):
 def fit_with_checkpoints(name, how, directory, num_steps=None):
     """Returns the weight and the number of updates, after an interruption at `num_steps` or after three epochs."""
     strategy, tokenize = make_strategy(), text.tokenizer([])
-    pairs = (text.lines() if name in ("padded", "cached") else text.shuffled()).map(
+    pairs = (text.lines() if name in ("padded", "cached", "unshuffled") else text.shuffled()).map(
         lambda line: (tf.cast(tokenize(line), tf.float32) / 40, 1.0)
     )
     if name == "endless":
@@ -327,3 +327,16 @@ def test_an_interrupted_job_on_text_ends_like_a_whole_one(worker_pool, tmp_path,
 
     assert run("interrupted", num_steps=17)[0][1] == 17
     assert run("interrupted") == run("whole")
+
+
+@pytest.mark.full
+def test_shards_of_another_number_of_workers_restart_the_epoch(worker_pool, tmp_path):
+    def run(directory, **arguments):
+        path = str(tmp_path / directory)
+        return worker_pool.run(
+            fit_with_checkpoints, name="unshuffled", how="replay", directory=path, **arguments
+        )
+
+    run("resized", num_steps=5)
+    # Four updates were saved, and three whole epochs follow.
+    assert run("resized", num_workers=3)[0][1] == 4 + run("whole", num_workers=3)[0][1]

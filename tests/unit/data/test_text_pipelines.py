@@ -138,10 +138,19 @@ def test_files_of_equal_size_must_have_as_many_records_to_be_repeated(tmp_path, 
     assert problem([long_records, long_records], "GZIP") is None
 
 
+@pytest.mark.parametrize("sizes", [(18, 2), (20,)], ids=str)
+def test_parameter_server_workers_read_repeated_files_like_one_device(tmp_path, sizes):
+    paths = record_files(tmp_path, [[b"%d %d" % (size, index) for index in range(size)] for size in sizes])
+    dataset = tf.data.TFRecordDataset(paths).shuffle(20, seed=1).repeat().batch(4).take(12)
+    data = iter(WorkerDataset.from_dataset(dataset, 2))
+    expected = list(map(text.rows, dataset))
+    assert [shard_of(data, 0), shard_of(data, 1)] == [expected[::2], expected[1::2]]
+
+
 @pytest.mark.parametrize("name", short(["bucketed", "with_errors"], text.SHARDED))
 def test_parameter_server_shards_hold_each_example_once(name):
     distributed = WorkerDataset.from_dataset(shard_examples(text.SHARDED[name](text.tokenizer())), 3)
-    assert distributed.input_layout["example_shards"] == 3
+    assert distributed.input_layout["example_shards"] == "3 workers of parameter servers"
     for _ in range(2):
         data = iter(distributed)
         shards = [shard_of(data, shard) for shard in range(3)]

@@ -62,9 +62,9 @@ def adapted(
     file_shards = (state.get("layout") or {}).get("file_shards")
     if file_shards and file_shards != _layout(dataset).get("file_shards"):
         own["sharding"] = f"the division of the files (they were sharded over {file_shards} workers)"
-    example_shards = (state.get("layout") or {}).get("example_shards", 0)
-    if state["num_opened"] and example_shards != _layout(dataset).get("example_shards", 0):
-        own["sharding"] = f"the division by `shard_examples` (there were {example_shards or 'no'} shards)"
+    example_shards = (state.get("layout") or {}).get("example_shards")
+    if state["num_opened"] and example_shards != _layout(dataset).get("example_shards"):
+        own["sharding"] = f"the division by `shard_examples` (it was among {example_shards or 'no workers'})"
     changes = {
         key: text
         for one in participants.gather(own, "input changes", stream="restore")

@@ -237,7 +237,11 @@ def _defer_special(stage: tf.data.Dataset, rules: Rules) -> Deferred | None:
     if name == "CacheDataset":
         # A cache would freeze the first result of anything random, and the original may already hold it.
         is_random = compat.unseeded_steps(stage) or any(one.draws for one in below.functions())
-        if is_random or compat.cache_file(stage) or any(map(compat.differs_by_pass, compat.dataset_nodes(stage))):
+        if (
+            is_random
+            or compat.cache_file(stage)
+            or any(map(compat.differs_by_pass, compat.dataset_nodes(stage)))
+        ):
             return None
         return dataclasses.replace(below, is_cached=True)
     predicate = MapFunction(stage, rules.allows_unseeded)
@@ -245,10 +249,14 @@ def _defer_special(stage: tf.data.Dataset, rules: Rules) -> Deferred | None:
         return None
     function = function_cut.trace(below.source, below.apply, lambda one: predicate.flat_results(one, ())[0])
     cut = function_cut.FunctionCut(function)
-    return _defer_second_half(cut, below, rules, filters=True) if costs.has_expensive(cut.second_types) else None
+    return (
+        _defer_second_half(cut, below, rules, filters=True) if costs.has_expensive(cut.second_types) else None
+    )
 
 
-def _defer_second_half(cut: function_cut.FunctionCut, below: Deferred, rules: Rules, filters: bool) -> Deferred:
+def _defer_second_half(
+    cut: function_cut.FunctionCut, below: Deferred, rules: Rules, filters: bool
+) -> Deferred:
     if cut.has_first_draws:  # Parallel calls would take the random numbers in another order on each worker.
         source = below.source.map(on_element(cut.first, below.source))
     else:
@@ -307,4 +315,6 @@ def report_obstacle(obstacle: str | None, suggests_shards: bool) -> None:
     """Logs once why preprocessing is not divided, and whether `shard_examples` would divide it."""
     if obstacle is not None:
         remedy = f" {SHARD_EXAMPLES}" if suggests_shards else ""
-        logging.warning("Every worker preprocesses all examples, which only affects speed: %s.%s", obstacle, remedy)
+        logging.warning(
+            "Every worker preprocesses all examples, which only affects speed: %s.%s", obstacle, remedy
+        )

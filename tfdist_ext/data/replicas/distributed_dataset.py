@@ -131,9 +131,10 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         """See `SourcedDataset`."""
         splits_early = self._plain is None and self._open_local.splits_early
         num_workers = self._strategy.extended.num_workers
+        readers = f"{num_workers} synchronous workers"
         return {
             "is_current": not self._is_legacy,
-            "example_shards": num_workers if self.sharding.policy == "EXAMPLE" else 0,
+            "example_shards": readers if self.sharding.policy == "EXAMPLE" else None,
             "file_shards": num_workers if self.sharding.policy == "FILE" else 0,
             "slices_file_list": self.sharding.slices_file_list,
             "splits_early": splits_early,
@@ -162,7 +163,12 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         has_changed = (own["slices_file_list"] and not may_slice) or (own["splits_early"] and not may_split)
         if has_changed or stops_padding or (becomes_legacy and self.sharding.policy == "DATA"):
             other = from_global_dataset(
-                self.source_datasets[0], self._strategy, may_slice, may_split, not restores_iterator, is_legacy
+                self.source_datasets[0],
+                self._strategy,
+                may_slice,
+                may_split,
+                not restores_iterator,
+                is_legacy,
             )
             self.sharding, self._open_local, self._cardinality = (
                 other.sharding,
@@ -279,7 +285,9 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
     def _caching_pipeline(self) -> ExchangingPipeline:
         """Returns a pipeline whose cache is full on all workers, which then all skip the exchange, or a new one."""
         extended = self._strategy.extended
-        recent: list[ExchangingPipeline] = dataset_graphs.remembered(self.source_datasets[0], id(extended), list)
+        recent: list[ExchangingPipeline] = dataset_graphs.remembered(
+            self.source_datasets[0], id(extended), list
+        )
         own = bytes(pipeline.is_cache_full for pipeline in recent)
         answers = extended.process_group.all_gather_bytes(own, name="input/cache")
         full = [pipeline for pipeline, *flags in zip(recent, *answers, strict=True) if all(flags)]
@@ -406,7 +414,9 @@ def _open_shared_batches(
     def open_alone() -> tf.data.Dataset:
         return (dataset if is_cached else early.finish(reopen(0))).map(split)
 
-    complete = functools.partial(early_split.complete, early, replica_ids=replica_ids, num_replicas=num_replicas)
+    complete = functools.partial(
+        early_split.complete, early, replica_ids=replica_ids, num_replicas=num_replicas
+    )
     padding = JointPadding(early.join, complete, is_cached, -1 if exchanges else int(dataset.cardinality()))
     alone = open_alone if same_each_pass and not exchanges else None
     return dataclasses.replace(opening, exchanges=True, padding=padding, open_alone=alone)

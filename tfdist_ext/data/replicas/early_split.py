@@ -51,7 +51,11 @@ def plan(
 
 def pads_to_longest(deferred: deferral.Deferred) -> bool:
     """Returns whether the shape of a batch depends on examples that are not preprocessed yet."""
-    if deferred.join is None or not deferred.inputs or "Padded" not in compat.dataset_type_name(deferred.join):
+    if (
+        deferred.join is None
+        or not deferred.inputs
+        or "Padded" not in compat.dataset_type_name(deferred.join)
+    ):
         return False
     return not all(spec.shape[1:].is_fully_defined() for spec in tf.nest.flatten(deferred.join.element_spec))
 

@@ -85,7 +85,9 @@ class ExchangingPipeline:
             return np.int64(number), np.bool_(False), np.zeros(num_replicas, np.int64), extents
         flags, all_rows, all_extents = np.split(np.stack(gathered), [1, 1 + len(rows)], axis=1)
         if self._padding is not None and flags.any() and not flags.all():
-            raise ValueError("The workers read different numbers of batches. Give all of them the same dataset.")
+            raise ValueError(
+                "The workers read different numbers of batches. Give all of them the same dataset."
+            )
         # Slot = local replica * number of workers + worker.
         return np.int64(number), np.bool_(flags.any()), all_rows.T.reshape(-1), all_extents.max(axis=0)
 
@@ -135,7 +137,8 @@ class ExchangingPipeline:
             return False
 
         cached = dataset.cache()
-        end = tf.data.Dataset.range(1).filter(plain(lambda _: tf.reshape(tf.numpy_function(note_end, [], tf.bool), [])))
+        is_kept = plain(lambda _: tf.reshape(tf.numpy_function(note_end, [], tf.bool), []))
+        end = tf.data.Dataset.range(1).filter(is_kept)
         return cached.concatenate(end.flat_map(plain(lambda _: cached)))  # Adds no element.
 
 

@@ -112,9 +112,8 @@ def _choose(dataset, extended, may_slice_file_list: bool) -> tuple[Sharding, tf.
     if policy == _POLICIES.OFF:
         return Sharding("OFF", "the dataset's auto_shard_policy is OFF: every worker reads all rows"), dataset
     if policy != _POLICIES.FILE and example_shards.is_requested(dataset) and not _keeps_order.get():
-        if extended.may_resize:
-            problem = "an elastic job reads the same batches on any number of workers"
-        else:
+        problem: str | None = example_shards.ELASTIC
+        if not extended.may_resize:
             problem = _first_problem(own_shard.why_indivisible(dataset), extended)
         if problem is None:
             return Sharding("EXAMPLE", "the dataset has `shard_examples`"), dataset
@@ -172,7 +171,8 @@ def _shard_by_file(dataset, extended, policy):
             next(iter(_sharded(copy, extended)), None)
         return sharded, None
     except (tf.errors.OpError, ValueError) as error:
-        return None, str(getattr(error, "message", error)).split("}} ")[-1].split(". ")[0].strip().rstrip(".").split("\n")[0]
+        message = error.message if isinstance(error, tf.errors.OpError) else str(error)
+        return None, message.split("}} ")[-1].split(". ")[0].strip().rstrip(".").split("\n")[0]
 
 
 def skip_legacy_orders(dataset: tf.data.Dataset, extended: Any) -> None:

@@ -197,11 +197,15 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
     def _from_example_shards(cls, dataset: tf.data.Dataset, num_workers: int) -> WorkerDataset:
         shards = example_shards.ExampleShards(dataset, has_rounds=False)
         if any("PyFunc" in kind or kind.startswith("Mutable") for kind in shards.operation_types):
-            raise example_shards.NotDivisibleError("only the chief can call Python functions or change tables")
+            raise example_shards.NotDivisibleError(
+                "only the chief can call Python functions or change tables"
+            )
         if shards.num_bytes > _LARGEST_GRAPH_BYTES:
             raise example_shards.NotDivisibleError("its arrays are too large to send. Read them from files")
         base = int(seeding.fresh_seed()[0])
-        sources = [GraphSource(dataset, shards.order(num_workers, index, base)) for index in range(num_workers)]
+        sources = [
+            GraphSource(dataset, shards.order(num_workers, index, base)) for index in range(num_workers)
+        ]
         distributed = cls(sources, dataset.element_spec, num_workers, [None] * num_workers, shards.is_endless)
         distributed._num_example_shards = num_workers
         return distributed
@@ -270,7 +274,10 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
     @property
     def input_layout(self) -> dict[str, Any]:
         """See `SourcedDataset`."""
-        return {"legacy_order": self._has_legacy_order, "example_shards": self._num_example_shards}
+        shards = (
+            f"{self._num_example_shards} workers of parameter servers" if self._num_example_shards else None
+        )
+        return {"legacy_order": self._has_legacy_order, "example_shards": shards}
 
     def restore_input_layout(self, layout: Mapping[str, Any], restores_iterator: bool) -> None:
         """See `SourcedDataset`."""

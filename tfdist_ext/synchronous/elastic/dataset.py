@@ -68,7 +68,7 @@ class ElasticDataset(compat.DistributedDataset, BatchedDataset):
         if policy in (_POLICIES.FILE, _POLICIES.OFF):
             reject_input(f"auto_shard_policy={policy.name}", "Use AUTO or DATA")
         if example_shards.is_requested(dataset):
-            example_shards.report_refusal("an elastic job reads the same batches on any number of workers")
+            example_shards.report_refusal(example_shards.ELASTIC)
         nodes = list(compat.dataset_nodes(dataset))
         if any("DataService" in compat.dataset_type_name(node) for node in nodes):
             reject_input("The tf.data service", "Read the data on each worker")
