@@ -141,10 +141,11 @@ def test_files_of_equal_size_must_have_as_many_records_to_be_repeated(tmp_path, 
 @pytest.mark.parametrize("sizes", [(18, 2), (20,)], ids=str)
 def test_parameter_server_workers_read_repeated_files_like_one_device(tmp_path, sizes):
     paths = record_files(tmp_path, [[b"%d %d" % (size, index) for index in range(size)] for size in sizes])
-    dataset = tf.data.TFRecordDataset(paths).shuffle(20, seed=1).repeat().batch(4).take(12)
+    dataset = tf.data.TFRecordDataset(paths).shuffle(20, seed=1).repeat().batch(4)
     data = iter(WorkerDataset.from_dataset(dataset, 2))
-    expected = list(map(text.rows, dataset))
-    assert [shard_of(data, 0), shard_of(data, 1)] == [expected[::2], expected[1::2]]
+    reader = ShardReader("/CPU:0")
+    found = [text.rows(next(reader.at(data, index % 2, index // 2))) for index in range(12)]
+    assert found == list(map(text.rows, dataset.take(12)))
 
 
 @pytest.mark.parametrize("name", short(["bucketed", "with_errors"], text.SHARDED))
