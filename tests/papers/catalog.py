@@ -44,4 +44,4 @@ TRAINING_ONLY = {
 }
 
 # For each layout, the programs that are not data-parallel there.
-SERIAL: dict[str, tuple[str, ...]] = {"mirrored 2": (), "workers": (), "rounds": ()}
+SERIAL: dict[str, tuple[str, ...]] = {"mirrored 2": ("dp_sgd",), "workers": ("dp_sgd",), "rounds": ()}

@@ -157,7 +157,7 @@ def gather(tensors: Any) -> Any:
 def reduction(kind: str) -> Callable[[_Target], _Target]:
     """Declares how a custom step reduces its batch, instead of having the step analyzed.
 
-    The declaration is not verified; `tfdist_ext.diagnostics.check_equivalence` tests it. It covers the step's losses
+    The declaration is checked on a few examples before the first step, but not proven. It covers the step's losses
     and the scalars that it logs. Assigned variables are combined according to their `aggregation`.
 
     Args:

@@ -1,0 +1,127 @@
+"""The check before the first step catches what the analysis misses, and changes nothing."""
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+from tests.conformance.matrix import analyzed, boundary
+from tests.conformance.matrix.cases import CASES
+from tests.single_host import oracle
+from tests.single_host import programs_of_a_kind as custom
+from tests.single_host.test_custom_steps import warnings
+from tests.single_host.test_kinds_of_programs import assert_equal_to_one_device, regression
+from tests.tiers import short
+from tfdist_ext import batch
+from tfdist_ext.keras_seams import analyzed_steps
+from tfdist_ext.step_analysis.verdict import Verdict
+from tfdist_ext.step_check import check
+
+pytestmark = pytest.mark.usefixtures("float64")
+MISSED = [
+    "boundary: loss reads the model",
+    "boundary: loss counts classes",
+    "boundary: static branch",
+    "boundary: eager switch",
+    "boundary: attention over examples",
+]
+
+
+@pytest.fixture
+def checks(monkeypatch):
+    """The findings of the checks that ran to their end."""
+    found, original = [], check._difference
+    monkeypatch.setattr(check, "_difference", lambda *args: found.append(original(*args)) or found[-1])
+    return found
+
+
+def wrongly_declared():
+    return analyzed.declared(("mean", custom.STEP_LOSSES["ratio of sums"]))
+
+
+@pytest.mark.parametrize("name", short(["boundary: attention over examples"], MISSED))
+def test_the_check_alone_catches_a_step_that_the_analysis_accepts(name, monkeypatch, caplog):
+    monkeypatch.setattr(analyzed_steps, "verdict_of", lambda *args, **kwargs: Verdict())
+
+    def train(strategy):
+        keras.utils.set_random_seed(11)
+        with oracle.scope_of(strategy):
+            model = CASES[name].model()
+        CASES[name].train(model, CASES[name], 4)
+        return np.concatenate([np.ravel(weight) for weight in model.get_weights()])
+
+    np.testing.assert_allclose(train(oracle.mirrored(2)), train(None), rtol=0, atol=oracle.TOLERANCE)
+    assert "the gradient of `" in warnings(caplog)[0]
+
+
+def test_a_wrong_declaration_runs_on_one_replica(caplog):
+    assert_equal_to_one_device(wrongly_declared, regression())
+    (warning,) = warnings(caplog)
+    assert "kernel` differs" in warning and ".py:" in warning and "does not hold" in warning
+
+
+@pytest.mark.full
+def test_a_wrong_per_example_declaration_runs_on_one_replica(caplog):
+    centered = batch.per_example(analyzed.in_python)
+    assert_equal_to_one_device(
+        lambda: analyzed.step(lambda m, x, y: analyzed.MSE()(y, m(centered(x)))), regression()
+    )
+    assert "differs when 4 examples" in warnings(caplog)[0]
+
+
+@pytest.mark.full
+def test_stock_models_are_not_checked(checks):
+    with oracle.mirrored(2).scope():
+        model = boundary.network()
+    model.fit(regression(), verbose=0)
+    assert not checks
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("steps_per_execution", [1, 3])
+def test_the_check_is_quiet_on_noise_and_leaves_no_trace(steps_per_execution, checks, monkeypatch, caplog):
+    class Noisy(keras.layers.Layer):
+        def __init__(self):
+            super().__init__()
+            self.generator = tf.random.Generator.from_seed(1)
+
+        def call(self, x):
+            return x + self.generator.normal(tf.shape(x), dtype=x.dtype)
+
+        def compute_output_shape(self, shape):
+            return shape
+
+    def make():
+        layers = keras.layers
+        model = boundary.network(layers.BatchNormalization(), layers.Dropout(0.3), Noisy())
+        model.compile("adam", "mse", steps_per_execution=steps_per_execution)
+        return model
+
+    def shuffled():
+        return tf.data.Dataset.from_tensor_slices(oracle.regression_data(22)).shuffle(22, seed=1).batch(6)
+
+    checked = oracle.train(oracle.mirrored(2), make, shuffled)
+    assert checks == ["", ""] and not warnings(caplog)
+    monkeypatch.setenv("TFDIST_EXT_STEP_CHECK", "0")
+    oracle.assert_same_run(checked, oracle.train(oracle.mirrored(2), make, shuffled), tolerance=0)
+    assert len(checks) == 2
+
+
+@pytest.mark.full
+@pytest.mark.skipif(
+    keras.__version__ < "3.16", reason="Earlier releases trace one device with an unknown batch size."
+)
+def test_a_step_sees_the_static_size_that_one_device_sees_without_drop_remainder(caplog):
+    assert_equal_to_one_device(lambda: boundary.network(boundary.CentersIfStatic()), regression(12))
+    assert_equal_to_one_device(boundary.static_negatives, regression(12))
+    assert not warnings(caplog)
+
+
+@pytest.mark.full
+def test_a_fixed_per_replica_size_is_an_error_that_names_the_fix():
+    with oracle.mirrored(2).scope():
+        model = analyzed.step(lambda m, x, y: tf.reduce_mean(analyzed.errors(m, tf.reshape(x, [2, 3]), y)))
+    with pytest.raises(
+        ValueError, match=r"2 examples of one replica, but not for the 4 .*tf.shape\(x\)\[0\]"
+    ):
+        model.fit(regression(12), verbose=0)
