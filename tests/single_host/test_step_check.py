@@ -1,5 +1,7 @@
 """The check before the first step catches what the analysis misses, and changes nothing."""
 
+import time
+
 import keras
 import numpy as np
 import pytest
@@ -14,13 +16,13 @@ from tests.single_host.test_kinds_of_programs import assert_equal_to_one_device,
 from tests.tiers import short
 from tfdist_ext import batch
 from tfdist_ext.keras_seams import analyzed_steps
+from tfdist_ext.step import replica_state
 from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.step_check import check
 
 pytestmark = pytest.mark.usefixtures("float64")
 MISSED = [
     "boundary: loss reads the model",
-    "boundary: loss counts classes",
     "boundary: static branch",
     "boundary: eager switch",
     "boundary: attention over examples",
@@ -125,3 +127,42 @@ def test_a_fixed_per_replica_size_is_an_error_that_names_the_fix():
         ValueError, match=r"2 examples of one replica, but not for the 4 .*tf.shape\(x\)\[0\]"
     ):
         model.fit(regression(12), verbose=0)
+
+
+@pytest.mark.full
+def test_the_check_keeps_python_flags_and_the_random_numbers_of_the_input(checks):
+    def make():
+        def update(model, gradients_of, x):
+            if not model.is_ready:
+                model.state.assign_add(tf.ones(3, x.dtype))
+            model.is_ready = replica_state.is_trial()
+            model.train(gradients_of())
+
+        model = batch.reduction("mean")(analyzed.step(update=update))
+        model.is_ready = False
+        return model
+
+    def sampled():
+        def generate():
+            generator = np.random.default_rng(0)
+            for _ in range(6):
+                time.sleep(0.02)  # Prefetching then overlaps the check.
+                yield np.random.normal(size=(4, 3)), generator.normal(size=(4, 1))
+
+        specs = tuple(tf.TensorSpec([None, width], tf.float64) for width in (3, 1))
+        return tf.data.Dataset.from_generator(generate, output_signature=specs)
+
+    runs = [oracle.train(one, make, sampled, epochs=1, evaluates=False) for one in (oracle.mirrored(2), None)]
+    oracle.assert_same_run(*runs)
+    assert checks == [""]
+
+
+@pytest.mark.full
+def test_a_custom_train_function_can_be_called_in_a_tf_function():
+    strategy = oracle.mirrored(2)
+    with strategy.scope():
+        model = analyzed.step()
+        model.optimizer.build(model.trained)
+    model.make_train_function()
+    tf.function(model.train_function)(iter(strategy.experimental_distribute_dataset(regression())))
+    assert model.optimizer.iterations == 1

@@ -46,12 +46,14 @@ def difference(model: keras.Model, method: str, verdict: Verdict, peek: Callable
         model: The model.
         method: The name of the step.
         verdict: Its verdict.
-        peek: Returns an eager batch, whose first examples are used.
+        peek: Returns an eager batch, whose first examples are used, or None.
     """
     if verdict.needs_whole_batch or not environment.checks_steps():
         return ""
+    if (batch := peek()) is None:
+        return ""
     try:
-        return replica_state.outside_of_everything(lambda: _difference(model, method, verdict, peek()))
+        return replica_state.outside_of_everything(lambda: _difference(model, method, verdict, batch))
     except (Exception, UncheckableStep) as error:  # The step may need a graph, or a full batch.
         logging.info(
             "`%s` of model `%s` is not checked: %s: %s", method, model.name, type(error).__name__, error
@@ -66,17 +68,20 @@ def _difference(model: keras.Model, method: str, verdict: Verdict, batch: Any) -
         raise UncheckableStep("it needs two examples, and as many in all components of the batch")
     size = min(size, NUM_EXAMPLES)
     batch_functions.forget()
-    trial, python = Trial(model, method, batches.slice_rows(batch, 0, size)), python_state.Snapshot(model)
+    trial, python = (
+        Trial(model, method, batches.slice_rows(batch, 0, size)),
+        python_state.Snapshot(model, is_complete=True),
+    )
 
     def whole(noise: np.random.Generator | None = None) -> comparison.Values:
-        with python.restored(with_streams=True):
+        with python.restored():
             return trial.whole(verdict, noise)
 
     expected = whole()
     gradients = [value.astype(np.float64) for key, value in expected.items() if key[0] == "gradient"]
     if python.has_drawn or not all(np.isfinite(gradient).all() for gradient in gradients):
         raise UncheckableStep("it uses Python's random numbers, or its gradients are not finite")
-    with python.restored(with_streams=True):
+    with python.restored():
         actual = trial.split(verdict)
     dtypes = {keras.config.floatx(), *(layer.compute_dtype for layer in compat.layers_of(model))}
     rtol = max(comparison.default_tolerance(dtypes), _MIN_TOLERANCE)

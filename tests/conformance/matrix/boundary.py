@@ -303,6 +303,12 @@ def fit_with_changed_loss(model, case, batch_size):
     return model.fit(data, verbose=0, shuffle=False).history, {}
 
 
+def predict_unevenly(model, case, batch_size):
+    """The last batch gives one worker a new shape, but not the other."""
+    history = model.fit(case.batches(case.data(), batch_size), verbose=0, shuffle=False).history
+    return history, {"predicted": model.predict(case.data()[0][:7], batch_size=4, verbose=0)}
+
+
 def summed_and_ratio():
     x = keras.Input((3,))
     model = keras.Model(x, [keras.layers.Dense(1, name=name)(x) for name in ("summed", "ratio")])

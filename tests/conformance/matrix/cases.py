@@ -395,6 +395,7 @@ ANALYZED_STEPS = {
         full=("workers 2x2",),
     ),
     "boundary: queue": Case(partial(boundary.with_update, boundary.queue), train=fit, serial=(ROUNDS,)),
+    "boundary: uneven prediction": Case(analyzed.step, train=boundary.predict_unevenly, ci=(WORKERS,)),
     "boundary: second dataset": Case(boundary.second_dataset, train=fit, serial=(MIRRORED, ROUNDS)),
     "boundary: eager switch": Case(boundary.eager_switch, train=boundary.fit_in_phases, serial=SERVERS),
     "boundary: changed loss": Case(

@@ -39,6 +39,8 @@ class FirstBatches:
 
     def __call__(self, iterator: Any) -> Any:
         """Runs the next execution."""
+        if not tf.executing_eagerly():  # Inside of the user's `tf.function` there are no examples yet.
+            return self._function(None)(iterator)
         if not isinstance(iterator, (tf.data.Iterator, tf.distribute.DistributedIterator)):
             with self._offering(None):
                 return self._function(None)(self._offered(iterator))
@@ -95,10 +97,16 @@ class FirstBatches:
 
 
 def offering_first(planner: Planner, function: _StepFunction) -> _StepFunction:
-    """Returns a function of a list of batches that shows the planner the first."""
+    """Returns a function of a list of batches that shows the planner the very first.
+
+    Later traces depend on the local shapes, so workers do not make them together.
+    """
+    calls = itertools.count()
 
     def offering(batches: list[Any]) -> Any:
-        with compat.replaced(planner, offered=batches[0]):
+        with compat.replaced(
+            planner, offered=None if next(calls) or not tf.executing_eagerly() else batches[0]
+        ):
             return function(batches)
 
     return offering

@@ -54,7 +54,11 @@ class Planner:
     def run(self, batch: ReplicaBatches, capture: Callable[[Verdict], Any]) -> Any:
         """Returns the result of `capture` under the verdict that fits the step. That result has a `plan`."""
         if not tf.executing_eagerly():
-            return capture(self._verdict(batch, self.offered))
+            # Prediction is traced once for each batch of an execution.
+            key = repr((batch.specs, batch.size))
+            known = self._latest.get(key) if self.offered is None and self._method == "predict_step" else None
+            self._latest[key] = verdict = known or self._verdict(batch, self.offered)
+            return capture(verdict)
         if not check.applies_to(self._model, self._method):
             key = repr(batch.specs)
             run = capture(self._latest.get(key) or self._verdict(batch, None))
@@ -140,17 +144,18 @@ class Planner:
 
     def _run_eagerly(self, batch: ReplicaBatches, capture: Callable[[Verdict], Any]) -> Any:
         key, before = repr(batch.specs), python_state.Snapshot(self._model)
-        is_first = key not in self._latest
-        used = self._verdict(batch, batch.data) if is_first else self._latest[key]
+        # Workers may see a new shape at different steps, so only the very first one is checked here.
+        is_first, is_new = not self._latest, key not in self._latest
+        used = self._verdict(batch, batch.data if is_first else None) if is_new else self._latest[key]
         self._path = None if used.needs_whole_batch else set()
         run = capture(used)
         self._latest[key] = used = run.plan.verdict
         if used.needs_whole_batch or self._path is None:
             return run
         path, after = (key, frozenset(self._path)), python_state.Snapshot(self._model)
-        if is_first:
+        if is_new:
             self._by_path[path] = used
-        elif any(self._of_all_workers("" if path in self._by_path else "new")):
+        if not is_first and any(self._of_all_workers("" if path in self._by_path else "new")):
             before.restore()
             batch_functions.forget()
             self._by_path[path] = self._verdict(batch, batch.data)
