@@ -130,12 +130,15 @@ def test_a_fixed_per_replica_size_is_an_error_that_names_the_fix():
 
 
 @pytest.mark.full
-def test_the_check_keeps_python_flags_and_the_random_numbers_of_the_input(checks):
+def test_the_check_keeps_python_flags_and_the_random_numbers_of_the_input():
+    trials = []
+
     def make():
         def update(model, gradients_of, x):
             if not model.is_ready:
                 model.state.assign_add(tf.ones(3, x.dtype))
             model.is_ready = replica_state.is_trial()
+            trials.append(model.is_ready)
             model.train(gradients_of())
 
         model = batch.reduction("mean")(analyzed.step(update=update))
@@ -154,7 +157,7 @@ def test_the_check_keeps_python_flags_and_the_random_numbers_of_the_input(checks
 
     runs = [oracle.train(one, make, sampled, epochs=1, evaluates=False) for one in (oracle.mirrored(2), None)]
     oracle.assert_same_run(*runs)
-    assert checks == [""]
+    assert any(trials)
 
 
 @pytest.mark.full

@@ -10,6 +10,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+import tensorflow as tf
+
 from tfdist_ext import errors
 from tfdist_ext.contracts import ResumablePass
 from tfdist_ext.data.preprocessing.skipping import Progress
@@ -63,14 +65,14 @@ class WorkerIterator(ResumablePass):
         return self._feed
 
     def peek(self) -> Any:
-        """Returns a batch on the chief, without changing what the pass yields."""
-        if self.feed is None:
-            return next(iter(self.dataset.sources[0].dataset(self.pass_number).take(1)))
-        first = self._first_unused()[0]
-        position, shard = (
-            (first, 0) if len(self.dataset.sources) > 1 else divmod(first, self.dataset.num_shards)
-        )
-        return self.feed.get(shard, position)
+        """Returns a batch on the chief without changing what the pass yields, or None if that is impossible."""
+        if self.feed is not None:
+            # A resumed feed does not know yet which batches it need not keep.
+            return self.feed.get(0, 0) if self.saved_leases is None else None
+        try:
+            return next(iter(self.dataset.sources[0].dataset(self.pass_number).take(1)), None)
+        except tf.errors.OpError:  # Only the workers may be able to read the files; they report real faults.
+            return None
 
     def _first_unused(self) -> list[int]:
         """Returns, for each source on the chief, the index of the first batch that the checkpoint has not used."""
