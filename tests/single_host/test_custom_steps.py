@@ -68,7 +68,7 @@ def test_the_analysis_executes_nothing():
     ("loss", "is_parallel"),
     [
         (lambda m, x, y: tf.reduce_sum(analyzed.errors(m, x, y)) / x.shape[0], True),
-        (lambda m, x, y: tf.reduce_mean(analyzed.errors(m, x, y) * np.eye(x.shape[0])), False),
+        (lambda m, x, y: tf.reduce_mean(analyzed.errors(m, x, y) * np.eye(x.shape[0])), True),
         (lambda m, x, y: tf.reduce_mean(analyzed.errors(m, x + np.ones((5, 3)), y)), False),
     ],
 )

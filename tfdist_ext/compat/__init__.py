@@ -112,6 +112,7 @@ from tfdist_ext.compat.functions import inlined
 from tfdist_ext.compat.graphs import (
     OPERATION_MODULES,
     FuncGraph,
+    FunctionGroup,
     captured_variables,
     collected_graphs,
     concrete_graphs,
@@ -150,12 +151,14 @@ from tfdist_ext.compat.keras_loops import (
 )
 from tfdist_ext.compat.keras_models import (
     GLOBAL_SEED_GENERATOR,
+    ImageLayer,
     KerasBaseOptimizer,
     KerasCompileLoss,
     KerasLossModule,
     KerasSeedModule,
     attach,
     attachments_of,
+    attention_axes,
     build_from_batch,
     build_symbolically,
     call_model,

@@ -103,10 +103,18 @@ def owning_dataset_functions() -> Iterator[list[Any]]:
             graph._remove_function(name)
 
 
+class FunctionGroup:
+    """A callable that chooses among several functions, which `concrete_graphs` looks into."""
+
+    functions: dict[Any, Callable[..., Any]]
+
+
 def concrete_graphs(function, depth: int = 4) -> list:
     """Returns the graphs that a tf.function, or those that a Python function has in its closure, were traced to."""
     if hasattr(function, "_list_all_concrete_functions"):
         return [concrete.graph for concrete in function._list_all_concrete_functions()]
+    if isinstance(function, FunctionGroup):
+        return [graph for one in function.functions.values() for graph in concrete_graphs(one, depth)]
     cells = getattr(function, "__closure__", None) or ()
     if not depth:
         return []

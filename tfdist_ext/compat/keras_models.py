@@ -95,6 +95,14 @@ def layers_of(model, include_self: bool = True) -> list:
     return list(model._flatten_layers(include_self=include_self))
 
 
+ImageLayer: type = keras.layers.RandomFlip.__base__
+
+
+def attention_axes(layer: keras.Layer) -> Any:
+    """Returns the axes that a `MultiHeadAttention` attends over; None for other layers."""
+    return vars(layer).get("_attention_axes")
+
+
 def input_ranks(layer: keras.Layer) -> set[int]:
     """Returns the ranks of the inputs that a layer was built for, or has in a functional model."""
     shapes = [tensor.shape for node in layer._inbound_nodes for tensor in node.input_tensors]

@@ -63,7 +63,7 @@ def _is_per_example(layer: keras.Layer, rank: int | None) -> bool:
 def _may_mix_examples(layer: keras.Layer, ranks: set[int]) -> bool:
     """Returns whether one of Keras' layers may take the batch axis for another one, given the ranks of its inputs."""
     settings, layers = vars(layer), keras.layers
-    axes = keras.tree.flatten([settings.get(name) for name in ("axis", "axes", "_attention_axes")])
+    axes = keras.tree.flatten([settings.get("axis"), settings.get("axes"), compat.attention_axes(layer)])
     if any(axis == 0 or -axis in ranks for axis in axes if isinstance(axis, int)):
         return True
     if isinstance(layer, (layers.Attention, layers.MultiHeadAttention, layers.GroupQueryAttention)):
@@ -71,7 +71,7 @@ def _may_mix_examples(layer: keras.Layer, ranks: set[int]) -> bool:
     if isinstance(layer, layers.EinsumDense):
         inputs, kernel, outputs = re.split(",|->", layer.equation)
         return inputs[0] != outputs[0] or inputs[0] in kernel.strip(".")
-    if hasattr(layer, "transform_images"):  # An input of rank 3 is one image.
+    if isinstance(layer, compat.ImageLayer):  # An input of rank 3 is one image.
         mixes = any(kind.__name__ in ("CutMix", "MixUp", "Mosaic") for kind in type(layer).__mro__)
         return mixes or max(ranks, default=0) == 3
     return 1 in ranks and settings.get("activation") in _OVER_LAST_AXIS

@@ -283,4 +283,4 @@ def test_random_programs_are_never_misclassified(count):
         except (AssertionError, ValueError, tf.errors.OpError):
             wrong.append(program)
     assert not wrong
-    assert kinds == set(Kind)
+    assert kinds == set(Kind) - {Kind.IMPURE}  # The programs have no effects.

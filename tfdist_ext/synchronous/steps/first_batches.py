@@ -19,7 +19,7 @@ from tfdist_ext.synchronous.steps.planner import NeedsStaticBatches, Planner
 _StepFunction = Callable[[Any], Any]
 
 
-class FirstBatches:
+class FirstBatches(compat.FunctionGroup):
     """The step function of a model with user code.
 
     Args:
@@ -31,7 +31,7 @@ class FirstBatches:
     def __init__(self, model: keras.Model, planner: Planner, create: Callable[[], _StepFunction]):
         self._model, self._planner, self._create = model, planner, create
         # One for each kind of input, so that all workers trace, and check, in the same step.
-        self._functions: dict[Hashable, _StepFunction] = {}
+        self.functions: dict[Hashable, _StepFunction] = {}
         self._extended = model.distribute_strategy.extended
         # The kinds of input for which `NeedsStaticBatches` was raised.
         self._by_size: set[Hashable] = set()
@@ -52,8 +52,8 @@ class FirstBatches:
         if key in self._by_size:
             return self._with_static_size(key, next(iterator))
         with compat.replaced(self._extended, static_batch_size=iterator.batch_size):
-            if key in self._functions:
-                return self._functions[key](iterator)
+            if key in self.functions:
+                return self.functions[key](iterator)
             batch = next(iterator)
             with contextlib.suppress(NeedsStaticBatches):
                 return self._first(key, iterator, batch)
@@ -61,9 +61,9 @@ class FirstBatches:
         return self._with_static_size(key, batch)
 
     def _function(self, key: Hashable) -> _StepFunction:
-        if key not in self._functions:
-            self._functions[key] = self._create()
-        return self._functions[key]
+        if key not in self.functions:
+            self.functions[key] = self._create()
+        return self.functions[key]
 
     @contextlib.contextmanager
     def _offering(self, batch: Any, may_ask: bool = False) -> Iterator[None]:
@@ -80,7 +80,7 @@ class FirstBatches:
         function = self._create()
         with self._offering(batch, may_ask=True):
             logs = function(iterator.over(batch))
-        self._functions[key] = function
+        self.functions[key] = function
         for batch in itertools.islice(iterator, self._model.steps_per_execution - 1):
             logs = function(iterator.over(batch))
         return logs
@@ -88,7 +88,7 @@ class FirstBatches:
     def _with_static_size(self, key: Hashable, batch: Any) -> Any:
         """Runs a step under a trace for its batch size."""
         size = int(tf.reduce_sum(replica_values.rows_of(batch)))
-        is_new = (key, size) not in self._functions
+        is_new = (key, size) not in self.functions
         with (
             compat.replaced(self._extended, static_batch_size=size),
             self._offering(batch if is_new else None),

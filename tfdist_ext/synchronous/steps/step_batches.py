@@ -94,7 +94,7 @@ def with_static_rows(strategy: tf.distribute.Strategy, batch: ReplicaBatches) ->
         ]
         return replica_values.PerReplicaBatch(parts, value.rows, value.digest)
 
-    return batch._replace(data=tf.nest.map_structure(restored, batch.data), may_be_empty=False)
+    return ReplicaBatches(tf.nest.map_structure(restored, batch.data), batch.rows, False, batch.size)
 
 
 def counted_on_the_first(strategy: tf.distribute.Strategy, batch: ReplicaBatches) -> ReplicaBatches:
@@ -103,7 +103,7 @@ def counted_on_the_first(strategy: tf.distribute.Strategy, batch: ReplicaBatches
     rows = tf.reduce_sum(batch.rows) * tf.one_hot(
         first, strategy.num_replicas_in_sync, dtype=batch.rows.dtype
     )
-    return batch._replace(rows=rows, may_be_empty=True)
+    return ReplicaBatches(batch.data, rows, True, batch.size)
 
 
 def on_all_replicas(
@@ -136,7 +136,7 @@ def on_all_replicas(
             whole = tf.ensure_shape(whole, [batch.size if needs_static_shapes else None, *parts[0].shape[1:]])
         return replica_values.PerReplicaBatch([whole] * len(parts), rows, replica_values.digest_of(data))
 
-    return batch._replace(data=tf.nest.map_structure(regroup, data))
+    return ReplicaBatches(tf.nest.map_structure(regroup, data), rows, batch.may_be_empty, batch.size)
 
 
 def updates_tables(local_replica: int, cannot_skip: bool) -> bool:
