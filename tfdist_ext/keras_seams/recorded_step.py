@@ -237,7 +237,7 @@ class RecordedStep(Capture):
             return {}
         state = list(map(compat.stored, self._model.variables))
         if is_synchronous(self._strategy):
-            state += map(self._strategy.extended.value_container, graph.variables)
+            state += map(self._strategy.extended.value_container, compat.captured_variables(graph))
         by_handle = {
             id(part.handle): variable
             for variable in state

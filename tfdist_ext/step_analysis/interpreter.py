@@ -140,7 +140,10 @@ class Interpreter:
             if all(map(values.is_constant, node.inputs)):
                 return Shared()
             unknown = values.unresolved(node.op, node.inputs, is_opaque=isinstance(error, Opaque))
-            return dataclasses.replace(unknown, requests=unknown.requests | self._rescalings(node.op))
+            # Rescaling needs no communication, and may suffice.
+            return dataclasses.replace(
+                unknown, requests=frozenset(self._rescalings(node.op)) or unknown.requests
+            )
 
     def _rescalings(self, op: tf.Operation) -> set[Request]:
         """Returns the requests that make the operands independent of the local batch size, as `size - 1` needs."""

@@ -228,14 +228,14 @@ def accumulation(model, gradients_of, x):
     tf.cond(model.state[0] % 2 == 1, flush, lambda: None)
 
 
-def skips_large_gradients(model, gradients_of, x):
+def skips_some_gradients(model, gradients_of, x):
     gradients = gradients_of()
-    is_small = tf.linalg.global_norm(gradients) < 3.0
+    is_chosen = tf.sin(100 * tf.linalg.global_norm(gradients)) > 0
 
     def count():
         model.state.assign_add(tf.ones(3, x.dtype))
 
-    tf.cond(is_small, lambda: model.train(gradients), count)
+    tf.cond(is_chosen, lambda: model.train(gradients), count)
 
 
 def alternates(model, gradients_of, x):
@@ -268,7 +268,7 @@ def with_update(update):
 
 IN_BRANCHES = {
     "accumulation": accumulation,
-    "skipped steps": skips_large_gradients,
+    "skipped steps": skips_some_gradients,
     "alternating": alternates,
 }
 
