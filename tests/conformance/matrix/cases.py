@@ -334,7 +334,7 @@ ANALYZED_STEPS = {
     "analyzed: assigns variable.value": Case(
         partial(analyzed.step, update=analyzed.assigns_value),
         train=fit,
-        serial=DIVIDING,
+        serial=(ROUNDS,),
         ci=(ROUNDS,),
     ),
     "analyzed: variable in a compiled loss": Case(analyzed.variable_in_compiled_loss),
@@ -359,7 +359,7 @@ ANALYZED_STEPS = {
         boundary.counts_in_tf_variable,
         {kind.name: kind for kind in (tf.VariableAggregation.NONE, tf.VariableAggregation.SUM)},
         train=fit,
-        serial=(*DIVIDING, SEQUENTIAL),
+        serial=SERVERS,
     ),
     "boundary: static size in a loss": Case(
         boundary.static_negatives, batches=boundary.full_batches, train=fit
