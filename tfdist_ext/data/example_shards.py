@@ -59,7 +59,7 @@ def shard_examples(dataset: tf.data.Dataset) -> tf.data.Dataset:
         TypeError: `dataset` is not a `tf.data.Dataset`.
 
     Example:
-        >>> dataset = tf.data.Dataset.range(6).filter(lambda x: x > 1).batch(2)
+        >>> dataset = tf.data.Dataset.range(6).filter(lambda x: x > 1).padded_batch(2)
         >>> [batch.numpy().tolist() for batch in shard_examples(dataset)]
         [[2, 3], [4, 5]]
     """
