@@ -70,7 +70,9 @@ class Logs:
                 return leaf
             if id(leaf.metric) not in results:
                 results[id(leaf.metric)] = leaf.metric.result()
-            return functools.reduce(operator.getitem, leaf.path, results[id(leaf.metric)])
+            result = functools.reduce(operator.getitem, leaf.path, results[id(leaf.metric)])
+            # A metric may return its variable, which shows the new value only here.
+            return tf.convert_to_tensor(result) if isinstance(result, keras.Variable) else result
 
         with as_if_assigned(new_values):
             return tf.nest.map_structure(resolve, self.structure)

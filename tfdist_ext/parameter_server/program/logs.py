@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+import keras
 import tensorflow as tf
 
 from tfdist_ext import graph_times
@@ -90,7 +91,9 @@ class LogReading:
     """
 
     def __init__(self, logs):
-        flat = tf.nest.flatten(logs)
+        flat = [
+            tf.convert_to_tensor(x) if isinstance(x, keras.Variable) else x for x in tf.nest.flatten(logs)
+        ]
         self._leaves = [(_kind(leaf), None if tf.is_tensor(leaf) else leaf) for leaf in flat]
         self._structure = tf.nest.map_structure(lambda leaf: None, logs)
         numbers, others = (
