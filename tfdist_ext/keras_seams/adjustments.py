@@ -119,7 +119,9 @@ def _gradient(original: _Function) -> _Function:
         output_gradients: Any = None,
         unconnected_gradients: Any = tf.UnconnectedGradients.NONE,
     ) -> Any:
-        sites, trace = call_sites.current(), trace_lib.current()
+        sites, trace, replica = call_sites.current(), trace_lib.current(), replica_state.current_replica()
+        if replica is not None and replica.pulled is not None and replica.capture is not None:
+            sources = tf.nest.map_structure(replica.capture.source_of, sources)
         if sites is None or (trace is None and not sites.verdict.adjustments):
             return original(self, target, sources, output_gradients, unconnected_gradients)
         target_site, site = sites.next("gradient target"), sites.next("gradient")

@@ -37,7 +37,7 @@ def build(model, strategy, specs) -> None:
             except Exception as error:
                 if isinstance(error.__context__, errors.TfdistError):
                     raise error.__context__ from None
-        if not _parts_are_built(model):
+        if not parts_are_built(model):
             analyzed_steps.build_by_tracing(strategy, model, keras.tree.map_structure(_spec, specs))
     with strategy.scope():
         try:
@@ -46,7 +46,7 @@ def build(model, strategy, specs) -> None:
             if isinstance(error.__context__, errors.TfdistError):
                 raise error.__context__ from None  # Keras wraps what stops a build.
             # Some layers have the shape that Keras was told of only where they train: RandomCrop.
-            if not any(_traced(model, specs, mode) for mode in (False, True)) and not _parts_are_built(model):
+            if not any(_traced(model, specs, mode) for mode in (False, True)) and not parts_are_built(model):
                 raise
             if model.optimizer is not None and not model.optimizer.built:
                 model.optimizer.build(model.trainable_variables)
@@ -102,7 +102,7 @@ def build_layers(model, strategy, specs) -> None:
     replica_state.outside_of_everything(build)
 
 
-def _parts_are_built(model) -> bool:
+def parts_are_built(model) -> bool:
     """Returns True for a model without `call` (a GAN, a distiller) whose parts are built: its train_step knows them."""
     return all(layer.built for layer in compat.layers_of(model, include_self=False)) and bool(model.layers)
 

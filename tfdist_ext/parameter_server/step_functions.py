@@ -11,7 +11,7 @@ from absl import logging
 from tfdist_ext import events
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
-from tfdist_ext.keras_seams import building
+from tfdist_ext.keras_seams import building, known_code
 from tfdist_ext.loop.lazy_logs import LazyLogs
 from tfdist_ext.parameter_server.drivers import may_merge, new_driver, train_program, use_driver
 from tfdist_ext.parameter_server.engine.driver import Driver
@@ -163,7 +163,11 @@ class TestFunction:
     def _reader(self, data) -> OrderedReader:
         if self._program is None or not _same_spec(data.element_spec, self._spec):
             self._spec = data.element_spec
-            building.build_layers(self._model, self._strategy, self._spec)
+            # A custom step may take batches that `predict_step` cannot unpack.
+            if not (
+                known_code.is_custom_step(self._model, "test_step") and building.parts_are_built(self._model)
+            ):
+                building.build_layers(self._model, self._strategy, self._spec)
             self._program = self._new_program(data)
         program = self._program
 

@@ -193,6 +193,10 @@ class Capture(keras.StatelessScope):
     def _unassigned_value(self, variable: keras.Variable) -> Any:
         return compat.stored(variable)
 
+    def source_of(self, value: Any) -> Any:
+        """Returns the variable that a source of a gradient stands for, or else the source."""
+        return value
+
     def initial_value(self, variable: keras.Variable) -> tf.Tensor:
         """Returns the value of a variable before the step."""
         return tf.convert_to_tensor(compat.stored(variable))

@@ -15,7 +15,7 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import adjustments, analyzed_steps, gathered_calls, pushed_losses
-from tfdist_ext.parameter_server.program import deferred_updates, round_exchange
+from tfdist_ext.parameter_server.program import deferred_updates, round_exchange, undivided
 from tfdist_ext.parameter_server.program.batch_program import BatchProgram, Read
 from tfdist_ext.parameter_server.program.layout import PushLayout
 from tfdist_ext.parameter_server.program.logs import TimedCompute
@@ -278,6 +278,8 @@ class WorkerComputation(BatchProgram):
     def _packed(self, run: _Run, **found) -> tuple[list, Traced]:
         """Returns the outputs of compute, and what is known of them."""
         applications, pulled = list(run.contribution.applications), run.replica.pulled
+        if not self._trains:
+            undivided.check_accumulates(run.contribution)
         if self._trains and not applications:
             logging.warning(
                 "The training step applies no gradients: steps are counted, and nothing is trained. Apply "

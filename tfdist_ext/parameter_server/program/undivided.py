@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from tfdist_ext.step.contribution import Contribution
+from tfdist_ext.step.rules import Rule
+
 
 class CannotDivide(ValueError):
     """A step does what a push cannot: the text says what, and how to do without."""
@@ -32,6 +35,21 @@ def check_assigns_nothing(function) -> None:
             "`train_step` assigns a `tf.Variable` that is not a Keras variable. Create it with "
             "`add_weight(trainable=False)` so that workers can compute steps in parallel."
         )
+
+
+def check_accumulates(contribution: Contribution) -> None:
+    """Refuses an evaluation step with a metric that is not a sum, such as a maximum: workers compute ahead.
+
+    Raises:
+        CannotDivide: It has one.
+    """
+    for (variable, rule), value in zip(contribution.updates, contribution.new_values, strict=True):
+        while value.op.type in ("Cast", "EnsureShape", "Identity", "StopGradient"):
+            value = value.op.inputs[0]
+        if rule is Rule.SUM_OF_CHANGES and not value.op.type.endswith(("Add", "AddV2", "AddN", "Sub")):
+            raise CannotDivide(
+                f"`{variable.path}` is not a sum over batches, so these are evaluated in order."
+            )
 
 
 def why_whole(error: BaseException | None) -> CannotDivide | None:

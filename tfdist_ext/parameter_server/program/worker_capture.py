@@ -7,8 +7,9 @@ import dataclasses
 import keras
 import tensorflow as tf
 
+from tfdist_ext import compat
 from tfdist_ext.parameter_server.program import loss_scales, own_apply
-from tfdist_ext.parameter_server.program.pulled import Pulled
+from tfdist_ext.parameter_server.program.pulled import Pulled, is_sharded
 from tfdist_ext.parameter_server.program.undivided import CannotDivide, CannotDivideInnerGraph
 from tfdist_ext.step.capture import Application, Capture
 from tfdist_ext.step.replica_state import ReplicaState
@@ -30,6 +31,7 @@ class WorkerCapture(Capture):
         super().__init__()
         self._pulled, self._is_in_order = pulled, is_in_order
         self._applied: set[int] = set()
+        self._variables: dict[int, tuple[tf.Tensor, object]] = {}
 
     def apply(self, replica: ReplicaState, application: Application) -> None:
         """See `Capture`. The loss scale is divided out, because it may have changed when the push is applied."""
@@ -96,6 +98,8 @@ class WorkerCapture(Capture):
         """See `Capture`. The tensor gets the assignment methods that `variable.value` has on one device."""
         self._check(variable, assigns=False)
         value = self._read(variable)
+        if variable.trainable:
+            self._variables[id(value)] = value, variable if is_sharded(variable) else compat.stored(variable)
         value.assign, value.assign_add, value.assign_sub = (
             variable.assign,
             variable.assign_add,
@@ -104,6 +108,10 @@ class WorkerCapture(Capture):
         for name in _IN_PLACE_METHODS:
             setattr(value, name, _reject_scatter)
         return value
+
+    def source_of(self, value: object) -> object:
+        """See `Capture`. Each read is another tensor here, whereas on one device `variable.value` is the variable."""
+        return self._variables[id(value)][1] if id(value) in self._variables else value
 
     def _read(self, variable: keras.Variable) -> tf.Tensor:
         return super().get_current_value(variable)
