@@ -263,7 +263,11 @@ def _trusted_layer(layer: keras.Layer, call: _Function) -> _Function:
         outputs, trace = call(*args, **kwargs), trace_lib.current()
         if trace is not None and inputs and known_code.is_per_example(layer, inputs[0].shape.rank):
             # Batch normalization couples examples, but per-replica statistics are its documented behavior.
-            trace.trust(inputs, outputs, if_blind=not isinstance(layer, keras.layers.BatchNormalization))
+            # Lookups of sparse and ragged IDs take sizes from batch-wide maxima, which the rules see as a coupling.
+            is_dense = all(isinstance(tensor, tf.Tensor) for tensor in inputs) and inputs[0].dtype.is_floating
+            trace.trust(
+                inputs, outputs, if_blind=is_dense and not isinstance(layer, keras.layers.BatchNormalization)
+            )
         return outputs
 
     return trusted
