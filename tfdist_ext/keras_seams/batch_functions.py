@@ -70,7 +70,7 @@ def classify(owner: object, function: Callable[..., Any], arguments: list[Any]) 
         return Kind.ROWS, Verdict()
     arguments = keras.tree.map_structure(lambda x: None if x is None else tf.convert_to_tensor(x), arguments)
     is_static = all(leaf.shape[0] is not None for leaf in leaves)
-    settings = [value for value in getattr(owner, "__dict__", {}).values() if isinstance(value, (bool, str))]
+    settings = [value for value in vars(owner).values() if isinstance(value, (bool, str))]
     key = (
         is_static,
         *settings,
