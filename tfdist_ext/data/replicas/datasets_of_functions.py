@@ -8,13 +8,9 @@ from tfdist_ext import compat
 from tfdist_ext.data import batches
 from tfdist_ext.data.preprocessing import skipping
 from tfdist_ext.data.replicas import input_agreement, sharding_policy
-from tfdist_ext.data.replicas.distributed_dataset import (
-    DistributedDataset,
-    OpenLocal,
-    require_batched,
-    unwrapped,
-)
+from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset, require_batched
 from tfdist_ext.data.replicas.exchanging_pipeline import as_spec, plain
+from tfdist_ext.data.replicas.local_passes import OpenLocal, unwrapped
 
 
 def from_function(dataset_fn, strategy) -> DistributedDataset:
