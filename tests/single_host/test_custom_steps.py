@@ -134,6 +134,35 @@ def test_a_step_builds_its_layers(kind, caplog):
     assert not warnings(caplog)
 
 
+class Pretrained(keras.Layer):
+    def build(self, shape):
+        self.kernel = self.add_weight(shape=(3, 1), initializer="zeros")
+        self.kernel.assign([[1.0], [2.0], [3.0]])
+
+    def call(self, x):
+        return x @ self.kernel
+
+
+class CreatesItsLayer(keras.Model):
+    def build(self, shape):
+        self.inner = Pretrained()
+
+    def call(self, x):
+        return self.inner(x)
+
+
+@pytest.mark.parametrize("kind", [lambda: keras.Sequential([Pretrained()]), CreatesItsLayer])
+def test_an_eager_model_keeps_what_build_assigns(kind):
+    def make():
+        model = kind()
+        model.compile(keras.optimizers.SGD(1e-4), "mse", run_eagerly=True)
+        return model
+
+    runs = [oracle.train(one, make, regression(), epochs=1) for one in (oracle.mirrored(2), None)]
+    oracle.assert_same_run(*runs)
+    np.testing.assert_allclose(runs[0]["weights"][0][:, 0], [1, 2, 3], atol=0.1)
+
+
 def test_batch_operations_in_a_custom_loop():
     strategy, x = oracle.mirrored(3), np.array([[1.0, 2.0], [3.0, 5.0]])
 

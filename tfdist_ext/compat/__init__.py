@@ -167,6 +167,7 @@ from tfdist_ext.compat.keras_models import (
     function_of_loss,
     function_of_metric,
     identity_of,
+    in_outermost_stateless_scope,
     input_ranks,
     is_built,
     keep_losses_of_replicas_apart,

@@ -35,6 +35,11 @@ def current_stateless_scope():
     return keras_global_state.get_global_attribute("stateless_scope")
 
 
+def in_outermost_stateless_scope() -> bool:
+    """Returns whether this thread is inside exactly one `keras.StatelessScope`."""
+    return (scope := current_stateless_scope()) is not None and scope.original_scope is None
+
+
 def set_stateless_scope(scope) -> None:
     """Makes `scope` (or None) the `keras.StatelessScope` of this thread."""
     keras_global_state.set_global_attribute("stateless_scope", scope)

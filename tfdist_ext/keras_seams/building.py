@@ -6,6 +6,11 @@ the specs of its data, as one device would trace it. Metrics of a model without 
 
 from __future__ import annotations
 
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any
+
 import keras
 import tensorflow as tf
 from absl import logging
@@ -31,7 +36,7 @@ def build(model, strategy, specs) -> None:
     has_unbuilt_layers = not all(layer.built for layer in compat.layers_of(model, include_self=False))
     if is_untrained and has_unbuilt_layers and known_code.is_custom_step(model, "train_step"):
         # Layers that `call` reaches are built first, as usual; the optimizer must wait for the others.
-        with strategy.scope(), compat.replaced(model, optimizer=None):
+        with strategy.scope(), compat.replaced(model, optimizer=None), _eager_builds(model):
             try:
                 compat.build_symbolically(model, keras.tree.map_structure(batching.symbolic_rows, specs))
             except Exception as error:
@@ -39,7 +44,7 @@ def build(model, strategy, specs) -> None:
                     raise error.__context__ from None
         if not parts_are_built(model):
             analyzed_steps.build_by_tracing(strategy, model, keras.tree.map_structure(_spec, specs))
-    with strategy.scope():
+    with strategy.scope(), _eager_builds(model):
         try:
             compat.build_symbolically(model, keras.tree.map_structure(batching.symbolic_rows, specs))
         except Exception as error:
@@ -50,6 +55,38 @@ def build(model, strategy, specs) -> None:
                 raise
             if model.optimizer is not None and not model.optimizer.built:
                 model.optimizer.build(model.trainable_variables)
+
+
+@contextlib.contextmanager
+def _eager_builds(model: keras.Model) -> Iterator[None]:
+    """Runs the `build` methods of a model with `run_eagerly` eagerly, so that their assignments take effect.
+
+    One device loses such assignments in graph mode, and inside a layer that Keras builds by tracing its `call`.
+    """
+    watched: set[int] = set()
+
+    def watch(owner: keras.Layer) -> None:
+        for layer in compat.layers_of(owner):
+            if not layer.built and id(layer) not in watched:
+                watched.add(id(layer))
+                stack.enter_context(compat.replaced(layer, build=eager(layer, layer.build)))
+
+    def eager(layer: keras.Layer, original: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(original)
+        def build_layer(*args: Any, **kwargs: Any) -> None:
+            if not compat.in_outermost_stateless_scope():
+                original(*args, **kwargs)
+                return
+            with tf.init_scope(), replica_state.outside_of_replica():
+                original(*args, **kwargs)
+            watch(layer)
+
+        return build_layer
+
+    with contextlib.ExitStack() as stack:
+        if model.run_eagerly:
+            watch(model)
+        yield
 
 
 def _traced(model, specs, training: bool) -> bool:
