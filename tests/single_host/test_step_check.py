@@ -111,7 +111,8 @@ def test_the_check_is_quiet_on_noise_and_leaves_no_trace(steps_per_execution, ch
 
 @pytest.mark.full
 @pytest.mark.skipif(
-    keras.__version__ < "3.16", reason="Earlier releases trace one device with an unknown batch size."
+    tuple(map(int, keras.__version__.split(".")[:2])) < (3, 16),
+    reason="Earlier releases trace one device with an unknown batch size.",
 )
 def test_a_step_sees_the_static_size_that_one_device_sees_without_drop_remainder(caplog):
     assert_equal_to_one_device(lambda: boundary.network(boundary.CentersIfStatic()), regression(12))
