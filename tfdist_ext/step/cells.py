@@ -18,20 +18,15 @@ class Cell:
 
     Args:
         graph: The graph, which encloses the current one.
-        initial: Returns the first value; it is called in that graph.
-        shape: The shape of all values, if it is not that of the first.
+        initial: Returns the first value, whose shape all values have; it is called in that graph.
     """
 
-    def __init__(
-        self, graph: tf.Graph, initial: Callable[[], tf.Tensor], shape: tf.TensorShape | None = None
-    ):
+    def __init__(self, graph: tf.Graph, initial: Callable[[], tf.Tensor]):
         with graph.as_default(), tf.control_dependencies(None), compat.no_recording():
             value = tf.convert_to_tensor(initial())
             self._dtype = value.dtype
             self._handle = tf.raw_ops.VarHandleOp(
-                dtype=value.dtype,
-                shape=value.shape if shape is None else shape,
-                shared_name=compat.ANONYMOUS_NAME,
+                dtype=value.dtype, shape=value.shape, shared_name=compat.ANONYMOUS_NAME
             )
             self.write(value)
 
@@ -73,10 +68,17 @@ def lifted(
         cell = Cell(graph, lambda: tf.zeros(shape, value.dtype))
         cell.write(value)
         return cell.read
-    rows = Cell(graph, lambda: tf.zeros([0, *shape[1:]], value.dtype), tf.TensorShape([None, *shape[1:]]))
-    indices = Cell(graph, lambda: tf.zeros([0], value.indices.dtype), tf.TensorShape([None]))
-    rows.write(value.values)
-    indices.write(value.indices)
-    return lambda: tf.IndexedSlices(
-        rows.read(), indices.read(), tf.constant(list(shape), value.indices.dtype)
+    # Grappler equates the shapes of all values of a variable, so the number of rows is hidden in a scalar.
+    dtypes, shapes = [value.dtype, value.indices.dtype], [[None, *shape[1:]], [None]]
+    pack = tf.raw_ops.OptionalFromValue
+    cell = Cell(
+        graph, lambda: pack(components=[tf.zeros([0, *shape[1:]], dtypes[0]), tf.zeros([0], dtypes[1])])
     )
+    with compat.no_recording():
+        cell.write(pack(components=[value.values, value.indices]))
+
+    def read() -> tf.IndexedSlices:
+        parts = tf.raw_ops.OptionalGetValue(optional=cell.read(), output_types=dtypes, output_shapes=shapes)
+        return tf.IndexedSlices(*parts, tf.constant(list(shape), dtypes[1]))
+
+    return read
