@@ -35,7 +35,8 @@ def sum_on_devices(
     """
     sums: dict[int, list[Value]] = {}
     # All iterations of a loop share one instance of a collective, which TensorFlow ties to its first shape.
-    if isinstance(operations, compat.TensorFlowCollectives) and compat.is_tracing_loop():
+    is_collective = isinstance(operations, compat.TensorFlowCollectives)
+    if is_collective and compat.is_tracing_loop():
         varying = {index: values for index, values in enumerate(per_replica) if _shape_may_vary(values[0])}
         with tf.device(devices[0]):
             for index, total in zip(varying, ring.sum_over_replicas(list(varying.values())), strict=True):
@@ -46,12 +47,16 @@ def sum_on_devices(
         if index in sums:
             continue
         encoded = [_encode(value, device) for value, device in zip(values, devices, strict=True)]
+        if is_collective:
+            encoded = list(map(_never_empty, encoded, devices))
         by_dtype.setdefault(encoded[0].dtype, {})[index] = compat.PerReplica(encoded)
     for group in by_dtype.values():
         pairs = [(value, value) for value in group.values()]
         reduced = operations.batch_reduce(tf.distribute.ReduceOp.SUM, pairs, options)
         for index, total in zip(group, reduced, strict=True):
             totals = total.values if isinstance(total, compat.DistributedValues) else [total] * len(devices)
+            if is_collective:
+                totals = list(map(_without_padding, totals, devices))
             sums[index] = list(map(_decode, totals, per_replica[index], devices))
     compat.allow_calls_from_control_flow()
     return [sums[index] for index in range(len(per_replica))]
@@ -59,6 +64,26 @@ def sum_on_devices(
 
 def _shape_may_vary(value: Value) -> bool:
     return isinstance(value, tf.IndexedSlices) or not value.shape.is_fully_defined()
+
+
+def _never_empty(value: Value, device: str) -> Value:
+    """Appends a row with index -1 to sparse values: TensorFlow's all-gather crashes if no replica has a row."""
+    if not isinstance(value, tf.IndexedSlices):
+        return value
+    with tf.device(device):
+        zeros = tf.zeros(tf.concat([[1], tf.shape(value.values)[1:]], 0), value.dtype)
+        rows = tf.concat([value.values, zeros], 0)
+        return tf.IndexedSlices(rows, tf.pad(value.indices, [[0, 1]], constant_values=-1), value.dense_shape)
+
+
+def _without_padding(total: Value, device: str) -> Value:
+    if not isinstance(total, tf.IndexedSlices):
+        return total
+    with tf.device(device):
+        kept = tf.where(total.indices >= 0)[:, 0]
+        return tf.IndexedSlices(
+            tf.gather(total.values, kept), tf.gather(total.indices, kept), total.dense_shape
+        )
 
 
 def _encode(value: Value, device: str) -> Value:

@@ -33,6 +33,18 @@ def embedding_step(strategy):
     return embedding.get_weights()[0]
 
 
+def sum_of_no_rows(strategy):
+    def empty(ids):
+        return tf.IndexedSlices(tf.ones([tf.size(ids), 4]), ids, tf.constant([10, 4]))
+
+    @tf.function(input_signature=[tf.TensorSpec([None], tf.int32)])
+    def total(ids):
+        summed = strategy.run(lambda: tf.distribute.get_replica_context().all_reduce("SUM", empty(ids)))
+        return strategy.experimental_local_results(summed)[0].values
+
+    return total(tf.zeros([0], tf.int32)).shape
+
+
 def train_with_tensorflow_collectives():
     strategy = make_strategy(all_reduce="tensorflow")
     model = linear_model(strategy, metrics=["mae"])
@@ -42,6 +54,7 @@ def train_with_tensorflow_collectives():
     second = linear_model(make_strategy(all_reduce="tensorflow"))
     second.fit(pairs([3, 3, 3, 3, 9], 4), verbose=0)
     weights = [model.get_weights()[0].item(), second.get_weights()[0].item()]
+    assert sum_of_no_rows(strategy) == (0, 4)
     return weights, history, prediction, embedding_step(strategy)
 
 
