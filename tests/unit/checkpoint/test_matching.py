@@ -317,3 +317,15 @@ def test_a_restored_normalization_uses_the_restored_statistics(tmp_path):
     save(state_of(first), tmp_path)
     restore(state_of(second), tmp_path)
     assert second(np.array([[7.0]])).numpy().item() == (7 - 3) / 2
+
+
+def test_names_do_not_depend_on_unrelated_classes(tmp_path):
+    expected = saved(ranker(), tmp_path)
+
+    class Total(keras.metrics.Sum):
+        """Has the name of a variable of every `Mean`."""
+
+    model = ranker()
+    assert restore(state_of(model), tmp_path) == ()
+    np.testing.assert_equal(values(by_path(model)), expected)
+    assert Total in keras.metrics.Sum.__subclasses__()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import collections
 import functools
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import keras
@@ -32,10 +32,14 @@ class NamedLayer(NamedTuple):
     generated: tuple[str, ...]
 
 
-def known_classes() -> set[str]:
-    """Returns the names that Keras generates for the classes that this process has defined."""
+def known_classes(used: Collection[type] | None = None) -> set[str]:
+    """Returns the names that Keras generates for its own classes and for `used`, or else for all in this process."""
     bases = [keras.Layer, keras.Metric, keras.Variable, keras.random.SeedGenerator]
-    return {_generated_name(kind.__name__) for kind in reachable(bases, lambda kind: kind.__subclasses__())}
+    return {
+        _generated_name(kind.__name__)
+        for kind in reachable(bases, lambda kind: kind.__subclasses__())
+        if used is None or kind in used or kind.__module__.startswith("keras.")
+    }
 
 
 def _named_layers(root: keras.Layer, name: Name) -> list[NamedLayer]:
@@ -103,7 +107,10 @@ def names_of_values(graph: Any, objects: Sequence[Any], layers: Mapping[int, Nam
         objects: The object of each node.
         layers: The result of `layers_of_state`.
     """
-    top, classes = object_graph.children_at(graph, ""), known_classes()
+    metrics = [metric for one in layers.values() for _, metric in compat.layer_parts(one.layer).metrics]
+    # Names are stored, so they must not depend on unrelated classes, such as a metric `Count`.
+    classes = known_classes(set(map(type, [*objects, *metrics, *(one.layer for one in layers.values())])))
+    top = object_graph.children_at(graph, "")
     node_of = {id(value): node for node, value in enumerate(objects)}
     found: dict[int, Name] = {}
     for one in layers.values():
