@@ -45,8 +45,8 @@ TRAINING_ONLY = {
 
 # For each layout, the programs that are not data-parallel there.
 SERIAL: dict[str, tuple[str, ...]] = {
-    "mirrored 2": ("dp_sgd",),
-    "workers": ("dp_sgd",),
+    "mirrored 2": ("path_length", "dp_sgd"),
+    "workers": ("path_length", "dp_sgd"),
     "rounds": tuple(
         """center_loss recurrent_dropout nested_function prototypical vicreg swav nnclr mean_teacher coral mmd
         mixup cutmix manifold_mixup keras_mixup keras_cutmix r1_penalty path_length relativistic_gan

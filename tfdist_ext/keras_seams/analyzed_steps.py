@@ -57,6 +57,7 @@ def verdict_of(
         return Verdict()
     in_loops: set[int] = set()
     is_static = batch_size is not None or batches.static_num_rows(specs) is not None
+    exchanges_once = not is_synchronous(strategy)
     python = python_state.Snapshot(model)
 
     def record(trace: Trace) -> planning.Judge:
@@ -77,10 +78,10 @@ def verdict_of(
                 record(trace)
             if not trace.has_impure_functions:
                 return Verdict(needs_static_shapes=trace.has_static_functions)
-        before, verdict = progress(), planning.analyze(record, is_static)
+        before, verdict = progress(), planning.analyze(record, is_static, exchanges_once)
         # The first trace may have built the compiled losses and metrics, too late to intercept their calls.
         if before != progress():
-            verdict = planning.analyze(record, is_static)
+            verdict = planning.analyze(record, is_static, exchanges_once)
         if not (verdict.coupling and may_split and declared is None):
             return verdict
         split = split_calls.verdict_of(record, batch_size if verdict.needs_static_shapes else None)

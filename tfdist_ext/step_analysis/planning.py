@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import TypeAlias
 
 import numpy as np
 import tensorflow as tf
 
+from tfdist_ext.graph_walk import producers, reachable
 from tfdist_ext.step_analysis import source_lines, values
 from tfdist_ext.step_analysis.call_sites import Site
 from tfdist_ext.step_analysis.trace import Region, Trace
@@ -69,17 +70,21 @@ def is_batch(value: Value) -> bool:
     return isinstance(value, Rows) and value.axis == value.degree == 0 and len(value.layout.blocks) == 1
 
 
-def analyze(record: Callable[[Trace], Judge], is_static: bool = False) -> Verdict:
+def analyze(
+    record: Callable[[Trace], Judge], is_static: bool = False, exchanges_once: bool = False
+) -> Verdict:
     """Returns how to run a function on parts of a batch.
 
     Args:
         record: Runs the function in a trace, and returns the judge of its results.
         is_static: Whether the function will see a static batch size.
+        exchanges_once: Whether the parts of a batch can exchange values only once per step.
     """
+    plan = _search_one_exchange if exchanges_once else search
     dynamic: Trace | None
     try:
         dynamic = Trace()
-        verdict = search(dynamic, record(dynamic))
+        verdict = plan(dynamic, record(dynamic))
     except Exception as error:  # User code may raise anything on symbolic inputs; it then runs undivided.
         dynamic, verdict = None, _untraceable(error)
     if not (is_static or verdict.is_inconclusive):
@@ -99,7 +104,7 @@ def analyze(record: Callable[[Trace], Judge], is_static: bool = False) -> Verdic
         record(other)
         _define_constants(trace, trace.graph, other.graph)
         trace.regions.clear()
-        return dataclasses.replace(search(trace, judge), needs_static_shapes=verdict.needs_static_shapes)
+        return dataclasses.replace(plan(trace, judge), needs_static_shapes=verdict.needs_static_shapes)
     return verdict
 
 
@@ -114,9 +119,27 @@ def _untraceable(error: Exception) -> Verdict:
     return Verdict(needs_static_shapes=True).on_whole_batch(reason, is_inconclusive=True, remedy=remedy)
 
 
-def search(trace: Trace, judge: Judge) -> Verdict:
-    """Returns the verdict on a recorded trace."""
-    gathered: list[Region] = []
+def _search_one_exchange(trace: Trace, judge: Judge) -> Verdict:
+    """Like `search`, but gathers the arguments of a method whose reductions across replicas depend on each other."""
+    verdict = search(trace, judge)
+    chained = set() if verdict.coupling else _chained_exchanges(trace)
+    for region in trace.regions:
+        if chained and chained <= region.operations:
+            other = search(trace, judge, [region])
+            if not (other.coupling or _chained_exchanges(trace)):
+                return other
+    return verdict
+
+
+def _chained_exchanges(trace: Trace) -> set[tf.Operation]:
+    """Returns the reductions across replicas that use the result of another."""
+    exchanges = {op for op in trace.exchanges if op is not None}
+    return {op for op in exchanges if not exchanges.isdisjoint(reachable(producers(op), producers))}
+
+
+def search(trace: Trace, judge: Judge, regions: Sequence[Region] = ()) -> Verdict:
+    """Returns the verdict on a recorded trace, with at least the arguments of `regions` gathered."""
+    gathered = list(regions)
     first: Unknown | None = None
     while problem := _adjust(trace, judge, gathered):
         first = first or problem

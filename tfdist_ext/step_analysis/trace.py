@@ -92,6 +92,7 @@ class Trace:
         seeds: The call that created each Keras seed, by `id`.
         draws: The call that created each random operation.
         batch_wide: In the current pass, the operations whose operands are combined across replicas.
+        exchanges: Those of them that are global adjustments.
         weighted_calls: In the current pass, the calls of losses and metrics that follow a verdict of their own.
         verdict: The findings of the current pass.
     """
@@ -104,6 +105,7 @@ class Trace:
         self.seeds: dict[int, Site | None] = {}
         self.draws: dict[tf.Operation, Site | None] = {}
         self.batch_wide: set[tf.Operation | None] = set()
+        self.exchanges: set[tf.Operation | None] = set()
         self.weighted_calls: set[Hashable] = set()
         self.graph = compat.FuncGraph("analysis")
         self.regions: list[Region] = []
@@ -131,6 +133,7 @@ class Trace:
         self.verdict = Verdict(gathered={r.site: [] for r in gathered}, split=self.split, is_analyzed=True)
         self.verdict.gathers_explicitly = "all_gather" in self.collectives
         self.degrees, self.batch_wide, self.weighted_calls, self.coupled_calls = {}, set(), set(), set()
+        self.exchanges = set()
         self.interpreter = Interpreter(self._annotations, self.verdict.gathers_explicitly)
         self.interpreter.run(self.graph)
 
@@ -211,6 +214,7 @@ class Trace:
             self.verdict.adjustments[site] = Adjustment(degree, target, is_global)
         if is_global:
             self.note_batch_wide()
+            self.exchanges.add(self.interpreter.outermost)
         return Shared(target) if is_global else values.total(target, site)
 
     def scalable(self, site: Hashable, tensor: tf.Tensor, value: Shared | Rows) -> Value:
