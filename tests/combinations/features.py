@@ -88,6 +88,8 @@ ROWS = {
     "Synchronized `BatchNormalization`": {"model": "normalization"},
     "Loss that compares examples": {"model": "in-batch loss"},
     "Custom `train_step`": {"model": "train_step"},
+    "Mixup in `train_step`": {"model": "mixup"},
+    "Update in `tf.cond`": {"model": "branch"},
     "Loss scaling": {"optimizer": "loss scaling"},
     "Gradient accumulation": {"optimizer": "accumulation"},
     "Clipping, weight decay, `use_ema`": {"optimizer": "clipping"},

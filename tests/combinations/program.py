@@ -99,7 +99,25 @@ def make_model(job):
         def train_step(self, data):
             return {"loss": apply_loss(self, data, tf.reduce_mean)}
 
-    model = (WithCustomStep if job.model == "train_step" else base)(make_blocks(job))
+    class WithMixup(WithCustomStep):
+        def train_step(self, data):
+            ids, labels = data
+            return super().train_step((tf.roll(ids, 1, 0), 0.75 * tf.roll(labels, 1, 0) + 0.25 * labels))
+
+    class WithBranch(base):
+        def train_step(self, data):
+            with tf.GradientTape() as tape:
+                loss = tf.reduce_mean(tf.square(self(data[0], training=True) - data[1]))
+            gradients = tape.gradient(loss, self.trainable_variables)
+
+            def update():
+                self.optimizer.apply(gradients, self.trainable_variables)
+
+            tf.cond(tf.reduce_sum(data[0]) != 22, update, lambda: None)  # Skips the second batch.
+            return {"loss": loss}
+
+    kinds = {"train_step": WithCustomStep, "mixup": WithMixup, "branch": WithBranch}
+    model = kinds.get(job.model, base)(make_blocks(job))
     model.compile(
         make_optimizer(job),
         in_batch_loss if job.model == "in-batch loss" else "mse",
@@ -263,6 +281,7 @@ def reference(fields):
     """Returns the weights before and after plain Keras has trained the same model on the global batches."""
     job = Job(**fields)
     model = make_model(job)
+    model.optimizer.build(model.trainable_variables)  # Keras cannot do that inside `tf.cond`.
     before = model.get_weights()
     model.fit(make_input(job, None, None), shuffle=False, verbose=0)
     return before, model.get_weights()

@@ -9,7 +9,7 @@ from tests.combinations import cells, page
 from tests.combinations.features import COLUMNS, ROWS, job_of
 
 TABLE = page.read()
-# Checks of the constructor and of layers, and two jobs that train.
+# Checks of the constructor and of layers, and a few jobs that train.
 IN_CI = [
     ("`compression`", "Sharded optimizer"),
     ("`compression`", "16-bit"),
@@ -19,6 +19,7 @@ IN_CI = [
     ("Weight regularizers", "Sharded table"),
     ("`model.save`", "Sharded optimizer"),
     ("`FILE` sharding", "Tensor parallel"),
+    ("Update in `tf.cond`", "Multi-worker"),
 ]
 
 
