@@ -48,7 +48,7 @@ SERIAL: dict[str, tuple[str, ...]] = {
     "mirrored 2": ("path_length", "dp_sgd"),
     "workers": ("path_length", "dp_sgd"),
     "rounds": tuple(
-        """center_loss recurrent_dropout nested_function prototypical vicreg swav nnclr mean_teacher coral mmd
+        """center_loss recurrent_dropout nested_function prototypical swav nnclr mean_teacher coral mmd
         mixup cutmix manifold_mixup keras_mixup keras_cutmix r1_penalty path_length relativistic_gan
         minibatch_stddev delayed_generator beta_tcvae sliced_wasserstein ppo dqn gradnorm dp_sgd
         accumulation skip_non_finite focal""".split()

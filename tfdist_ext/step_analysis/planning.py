@@ -120,14 +120,17 @@ def _untraceable(error: Exception) -> Verdict:
 
 
 def _search_one_exchange(trace: Trace, judge: Judge) -> Verdict:
-    """Like `search`, but gathers the arguments of a method whose reductions across replicas depend on each other."""
+    """Like `search`, but gathers the arguments of methods whose reductions across replicas depend on each other."""
     verdict = search(trace, judge)
     chained = set() if verdict.coupling else _chained_exchanges(trace)
+    gathered: list[Region] = []
     for region in trace.regions:
-        if chained and chained <= region.operations:
-            other = search(trace, judge, [region])
-            if not (other.coupling or _chained_exchanges(trace)):
-                return other
+        if chained & region.operations:
+            other = search(trace, judge, [*gathered, region])
+            if not other.coupling:
+                gathered.append(region)
+                if not (chained := _chained_exchanges(trace)):
+                    return other
     return verdict
 
 
