@@ -10,6 +10,7 @@ import time
 import keras
 import numpy as np
 import tensorflow as tf
+from absl import logging
 
 import tfdist_ext
 from tfdist_ext.cluster.environment import STEP_CHECK
@@ -36,6 +37,7 @@ class Model(keras.Model):
 
 def first_step_seconds(name: str) -> float:
     """Returns the CPU time of a `fit` of one step on two replicas, in a new process."""
+    logging.set_verbosity(logging.INFO)
     cpu = tf.config.list_physical_devices("CPU")[0]
     tf.config.set_logical_device_configuration(cpu, [tf.config.LogicalDeviceConfiguration()] * 2)
     x = np.random.default_rng(0).normal(size=(16, 8, 64)).astype("float32")
@@ -47,18 +49,19 @@ def first_step_seconds(name: str) -> float:
     return time.process_time() - began
 
 
+def _measured(name: str, is_checked: bool) -> float:
+    command = [sys.executable, "-m", "benchmarks.step_check", name]
+    variables = os.environ | {STEP_CHECK: str(int(is_checked))}
+    done = subprocess.run(command, env=variables, capture_output=True, check=True, text=True)
+    if "is not checked" in done.stderr:
+        raise RuntimeError(f"The check of {name} ended early:\n{done.stderr}")
+    return float(done.stdout)
+
+
 def main() -> None:
     """Prints the times with and without the check, and their ratio."""
     for name in MODELS:
-        command = [sys.executable, "-m", "benchmarks.step_check", name]
-        without, checked = (
-            float(
-                subprocess.run(
-                    command, env=os.environ | {STEP_CHECK: on}, capture_output=True, check=True
-                ).stdout
-            )
-            for on in "01"
-        )
+        without, checked = _measured(name, False), _measured(name, True)
         print(
             f"{name}: {without:.1f} s without the check, {checked:.1f} s with it, ratio {checked / without:.2f}"
         )

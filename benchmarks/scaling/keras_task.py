@@ -40,6 +40,41 @@ def _conv(batch_size: int, folder: str) -> _Job:
     return _classifier(*stack, layers.GlobalAveragePooling2D()), _in_memory(images, batch_size).repeat()
 
 
+class Mixup(keras.Sequential):
+    """Trains on mixtures of each example with another one of the global batch."""
+
+    def train_step(self, data: tuple[tf.Tensor, tf.Tensor]) -> dict[str, tf.Tensor]:
+        """Mixes the images, and weights the losses of both labels."""
+        x, y = data
+        with tf.GradientTape() as tape:
+            logits = self(0.7 * x + 0.3 * tf.reverse(x, [0]), training=True)
+            loss = 0.7 * self.loss(y, logits) + 0.3 * self.loss(tf.reverse(y, [0]), logits)
+        self.optimizer.apply(tape.gradient(loss, self.trainable_variables), self.trainable_variables)
+        return {"loss": loss}
+
+
+def _mixup(batch_size: int, folder: str) -> _Job:
+    stack = [keras.Input((32, 32, 3))]
+    for channels, stride in ((32, 1), (64, 2), (128, 2), (256, 2), (256, 1)):
+        stack.append(layers.Conv2D(channels, 3, stride, "same", activation="relu"))
+    model = Mixup([*stack, layers.GlobalAveragePooling2D(), layers.Dense(10)])
+    model.compile("adam", keras.losses.SparseCategoricalCrossentropy(from_logits=True))
+    return model, _in_memory(_random.random((512, 32, 32, 3), np.float32), batch_size).repeat()
+
+
+def _text(batch_size: int, folder: str) -> _Job:
+    lines = [" ".join(f"Word{i}," for i in _random.zipf(1.2, n)) for n in _random.integers(20, 400, 4096)]
+
+    def tokenize(line: tf.Tensor) -> tuple[tf.Tensor, int]:
+        words = tf.strings.split(tf.strings.regex_replace(tf.strings.lower(line), "[[:punct:]]", ""))
+        return tf.strings.to_hash_bucket_fast(words, 8000), 1
+
+    data = tf.data.Dataset.from_tensor_slices(lines).repeat().map(tokenize, tf.data.AUTOTUNE)
+    data = data.bucket_by_sequence_length(lambda ids, _: tf.shape(ids)[0], [100, 200], [batch_size] * 3)
+    stack = keras.Input((None,), dtype="int64"), layers.Embedding(8000, 16), layers.GlobalAveragePooling1D()
+    return _classifier(*stack), tfdist_ext.data.shard_examples(data)
+
+
 def _mlp(batch_size: int, folder: str) -> _Job:
     model = _classifier(keras.Input((1024,)), *(layers.Dense(1024, "relu") for _ in range(8)))
     return model, _in_memory(_random.random((1024, 1024), np.float32), batch_size).repeat()
@@ -145,6 +180,8 @@ JOBS: dict[str, Callable[[int, str], _Job]] = {
     "jpeg": functools.partial(_images, False),
     "records": functools.partial(_images, True),
     "towers": _towers,
+    "text": _text,
+    "mixup": _mixup,
     "conv": _conv,
     "mlp": _mlp,
     "transformer": _transformer,

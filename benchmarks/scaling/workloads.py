@@ -30,6 +30,8 @@ WORKLOADS = {
     "jpeg": Workload("JPEG files", 32, 24),
     "records": Workload("TFRecord files", 32, 24),
     "towers": Workload("Two towers", 512, 16),
+    "text": Workload("Bucketed text", 64, 24),
+    "mixup": Workload("Mixup", 32, 12),
     "conv": Workload("Convolutional network", 32, 12, has_torch=True),
     "mlp": Workload("34 MB MLP", 128, 12, has_torch=True),
     "transformer": Workload("Transformer", 8, 10, has_torch=True),
