@@ -43,8 +43,9 @@ def on_all_rows(replica, name: str, function, structures, verdict: Verdict):
     gathered = _gathered(replica, [*leaves, *(mask for mask in masks if mask is not None)])
     if verdict.needs_static_shapes and replica.static_rows is not None:
         own, total = replica.static_rows
-        for leaf, everything in zip(leaves, gathered, strict=False):
-            everything.set_shape([(leaf.shape[0] or own) * total // own, *leaf.shape[1:]])
+        for index, leaf in enumerate(leaves):
+            rows = leaf.shape[0] * total // own if own and leaf.shape[0] else total
+            gathered[index] = tf.ensure_shape(gathered[index], [rows, *leaf.shape[1:]])
     whole = gathered[: len(leaves)]
     gathered_masks = iter(gathered[len(leaves) :])
     for leaf, mask in zip(whole, masks, strict=True):

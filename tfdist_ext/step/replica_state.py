@@ -83,7 +83,7 @@ class ReplicaState:
         num_rows: Scalar int64, the rows of this replica; None with `share`.
         rows: int64 `[num_replicas]`, the rows of every replica; None with `share`.
         has_rows: Scalar bool; None if it is known to be True.
-        static_rows: The rows of this replica and of the global batch, if both are static.
+        static_rows: The static rows of this replica, or None, and of the global batch, if it has a static size.
         has_whole_batch: Whether the replica computes on the global batch, so that collectives are the identity.
         guarded: Whether the code is in a branch that empty replicas skip, or is compiled, and so cannot communicate.
         verdict: How the results of the replicas combine.
@@ -114,7 +114,7 @@ class ReplicaState:
     round: Final[Any] = None
     capture: Final[Any] = None
     recording: Final[Recording] = dataclasses.field(default_factory=Recording)
-    static_rows: Final[tuple[int, int] | None] = None
+    static_rows: Final[tuple[int | None, int] | None] = None
     is_trial: Final[bool] = False
 
     @property

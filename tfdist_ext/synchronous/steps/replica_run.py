@@ -87,7 +87,7 @@ class ReplicaRun:
             place,
             verdict=verdict,
             has_whole_batch=verdict.needs_whole_batch,
-            static_rows=(own, self.batch.size) if own and self.batch.size else None,
+            static_rows=(own, self.batch.size) if self.batch.size else None,
         )
         is_first, has_rows = step_batches.is_first_with_rows(self.batch.rows, place.index), place.has_rows
         if not self.batch.may_be_empty:
