@@ -215,6 +215,10 @@ class RecordedStep(Capture):
         has_one_writer = (
             is_mirrored and is_shared and not (self._model.run_eagerly or verdict.applies_in_place)
         )
+        # A loop over a dataset reads an iterator that lasts for one step.
+        operations = source_lines.with_inner(self._trace.graph.get_operations() if found.reads else ())
+        num_own = sum(op.type.startswith("AnonymousIterator") for op in operations)
+        verdict.advances_iterators = len(set(found.reads)) > num_own
         verdict.writes_tables = bool(found.table_writes or (found.reads and is_shared))
         verdict.writes_variables = bool(found.reads) and not is_shared
         yield from (Unknown(op, effect="writes to a lookup table") for op in found.table_writes)

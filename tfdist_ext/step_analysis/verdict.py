@@ -77,6 +77,7 @@ class Verdict:
         needs_static_shapes: Whether the step fails, or takes another path, for an unknown batch size.
         writes_tables: Whether the step modifies a lookup table, which every worker must then do.
         writes_variables: Whether it changes a `tf.Variable` or an iterator, which every replica must then do.
+        advances_iterators: Whether it takes elements from an iterator, which cannot be undone.
         declared: The reduction that the user declared.
         is_analyzed: Whether the step was analyzed or declared.
         is_custom_step: Whether the step or `compute_loss` is user-defined.
@@ -105,6 +106,7 @@ class Verdict:
     needs_static_shapes: bool = False
     writes_tables: bool = False
     writes_variables: bool = False
+    advances_iterators: bool = False
     declared: Kind | None = None
     is_analyzed: bool = False
     is_custom_step: bool = False
@@ -156,6 +158,7 @@ class Verdict:
             needs_static_shapes=self.needs_static_shapes,
             writes_tables=self.writes_tables,
             writes_variables=self.writes_variables,
+            advances_iterators=self.advances_iterators,
             is_analyzed=True,
             gathers_explicitly=self.gathers_explicitly,
         )

@@ -72,7 +72,10 @@ ELASTIC_IN_CI = ("Adam with global_clipnorm", "GAN")
 UNSUPPORTED_WHEN_ELASTIC = {
     "train_on_batch": "Custom training loops",
     "analyzed: growing vocabulary": "lookup table",
+    "boundary: second dataset": "iterator",
 }
+# The size of an elastic worker's part is not static.
+SERIAL_WHEN_ELASTIC = {"boundary: static branch"}
 
 
 @pytest.mark.parametrize(
@@ -88,7 +91,8 @@ def test_equals_one_device_while_elastic_workers_regroup(run, name):
     _, *results = run(name, elastic.LAYOUT)
     assert_identical(results)
     oracle.assert_same_run(results[0], expected, CASES[name].tolerance)
-    assert bool(results[0]["serial"]) == (WORKERS in CASES[name].serial), results[0]["serial"]
+    is_serial = WORKERS in CASES[name].serial or name in SERIAL_WHEN_ELASTIC
+    assert bool(results[0]["serial"]) == is_serial, results[0]["serial"]
 
 
 @pytest.mark.full

@@ -102,6 +102,12 @@ class StepFunction:
         if not model.run_eagerly:
             signature = [spec for spec, one in zip(specs, is_given, strict=True) if one]
             function = tf.function(run).get_concrete_function(*signature)
+        if step.plan.verdict.advances_iterators:
+            raise NotImplementedError(
+                f"A step of model `{model.name}` advances an iterator, which is unsupported when elastic workers "
+                "regroup in place. Zip its dataset with the one that `fit` receives, or pass "
+                "`Elastic(..., restart=True)`."
+            )
         if step.plan.verdict.writes_tables:
             raise NotImplementedError(
                 f"A step of model `{model.name}` writes to a lookup table, which is unsupported when elastic workers "
