@@ -22,7 +22,7 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("name", short(["lazy", "Chained"], CASES))
+@pytest.mark.parametrize("name", short(["lazy"], CASES))
 def test_workers(name, worker_pool):
     options, of_workers = CASES[name]
     expected = programs.run(None, **options)

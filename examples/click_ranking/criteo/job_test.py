@@ -58,9 +58,9 @@ def test_parquet_columns_may_hold_nan_and_bytes_that_are_not_utf8(tmp_path):
         examples([1.0, np.nan])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
-    ("strategy", "file_format", "num_steps"),
-    [("workers", "tsv", 128), pytest.param("servers", "parquet", 256, marks=pytest.mark.full)],
+    ("strategy", "file_format", "num_steps"), [("workers", "tsv", 128), ("servers", "parquet", 256)]
 )
 def test_the_job_resumes_and_serves_what_the_evaluator_measured(strategy, file_format, num_steps, tmp_path):
     flags = f"--strategy {strategy} --format {file_format} --examples 16384 --table-rows 1000 --batch-size 64"
