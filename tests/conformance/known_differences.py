@@ -66,7 +66,11 @@ DISTORTED_ALIKE = "Without a static batch size, Keras distorts all images alike,
 
 KNOWN = {
     "layers": {
-        **{name: [Known("differs", DRAWS, SUMMED)] for name in (*NOISE, *RANDOM_IMAGES, *SINGLE_IMAGES)},
+        **{
+            name: [Known("differs", DRAWS, SUMMED)]
+            for name in (*NOISE, *RANDOM_IMAGES, *SINGLE_IMAGES)
+            if name != "RandomCrop"  # It draws one offset for the batch, which replicas share.
+        },
         # From 3.16 on one device knows it.
         **(
             {"RandomElasticTransform": [Known("differs", DISTORTED_ALIKE, is_alike=False)]}

@@ -48,9 +48,15 @@ NOISE = dict(
 
 MIXED = (PICTURES[0], ids(below=3))
 
-RANDOM_IMAGES = dict(
+# These combine examples or depend on the batch size, so a model with one of them sees the global batch.
+MIXING = dict(
     CutMix=of(L.CutMix, MIXED, stem=False, apply=_labelled),
     MixUp=of(L.MixUp, MIXED, stem=False, apply=_labelled),
+    RandomElasticTransform=_picture(L.RandomElasticTransform),
+    **if_there(L, Mosaic=lambda layer: of(layer, MIXED, stem=False, apply=_labelled)),
+)
+
+RANDOM_IMAGES = dict(
     RandomBrightness=_picture(L.RandomBrightness, factor=0.3),
     RandomColorDegeneration=_picture(L.RandomColorDegeneration, factor=0.5),
     RandomColorJitter=_picture(
@@ -62,7 +68,6 @@ RANDOM_IMAGES = dict(
     ),
     RandomContrast=_picture(L.RandomContrast, factor=0.5),
     RandomCrop=_picture(L.RandomCrop, height=4, width=4),
-    RandomElasticTransform=_picture(L.RandomElasticTransform),
     RandomErasing=_picture(L.RandomErasing),
     RandomFlip=_picture(L.RandomFlip),
     RandomGaussianBlur=_picture(L.RandomGaussianBlur),
@@ -77,7 +82,6 @@ RANDOM_IMAGES = dict(
     RandomTranslation=_picture(L.RandomTranslation, height_factor=0.3, width_factor=0.3),
     Solarization=_picture(L.Solarization, addition_factor=0.3, threshold_factor=0.5),
     RandomZoom=_picture(L.RandomZoom, height_factor=0.3, width_factor=0.3),
-    **if_there(L, Mosaic=lambda layer: of(layer, MIXED, stem=False, apply=_labelled)),
 )
 
 # Their code mixes in numbers of single precision.
