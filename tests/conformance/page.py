@@ -35,6 +35,8 @@ stopping epoch. *Programs* cover features that have no class: {programs}.
 Random layers are checked twice. Two workers must generate the same numbers as two devices in one process, and the
 moments of the outputs must be within five standard errors of one device. Under `BoundedStaleness(0)`, each batch is one
 step, and the random numbers equal those of one device.
+`AugMix` and `RandomCrop` equal one device in [analyzed steps](custom-steps.md), as tested here. In a model of Keras'
+layers alone, each replica draws its own numbers for them too.
 """
 ITSELF = """
 Plain Keras has a race condition. It passes all gradients to the optimizer through one node, which TensorFlow's graph

@@ -85,9 +85,11 @@ RANDOM_IMAGES = dict(
 )
 
 # Their code mixes in numbers of single precision.
-SINGLE_IMAGES = dict(
+SINGLE_MIXING = dict(
     # With the defaults of 3 chains of 3 layers its graph alone takes minutes.
     AugMix=_picture(L.AugMix, num_chains=1, chain_depth=1),
+)
+SINGLE_IMAGES = dict(
     RandAugment=_picture(L.RandAugment),
     RandomRotation=_picture(L.RandomRotation, factor=0.3),
 )
