@@ -10,6 +10,7 @@ import dataclasses
 import threading
 from typing import TYPE_CHECKING, Any
 
+from tfdist_ext.cluster import scheduling
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.cluster.server import num_cpus, start_server
 from tfdist_ext.cluster.specification import ClusterSpecification
@@ -131,6 +132,7 @@ def _start(shape: _Shape) -> _Running:
     )
     # The port of the chief stays free until the strategy connects.
     reserved.release()
+    scheduling.register()
     servers = tuple(
         start_server(cluster, job, index, "grpc", shape.num_threads)
         for job in ("worker", "ps")

@@ -17,6 +17,8 @@ from tfdist_ext.cluster import environment, gpus, listeners
 _MIN_THREADS = 2
 # A worker's two calls, to compute and to send, each hold a thread while another one runs their operations.
 _MIN_INTER_OP_THREADS = 3
+# During an execution, the chief's call and the scheduler each hold a thread while they wait for pushes.
+_THREADS_OF_EXECUTION = 2
 # Options of glibc's `mallopt`, from its header malloc.h.
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
 # What a heap may hold unused at its end; from which size a tensor has pages of its own, the largest that glibc takes.
@@ -55,6 +57,8 @@ def start_server(cluster: Any, job: str, index: int, protocol: str, num_threads:
         _MIN_INTER_OP_THREADS,
         _num_threads(threading.get_inter_op_parallelism_threads(), "TF_NUM_INTEROP_THREADS"),
     )
+    if job == "ps" and not num_threads:
+        between += _THREADS_OF_EXECUTION
     within = (
         0
         if num_threads

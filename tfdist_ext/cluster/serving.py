@@ -14,7 +14,7 @@ import threading
 import time
 from typing import Any
 
-from tfdist_ext.cluster import completion, environment
+from tfdist_ext.cluster import completion, environment, scheduling
 from tfdist_ext.cluster.addresses import split_address, words_if_elsewhere
 from tfdist_ext.cluster.control import TOKEN, Control, ShutdownNotice
 from tfdist_ext.cluster.ports import socket_of_both_families
@@ -312,6 +312,7 @@ def _start_once(specification: ClusterSpecification, control: Control) -> None:
         _check_free(task, specification.address_of(task))
         # Before the server listens: who finds it can already call.
         compat.register_python_function(TOKEN, control)
+        scheduling.register()
         _held.extend([control, _start_server(specification)])
         _serves = task
 

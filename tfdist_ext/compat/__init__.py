@@ -240,6 +240,7 @@ from tfdist_ext.compat.operations import (
     local_update,
     watching_eager_operations,
 )
+from tfdist_ext.compat.ordering import explicit_order, order_by_device
 from tfdist_ext.compat.patches import TensorFlowTrainer, replace, replace_property
 from tfdist_ext.compat.pipelines import (
     SplitFunction,

@@ -10,6 +10,8 @@ from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import analyzed_steps
 from tfdist_ext.parameter_server import elastic_setup
 from tfdist_ext.parameter_server.engine.driver import Driver
+from tfdist_ext.parameter_server.executions.driver import ExecutionDriver
+from tfdist_ext.parameter_server.executions.loops import Loops
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.whole_step import WholeStepProgram
 from tfdist_ext.step_check import check
@@ -27,18 +29,12 @@ def new_driver(
         version: Updates that were applied before.
         merges: Whether pushes may be merged. They are not in a custom loop, where each call is a step.
     """
-    policy = strategy.update_policy
-    if may_merge(strategy) and not merges:
-        policy = dataclasses.replace(policy, late="wait")
+    policy = _policy(strategy, merges)
     if isinstance(program, WholeStepProgram) and not isinstance(policy, Synchronous):
         policy = BoundedStaleness(0)
 
     def make_ledger(version):
-        return ResumableLedger(
-            policy, strategy.max_workers, too_few_workers=strategy.too_few_workers,
-            requeue_dropped=strategy.requeue_dropped, fetch_every_steps=strategy.fetch_every_steps,
-            push_every_steps=strategy.push_every_steps, version=version,
-        )  # fmt: skip
+        return ResumableLedger(policy, **_ledger_options(strategy, version))
 
     return Driver(
         strategy.worker_threads, program, make_ledger, version, strategy.worker_timeout_seconds,
@@ -49,7 +45,32 @@ def new_driver(
     )  # fmt: skip
 
 
-def use_driver(strategy, driver: Driver) -> None:
+def new_execution_driver(strategy: Any, loops: Loops, version: int, merges: bool) -> ExecutionDriver:
+    """Returns the driver that leaves the updates of an execution to the servers; see `new_driver`."""
+    policy = _policy(strategy, merges)
+    evictor = elastic_setup.evictor(
+        strategy.elastic, strategy.active_workers, policy, strategy.too_few_workers
+    )
+    return ExecutionDriver(strategy, loops, policy, _ledger_options(strategy, version), evictor)
+
+
+def _policy(strategy: Any, merges: bool) -> Any:
+    policy = strategy.update_policy
+    return dataclasses.replace(policy, late="wait") if may_merge(strategy) and not merges else policy
+
+
+def _ledger_options(strategy: Any, version: int) -> dict[str, Any]:
+    return {
+        "num_workers": strategy.max_workers,
+        "too_few_workers": strategy.too_few_workers,
+        "requeue_dropped": strategy.requeue_dropped,
+        "fetch_every_steps": strategy.fetch_every_steps,
+        "push_every_steps": strategy.push_every_steps,
+        "version": version,
+    }
+
+
+def use_driver(strategy, driver: Driver | ExecutionDriver) -> None:
     """Makes a driver the one that trains under a strategy; one that goes on from a checkpoint gets its accounts."""
     if strategy.saved_ledger.has_restored:
         driver.close()
@@ -58,9 +79,14 @@ def use_driver(strategy, driver: Driver) -> None:
     strategy.saved_ledger.attach(driver.ledger, driver.lock)
 
 
-def train_program(model, strategy, spec, peek: Callable[[], Any]) -> TrainProgram:
-    """Returns what computes pushes of a model's `train_step`, for batches of some type; `peek` returns one."""
+def train_program(model, strategy, spec, peek: Callable[[], Any], for_loops: bool = False) -> TrainProgram:
+    """Returns what computes pushes of a model's `train_step`, for batches of some type; `peek` returns one.
+
+    With `for_loops`, the small variables are its arguments, and pushes stay on the worker; see `Loops`.
+    """
     options = {**training_options(strategy), "merges": may_merge(strategy)}
+    if for_loops:
+        options.update(caches=True, sends_at_once=False)
     if options["merges"]:
         options["verdict"] = analyzed_steps.verdict_of(
             strategy, model, "train_step", spec, gradients_only=True
@@ -92,7 +118,7 @@ def train_program(model, strategy, spec, peek: Callable[[], Any]) -> TrainProgra
 
     first = program()
     keeps_copies = options["caches"] or options["compensation"] is not None
-    if not keeps_copies or not first.plan.large:
+    if for_loops or not keeps_copies or not first.plan.large:
         return first
     # Which large variables are read as a whole, and not by rows, shows when the step is traced.
     first.trace(fed_by_chief=True)

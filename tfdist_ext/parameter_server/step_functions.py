@@ -13,14 +13,23 @@ from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 from tfdist_ext.keras_seams import building, known_code
 from tfdist_ext.loop.lazy_logs import LazyLogs
-from tfdist_ext.parameter_server.drivers import may_merge, new_driver, train_program, use_driver
+from tfdist_ext.parameter_server.drivers import (
+    may_merge,
+    new_driver,
+    new_execution_driver,
+    train_program,
+    use_driver,
+)
 from tfdist_ext.parameter_server.engine.driver import Driver
 from tfdist_ext.parameter_server.engine.ordered_reader import OrderedReader
+from tfdist_ext.parameter_server.executions.driver import ExecutionDriver
+from tfdist_ext.parameter_server.executions.loops import Loops, why_job_needs_chief, why_step_needs_chief
 from tfdist_ext.parameter_server.program import pulled
 from tfdist_ext.parameter_server.program.predict_program import PredictProgram
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.program.undivided import check_assigns_nothing, why_whole
 from tfdist_ext.parameter_server.whole_step import WholeStepProgram
+from tfdist_ext.update_policies import Synchronous
 
 _EAGER = "the model is compiled with `run_eagerly=True`"
 
@@ -31,7 +40,10 @@ class TrainFunction:
     def __init__(self, model, strategy):
         self._model, self._strategy = model, strategy
         self._driver: Any = None
-        self._spec: Any = None
+        # The driver of each class, and the type of the batches that it is traced for.
+        self._drivers: dict[type, tuple[Any, Any]] = {}
+        self._why_step_needs_chief: str | None = None
+        self._announced: tuple[int, str | None] | None = None
         # Whether workers read the data only, and steps run as a whole.
         self._is_whole = model.run_eagerly
 
@@ -40,16 +52,11 @@ class TrainFunction:
         if not isinstance(iterator, WorkerIterator):
             return self._train_on_batch(next(iter(iterator)))
         if iterator.source is None or not iterator.source.is_open_on(iterator):
-            self._driver_for(iterator).begin(iterator, iterator.max_steps)
+            self._driver_for(iterator, may_loop=True).begin(iterator, iterator.max_steps)
             iterator.source = self._driver
         elif self._strategy.counts is not self._driver.counts:
             use_driver(self._strategy, self._driver)  # Another model was trained in the meantime.
-        read = None
-        for _ in range(self._model.steps_per_execution):
-            following = self._driver.next_outputs()
-            if following is None:
-                break
-            read = following
+        read = self._driver.execute(self._model.steps_per_execution)
         if read is None:
             raise StopIteration
         return LazyLogs(read) if self._driver.logs_are_named else read()
@@ -63,20 +70,73 @@ class TrainFunction:
         finally:
             driver.close()
 
-    def _driver_for(self, data) -> Driver:
-        spec = data.element_spec
-        if self._driver is None:
-            self._driver = self._new_driver(data)
-        elif not _same_spec(spec, self._spec):
-            self._driver.use_program(self._program_for(data))
-        self._spec = spec
+    def _driver_for(self, data, may_loop: bool = False) -> Any:
+        """Returns the driver for some data. If it is of the other kind than the last one, it continues the counts."""
+        before = self._driver
+        if before is not None:
+            before.leave()
+        reason, driver = None, None
+        if may_loop and self._model.steps_per_execution > 1:
+            reason = why_job_needs_chief(self._strategy, data)
+            driver = None if reason else self._execution_driver(data)
+            reason = reason or self._why_step_needs_chief
+        self._driver = driver or self._chief_driver(data)
+        if before not in (None, self._driver):
+            self._driver.counts.take_over(before.counts)
+        if may_loop:
+            self._announce(reason)
         use_driver(self._strategy, self._driver)
         return self._driver
 
-    def _program_for(self, data) -> Any:
+    def _announce(self, reason: str | None) -> None:
+        size = self._model.steps_per_execution
+        if (size, reason) == self._announced:
+            return
+        self._announced = size, reason
+        on_servers = size > 1 and reason is None
+        events.emit("updates_planned", on_servers=on_servers, steps_per_execution=size, reason=reason)
+        if reason is not None and not self._is_whole:
+            logging.warning(
+                "The chief dispatches every batch of model `%s` despite `steps_per_execution=%d`, because %s. "
+                "Only speed is affected.",
+                self._model.name,
+                size,
+                reason,
+            )
+
+    def _chief_driver(self, data) -> Driver:
+        driver, spec = self._drivers.get(Driver, (None, None))
+        if driver is None:
+            program = self._program_for(data)
+            driver = new_driver(self._strategy, program, self._version(), self._merges(program))
+        elif not _same_spec(data.element_spec, spec):
+            driver.use_program(self._program_for(data))
+        self._drivers[Driver] = driver, data.element_spec
+        return driver
+
+    def _execution_driver(self, data) -> ExecutionDriver | None:
+        """Returns None if the step cannot run without the chief."""
+        driver, spec = self._drivers.get(ExecutionDriver, (None, None))
+        if self._why_step_needs_chief is None and (driver is None or not _same_spec(data.element_spec, spec)):
+            strategy, program = self._strategy, self._program_for(data, for_loops=True)
+            self._why_step_needs_chief = (
+                "the step is not data-parallel" if self._is_whole else why_step_needs_chief(strategy, program)
+            )
+            if self._why_step_needs_chief is None:
+                merges = self._merges(program)
+                loops = Loops(strategy, program, merges or isinstance(strategy.update_policy, Synchronous))
+                driver = driver or new_execution_driver(strategy, loops, self._version(), merges)
+                driver.use_program(loops)
+                self._drivers[ExecutionDriver] = driver, data.element_spec
+        return None if self._why_step_needs_chief else driver
+
+    def _version(self) -> int:
+        return int(self._model.optimizer.iterations.numpy())
+
+    def _program_for(self, data, for_loops: bool = False) -> Any:
         if not self._is_whole:
             try:
-                program = train_program(self._model, self._strategy, data.element_spec, data.peek)
+                program = train_program(self._model, self._strategy, data.element_spec, data.peek, for_loops)
                 program.trace(data.feed is not None)
                 check_assigns_nothing(program.traced.function)
                 return program
@@ -94,6 +154,8 @@ class TrainFunction:
                     self._model.name,
                     reason,
                 )
+        if for_loops:
+            return None
         is_eager = self._model.run_eagerly
         if is_eager:
             if (name := self._sharded()) is not None:
@@ -114,8 +176,7 @@ class TrainFunction:
         """Returns the path of a trained variable in shards: TensorFlow's tapes know none but traced steps do."""
         return next((v.path for v in self._model.trainable_variables if pulled.is_sharded(v)), None)
 
-    def _new_driver(self, data) -> Driver:
-        program = self._program_for(data)
+    def _merges(self, program) -> bool:
         merges = may_merge(self._strategy) and not self._is_whole
         if merges:
             merges = program.traced.merging is not None
@@ -128,8 +189,7 @@ class TrainFunction:
                     if self._strategy.transfer_dtype is None
                     else "merging would round them to `transfer_dtype` repeatedly",
                 )
-        version = int(self._model.optimizer.iterations.numpy())
-        return new_driver(self._strategy, program, version, merges)
+        return merges
 
 
 class TestFunction:

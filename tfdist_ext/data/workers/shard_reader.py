@@ -36,6 +36,19 @@ class ShardReader:
             of_pass[shard] = [iterator, position + 1]
         return iterator
 
+    def lend(self, data: WorkerIterator, shard: int, position: int) -> list[tuple[int, int, Any]]:
+        """Removes and returns the open iterators of a pass as `(shard, position, iterator)`, with one at this batch."""
+        opened = [(key, at, iterator) for key, (iterator, at) in self._open.pop(data, {}).items()]
+        if (shard, position) not in [cursor[:2] for cursor in opened]:
+            opened.append((shard, position, self._new(data, shard, position)))
+        return opened
+
+    def give_back(self, data: WorkerIterator, shard: int, position: int, iterator: Any) -> None:
+        """Keeps an iterator of `lend` that is now at this position, unless another of its shard is further."""
+        of_pass = self._open.setdefault(data, {})
+        if shard not in of_pass or of_pass[shard][1] < position:
+            of_pass[shard] = [iterator, position]
+
     def kept_batch(self, data: WorkerIterator, shard: int, position: int):
         """Returns a batch itself, which stays on the worker as long as the dataset lives: all passes are the same."""
         kept = self._kept.setdefault(data.dataset.sources[shard], {})

@@ -71,11 +71,23 @@ class Dispatcher(Owner):
                 self._is_suspended = False
                 self._restart()
 
+    def _too_few_workers(self, message: str, step: int) -> errors.WorkersLostError:
+        return errors.WorkersLostError(
+            f'{message} Restart the missing workers, or choose too_few_workers="wait" or "shrink".',
+            tasks=self._threads.missing(),
+            step=step,
+        )
+
     def _pause(self) -> None:
         self._changed.wait(POLL_SECONDS)
 
     def _wait_until(
-        self, is_done: Callable[[], bool], what: str, reason: Callable[[], str], step: int | None = None
+        self,
+        is_done: Callable[[], bool],
+        what: str,
+        reason: Callable[[], str],
+        step: int | None = None,
+        pause: Callable[[], None] | None = None,
     ) -> None:
         """Waits under the lock, and logs a warning periodically if workers are missing or slow.
 
@@ -84,6 +96,7 @@ class Dispatcher(Owner):
             what: The start of messages, for instance "No batch".
             reason: Returns a sentence that names the awaited workers.
             step: The number of applied updates, for errors.
+            pause: Waits briefly in another way than for a notification, and without the lock.
 
         Raises:
             ParameterServerLostError: The wait timed out, and a parameter server does not answer.
@@ -100,7 +113,9 @@ class Dispatcher(Owner):
             return f"{what} for {now - started:.0f} s. {why}" + (f" Missing: {missing}." if missing else "")
 
         while not is_done():
-            self._pause()
+            (pause or self._pause)()
+            if is_done():
+                return
             now = time.monotonic()
             if active and active.is_short != is_short:
                 started, is_short = now, active.is_short

@@ -17,6 +17,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat, deprecated, errors, events
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
+from tfdist_ext.parameter_server.engine.crew import Crew
 from tfdist_ext.parameter_server.engine.dispatcher import POLL_SECONDS, Dispatcher
 from tfdist_ext.parameter_server.engine.evictor import Evictor
 from tfdist_ext.parameter_server.engine.half_push import tell_each_other
@@ -24,12 +25,9 @@ from tfdist_ext.parameter_server.engine.interrupts import interrupts_afterwards
 from tfdist_ext.parameter_server.engine.leases_of_pass import leases_of
 from tfdist_ext.parameter_server.engine.push import ComputedPush, TrainingCounts, TransferredBytes, send_all
 from tfdist_ext.parameter_server.engine.push_job import PushJob
-from tfdist_ext.parameter_server.engine.roster import Roster
-from tfdist_ext.parameter_server.engine.warm_start import WarmStart
 from tfdist_ext.parameter_server.engine.worker import Worker
 from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
 from tfdist_ext.parameter_server.program.layout import FIRST_PS
-from tfdist_ext.run_records.recording.listener import LISTENER
 from tfdist_ext.update_policies import Apply, Batch, Dispatch, ResumableLedger, TooFewWorkers
 
 # A ps that answers, but cannot be asked, is asked so often.
@@ -68,14 +66,19 @@ class Driver(Dispatcher):
         make_push_job: Callable[..., PushJob] = PushJob,
     ):
         super().__init__(threads, timeout_seconds, patience_seconds, active)
-        self._evictor = evictor
         self._make_push_job = make_push_job
-        # Workers that were reported lost, although `members` may still list them, as during a retry.
-        self._away: set[int] = set()
         self._program = program
         self.ledger: ResumableLedger = make_ledger(version)
         self._merges = merges
-        self._start = WarmStart(warm_start_steps)
+        self._crew = Crew(
+            threads,
+            self.ledger.joined,
+            self._lose,
+            lambda: self.ledger.version,
+            warm_start_steps,
+            active,
+            evictor,
+        )
         # Held by whoever asks or tells the ledger: the thread that trains, the workers', and who saves.
         self.lock = self._changed
         self._pushes: dict[int, ComputedPush] = {}
@@ -83,7 +86,6 @@ class Driver(Dispatcher):
         self._epoch = 0
         self._arguments: list = []
         self._data: Any = None
-        self._roster = Roster()
         self._to_release: set[int] = set()
         self._num_drops_seen = 0
         self._bytes = TransferredBytes(len(threads.workers))
@@ -102,7 +104,7 @@ class Driver(Dispatcher):
             max_steps: Updates after which the epoch ends, or None for the end of the data.
         """
         # A pass that is open was left for this one in its midst: its batches are read again.
-        self._end(reads_again=True)
+        self.leave()
         self._take_over()
         self._is_suspended = False
         leases, data.lock = leases_of(data), self._changed
@@ -113,17 +115,13 @@ class Driver(Dispatcher):
             self._epoch += 1
             self._to_release.clear()
             self._last_read = None
-            self._away.clear()
-            self._note_members()
+            self._crew.begin_epoch()
             self.ledger.begin_epoch(leases, max_steps)
             self._is_open = True
-            if self._evictor is not None:
-                LISTENER.add_receiver(self._evictor.receive)
             self._dispatch()
 
     def _restart(self) -> None:
-        self._away.clear()
-        self._note_members()
+        self._crew.catch_up()
         self._dispatch()
 
     def is_open_on(self, data) -> bool:
@@ -168,6 +166,15 @@ class Driver(Dispatcher):
         read = self.next_outputs()
         return None if read is None else read()
 
+    def execute(self, num_updates: int) -> Callable[[], Any] | None:
+        """Applies updates, fewer at the end of the epoch. Returns the last result of `next_outputs`, or None."""
+        read = None
+        for _ in range(num_updates):
+            if (following := self.next_outputs()) is None:
+                break
+            read = following
+        return read
+
     def next_outputs(self):
         """Applies the next step.
 
@@ -210,12 +217,8 @@ class Driver(Dispatcher):
                 self._dispatch()
 
     def _evict_straggler(self) -> None:
-        """Treats an evicted worker as lost, so that the others recompute its unapplied batches."""
-        if self._evictor is None:
-            return
         with self._changed:
-            if self._is_open and self._evictor.check(self._available()):
-                self._note_members()
+            if self._is_open and self._crew.evict_straggler():
                 self._dispatch()
 
     def _await_servers(self, error: BaseException) -> BaseException | None:
@@ -267,13 +270,16 @@ class Driver(Dispatcher):
         if data is None or data is self._data:
             self._end()
 
+    def leave(self) -> None:
+        """Ends the epoch so that a later one can continue its pass."""
+        self._end(reads_again=True)
+
     def _end(self, reads_again: bool = False) -> None:
         with self._changed:
             if not self._is_open:
                 return
             self._is_open = False
-            if self._evictor is not None:
-                LISTENER.remove_receiver(self._evictor.receive)
+            self._crew.end_epoch()
             if self._ready is not None:
                 self._settle(self._ready)
             if reads_again:
@@ -368,30 +374,11 @@ class Driver(Dispatcher):
         self._ready = None
         self._program.note_applied()
         self.ledger.applied(apply)
-        self._let_train(self._start.applied(self.ledger.version))
+        self._crew.applied()
         self._forget([admitted.push_id for admitted in apply.pushes])
         for admitted in apply.pushes:
             self._release(admitted.batches)
         self._dispatch()
-
-    def _note_members(self) -> None:
-        """Tells the ledger who died, came, or both while somebody else had the workers."""
-        members = self._available()
-        if self._active is not None:
-            members = {index: members[index] for index in self._active.select(members)}
-        lost, joined = self._roster.changes(members)
-        for index in lost:
-            self._lose(index)
-        for index in joined:
-            self._let_train(self._start.joined(index, self.ledger.version))
-
-    def _available(self) -> dict[int, int]:
-        incarnations = self._threads.members.incarnations()
-        return {index: incarnation for index, incarnation in incarnations.items() if index not in self._away}
-
-    def _let_train(self, workers: list[int]) -> None:
-        for index in workers:
-            self.ledger.joined(index)
 
     # --- called under the lock ---------------------------------------------------------------------------------
     def _release(self, batches) -> None:
@@ -407,11 +394,7 @@ class Driver(Dispatcher):
         try:
             started = self.ledger.dispatches()
         except TooFewWorkers as error:
-            self._error = errors.WorkersLostError(
-                f'{error} Restart the missing workers, or choose too_few_workers="wait" or "shrink".',
-                tasks=self._threads.missing(),
-                step=self.ledger.version,
-            )
+            self._error = self._too_few_workers(str(error), self.ledger.version)
             return
         for dispatch in started:
             job = self._make_push_job(self, dispatch, self._data, self._program, self._epoch, self._arguments)
@@ -422,11 +405,7 @@ class Driver(Dispatcher):
         for computed in self._pushes.values():
             holds_it = computed.needs_others or not computed.is_sent
             computed.lost = computed.lost or (computed.worker == index and holds_it)
-        if self._evictor is not None:
-            self._evictor.forget(index)
-        self._roster.lost(index)
         self.ledger.lost(index)
-        self._let_train(self._start.lost(index, self.ledger.version))
 
     def _announce_drops(self) -> None:
         new = self.ledger.num_drops - self._num_drops_seen
@@ -480,17 +459,7 @@ class Driver(Dispatcher):
             if not sends:
                 self._dispatch()
         if computed.times is not None:
-            events.emit(
-                "push_computed",
-                task=str(worker.task),
-                push_id=dispatch.push_id,
-                outcome=verdict.outcome,
-                rows=rows,
-                began=computed.times.began,
-                ended=computed.times.ended,
-                seconds=computed.times.seconds(),
-                clock=computed.times.worker_clock,
-            )
+            computed.times.emit(str(worker.task), verdict.outcome, rows)
         # If one of these fails, the worker is lost with all it holds.
         if sends:
             computed.send_timed(worker, hidden=False)
@@ -542,21 +511,13 @@ class Driver(Dispatcher):
     def worker_lost(self, index: int) -> None:
         """See `worker.Owner`."""
         with self._changed:
-            self._lose(index)
-            if self._active is not None:
-                self._away.add(index)
-                self._note_members()
+            self._crew.worker_lost(index)
             self._dispatch()
 
     def worker_joined(self, index: int) -> None:
         """See `worker.Owner`."""
         with self._changed:
-            incarnation = self._threads.members.incarnations().get(index)
-            if self._active is not None:
-                self._away.discard(index)
-                self._note_members()
-            elif incarnation is not None and self._roster.joined(index, incarnation):
-                self._let_train(self._start.joined(index, self.ledger.version))
+            self._crew.worker_joined(index)
             self._dispatch()
 
 

@@ -144,6 +144,11 @@ class Workers:
         """A thread of a worker begins a call; `fetches` says which one."""
         self._members[index].calls[fetches] = now
 
+    def time_call_from(self, index: int, began: float) -> None:
+        """Changes when a worker's current call is taken to have begun. Infinity exempts it from the timeout."""
+        if False in (calls := self._members[index].calls):
+            calls[False] = began
+
     def call_succeeded(self, index: int) -> None:
         """A worker did what it was asked for."""
         member = self._members[index]

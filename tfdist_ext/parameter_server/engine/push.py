@@ -7,6 +7,7 @@ lost, and computed again.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import threading
 import time
@@ -121,8 +122,19 @@ class TrainingCounts:
     """
 
     ledger: Any
-    lock: threading.Condition
+    lock: contextlib.AbstractContextManager
     transferred: TransferredBytes
+
+    def take_over(self, other: TrainingCounts) -> None:
+        """Continues the counts of the same model's other driver. Neither has an open epoch."""
+        with other.lock:
+            accounts = other.ledger.hand_over()
+        with self.lock:
+            self.ledger.take_over(accounts)
+        self.transferred.pulled[:], self.transferred.pushed[:] = (
+            other.transferred.pulled,
+            other.transferred.pushed,
+        )
 
     def as_dict(self) -> dict:
         """Returns the counts as plain data."""

@@ -1,9 +1,11 @@
-"""How long did the parts of a push take, as worker and chief saw them? Pure."""
+"""How long did the parts of a push take, as worker and chief saw them?"""
 
 from __future__ import annotations
 
 import dataclasses
 from typing import Any
+
+from tfdist_ext import events
 
 
 @dataclasses.dataclass
@@ -49,6 +51,13 @@ class PushTimes:
         spare = max(0.0, returned - called - busy) / 2
         if self.worker_clock is None or spare < self.worker_clock[1]:
             self.worker_clock = on_worker.began - called - spare, spare
+
+    def emit(self, task: str, outcome: str, rows: int) -> None:
+        """Emits the event `push_computed`."""
+        events.emit(
+            "push_computed", task=task, push_id=self.push_id, outcome=outcome, rows=rows, began=self.began,
+            ended=self.ended, seconds=self.seconds(), clock=self.worker_clock,
+        )  # fmt: skip
 
     def seconds(self) -> dict[str, float]:
         """Returns the time by phase, from when the worker was free.

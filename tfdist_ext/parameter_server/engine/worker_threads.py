@@ -59,14 +59,7 @@ class WorkerThreads:
         count = len(specification.jobs["worker"])
         self.members = Workers(count, time.monotonic())
         self.workers = [Worker(index) for index in range(count)]
-        for worker in self.workers:
-            for inbox, fetches in ((worker.inbox, False), (worker.to_fetch, True)):
-                threading.Thread(
-                    target=self._serve,
-                    args=(worker, inbox, fetches),
-                    name=f"tfdist_ext-{worker.task}{'-fetch' if fetches else ''}",
-                    daemon=True,
-                ).start()
+        self._threads: dict[tuple[int, bool], threading.Thread] = {}
         threading.Thread(target=self._watch, name="tfdist_ext-watch", daemon=True).start()
 
     @classmethod
@@ -103,11 +96,23 @@ class WorkerThreads:
 
     def submit(self, index: int, job: Job) -> None:
         """Gives a worker its next job."""
-        self.workers[index].inbox.put(job)
+        self._put(self.workers[index], job, fetches=False)
 
     def fetch(self, index: int, job: Job) -> None:
         """Has a job done beside the others: it takes what the worker holds elsewhere."""
-        self.workers[index].to_fetch.put(job)
+        self._put(self.workers[index], job, fetches=True)
+
+    def _put(self, worker: Worker, job: Job, fetches: bool) -> None:
+        """Queues a job, and starts its thread at first use: spares need none, and executions fetch nothing."""
+        inbox, key = worker.to_fetch if fetches else worker.inbox, (worker.index, fetches)
+        inbox.put(job)
+        if key not in self._threads:
+            name = f"tfdist_ext-{worker.task}{'-fetch' if fetches else ''}"
+            thread = threading.Thread(
+                target=self._serve, args=(worker, inbox, fetches), name=name, daemon=True
+            )
+            if self._threads.setdefault(key, thread) is thread:
+                thread.start()
 
     def address(self, index: int) -> str:
         """Returns `host:port` of a worker."""

@@ -41,7 +41,9 @@ def _weighted_sum(parts, shares):
         return summed(local.sum_replicas(parts))
 
 
-def new_values(layout: PushLayout, pushes: Sequence[ReceivedPush], shares, of_losses, is_fresh: bool) -> list:
+def new_values(
+    layout: PushLayout, pushes: Sequence[ReceivedPush], shares, of_losses, is_fresh: bool | tf.Tensor
+) -> list:
     """Returns `(variable, new value)` for everything that layers and metrics assigned.
 
     See `step/rules.py`. A stale push did not see the present value, so `MEAN` and `FIRST` take its change instead.
@@ -51,7 +53,7 @@ def new_values(layout: PushLayout, pushes: Sequence[ReceivedPush], shares, of_lo
         pushes: The pushes of the step, in the order of their places.
         shares: As in `sum_gradients`, by rows.
         of_losses: As in `sum_gradients`, the shares of gradients.
-        is_fresh: True when every push was computed on the present version.
+        is_fresh: True when every push was computed on the present version. For a single push, it can be a tensor.
     """
     results = []
     for index, (variable, rule, _, change) in enumerate(layout.updates):
@@ -66,10 +68,13 @@ def new_values(layout: PushLayout, pushes: Sequence[ReceivedPush], shares, of_lo
             elif rule is Rule.SUM:
                 value = tf.add_n(values)
             elif rule in (Rule.MEAN, Rule.FIRST):
-                parts = values if is_fresh else changes
                 averages = rule is Rule.MEAN and shares is not None and value.dtype.is_floating
-                moved = _mean(parts, shares) if averages else parts[0]
-                value = moved if is_fresh else value + moved
+                if tf.is_tensor(is_fresh):
+                    value = tf.where(is_fresh, values[0], value + changes[0])
+                else:
+                    parts = values if is_fresh else changes
+                    moved = _mean(parts, shares) if averages else parts[0]
+                    value = moved if is_fresh else value + moved
             elif rule is Rule.MEAN_OF_CHANGES and shares is not None:
                 value += _mean(changes, shares)
             elif rule is Rule.CHANGE_PER_EXAMPLE and of_losses is not None:

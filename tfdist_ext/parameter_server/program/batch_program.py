@@ -32,9 +32,14 @@ class BatchProgram(abc.ABC):
             self._functions[fed_by_chief] = (
                 self._trace(lambda batch: batch, self._spec)
                 if fed_by_chief
-                else self._trace(lambda iterator: iterator.get_next(), tf.data.IteratorSpec(self._spec))
+                else self._trace(lambda iterator: iterator.get_next(), self.iterator_spec)
             )
         return self._functions[fed_by_chief]
+
+    @property
+    def iterator_spec(self) -> tf.data.IteratorSpec:
+        """The type of a worker's iterator."""
+        return tf.data.IteratorSpec(self._spec)
 
     @property
     def compute_next(self) -> Any:

@@ -128,7 +128,7 @@ class WorkerComputation(BatchProgram):
         if caches:
             self.fetch = tf.function(self._fetch, autograph=False).get_concrete_function()
         copies = self.fetch.outputs[: len(self.plan.packing.groups)] if caches else []
-        self._cached_specs = [tf.TensorSpec(copy.shape, copy.dtype) for copy in copies]
+        self.cached_specs = [tf.TensorSpec(copy.shape, copy.dtype) for copy in copies]
         self._stream_index_spec = tf.TensorSpec([], tf.int64)
         self._argument_specs = list(argument_specs)
 
@@ -170,7 +170,7 @@ class WorkerComputation(BatchProgram):
         return function
 
     def _traced_as_planned(self, compute: Any, spec: Any) -> Any:
-        others = self._cached_specs, self._stream_index_spec, self._argument_specs
+        others = self.cached_specs, self._stream_index_spec, self._argument_specs
         found, concrete = _trace(
             compute,
             lambda function: tf.function(function, autograph=False).get_concrete_function(spec, *others),

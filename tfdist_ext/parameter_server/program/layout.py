@@ -138,9 +138,17 @@ class PushLayout:
                 buckets.append(self.packing.pack_group(group, tensors, tail))
         return buckets
 
-    def num_rows(self, buckets) -> int:
+    def num_rows(self, buckets) -> int | tf.Tensor:
         """Returns the rows of the batch that a push was computed on."""
-        return buckets[self._row_group].shape[0] - self.packing.length(self.packing.groups[self._row_group])
+        bucket = buckets[self._row_group]
+        length = tf.size(bucket) if tf.is_symbolic_tensor(bucket) else bucket.shape[0]
+        return length - self.packing.length(self.packing.groups[self._row_group])
+
+    def weights(self, buckets: Sequence[tf.Tensor]) -> tf.Tensor:
+        """Returns the `weight` and `rows` of a `ReceivedPush` as a vector, without unpacking anything else."""
+        group, bucket = self.packing.groups[self._row_group], buckets[self._row_group]
+        positions = self.weight_position, self.rows_position
+        return tf.stack([self.packing.unpack_member(group, bucket, position) for position in positions])
 
     def unpack(self, buckets: Sequence[tf.Tensor]) -> ReceivedPush:
         """Returns what arrived at the ps, each tensor on its variable's."""

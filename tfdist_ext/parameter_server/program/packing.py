@@ -157,6 +157,12 @@ class Packing:
             members.append(_cast(_seen_again(part, self._dtypes[position], spec.shape), spec.dtype))
         return members
 
+    def unpack_member(self, group: Group, bucket: tf.Tensor, position: int) -> tf.Tensor:
+        """Returns one member of a joined group of fixed size."""
+        index, lengths, spec = group.members.index(position), self._lengths(group), self.specs[position]
+        part = bucket[sum(lengths[:index]) : sum(lengths[: index + 1])]
+        return _cast(_seen_again(part, self._dtypes[position], spec.shape), spec.dtype)
+
     def _lengths(self, group: Group) -> list[int]:
         return [
             self.specs[m].shape.num_elements() * (self._dtypes[m].size // group.dtype.size)

@@ -52,15 +52,16 @@ class PullPlan:
             [transfer_dtype] * len(self.variables),
         )
 
-    def read_on_ps(self) -> list[tf.Tensor]:
-        """Reads and packs the small variables, each group on its ps."""
-        values: list = []
-        for variable in self.variables:
-            with tf.device(compat.stored(variable).device):
-                values.append(compat.stored(variable).read_value())
+    def read_on_ps(self, device: str | None = None) -> list[tf.Tensor]:
+        """Reads and packs the small variables of one ps or of all, each group on its ps."""
+        values: list = [None] * len(self.variables)
         buckets = []
         for group in self.packing.groups:
+            if device not in (None, group.device):
+                continue
             with tf.device(group.device):
+                for member in group.members:
+                    values[member] = compat.stored(self.variables[member]).read_value()
                 buckets.append(self.packing.pack_group(group, values))
         return buckets
 

@@ -8,6 +8,7 @@ a worker cannot leave it half done.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from typing import Any
 
 import tensorflow as tf
@@ -24,7 +25,7 @@ from tfdist_ext.parameter_server.program import (
 )
 from tfdist_ext.parameter_server.program import logs as logs_lib
 from tfdist_ext.parameter_server.program.computation import WorkerComputation
-from tfdist_ext.parameter_server.program.layout import FIRST_PS
+from tfdist_ext.parameter_server.program.layout import FIRST_PS, ReceivedPush
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import is_sharded
 from tfdist_ext.sharding import row_update, sparse_gradients
@@ -89,13 +90,16 @@ class TrainProgram(WorkerComputation):
             )
         return self._merge_functions[is_on_ps]
 
-    def bytes_pulled(self, counts) -> int:
+    def bytes_pulled(self, counts) -> int | tf.Tensor:
         """Returns the bytes of the variables that one compute pulled, row numbers included."""
         dense = 0 if self._caches else self.plan.packing.num_bytes
         dense += sum(
             v.shape.num_elements() * compat.stored(v).dtype.size for v in self.traced.pulled.large_read
         )
-        return dense + sum(count.shape[1] for count in counts[1:])
+        return dense + sum(
+            tf.shape(count, tf.int64)[1] if tf.is_symbolic_tensor(count) else count.shape[1]
+            for count in counts[1:]
+        )
 
     def times(self, outputs) -> logs_lib.WorkerTimes | None:
         """Returns how long the worker took for one compute, or one half of it, of which these are the outputs."""
@@ -175,7 +179,22 @@ class TrainProgram(WorkerComputation):
             buckets = [self._pinned(tensors) for tensors in pushes]
             received = [self.layout.unpack(tensors[: self.traced.num_buckets]) for tensors in buckets]
             kept = [tensors[self.traced.num_buckets :] for tensors in buckets]
-            by_weight, fixed_share = aggregation.shares_of(received), self.traced.fixed_share
+            outputs = self.apply_received(received, factor, is_fresh, kept, self.traced.fixed_share)
+            if self._trains:
+                self._version.assign_add(1)
+            return outputs
+
+    def apply_received(
+        self,
+        received: Sequence[ReceivedPush],
+        factor: tf.Tensor | None,
+        is_fresh: bool | tf.Tensor,
+        kept: Sequence[Any] = (),
+        fixed_share: float | None = None,
+    ) -> list[tf.Tensor]:
+        """Adds one update to the current graph, and returns the tensors of its logs; see `apply_function`."""
+        with tf.device(FIRST_PS):
+            by_weight = aggregation.shares_of(received)
             shares = aggregation.shares_of(received, fixed_share) if fixed_share else by_weight
             updated = aggregation.new_values(self.layout, received, by_weight, shares, is_fresh)
             halved = self.halves is not None
@@ -187,8 +206,6 @@ class TrainProgram(WorkerComputation):
             for variable, value in updated:
                 variable.assign(value)
             deferred_updates.assign(self.traced.deferred)
-            if self._trains:
-                self._version.assign_add(1)
             return outputs
 
     def _pinned(self, tensors):

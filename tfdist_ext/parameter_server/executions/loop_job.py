@@ -1,0 +1,79 @@
+"""Runs a worker's loop from that worker's thread on the chief."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.data.workers.worker_iterator import WorkerIterator
+from tfdist_ext.parameter_server.engine.worker import Worker
+from tfdist_ext.update_policies import Batch
+
+
+class Receiver(Protocol):
+    """The driver that wants a loop."""
+
+    def loop_begins(self, worker: int, loop: int) -> None:
+        """Records that the worker's current call is a loop."""
+
+    def ran_out(self, epoch: int, worker: int, loop: int) -> list[list[int]] | None:
+        """See `Scheduler.ran_out`."""
+
+    def worker_lost(self, index: int) -> None:
+        """See `worker.Owner`."""
+
+    def push_failed(self, index: int, epoch: int, error: Exception) -> None:
+        """Records an error that no worker is to blame for."""
+
+
+class LoopJob:
+    """Runs a loop until it is stopped or a shard ends; see `worker.Job`.
+
+    Args:
+        receiver: The driver.
+        function: The result of `trace_worker_loop`.
+        data: The pass.
+        epoch: The number of the epoch.
+        loop: The number of the loop.
+        batch: The first batch. The loop can also continue all shards that the worker has open.
+    """
+
+    def __init__(
+        self, receiver: Receiver, function: Any, data: WorkerIterator, epoch: int, loop: int, batch: Batch
+    ):
+        self._receiver, self._function, self._data = receiver, function, data
+        self._epoch, self._loop, self._batch = epoch, loop, batch
+
+    def run(self, worker: Worker) -> None:
+        """See `worker.Job`."""
+        opened = worker.reader.lend(self._data, *self._batch)
+        cursors = [[shard, position] for shard, position, _ in opened]
+        with tf.device(f"{worker.device}/device:CPU:0"):
+            handles = tf.stack(
+                tf.nest.flatten([iterator for _, _, iterator in opened], expand_composites=True)
+            )
+            arguments = (
+                tf.constant([self._epoch, worker.index, self._loop], tf.int64),
+                tf.constant(cursors, tf.int64),
+            )
+        self._receiver.loop_begins(worker.index, self._loop)
+        after: list[list[int]] | None
+        try:
+            taken = self._function(*arguments, handles).numpy().tolist()
+            after = [[shard, position + n] for (shard, position), n in zip(cursors, taken, strict=True)]
+        except tf.errors.OutOfRangeError:
+            compat.forget_error()
+            after = self._receiver.ran_out(self._epoch, worker.index, self._loop)
+        if after is not None:
+            for (shard, position), (_, _, iterator) in zip(after, opened, strict=True):
+                worker.reader.give_back(self._data, shard, position, iterator)
+
+    def lost(self, worker: Worker) -> None:
+        """See `worker.Job`."""
+        self._receiver.worker_lost(worker.index)
+
+    def failed(self, worker: Worker, error: Exception) -> None:
+        """See `worker.Job`."""
+        self._receiver.push_failed(worker.index, self._epoch, error)

@@ -1,0 +1,159 @@
+"""The function that applies the updates of one run on the servers.
+
+Each server's operations are ordered by a token of its own, and by nothing else. A server therefore waits for another
+only where it needs a value from it, as in global clipping or loss scaling.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.cluster import scheduling
+from tfdist_ext.parameter_server.executions.channels import TICKET_LENGTH, Channel, wrap
+from tfdist_ext.parameter_server.executions.folding import Folding
+from tfdist_ext.parameter_server.program.layout import FIRST_PS, ReceivedPush
+from tfdist_ext.parameter_server.program.train_program import TrainProgram
+
+# The number of orders by which the first server can be ahead of another.
+_MOST_ORDERS_AHEAD = 8
+
+
+class ServerLoop:
+    """Traces the servers' functions.
+
+    Args:
+        program: A traced program.
+        channels: One for each server that the program uses, starting with the first.
+        combines: Whether an update can have several pushes.
+        is_damped: Whether the learning rate is multiplied by the factor of an order.
+
+    Attributes:
+        run: The function `request -> [report, *logs]`; see `scheduling.Service`. It returns when all servers have
+            applied the same updates. The logs are those of the last update, if there was one.
+        clear: The function that deletes all stored pushes.
+    """
+
+    def __init__(self, program: TrainProgram, channels: Sequence[Channel], combines: bool, is_damped: bool):
+        self._program, self._channels, self._is_damped = program, channels, is_damped
+        traced = program.traced
+        self._folding = (
+            Folding(program.layout, traced.fixed_share, traced.merging == "sum") if combines else None
+        )
+
+        def each(shape: list[None], dtype: tf.DType) -> list[tf.TensorSpec]:
+            return [tf.TensorSpec(shape, dtype)] * len(channels)
+
+        specs = each([], tf.bool), each([None], tf.int64), each([None], tf.float64), each([], tf.int64)
+        with tf.device(FIRST_PS):
+            self._update = _trace(self._trace_update, *specs)
+            self.run = _trace(self._trace_run, tf.TensorSpec([], tf.string))
+            self.clear = _trace(lambda: [channel.clear() for channel in channels] and None)
+
+    def _trace_run(self, request: tf.Tensor) -> list[tf.Tensor]:
+        with compat.explicit_order(), tf.device(FIRST_PS):
+            (epoch,) = tf.raw_ops.PyFunc(input=[request], token=scheduling.BEGIN_RUN, Tout=[tf.int64])
+            tokens = []
+            for channel in self._channels:
+                with tf.device(channel.device):
+                    tokens.append(tf.constant(True))
+            specs = self._update.structured_outputs[1]
+            logs = [
+                tf.zeros([size or 0 for size in log.shape] if log.shape else [], log.dtype) for log in specs
+            ]
+            scalar = tf.TensorShape([])
+            _, tokens, logs = tf.while_loop(
+                lambda more, *_: more,
+                lambda _, tokens, logs: self._carry_out_order(epoch, tokens, logs),
+                (tf.constant(True), tokens, logs),
+                shape_invariants=(scalar, [scalar] * len(tokens), [log.shape for log in specs]),
+                parallel_iterations=_MOST_ORDERS_AHEAD,
+            )
+            with tf.control_dependencies(tokens):
+                return [*tf.raw_ops.PyFunc(input=[epoch], token=scheduling.END_RUN, Tout=[tf.string]), *logs]
+
+    def _carry_out_order(self, epoch: tf.Tensor, tokens: list[tf.Tensor], logs: list[tf.Tensor]) -> tuple:
+        with tf.control_dependencies(tokens[:1]):
+            more, integers, floats = tf.raw_ops.PyFunc(
+                input=[epoch], token=scheduling.NEXT_ORDER, Tout=[tf.bool, tf.int64, tf.float64]
+            )
+        for tensor, shape in ((more, []), (integers, [None]), (floats, [None])):
+            tensor.set_shape(shape)
+        parts = []
+        for channel in self._channels:
+            with tf.device(channel.device):
+                sizes = tf.concat([tf.constant([3, 1], tf.int64), integers[:3]], 0)
+                _, is_fresh, pushes, deleted, tickets = tf.split(integers, sizes, num=5)
+                parts.append((pushes, tf.identity(floats), tf.reshape(is_fresh, []), deleted, tickets))
+        pushes, numbers, are_fresh, deleted, tickets = map(list, zip(*parts, strict=True))
+        tokens, logs = tf.cond(
+            tf.size(pushes[0]) > 0,
+            lambda: self._update(tokens, pushes, numbers, are_fresh),
+            lambda: (tokens, logs),
+        )
+        return more, list(map(self._finish_order, self._channels, tokens, deleted, tickets)), logs
+
+    def _finish_order(
+        self, channel: Channel, token: tf.Tensor, deleted: tf.Tensor, tickets: tf.Tensor
+    ) -> tf.Tensor:
+        """Deletes pushes, and issues tickets with the server's small variables as they are between two updates."""
+
+        def issue_all() -> tf.Tensor:
+            variables = wrap(self._program.plan.read_on_ps(channel.device))
+
+            def issue(rest: tf.Tensor) -> list[tf.Tensor]:
+                ticket, rest = tf.split(rest, [TICKET_LENGTH, -1])
+                with tf.control_dependencies([channel.issue(ticket, variables)]):
+                    return [tf.identity(rest)]
+
+            return tf.while_loop(lambda rest: tf.size(rest) > 0, issue, [tickets], parallel_iterations=1)[0]
+
+        with tf.device(channel.device):
+            with tf.control_dependencies([token]):
+                has_tickets = tf.identity(tf.size(tickets) > 0)
+                deletion = channel.delete(deleted)
+            issued = tf.cond(has_tickets, issue_all, lambda: tickets)
+            with tf.control_dependencies([deletion, issued]):
+                return tf.identity(token)
+
+    def _trace_update(
+        self,
+        tokens: list[tf.Tensor],
+        pushes: list[tf.Tensor],
+        numbers: list[tf.Tensor],
+        are_fresh: list[tf.Tensor],
+    ) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
+        compat.return_early()
+        tensors: dict[int, tf.Tensor] = {}
+        for channel, push_ids, floats in zip(self._channels, pushes, numbers, strict=True):
+            with tf.device(channel.device):
+                if self._folding is None:
+                    tensors.update(self._read(channel, push_ids[0]))
+                    continue
+                weights, rows = tf.split(floats[1:], 2)
+                read = lambda index, channel=channel, ids=push_ids: self._read(channel, ids[index])  # noqa: E731
+                tensors.update(self._folding.fold(read, weights, rows))
+        push = ReceivedPush(self._program.layout, [tensors[position] for position in sorted(tensors)])
+        factor = tf.cast(numbers[0][0], tf.float32) if self._is_damped else None
+        logs = self._program.apply_received([push], factor, are_fresh[0] > 0)
+        devices = [channel.device for channel in self._channels]
+        return compat.order_by_device(dict(zip(devices, tokens, strict=True))), logs
+
+    def _read(self, channel: Channel, push_id: tf.Tensor) -> Mapping[int, tf.Tensor]:
+        packing = self._program.layout.packing
+        own = [
+            pair
+            for pair in zip(packing.groups, self._program.bucket_specs(), strict=True)
+            if pair[0].device == channel.device
+        ]
+        tensors: dict[int, tf.Tensor] = {}
+        for (group, _), bucket in zip(own, channel.read(push_id, [spec for _, spec in own]), strict=True):
+            tensors.update(zip(group.members, packing.unpack_group(group, bucket), strict=True))
+        return tensors
+
+
+def _trace(function: Any, *specs: Any) -> Any:
+    return tf.function(function, autograph=False).get_concrete_function(*specs)

@@ -1,0 +1,336 @@
+"""Runs the ledger of one epoch for workers that loop on their own.
+
+Each worker runs a *loop* that waits for a *ticket*, computes one push, stores it on the servers and reports it. The
+servers repeatedly ask for an *order*: which pushes to apply, which to delete, and which tickets to issue afterwards.
+The chief only starts loops, and lets the servers run for a number of updates, which is a *run*.
+
+Like the ledger, this module has no threads, and time comes from a clock that is an argument.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from tfdist_ext.update_policies.exceptions import TooFewWorkers
+from tfdist_ext.update_policies.leases import Leases
+from tfdist_ext.update_policies.records import Apply, Batch, Dispatch
+from tfdist_ext.update_policies.resuming import ResumableLedger
+
+STOP = -1
+
+
+class Ticket(NamedTuple):
+    """Lets a worker's loop compute one push, or ends the loop.
+
+    Attributes:
+        worker: The index of the worker.
+        loop: The loop that it is for. Later loops have larger numbers, and skip the tickets of earlier ones.
+        iterator: Which of the loop's iterators to read, or `STOP`.
+        push_id: The key under which the servers store the push.
+        stream_index: See `Dispatch`.
+    """
+
+    worker: int
+    loop: int
+    iterator: int = STOP
+    push_id: int = 0
+    stream_index: int = 0
+
+
+class Arrival(NamedTuple):
+    """What a worker reports about a push that all servers have stored.
+
+    Attributes:
+        rows: The number of examples.
+        weight: Its weight among the pushes of an update.
+        counted_rows: The number of examples as the rules for assigned variables count them.
+        measurements: Numbers that are passed on to the chief.
+    """
+
+    rows: int
+    weight: float = 1.0
+    counted_rows: float = 1.0
+    measurements: Sequence[int] = ()
+
+
+class Order(NamedTuple):
+    """The next work of the servers.
+
+    Attributes:
+        pushes: The pushes of one update by their IDs, in order. Empty if there is no update.
+        factor: The factor of the learning rate.
+        is_fresh: Whether all pushes were computed on the current version.
+        deleted: The pushes to delete afterwards.
+        tickets: The tickets to issue afterwards.
+        is_last: Whether the run ends with it.
+    """
+
+    pushes: dict[int, Arrival]
+    factor: float
+    is_fresh: bool
+    deleted: list[int]
+    tickets: list[Ticket]
+    is_last: bool
+
+
+@dataclasses.dataclass
+class _Loop:
+    number: int
+    # The next batch of each of its iterators; None until the loop has started.
+    cursors: list[Batch] | None = None
+
+
+@dataclasses.dataclass
+class _Flight:
+    dispatch: Dispatch
+    run_seconds: float
+    loop: _Loop | None = None
+    issued_at: float = 0.0
+
+
+class Scheduler:
+    """Turns the decisions of a ledger into orders and tickets, and keeps a record of them.
+
+    Args:
+        ledger: A ledger with an open epoch and one batch per push.
+        leases: The leases of that epoch.
+        loop_numbers: Increasing numbers, shared by all schedulers of the same workers.
+        timeout_seconds: A push that is in flight for longer is reported as overdue. Time between runs does not count.
+        clock: Returns seconds.
+    """
+
+    def __init__(
+        self,
+        ledger: ResumableLedger,
+        leases: Leases,
+        loop_numbers: Iterator[int],
+        timeout_seconds: float,
+        clock: Callable[[], float],
+    ):
+        self._ledger, self._leases = ledger, leases
+        self._loop_numbers, self._timeout_seconds, self._clock = loop_numbers, timeout_seconds, clock
+        self._loops: dict[int, _Loop] = {}
+        self._flights: dict[int, _Flight] = {}
+        self._without_ticket: dict[int, _Flight] = {}
+        self._stored: dict[int, tuple[int, Arrival]] = {}
+        self._ready: Apply | None = None
+        self._is_paused = False
+        # For the next order.
+        self._deleted: list[int] = []
+        self._tickets: list[Ticket] = []
+        # Of the last order, whose times are known when the servers ask again.
+        self._applying: tuple[Apply, float] | None = None
+        self._issued: list[_Flight] = []
+        # For the next report.
+        self._record: list[list[Any]] = []
+        self._wanted: list[list[int]] = []
+        self._too_few: TooFewWorkers | None = None
+        self._num_drops = ledger.num_drops
+        # Of the current run.
+        self._updates_left, self._looks_ahead = 0, False
+        self._began_at = self._ends_at = self._earlier_run_seconds = 0.0
+
+    # --- from the chief ----------------------------------------------------------------------------------------------
+    def begin_run(self, num_updates: int, looks_ahead: bool, seconds: float) -> None:
+        """Starts a run, which also ends early if the chief has to start a loop or the epoch is finished.
+
+        Args:
+            num_updates: The most updates to apply.
+            looks_ahead: Whether to continue after these until another update is ready.
+            seconds: The longest duration.
+        """
+        self._updates_left, self._looks_ahead = num_updates, looks_ahead
+        self._began_at = self._clock()
+        self._ends_at = self._began_at + seconds
+
+    def joined(self, worker: int) -> None:
+        """See `Ledger`."""
+        self.lost(worker)
+        self._ledger.joined(worker)
+
+    def lost(self, worker: int) -> None:
+        """See `Ledger`."""
+        self._ledger.lost(worker)
+        self._stop(worker)
+        self._flights.pop(worker, None)
+        self._without_ticket.pop(worker, None)
+        kept = {push.push_id for push in self._ready.pushes} if self._ready else set()
+        self._delete([key for key, (owner, _) in self._stored.items() if owner == worker and key not in kept])
+
+    def pause(self) -> None:
+        """Ends all loops, so that the workers are free for other work. Pushes in flight still arrive."""
+        self._is_paused = True
+        for worker in list(self._loops):
+            self._stop(worker)
+
+    def resume(self) -> None:
+        """Asks for loops again."""
+        self._is_paused = False
+
+    def close(self, reads_again: bool) -> None:
+        """Ends the epoch; see `Ledger.close_epoch`."""
+        self.pause()
+        if self._ready is not None:
+            self._ledger.apply_failed(self._ready, [])
+            self._ready = None
+        self._ledger.close_epoch(reads_again)
+        self._delete(list(self._stored))
+
+    def ran_out(self, worker: int, loop: int) -> list[Batch] | None:
+        """Records that a loop failed at the end of a shard. Returns the next batch of each iterator, if known."""
+        flight = self._flights.get(worker)
+        if flight is None or flight.loop is None or flight.loop.number != loop:
+            return None
+        del self._flights[worker]
+        if self._loops.get(worker) is flight.loop:
+            del self._loops[worker]
+        self._ledger.ran_out(flight.dispatch.push_id, flight.dispatch.batches[0])
+        return flight.loop.cursors
+
+    def snapshot(self) -> dict[str, Any]:
+        """Returns the accounts and the input position as plain data."""
+        return {"ledger": self._ledger.hand_over(), "leases": self._leases.state_dict()}
+
+    def end_run(self) -> dict[str, Any]:
+        """Returns the report of a run as plain data, once all servers have carried out its last order.
+
+        `record` lists what happened in order: `["arrived", push_id, worker, outcome, rows, issued_at, arrived_at,
+        measurements]`, `["applied", version, began, ended, pushes]` and `["dropped", fields]`. Each push is
+        `[push_id, worker, shard, position, base_version, place, stream_index, staleness, rows]`. `wanted` lists the
+        loops to start as `[worker, loop, shard, position]`.
+        """
+        now = self._order_done()
+        self._earlier_run_seconds += now - self._began_at
+        oldest = self._earlier_run_seconds - self._timeout_seconds
+        record, self._record, wanted, self._wanted = self._record, [], self._wanted, []
+        return {
+            "record": record,
+            "wanted": wanted,
+            "overdue": [worker for worker, flight in self._flights.items() if flight.run_seconds < oldest],
+            "too_few": None if self._too_few is None else str(self._too_few),
+            "is_ready": self._ready is not None,
+            "is_finished": self._ledger.epoch_finished,
+            "steps_left": self._ledger.steps_left,
+            "waiting_for": self._ledger.waiting_for() if now >= self._ends_at else "",
+            "began": self._began_at,
+            "ended": now,
+        }
+
+    # --- from the workers --------------------------------------------------------------------------------------------
+    def started(self, worker: int, loop: int, cursors: list[Batch]) -> None:
+        """Records that a loop waits for tickets, with the next batch of each of its iterators."""
+        if (known := self._loops.get(worker)) is not None and known.number == loop:
+            known.cursors = cursors
+
+    def arrived(self, worker: int, push_id: int, arrival: Arrival) -> None:
+        """Records that all servers have stored a push."""
+        flight = self._flights.get(worker)
+        if flight is None or flight.dispatch.push_id != push_id:
+            self._deleted.append(push_id)
+            return
+        del self._flights[worker]
+        self._stored[push_id] = worker, arrival
+        outcome = self._ledger.arrived(push_id, arrival.rows).outcome
+        times = flight.issued_at, self._clock()
+        self._record.append(["arrived", push_id, worker, outcome, arrival.rows, *times, arrival.measurements])
+        if outcome == "dropped":
+            self._delete([push_id])
+
+    # --- from the servers --------------------------------------------------------------------------------------------
+    def next_order(self) -> Order | None:
+        """Returns the next order of the run, or None if there is none before another event or `seconds_left`."""
+        now = self._order_done()
+        apply = self._next_update() if self._updates_left else None
+        pushes = {}
+        if apply is not None:
+            # Tickets follow the update on each server, so the ledger need not wait for it.
+            self._ledger.applied(apply)
+            self._ready, self._applying = None, (apply, now)
+            self._updates_left -= 1
+            pushes = {push.push_id: self._stored[push.push_id][1] for push in apply.pushes}
+            self._delete(list(pushes))
+        self._dispatch(now)
+        if self._updates_left and apply is None and self._next_update() is not None:
+            return self.next_order()  # A push that blocked the update was given up.
+        is_last = bool(self._wanted or self._too_few) or now >= self._ends_at or self._ledger.epoch_finished
+        if not (is_last or self._updates_left):
+            is_last = not self._looks_ahead or self._next_update() is not None
+        self._note_drops()
+        if not (apply or self._tickets or is_last):
+            return None
+        deleted, self._deleted, tickets, self._tickets = self._deleted, [], self._tickets, []
+        if apply is None:
+            return Order({}, 1.0, True, deleted, tickets, is_last)
+        is_fresh = not any(push.staleness for push in apply.pushes)
+        return Order(pushes, apply.factor, is_fresh, deleted, tickets, is_last)
+
+    @property
+    def seconds_left(self) -> float:
+        """The time until the run ends at the latest."""
+        return self._ends_at - self._clock()
+
+    def _next_update(self) -> Apply | None:
+        if self._ready is None:
+            self._ready = self._ledger.next_apply()
+        return self._ready
+
+    def _order_done(self) -> float:
+        now = self._clock()
+        if self._applying is not None:
+            (apply, began), self._applying = self._applying, None
+            pushes = [
+                [p.push_id, p.worker, *p.batches[0], p.base_version, p.place, p.stream_index, p.staleness, p.rows]
+                for p in apply.pushes
+            ]  # fmt: skip
+            self._record.append(["applied", apply.version, began, now, pushes])
+        if not self._tickets:
+            for flight in self._issued:
+                flight.issued_at = now
+            self._issued = []
+        return now
+
+    def _dispatch(self, now: float) -> None:
+        if self._is_paused:
+            return
+        try:
+            dispatches = self._ledger.dispatches()
+        except TooFewWorkers as error:
+            self._too_few = error
+            return
+        for dispatch in dispatches:
+            flight = _Flight(dispatch, self._earlier_run_seconds + now - self._began_at, issued_at=now)
+            self._flights[dispatch.worker] = self._without_ticket[dispatch.worker] = flight
+        for worker, flight in list(self._without_ticket.items()):
+            self._issue(worker, flight)
+
+    def _issue(self, worker: int, flight: _Flight) -> None:
+        """Issues the ticket of a push, or asks for a loop that can read its batch."""
+        loop, dispatch = self._loops.get(worker), flight.dispatch
+        (batch,) = dispatch.batches
+        if loop is not None and loop.cursors is None:
+            return
+        if loop is None or loop.cursors is None or batch not in loop.cursors:
+            self._stop(worker)
+            loop = self._loops[worker] = _Loop(next(self._loop_numbers))
+            self._wanted.append([worker, loop.number, *batch])
+            return
+        iterator = loop.cursors.index(batch)
+        loop.cursors[iterator] = Batch(batch.shard, batch.position + 1)
+        self._tickets.append(Ticket(worker, loop.number, iterator, dispatch.push_id, dispatch.stream_index))
+        flight.loop = loop
+        self._issued.append(self._without_ticket.pop(worker))
+
+    def _stop(self, worker: int) -> None:
+        if (loop := self._loops.pop(worker, None)) is not None:
+            self._tickets.append(Ticket(worker, loop.number))
+
+    def _delete(self, push_ids: list[int]) -> None:
+        self._deleted += [push_id for push_id in push_ids if self._stored.pop(push_id, None) is not None]
+
+    def _note_drops(self) -> None:
+        new, self._num_drops = self._ledger.num_drops - self._num_drops, self._ledger.num_drops
+        for dropped in list(self._ledger.drops)[-new:] if new else ():
+            self._delete([dropped.push_id])
+            self._record.append(["dropped", dataclasses.asdict(dropped)])
