@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Sequence
 from typing import Any
 
 import tensorflow as tf
@@ -11,6 +12,7 @@ from tfdist_ext.graph_walk import producers, reachable
 
 # The operations below a tensor, and how many the graph had when they were counted.
 _below: weakref.WeakKeyDictionary[Any, dict] = weakref.WeakKeyDictionary()
+_variables: weakref.WeakKeyDictionary[Any, set[str]] = weakref.WeakKeyDictionary()
 
 
 def depends_on(tensor, source) -> bool:
@@ -39,9 +41,18 @@ def sources(tensor, stops=()) -> list[tf.Operation]:
     return reachable([tensor.op], lambda op: () if op.name in stops else producers(op))
 
 
+def mark_as_variables(arguments: Sequence[tf.Tensor]) -> None:
+    """Records that arguments of a step's graph are copies of variables, and not parts of the batch."""
+    for argument in arguments:
+        _variables.setdefault(argument.graph, set()).update(op.name for op in sources(argument))
+
+
 def is_computed_from_the_batch(tensor) -> bool:
     """Returns True where a tensor of a step's graph is computed from the rows of the batch."""
+    variables = _variables.get(tensor.graph, ())
     return any(
-        operation.type in ("Placeholder", "IteratorGetNext") and operation.outputs[0].dtype != tf.resource
+        operation.type in ("Placeholder", "IteratorGetNext")
+        and operation.outputs[0].dtype != tf.resource
+        and operation.name not in variables
         for operation in sources(tensor)
     )

@@ -121,7 +121,7 @@ class Scheduler:
         self._deleted: list[int] = []
         self._tickets: list[Ticket] = []
         # Of the last order, whose times are known when the servers ask again.
-        self._applying: tuple[Apply, float] | None = None
+        self._applying: list[Any] | None = None
         self._issued: list[_Flight] = []
         # For the next report.
         self._record: list[list[Any]] = []
@@ -149,10 +149,12 @@ class Scheduler:
         """See `Ledger`."""
         self.lost(worker)
         self._ledger.joined(worker)
+        self._record.append(["joined", worker])
 
     def lost(self, worker: int) -> None:
         """See `Ledger`."""
         self._ledger.lost(worker)
+        self._record.append(["lost", worker])
         self._stop(worker)
         self._flights.pop(worker, None)
         self._without_ticket.pop(worker, None)
@@ -187,6 +189,7 @@ class Scheduler:
         if self._loops.get(worker) is flight.loop:
             del self._loops[worker]
         self._ledger.ran_out(flight.dispatch.push_id, flight.dispatch.batches[0])
+        self._record.append(["ran_out", flight.dispatch.push_id, *flight.dispatch.batches[0]])
         return flight.loop.cursors
 
     def snapshot(self) -> dict[str, Any]:
@@ -196,10 +199,14 @@ class Scheduler:
     def end_run(self) -> dict[str, Any]:
         """Returns the report of a run as plain data, once all servers have carried out its last order.
 
-        `record` lists what happened in order: `["arrived", push_id, worker, outcome, rows, issued_at, arrived_at,
-        measurements]`, `["applied", version, began, ended, pushes]` and `["dropped", fields]`. Each push is
-        `[push_id, worker, shard, position, base_version, place, stream_index, staleness, rows]`. `wanted` lists the
-        loops to start as `[worker, loop, shard, position]`.
+        `wanted` lists the loops to start as `[worker, loop, shard, position]`. `record` lists the transitions of the
+        ledger in order, so that they can be replayed:
+
+        - `["joined", worker]`, `["lost", worker]`, `["dispatched", push_ids]`, `["ran_out", push_id, shard, position]`
+        - `["arrived", push_id, worker, outcome, rows, issued_at, arrived_at, measurements]`
+        - `["admitted"]`, `["dropped", fields]`
+        - `["applied", version, pushes, began, ended]`, where each push is
+          `[push_id, worker, shard, position, base_version, place, stream_index, staleness, rows]`
         """
         now = self._order_done()
         self._earlier_run_seconds += now - self._began_at
@@ -247,7 +254,12 @@ class Scheduler:
         if apply is not None:
             # Tickets follow the update on each server, so the ledger need not wait for it.
             self._ledger.applied(apply)
-            self._ready, self._applying = None, (apply, now)
+            admitted = [
+                [p.push_id, p.worker, *p.batches[0], p.base_version, p.place, p.stream_index, p.staleness, p.rows]
+                for p in apply.pushes
+            ]  # fmt: skip
+            self._ready, self._applying = None, ["applied", apply.version, admitted, now]
+            self._record.append(self._applying)
             self._updates_left -= 1
             pushes = {push.push_id: self._stored[push.push_id][1] for push in apply.pushes}
             self._delete(list(pushes))
@@ -274,17 +286,15 @@ class Scheduler:
     def _next_update(self) -> Apply | None:
         if self._ready is None:
             self._ready = self._ledger.next_apply()
+            if self._ready is not None:
+                self._record.append(["admitted"])
         return self._ready
 
     def _order_done(self) -> float:
         now = self._clock()
         if self._applying is not None:
-            (apply, began), self._applying = self._applying, None
-            pushes = [
-                [p.push_id, p.worker, *p.batches[0], p.base_version, p.place, p.stream_index, p.staleness, p.rows]
-                for p in apply.pushes
-            ]  # fmt: skip
-            self._record.append(["applied", apply.version, began, now, pushes])
+            self._applying.append(now)
+            self._applying = None
         if not self._tickets:
             for flight in self._issued:
                 flight.issued_at = now
@@ -294,11 +304,14 @@ class Scheduler:
     def _dispatch(self, now: float) -> None:
         if self._is_paused:
             return
+        num_drops = self._ledger.num_drops
         try:
             dispatches = self._ledger.dispatches()
         except TooFewWorkers as error:
             self._too_few = error
             return
+        if dispatches or self._ledger.num_drops > num_drops:
+            self._record.append(["dispatched", [dispatch.push_id for dispatch in dispatches]])
         for dispatch in dispatches:
             flight = _Flight(dispatch, self._earlier_run_seconds + now - self._began_at, issued_at=now)
             self._flights[dispatch.worker] = self._without_ticket[dispatch.worker] = flight

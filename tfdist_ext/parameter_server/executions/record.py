@@ -36,13 +36,13 @@ class Publisher:
                 self._arrived(clock_offset, *fields)
             elif kind == "applied":
                 num_updates += 1
-                version, began, ended, rows = fields
+                version, rows, began, ended = fields
                 pushes = tuple(AdmittedPush(row[0], row[1], (Batch(*row[2:4]),), *row[4:]) for row in rows)
                 began, ended = began + clock_offset, ended + clock_offset
                 events.emit(
                     "step_applied", version=version, pushes=pushes, began=began, ended=ended, sets=pushes
                 )
-            else:
+            elif kind == "dropped":
                 dropped = {**fields[0], "batches": tuple(Batch(*batch) for batch in fields[0]["batches"])}
                 events.emit("push_dropped", **dropped)
                 events.emit("set_dropped", **deprecated.set_dropped_fields(dropped))

@@ -144,13 +144,11 @@ class ServerLoop:
 
     def _read(self, channel: Channel, push_id: tf.Tensor) -> Mapping[int, tf.Tensor]:
         packing = self._program.layout.packing
-        own = [
-            pair
-            for pair in zip(packing.groups, self._program.bucket_specs(), strict=True)
-            if pair[0].device == channel.device
-        ]
+        groups = [group for group in packing.groups if group.device == channel.device]
         tensors: dict[int, tf.Tensor] = {}
-        for (group, _), bucket in zip(own, channel.read(push_id, [spec for _, spec in own]), strict=True):
+        for group, bucket in zip(
+            groups, channel.read(push_id, list(map(packing.spec_of, groups))), strict=True
+        ):
             tensors.update(zip(group.members, packing.unpack_group(group, bucket), strict=True))
         return tensors
 

@@ -11,6 +11,7 @@ from tfdist_ext import compat
 from tfdist_ext.cluster import scheduling
 from tfdist_ext.parameter_server.executions.channels import Channel, unwrap
 from tfdist_ext.parameter_server.program.layout import FIRST_PS
+from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.update_policies.scheduler import STOP, Ticket
 
@@ -78,10 +79,10 @@ class _WorkerLoop:
                 ticket, wrapped = channel.receive(queue, loop)
                 keys.append(Ticket(*tf.unstack(ticket)).push_id)
                 buckets = unwrap(wrapped, [specs[index] for index in own])
-            with tf.device(_HOST):
-                tickets.append(tf.identity(ticket))
-                for index, bucket in zip(own, buckets, strict=True):
-                    cached[index] = tf.identity(bucket)
+            ticket, *buckets = _transfer([ticket, *buckets], channel.device, _HOST)
+            tickets.append(ticket)
+            for index, bucket in zip(own, buckets, strict=True):
+                cached[index] = bucket
         return keys, tickets, cached
 
     def _continues(self, taken: tf.Tensor, keys: list, tickets: list, cached: list) -> tf.Tensor:
@@ -97,19 +98,35 @@ class _WorkerLoop:
             taken = tf.tensor_scatter_nd_add(taken, [[ticket.iterator]], tf.ones([1], tf.int64))
         iterator = tf.nest.pack_sequence_as(program.iterator_spec, [handle], expand_composites=True)
         counts, buckets, _ = program.divide(program.compute_next(iterator, cached, ticket.stream_index, []))
-        stored = []
-        for channel, key in zip(self._channels, keys, strict=True):
-            pairs = zip(layout.packing.groups, buckets, strict=True)
-            stored.append(
-                channel.store(key, [bucket for group, bucket in pairs if group.device == channel.device])
-            )
         with tf.device(_HOST):
             pulled = program.bytes_pulled(counts) + program.plan.packing.num_bytes
             numbers = [self._identity[0], ticket.worker, ticket.push_id, layout.num_rows(buckets), pulled]
             numbers.append(program.bytes_pushed(buckets))
             header = tf.concat([[tf.cast(n, tf.int64) for n in numbers], tf.shape(counts[0], tf.int64)], 0)
+            buckets = layout.without_row_count(buckets)
+        stored = []
+        for channel, key in zip(self._channels, keys, strict=True):
+            own = [
+                index for index, group in enumerate(layout.packing.groups) if group.device == channel.device
+            ]
+            if channel.device == FIRST_PS:
+                header, *moved = _transfer([header, *(buckets[index] for index in own)], _HOST, FIRST_PS)
+                for index, bucket in zip(own, moved, strict=True):
+                    buckets[index] = bucket
+            stored.append(channel.store(key, [buckets[index] for index in own]))
         with tf.device(FIRST_PS):
             weights = layout.weights(buckets)
             with tf.control_dependencies(stored):
                 arrived = tf.raw_ops.PyFunc(input=[header, weights], token=scheduling.ARRIVED, Tout=[tf.bool])
         return taken, *self._receive([arrived, *([operation] for operation in stored[1:])])
+
+
+def _transfer(tensors: Sequence[tf.Tensor], source: str, target: str) -> list[tf.Tensor]:
+    """Returns tensors on another device. The small ones share a message, which costs more than copying them."""
+    packing = Packing(
+        [tf.TensorSpec(tensor.shape, tensor.dtype) for tensor in tensors], [target] * len(tensors)
+    )
+    with tf.device(source):
+        packed = packing.pack(tensors)
+    with tf.device(target):
+        return packing.unpack([tf.identity(message) for message in packed])

@@ -23,6 +23,7 @@ from tfdist_ext.parameter_server.program.lost_gradients import check_none_lost
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import Pulled, PullPlan
 from tfdist_ext.parameter_server.program.worker_capture import WorkerCapture
+from tfdist_ext.step import reach
 from tfdist_ext.step.contribution import Contribution
 from tfdist_ext.step.plan import StepPlan, settle
 from tfdist_ext.step.replica_state import ReplicaState
@@ -246,6 +247,7 @@ class WorkerComputation(BatchProgram):
 
     def _run(self, data, cached, stream_index, arguments, told=None, is_whole_round: bool = False) -> _Run:
         buckets = cached if self._caches else self.plan.read_on_ps()
+        reach.mark_as_variables(cached)
         backups = list(buckets)
         times = TimedCompute()
         data = times.begin_on(data)

@@ -144,6 +144,14 @@ class PushLayout:
         length = tf.size(bucket) if tf.is_symbolic_tensor(bucket) else bucket.shape[0]
         return length - self.packing.length(self.packing.groups[self._row_group])
 
+    def without_row_count(self, buckets: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        """Returns buckets without the tail that `num_rows` reads, so that their shapes do not depend on the batch."""
+        length = self.packing.length(self.packing.groups[self._row_group])
+        return [
+            tf.ensure_shape(bucket[:length], [length]) if index == self._row_group else bucket
+            for index, bucket in enumerate(buckets)
+        ]
+
     def weights(self, buckets: Sequence[tf.Tensor]) -> tf.Tensor:
         """Returns the `weight` and `rows` of a `ReceivedPush` as a vector, without unpacking anything else."""
         group, bucket = self.packing.groups[self._row_group], buckets[self._row_group]

@@ -157,6 +157,12 @@ class Packing:
             members.append(_cast(_seen_again(part, self._dtypes[position], spec.shape), spec.dtype))
         return members
 
+    def spec_of(self, group: Group) -> tf.TensorSpec:
+        """Returns the type of a packed group without a tail."""
+        if not group.joined:
+            return tf.TensorSpec(self.specs[group.members[0]].shape, group.dtype)
+        return tf.TensorSpec([None if group.is_varying else self.length(group)], group.dtype)
+
     def unpack_member(self, group: Group, bucket: tf.Tensor, position: int) -> tf.Tensor:
         """Returns one member of a joined group of fixed size."""
         index, lengths, spec = group.members.index(position), self._lengths(group), self.specs[position]

@@ -1,0 +1,108 @@
+"""`steps_per_execution > 1` on parameter servers, where the chief is not in the data path."""
+
+import numpy as np
+import pytest
+
+from tests.processes.in_process_cluster import execution_programs as programs
+from tests.processes.in_process_cluster import models
+from tests.processes.in_process_cluster.test_oracles import assert_same
+from tests.replay import replay
+from tests.single_host import oracle
+from tests.tiers import short
+
+_CASES = [f"{name}: {policy}" for name, case in programs.CASES.items() for policy in case.policies]
+_POLICIES = [name for name in models.POLICIES if name != "clock 0, in order"]
+
+
+@pytest.mark.parametrize(
+    "case",
+    short(["normalization and dropout: bounded 0", "sharded table, unknown length: synchronous"], _CASES),
+)
+def test_executions_equal_single_steps(chief, case):
+    name, policy = case.split(": ")
+    actual, expected = chief(programs.both_ways, name=name, policy=policy)
+    assert_same(actual, expected, oracle.TOLERANCE)
+    assert actual["statistics"] == expected["statistics"]
+
+
+def check_promises(result, policy, num_workers, rows=48):
+    policy = models.POLICIES[policy]()
+    np.testing.assert_array_equal(result["counts"], np.ones(rows))
+    ledger = replay(
+        result["record"], policy, num_workers, [rows // num_workers] * num_workers, requeue_dropped=True
+    )
+    total = ledger.statistics.total()
+    assert (result["iterations"], result["applied"], result["dropped"]) == (
+        ledger.version,
+        rows,
+        total.dropped,
+    )
+    updates = [entry[2] for entry in result["record"] if entry[0] == "applied"]
+    applied_before = np.cumsum([0, *map(len, updates)])
+    for version, pushes in enumerate(updates):
+        for _, _, shard, position, base, *_ in pushes:
+            # What the worker really read, on all servers, is at least as new as its recorded base version.
+            read = result["read"][position * num_workers + shard]
+            assert applied_before[base] <= read <= applied_before[version]
+
+
+@pytest.mark.parametrize("policy", short(["merged 1", "one backup"], _POLICIES))
+def test_the_record_of_four_workers_replays_through_the_ledger(chief_of_four, policy):
+    check_promises(chief_of_four(programs.with_a_straggler, policy=policy), policy, 4)
+
+
+@pytest.mark.parametrize("policy", short(["bounded 1"], _POLICIES))
+def test_the_record_of_two_servers_replays_through_the_ledger(chief, policy):
+    check_promises(chief(programs.with_a_straggler, policy=policy), policy, 2)
+
+
+def test_callbacks_see_whole_executions_and_can_use_the_workers(chief):
+    result = chief(programs.with_callbacks)
+    assert result["seen"] == list(range(3, 25, 3))
+    np.testing.assert_array_equal([result["counts"], result["other"]], np.ones((2, 24)))
+    assert result["applied"] == 25
+
+
+def test_ctrl_c_ends_a_long_execution_between_two_updates(chief):
+    result = chief(programs.interrupted)
+    assert len(set(result["counted"])) == 1
+    np.testing.assert_array_equal(result["added"], np.ones(40))
+
+
+@pytest.mark.parametrize(
+    "case",
+    short([("bounded 4", (3, 2))], [("bounded 4", (3, 2)), ("clock 1", (3, 1)), ("one backup", (1, 3))]),
+    ids=str,
+)
+def test_a_checkpoint_between_executions_is_a_consistent_cut(chief, tmp_path, case):
+    result = chief(programs.resumed, directory=str(tmp_path), policy=case[0], sizes=list(case[1]))
+    np.testing.assert_array_equal(result["counts"], np.full(24, 2))
+    assert (result["first"], result["applied"]) == (6, 48)
+
+
+_CAUSES = {
+    "policy": "custom",
+    "push": "`push_every_steps`",
+    "input": "the chief reads the dataset",
+    "round": "depend on each other",
+    "server": "ps:0 does not run",
+}
+
+
+@pytest.mark.parametrize("cause", short(["policy"], _CAUSES))
+def test_what_cannot_run_on_the_servers_uses_the_chief_and_says_so_once(chief, cause):
+    (warning,), rows = chief(programs.on_the_chief, cause=cause)
+    assert _CAUSES[cause] in warning
+    assert rows == 16
+
+
+@pytest.mark.full
+def test_a_server_does_not_wait_for_another(chief):
+    times = chief(programs.with_a_slow_server)
+    assert len(times["fast"]) == len(times["slow"]) == 8
+    assert any(fast < slow for fast, slow in zip(times["fast"][1:], times["slow"], strict=False))
+
+
+@pytest.mark.full
+def test_the_functions_of_a_round_do_not_grow_with_the_workers(chief, chief_of_four):
+    assert chief(programs.graph_sizes) == chief_of_four(programs.graph_sizes)
