@@ -19,7 +19,8 @@ SERVERS_LISTEN_EVERYWHERE = (
     "TensorFlow's servers, which carry parameter-server training, listen on every interface of the machine "
     "whatever address is given, without authentication or encryption: anyone who can reach a port can run code "
     "there. Close the ports to other machines (a firewall, or a container that publishes none), or run on a "
-    "trusted network only."
+    "trusted network only. With parameter servers, TFDIST_EXT_PROTECT_TRAFFIC=1 authenticates and encrypts the "
+    "traffic."
 )
 _SCHEME = re.compile(r"^([A-Za-z][A-Za-z0-9+.-]*)://(.*)$")
 _HOST = re.compile(r"^[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9_])?\.?$")

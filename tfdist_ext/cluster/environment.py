@@ -13,6 +13,7 @@ CLUSTER_SECRET = "TFDIST_EXT_CLUSTER_SECRET"
 # Characters; fewer can be found by trying.
 MIN_SECRET_LENGTH = 16
 TRUSTED_NETWORK = "TFDIST_EXT_TRUSTED_NETWORK"
+PROTECT_TRAFFIC = "TFDIST_EXT_PROTECT_TRAFFIC"
 RESTART_COUNT = "TFDIST_RESTART_COUNT"
 # Who sets them: Google Kubernetes Engine, the user (TensorFlow reads it too), the older Colab.
 TPU_NAMES = ("KUBE_GOOGLE_CLOUD_TPU_ENDPOINTS", "TPU_NAME", "COLAB_TPU_ADDR")
@@ -67,9 +68,22 @@ def trusts_network(environ: Mapping[str, str] | None = None) -> bool:
     Raises:
         ValueError: The value is not 1, true, 0, false or empty.
     """
-    text = (variable(TRUSTED_NETWORK, environ) or "").strip().lower()
+    return _is_on(TRUSTED_NETWORK, environ)
+
+
+def protects_traffic(environ: Mapping[str, str] | None = None) -> bool:
+    """Returns whether TFDIST_EXT_PROTECT_TRAFFIC asks for TLS between the tasks of a parameter server job.
+
+    Raises:
+        ValueError: The value is not 1, true, 0, false or empty.
+    """
+    return _is_on(PROTECT_TRAFFIC, environ)
+
+
+def _is_on(name: str, environ: Mapping[str, str] | None) -> bool:
+    text = (variable(name, environ) or "").strip().lower()
     if text not in ("1", "true", "0", "false", ""):
-        raise ValueError(f"{TRUSTED_NETWORK} must be 1 or 0; it is {text!r}.")
+        raise ValueError(f"{name} must be 1 or 0; it is {text!r}.")
     return text in ("1", "true")
 
 

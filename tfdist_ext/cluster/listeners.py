@@ -13,9 +13,10 @@ import sys
 import threading
 from collections.abc import Collection, Iterable, Iterator
 
-from tfdist_ext.cluster import environment
+from tfdist_ext.cluster import environment, tunnel
 from tfdist_ext.cluster.addresses import is_loopback, split_address, warn_that_servers_listen_everywhere
 from tfdist_ext.cluster.reachability import open_sockets
+from tfdist_ext.errors import AuthenticationError
 
 LOOPBACK_ONLY = (
     "On Linux, TensorFlow's servers are restricted to the loopback interface, so no other machine can connect. They "
@@ -44,34 +45,55 @@ def bypass_proxies(addresses: Iterable[str]) -> None:
 
 
 @contextlib.contextmanager
-def starting(addresses: Iterable[str], own: Iterable[str]) -> Iterator[None]:
+def starting(addresses: Iterable[str], own: Iterable[str]) -> Iterator[int]:
     """Wraps the start of TensorFlow's servers. Warns once if other machines can reach them afterwards.
 
     Args:
         addresses: All addresses of the cluster.
         own: The addresses whose servers start in the block.
+
+    Yields:
+        The port that the server must use because the task's TLS proxy has the configured one; otherwise 0.
+
+    Raises:
+        AuthenticationError: Traffic is protected, and the server could not be restricted to loopback.
     """
     addresses, ports = list(addresses), {split_address(address)[1] for address in own}
-    bypass_proxies(addresses)
-    if not all(map(is_loopback, addresses)):
-        warn_that_servers_listen_everywhere()
-        yield
-        return
+    if (proxy := tunnel.current) is not None:
+        proxy.route_tensorflow()
+        ports = {proxy.server_port}
+    else:
+        bypass_proxies(addresses)
+        if not all(map(is_loopback, addresses)):
+            warn_that_servers_listen_everywhere()
+            yield 0
+            return
     ended = threading.Event()
 
+    def restrict() -> bool:
+        is_restricted = restrict_to_loopback(ports)
+        if is_restricted and proxy is not None:
+            proxy.listen()  # Not earlier: other tasks take an open port for a running server.
+        return is_restricted
+
     def restrict_early() -> None:  # The block may wait for other tasks while its server already listens.
-        while not ended.wait(_POLL_SECONDS) and not restrict_to_loopback(ports):
+        while not ended.wait(_POLL_SECONDS) and not restrict():
             pass
 
     thread = threading.Thread(target=restrict_early, name="tfdist_ext restricts listeners", daemon=True)
     thread.start()
     try:
-        yield
+        yield 0 if proxy is None else proxy.server_port
     finally:
         ended.set()
         thread.join(5.0)
-        is_restricted = restrict_to_loopback(ports)
+        is_restricted = restrict()
     if not is_restricted:
+        if proxy is not None:
+            raise AuthenticationError(
+                f"TensorFlow's server on port {proxy.server_port} could not be restricted to loopback, so its "
+                "traffic is not protected. End this process, and run it where SO_BINDTODEVICE is permitted."
+            )
         warn_that_servers_listen_everywhere()
 
 

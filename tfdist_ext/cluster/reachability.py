@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+from tfdist_ext.cluster import tunnel
 from tfdist_ext.cluster.addresses import split_address
 from tfdist_ext.cluster.specification import ClusterSpecification, Task
 from tfdist_ext.errors import StartupTimeoutError
@@ -170,13 +171,27 @@ def answers(address: str, timeout_seconds: float = _PROBE_SECONDS) -> bool:
         False also for a stopped or stuck process, which `listening` takes for alive, and for another kind of server.
     """
     # Not grpc.channel_ready_future: it took 204 ms where this takes 0.4, and leaves threads in a process that may fork.
+    return is_grpc(greeting(address, timeout_seconds, tunnel.current))
+
+
+def greeting(address: str, timeout_seconds: float, through: tunnel.Tunnel | None = None) -> bytes:
+    """Returns the first bytes that a server sends to an HTTP/2 client, or none if the connection fails."""
     try:
-        with socket.create_connection(split_address(address), timeout=timeout_seconds) as connection:
+        with (
+            socket.create_connection(split_address(address), timeout=timeout_seconds)
+            if through is None
+            else through.connect(address, timeout_seconds)
+        ) as connection:
             connection.sendall(_HTTP2_GREETING)
-            # A frame begins with the length of its content (3 bytes) and its type.
-            return connection.recv(9, socket.MSG_WAITALL)[3:4] == _HTTP2_SETTINGS
+            return connection.recv(9, socket.MSG_WAITALL)
     except OSError:
-        return False
+        return b""
+
+
+def is_grpc(first_bytes: bytes) -> bool:
+    """Returns whether the result of `greeting` is that of a gRPC server."""
+    # A frame begins with the length of its content (3 bytes) and its type.
+    return first_bytes[3:4] == _HTTP2_SETTINGS
 
 
 def hang_up(address: str) -> None:
@@ -187,6 +202,9 @@ def hang_up(address: str) -> None:
     Args:
         address: `"host:port"`.
     """
+    if tunnel.current is not None:
+        tunnel.current.hang_up(address)
+        return
     host, port = split_address(address)
     try:
         places = {info[4][0] for info in socket.getaddrinfo(host, port)}

@@ -65,9 +65,10 @@ def start_server(cluster: Any, job: str, index: int, protocol: str, num_threads:
     )
     config.experimental.disable_thread_spinning = True
     _configure_gpus(config, job)
-    with listeners.starting(addresses_of(cluster), [cluster.task_address(job, index)]):
+    with listeners.starting(addresses_of(cluster), [cluster.task_address(job, index)]) as port:
+        definition = tf.train.ServerDef(cluster=cluster.as_cluster_def(), port=port) if port else cluster
         return tf.distribute.Server(
-            cluster, job_name=job, task_index=index, protocol=protocol, config=config, start=True
+            definition, job_name=job, task_index=index, protocol=protocol, config=config, start=True
         )
 
 

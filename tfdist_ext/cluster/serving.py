@@ -14,7 +14,7 @@ import threading
 import time
 from typing import Any
 
-from tfdist_ext.cluster import completion, environment
+from tfdist_ext.cluster import completion, environment, protection
 from tfdist_ext.cluster.addresses import split_address, words_if_elsewhere
 from tfdist_ext.cluster.control import TOKEN, Control, ShutdownNotice
 from tfdist_ext.cluster.ports import socket_of_both_families
@@ -198,6 +198,8 @@ def serve_until_chief_ends(
     *,
     startup_timeout_seconds: float | None = None,
     chief_timeout_seconds: float = 20.0,
+    protect_traffic: bool | None = None,
+    cluster_secret: str | None = None,
 ) -> int:
     """Serves this task to the chief until the chief's process ends.
 
@@ -210,12 +212,16 @@ def serve_until_chief_ends(
             unreachable later (600 by default).
         chief_timeout_seconds: How long the port of a previously running chief may be closed while its host is
             reachable.
+        protect_traffic: See `ParameterServerStrategy`.
+        cluster_secret: See `ParameterServerStrategy`.
 
     Returns:
         The exit code for `sys.exit`, one of `ServingExit`. Why it is not 0 is written to standard error.
 
     Raises:
+        AuthenticationError: Traffic is to be protected, and the secret is missing or differs from the chief's.
         ClusterSpecError: This task is not a ps or worker, or the cluster has no chief.
+        ConfigurationMismatchError: This task and a running chief disagree about `protect_traffic`.
         OSError: The address of this task is in use.
         RuntimeError: This process serves already.
 
@@ -227,6 +233,7 @@ def serve_until_chief_ends(
         ...     sys.exit(serve_until_chief_ends(specification))
     """
     chief = _chief_of(specification)
+    secret = protection.required_secret(protect_traffic, cluster_secret)
     commands: queue.SimpleQueue[ShutdownNotice | _Word | None] = queue.SimpleQueue()
     note = StopNote(specification.task, lambda: commands.put(_Word.ASKED_TO_STOP))
 
@@ -235,7 +242,7 @@ def serve_until_chief_ends(
         return note.is_asked
 
     completion.register()
-    _start_once(specification, Control(specification.task, commands.put, about_stop))
+    _start_once(specification, Control(specification.task, commands.put, about_stop), secret)
     watch = ChiefWatch(
         f"{chief} at {specification.address_of(chief)}",
         startup_timeout_seconds=environment.seconds_to_start(startup_timeout_seconds),
@@ -299,7 +306,7 @@ def _chief_of(specification: ClusterSpecification) -> Task:
     return Task("chief", 0)
 
 
-def _start_once(specification: ClusterSpecification, control: Control) -> None:
+def _start_once(specification: ClusterSpecification, control: Control, secret: str | None) -> None:
     from tfdist_ext import compat
 
     global _serves
@@ -310,6 +317,7 @@ def _start_once(specification: ClusterSpecification, control: Control) -> None:
                 f"This process is already serving as {_serves}; a process can serve only once."
             )
         _check_free(task, specification.address_of(task))
+        protection.start(specification, secret, [Task("chief", 0)])
         # Before the server listens: who finds it can already call.
         compat.register_python_function(TOKEN, control)
         _held.extend([control, _start_server(specification)])

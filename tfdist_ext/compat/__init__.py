@@ -328,7 +328,7 @@ from tfdist_ext.compat.strategies import (
 )
 from tfdist_ext.compat.unallocated_models import UnallocatedVariable, isolated_keras_state
 from tfdist_ext.compat.versions import KERAS_LOGS_OUTPUTS_BY_ROWS, check_versions
-from tfdist_ext.compat.worker_contexts import close_worker_context, is_context_aborted
+from tfdist_ext.compat.worker_contexts import close_worker_context, is_context_aborted, reach_workers_through
 from tfdist_ext.compat.xla import (
     hiding_jit_compile,
     is_compiling,

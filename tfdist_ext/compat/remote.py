@@ -25,19 +25,20 @@ from tfdist_ext.compat import c_api, patches
 _REMOTE = re.compile("/job:(ps|worker)/")
 
 
-def connect_to_cluster(cluster_spec, protocol: str, filters: dict[str, list[str]]) -> None:
+def connect_to_cluster(cluster_spec, protocol: str, filters: dict[str, list[str]], port: int = 0) -> None:
     """Connects this process, the chief, to its workers and parameter servers.
 
     Args:
         cluster_spec: `tf.train.ClusterSpec`.
         protocol: For instance "grpc".
         filters: For each job the job prefixes that its tasks may see.
+        port: The port of this process's server, if it is not that of its address.
     """
     device_filters = tf.config.experimental.ClusterDeviceFilters()
     for job, visible in filters.items():
         for index in range(cluster_spec.num_tasks(job)):
             device_filters.set_device_filters(job, index, visible)
-    with _sending_functions_named_by_content():
+    with _sending_functions_named_by_content(), _serving_on(port):
         eager_remote.connect_to_cluster(
             cluster_spec, job_name="chief", protocol=protocol, cluster_device_filters=device_filters
         )
@@ -45,6 +46,23 @@ def connect_to_cluster(cluster_spec, protocol: str, filters: dict[str, list[str]
         eager_context.ensure_initialized()
         _let_threads_run_while_functions_are_sent()
         _let_threads_run_while_constants_are_sent()
+
+
+@contextlib.contextmanager
+def _serving_on(port: int) -> Iterator[None]:
+    """Sets `ServerDef.port`, for which TensorFlow's `connect_to_cluster` has no argument. 0 is its default."""
+    context = eager_context.context()
+    original = context.set_server_def
+
+    def set_server_def(server_def) -> None:
+        server_def.port = port
+        original(server_def)
+
+    context.set_server_def = set_server_def
+    try:
+        yield
+    finally:
+        del context.set_server_def
 
 
 @contextlib.contextmanager

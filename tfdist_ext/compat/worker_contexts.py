@@ -27,6 +27,14 @@ if TYPE_CHECKING:
 _CALL_TIMEOUT_SECONDS = 5.0
 _POLL_SECONDS = 0.05
 
+_proxy_option: tuple[str, int | str] = ("grpc.enable_http_proxy", 0)
+
+
+def reach_workers_through(proxy_url: str) -> None:
+    """Makes `close_worker_context` connect through an HTTP proxy instead of directly."""
+    global _proxy_option
+    _proxy_option = ("grpc.http_proxy", proxy_url)
+
 
 def close_worker_context(address: str, timeout_seconds: float) -> bool:
     """Closes this process's context on a worker and waits until it is destroyed.
@@ -43,7 +51,7 @@ def close_worker_context(address: str, timeout_seconds: float) -> bool:
 
     context_id = _context_id()
     deadline = time.monotonic() + timeout_seconds
-    with grpc.insecure_channel(address, options=[("grpc.enable_http_proxy", 0)]) as channel:
+    with grpc.insecure_channel(address, options=[_proxy_option]) as channel:
         # KeepAlive fails if the context is already closed or the worker has restarted.
         with contextlib.suppress(grpc.RpcError):
             request = struct.pack("<BQ", 0x09, context_id)  # fixed64 context_id = 1

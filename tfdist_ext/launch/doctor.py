@@ -63,7 +63,11 @@ def main(argv: Sequence[str]) -> int:
     if arguments.ready:
         return _say_whether_ready(cluster, arguments.timeout_seconds)
     secret = environment.cluster_secret()
-    diagnosis = diagnose(cluster, has_secret=secret is not None)
+    try:
+        is_protected = environment.protects_traffic()
+    except ValueError as error:
+        return _tell(Diagnosis((), (str(error), *about_builds)))
+    diagnosis = diagnose(cluster, has_secret=secret is not None, is_protected=is_protected)
     missing = (engine.problem for engine in around if engine.problem is not None)
     diagnosis = Diagnosis(
         (*installed, *(engine.fact for engine in around), *diagnosis.facts, *listeners.proxy_facts()),
@@ -96,12 +100,13 @@ def _say_whether_ready(cluster: ClusterSpecification | None, timeout_seconds: fl
     )
 
 
-def diagnose(cluster: ClusterSpecification | None, *, has_secret: bool) -> Diagnosis:
+def diagnose(cluster: ClusterSpecification | None, *, has_secret: bool, is_protected: bool) -> Diagnosis:
     """Explains a valid cluster; pure.
 
     Args:
         cluster: The cluster, or None if TF_CONFIG is unset.
         has_secret: Whether the environment has a cluster secret.
+        is_protected: Whether the environment turns on protected traffic.
 
     Returns:
         Facts and problems.
@@ -113,6 +118,13 @@ def diagnose(cluster: ClusterSpecification | None, *, has_secret: bool) -> Diagn
     remote = [address for _, address in cluster.members if not is_loopback(address)]
     if not remote and not cluster.has_parameter_servers:
         facts.append(f"All addresses are loopback: no other machine can join. {_about_users(has_secret)}")
+    elif cluster.has_parameter_servers and is_protected:
+        facts.append(f"{environment.PROTECT_TRAFFIC} is set, so tasks use TLS. {listeners.LOOPBACK_ONLY}")
+        if not has_secret:
+            problems = (
+                f"Protected traffic requires {environment.CLUSTER_SECRET}. Set it to the same long random string "
+                "in every task, unless the script passes `cluster_secret`.",
+            )
     elif cluster.has_parameter_servers and not remote:
         facts.append(f"All addresses are loopback. {listeners.LOOPBACK_ONLY}")
     elif cluster.has_parameter_servers:

@@ -57,6 +57,7 @@ def main(argv: Sequence[str]) -> int:
             grace_seconds=arguments.grace_seconds,
             max_requeues=arguments.max_requeues if arguments.engine == "slurm" else 0,
             trusted_network=arguments.trusted_network,
+            protect_traffic=arguments.protect_traffic,
         )
         text = slurm.script(request) if arguments.engine == "slurm" else _kubernetes(request, arguments)
     except ValueError as error:
@@ -210,6 +211,7 @@ def _add_shape(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="allow TensorFlow's unauthenticated collectives between hosts, which GPU workers use",
     )
+    add("--protect-traffic", action="store_true", help="authenticate and encrypt parameter server traffic")
     add(
         "--max-restarts",
         type=int,

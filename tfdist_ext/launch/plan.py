@@ -9,6 +9,7 @@ from tfdist_ext.cluster import ClusterSpecification, Task, gpus, to_tf_config
 from tfdist_ext.cluster import environment as environment_lib
 
 HOST = "127.0.0.1"
+PROTECTION_NEEDS_PS = "--protect-traffic applies only to parameter server jobs; add --ps, or remove the flag"
 INTRA_OP = "TF_NUM_INTRAOP_THREADS"
 INTER_OP = "TF_NUM_INTEROP_THREADS"
 OPEN_MP = "OMP_NUM_THREADS"

@@ -17,7 +17,14 @@ from tfdist_ext.cluster.server import num_cpus
 from tfdist_ext.launch import report
 from tfdist_ext.launch.defaults import Default, given
 from tfdist_ext.launch.local_hosts import LocalHosts
-from tfdist_ext.launch.plan import HOST, JobShape, job_shape, plan_environments, tasks_with_address
+from tfdist_ext.launch.plan import (
+    HOST,
+    PROTECTION_NEEDS_PS,
+    JobShape,
+    job_shape,
+    plan_environments,
+    tasks_with_address,
+)
 from tfdist_ext.launch.supervision.decisions import Rules
 from tfdist_ext.launch.supervision.elastic_decisions import WorkerRange
 from tfdist_ext.launch.supervision.elastic_supervisor import DEFAULT_MAX_RESTARTS, ElasticSupervisor
@@ -32,7 +39,7 @@ When a task fails, all others are stopped, and the job exits with the code of th
 servers, a failed worker is restarted alone instead. Ctrl-C and SIGTERM are forwarded to all tasks; a second signal
 kills them. Thread counts in the environment, such as TF_NUM_INTRAOP_THREADS, are kept unless --threads is given.
 Tasks authenticate with TFDIST_EXT_CLUSTER_SECRET, or with a secret generated for this job if it is not set. The secret
-does not protect parameter server traffic.
+protects parameter server traffic only with --protect-traffic.
 
 With --max-restarts R, a group that failed is restarted as a whole, on new ports and at most R times in
 total, unless the exit code was 2, 126 or 127, or the launcher received a signal. The script resumes from its own
@@ -80,6 +87,8 @@ def main(argv: Sequence[str]) -> int:
             num_ps=arguments.ps,
             evaluator=arguments.evaluator,
         )
+        if arguments.protect_traffic and not shape.num_ps:
+            raise ValueError(PROTECTION_NEEDS_PS)
         rules = Rules(
             grace_seconds=arguments.grace_seconds,
             worker_restarts=arguments.worker_restarts,
@@ -101,7 +110,7 @@ def main(argv: Sequence[str]) -> int:
     problem = _problem_with(command)
     if problem:
         parser.error(problem)
-    plan = functools.partial(_plan, arguments.threads, secret_of_job(), report_dir)
+    plan = functools.partial(_plan, arguments.threads, secret_of_job(), report_dir, arguments.protect_traffic)
     try:
         if bounds is None:
             code = Supervisor(
@@ -152,7 +161,12 @@ def _report(directory: pathlib.Path) -> None:
 
 
 def _plan(
-    num_threads: int | None, secret: str, report_dir: pathlib.Path | None, shape: JobShape, restart_count: int
+    num_threads: int | None,
+    secret: str,
+    report_dir: pathlib.Path | None,
+    protect_traffic: bool,
+    shape: JobShape,
+    restart_count: int,
 ) -> dict[Task, dict[str, str]]:
     """Gives an attempt new ports, says where it starts, and leaves the ports to it."""
     addressed = tasks_with_address(shape)
@@ -169,6 +183,9 @@ def _plan(
     if report_dir is not None:
         for variables in environments.values():
             variables[environment_lib.REPORT] = str(report_dir.absolute())
+    if protect_traffic:
+        for variables in environments.values():
+            variables[environment_lib.PROTECT_TRAFFIC] = "1"
     places = ", ".join(
         f"{task} at {HOST}:{port}" for task, port in zip(addressed, reserved.ports, strict=True)
     )
@@ -224,6 +241,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--chief", action="store_true", help="add a chief, which trains (or, with ps, coordinates)")
     add("--ps", type=int, default=0, metavar="N", help="parameter server tasks (default 0)")
     add("--evaluator", action="store_true", help="add an evaluator, which runs alone outside the cluster")
+    add("--protect-traffic", action="store_true", help="authenticate and encrypt parameter server traffic")
     add(
         "--log-dir",
         metavar="DIR",

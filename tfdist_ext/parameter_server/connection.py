@@ -11,7 +11,8 @@ from typing import Any
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.cluster import ClusterSpecification, environment, listeners, server
+from tfdist_ext.cluster import ClusterSpecification, environment, listeners, protection, server, tunnel
+from tfdist_ext.cluster.in_process import runs_in_this_process
 
 
 @dataclasses.dataclass(frozen=True)
@@ -48,6 +49,24 @@ def require_one_cluster(specification: ClusterSpecification) -> None:
         )
 
 
+def protect(specification: ClusterSpecification, secret: str | None, timeout_seconds: float) -> None:
+    """Starts the chief's TLS proxy if there is a `secret`, and checks that all tasks made the same choice.
+
+    Raises:
+        RuntimeError: This process is already connected without protection.
+    """
+    if runs_in_this_process(specification):
+        return
+    if _connection is None:
+        tasks = [task for task, _ in specification.members if task.type in ("ps", "worker")]
+        protection.start(specification, secret, tasks, timeout_seconds)
+    elif secret is not None and tunnel.current is None:
+        raise RuntimeError(
+            "This process is already connected to its cluster without protection. Pass `protect_traffic=True` to "
+            "the first ParameterServerStrategy of every task."
+        )
+
+
 def connect(specification: ClusterSpecification, cluster_spec, chief: str, protocol: str) -> Connection:
     """Connects this process, the chief, to its workers and parameter servers, if it is not connected yet.
 
@@ -67,7 +86,10 @@ def connect(specification: ClusterSpecification, cluster_spec, chief: str, proto
         if not environment.forbids_memory_growth():
             # Otherwise the chief takes the memory of GPUs that the workers of its host need.
             environment.set_variable(environment.GPU_GROWTH, "true")
-        with listeners.starting(server.addresses_of(cluster_spec), [cluster_spec.task_address(chief, 0)]):
-            compat.connect_to_cluster(cluster_spec, protocol, visible)
+        own = [cluster_spec.task_address(chief, 0)]
+        with listeners.starting(server.addresses_of(cluster_spec), own) as port:
+            compat.connect_to_cluster(cluster_spec, protocol, visible, port)
+        if tunnel.current is not None:
+            compat.reach_workers_through(tunnel.current.url)
         _connection = Connection(specification, compat.whole_server_def())
     return _connection

@@ -18,7 +18,7 @@ from absl import logging
 
 from tfdist_ext import cluster as clusters
 from tfdist_ext import compat, deprecated, errors
-from tfdist_ext.cluster import environment
+from tfdist_ext.cluster import environment, protection
 from tfdist_ext.cluster.reachability import wait_for_tasks
 from tfdist_ext.cluster.resolver import resolve_for_parameter_servers
 from tfdist_ext.cluster.serving import serve_until_chief_ends
@@ -30,7 +30,7 @@ from tfdist_ext.elastic.options import Elastic
 from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.parameter_server import arguments, elastic_setup, keras_loop
-from tfdist_ext.parameter_server.connection import connect, require_one_cluster
+from tfdist_ext.parameter_server.connection import connect, protect, require_one_cluster
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
 from tfdist_ext.parameter_server.engine.push_job import PushJob
 from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
@@ -145,7 +145,8 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
     callbacks of `fit` run. Gradients of repeated embedding IDs are summed before the update, which changes Adam,
     Adagrad and clipping compared with one device.
 
-    TensorFlow's servers have neither authentication nor encryption. They belong on a trusted network.
+    TensorFlow's servers have neither authentication nor encryption. Between hosts, set `protect_traffic` or use a
+    trusted network.
 
     Args:
         cluster_resolver: A `tf.distribute.cluster_resolver.ClusterResolver`, what `tfdist_ext.cluster.in_process`
@@ -171,8 +172,15 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         elastic: A `tfdist_ext.Elastic`. Workers beyond `max_workers` are spares, `evict` replaces slow workers, and
             training pauses for up to `timeout_seconds` with fewer than `min_workers`. Defaults to the range of
             `tfdist-ext run --elastic`, or else to using every available worker.
+        protect_traffic: Whether TensorFlow's servers listen on loopback only, and tasks communicate over TLS that is
+            authenticated with the cluster secret. Requires Linux, and the same value on every task. Defaults to
+            TFDIST_EXT_PROTECT_TRAFFIC, or False. Other users of a task's host can still reach its server.
+        cluster_secret: The secret for `protect_traffic`, at least 16 characters. Defaults to
+            TFDIST_EXT_CLUSTER_SECRET.
 
     Raises:
+        AuthenticationError: With `protect_traffic`, the secret is missing or differs between tasks.
+        ConfigurationMismatchError: Tasks disagree about `protect_traffic`.
         ClusterSpecError: The cluster has no ps or no worker.
         StartupTimeoutError: A task did not start in time.
         ValueError: Arguments that contradict each other.
@@ -203,6 +211,8 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         delay_compensation=None,
         startup_timeout_seconds: float | None = None,
         elastic: Elastic | None = None,
+        protect_traffic: bool | None = None,
+        cluster_secret: str | None = None,
     ):
         compat.check_versions()
         self.update_policy = Asynchronous() if update_policy is None else update_policy
@@ -241,9 +251,18 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         # Refuses here what does not fit the number of workers, and not when training begins.
         self.update_policy.rule(self.max_workers, too_few_workers)
         if specification.task.type in ("ps", "worker"):
-            sys.exit(serve_until_chief_ends(specification, startup_timeout_seconds=startup_timeout_seconds))
+            sys.exit(
+                serve_until_chief_ends(
+                    specification,
+                    startup_timeout_seconds=startup_timeout_seconds,
+                    protect_traffic=protect_traffic,
+                    cluster_secret=cluster_secret,
+                )
+            )
+        secret = protection.required_secret(protect_traffic, cluster_secret)
         require_one_cluster(specification)
         wait_for_tasks(specification, timeout_seconds=environment.seconds_to_start(startup_timeout_seconds))
+        protect(specification, secret, environment.seconds_to_start(startup_timeout_seconds))
         resolver = clusters.as_tf_resolver(specification)
         super().__init__(resolver, variable_partitioner)
         # Again, with an extended object of ours in place of TensorFlow's.

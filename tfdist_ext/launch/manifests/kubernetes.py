@@ -194,6 +194,8 @@ def pod_spec(request: Request, pods: Pods, job: str, *, container: str = _CONTAI
         main["env"].append({"name": gpus_lib.VISIBLE_DEVICES, "value": ""})
     if request.trusted_network:
         main["env"].append({"name": environment_lib.TRUSTED_NETWORK, "value": "1"})
+    if request.protect_traffic:
+        main["env"].append({"name": environment_lib.PROTECT_TRAFFIC, "value": "1"})
     if job != "evaluator":
         probe = {"command": ["tfdist-ext", "doctor", "--ready"]}
         main["readinessProbe"] = {"exec": probe, "periodSeconds": 30, "timeoutSeconds": 20}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import re
 
-from tfdist_ext.launch.plan import JobShape
+from tfdist_ext.launch.plan import PROTECTION_NEEDS_PS, JobShape
 from tfdist_ext.launch.supervision.elastic_decisions import WorkerRange
 
 # A name that Kubernetes takes for a service, with room for "-evaluator-" and a number.
@@ -29,6 +29,7 @@ class Request:
         grace_seconds: Time to save in after SIGTERM.
         max_requeues: How often a Slurm job is requeued after SIGTERM.
         trusted_network: Whether TensorFlow's unauthenticated collectives may run between hosts.
+        protect_traffic: Whether parameter server traffic is authenticated and encrypted.
         elastic: The number of workers that may train, or None for a job of fixed size.
 
     Raises:
@@ -45,6 +46,7 @@ class Request:
     grace_seconds: int = 120
     max_requeues: int = MAX_REQUEUES
     trusted_network: bool = False
+    protect_traffic: bool = False
     elastic: WorkerRange | None = None
 
     def __post_init__(self) -> None:
@@ -56,6 +58,8 @@ class Request:
             raise ValueError(
                 "--elastic cannot be combined with --chief, because any worker may lead; remove --chief"
             )
+        if self.protect_traffic and not self.shape.num_ps:
+            raise ValueError(PROTECTION_NEEDS_PS)
         if not _NAME.fullmatch(self.name):
             raise ValueError(f"--name {self.name!r} must be lowercase letters, digits and dashes, 40 at most")
         if self.memory is not None and not _MEMORY.fullmatch(self.memory):

@@ -22,7 +22,7 @@ export {secret}="${{{secret}:-$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' 
 # What Slurm's tasks do, in the order of their numbers.
 export {jobs}={listed}
 export PYTHONUNBUFFERED=1
-{trusted_network}{worker}
+{trusted_network}{protect_traffic}{worker}
 for ((attempt = 0; attempt <= {max_restarts}; attempt++)); do
   export {restarts}=$((attempt + ${{SLURM_RESTART_COUNT:-0}})){completion}
   # Who loses a partner ends by itself. Ended by srun instead, it would look as if it had been asked to save.
@@ -92,6 +92,7 @@ def script(request: Request) -> str:
         step_options=" ".join(_step_options(request)),
         completion=_COMPLETION if has_ps else "",
         trusted_network=f"export {environment_lib.TRUSTED_NETWORK}=1\n" if request.trusted_network else "",
+        protect_traffic=f"export {environment_lib.PROTECT_TRAFFIC}=1\n" if request.protect_traffic else "",
     )
 
 

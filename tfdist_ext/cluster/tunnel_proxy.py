@@ -1,0 +1,222 @@
+"""The process that carries one task's gRPC traffic over mutually authenticated TLS 1.3.
+
+`tunnel.Tunnel` runs this file as a script, so it imports only the standard library. A thread in the task would stall
+whenever the task holds the interpreter lock. The task makes one HTTP request per connection to the local socket:
+
+    CONNECT host:port   Relays the connection to the proxy at that address.
+    HANGUP host:port    Cuts all connections that were relayed to that address.
+    LISTEN port         Opens the public port, and relays authenticated connections to this loopback port.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import resource
+import select
+import signal
+import socket
+import ssl
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from http import HTTPStatus
+
+# The reply to a client that does not speak TLS. It lets a task without the option report the cause.
+TLS_REQUIRED = b"TLS only\n"
+# Equal to gRPC's own timeout for a connection attempt.
+_CONNECT_SECONDS = 20.0
+_POLL_SECONDS = 0.2
+_SECONDS_BETWEEN_WARNINGS = 10.0
+_BUFFER_BYTES = 256 * 1024
+_MAX_REQUEST_BYTES = 4096
+_TLS_HANDSHAKE = b"\x16"
+# In TLS 1.3 the client's handshake ends before the server has checked it. This byte confirms the connection.
+_ACCEPTED = b"\x01"
+
+# The socket and `select.poll` event that a direction waits for, or None if it can continue.
+_Wait = tuple[socket.socket, int] | None
+
+
+def _tls_context(protocol: int, credentials_path: str) -> ssl.SSLContext:
+    """Returns a context that presents the cluster's certificate and trusts no other."""
+    context = ssl.SSLContext(protocol)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.load_cert_chain(credentials_path)
+    context.load_verify_locations(credentials_path)
+    if protocol == ssl.PROTOCOL_TLS_SERVER:
+        context.num_tickets = 0
+    return context
+
+
+def _copy(source: socket.socket, target: socket.socket) -> Iterator[_Wait]:
+    """Copies between non-blocking sockets until `source` ends, and yields instead of blocking."""
+    buffer = memoryview(bytearray(_BUFFER_BYTES))
+    has_ended = False
+    while not has_ended:
+        size = sent = 0
+        wait: _Wait = None
+        try:
+            # TLS returns at most 16 KiB per call; collecting them saves system calls on the other side.
+            while size < len(buffer) and not has_ended:
+                received = source.recv_into(buffer[size:])
+                size, has_ended = size + received, not received
+        except (BlockingIOError, ssl.SSLWantReadError):
+            wait = source, select.POLLIN
+        except ssl.SSLWantWriteError:
+            wait = source, select.POLLOUT
+        while sent < size:
+            try:
+                sent += target.send(buffer[sent:size])
+            except (BlockingIOError, ssl.SSLWantWriteError):
+                yield target, select.POLLOUT
+            except ssl.SSLWantReadError:
+                yield target, select.POLLIN
+        yield wait
+
+
+def _relay(one: socket.socket, other: socket.socket) -> None:
+    """Copies both ways until either side ends. One thread does both, because a TLS socket is not thread-safe."""
+    for connection in (one, other):
+        connection.setblocking(False)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    for first, second in zip(_copy(one, other), _copy(other, one), strict=False):
+        if first and second:
+            poll = select.poll()
+            poll.register(*first)
+            poll.register(second[0], second[1] | (first[1] if first[0] is second[0] else 0))
+            poll.poll()
+
+
+def _serve(listener: socket.socket, handle: Callable[[socket.socket], None]) -> None:
+    """Starts a thread that handles each connection of `listener` in a further thread."""
+
+    def run(connection: socket.socket) -> None:
+        # The closed connection reports the failure to TensorFlow.
+        with connection, contextlib.suppress(OSError, ValueError):
+            connection.settimeout(_CONNECT_SECONDS)
+            handle(connection)
+
+    def accept() -> None:
+        while True:
+            try:
+                threading.Thread(target=run, args=(listener.accept()[0],), daemon=True).start()
+            except (OSError, RuntimeError):  # Out of descriptors or threads.
+                time.sleep(_POLL_SECONDS)
+
+    threading.Thread(target=accept, daemon=True).start()
+
+
+def _reply(connection: socket.socket, status: HTTPStatus) -> None:
+    connection.sendall(f"HTTP/1.0 {status.value} {status.phrase}\r\n\r\n".encode())
+
+
+class _Proxy:
+    def __init__(self, task: str, credentials_path: str, public: socket.socket):
+        self._task, self._public = task, public
+        self._client = _tls_context(ssl.PROTOCOL_TLS_CLIENT, credentials_path)
+        self._server = _tls_context(ssl.PROTOCOL_TLS_SERVER, credentials_path)
+        self._server_port = 0
+        # The target address of both sockets of each outgoing connection.
+        self._outgoing: dict[socket.socket, str] = {}
+        self._warned_at = -math.inf
+
+    def handle_local(self, local: socket.socket) -> None:
+        request = b""
+        while not request.endswith(b"\r\n\r\n"):
+            if not (received := local.recv(_MAX_REQUEST_BYTES - len(request))):
+                return
+            request += received
+        method, target, *_ = request.decode().split()
+        if method == "CONNECT":
+            self._connect(local, target)
+        elif method == "HANGUP":
+            for connection, address in self._outgoing.copy().items():
+                if address == target:
+                    with contextlib.suppress(OSError):
+                        # `SSLSocket.shutdown` would first switch the socket to plain text under the relay's thread.
+                        socket.socket.shutdown(connection, socket.SHUT_RDWR)
+            _reply(local, HTTPStatus.OK)
+        elif method == "LISTEN":
+            if not self._server_port:
+                self._public.listen(socket.SOMAXCONN)
+                self._server_port = int(target)
+                _serve(self._public, self._handle_public)
+            _reply(local, HTTPStatus.OK)
+
+    def _connect(self, local: socket.socket, target: str) -> None:
+        host, _, port = target.rpartition(":")
+        if target == f"localhost:{self._server_port}":  # TensorFlow's name for its own server.
+            port = self._public.getsockname()[1]
+        with contextlib.ExitStack() as stack:
+
+            def track(connection: socket.socket) -> None:
+                self._outgoing[stack.enter_context(connection)] = target
+                stack.callback(self._outgoing.pop, connection)
+
+            track(local)
+            try:
+                plain = socket.create_connection((host.strip("[]"), int(port)), _CONNECT_SECONDS)
+                remote = self._client.wrap_socket(plain, do_handshake_on_connect=False)
+                track(remote)
+                remote.do_handshake()
+                status = HTTPStatus.OK if remote.recv(1) == _ACCEPTED else HTTPStatus.BAD_GATEWAY
+            except ssl.SSLCertVerificationError:
+                status = HTTPStatus.FORBIDDEN
+            except OSError:
+                status = HTTPStatus.BAD_GATEWAY
+            _reply(local, status)
+            if status is HTTPStatus.OK:
+                _relay(local, remote)
+
+    def _handle_public(self, plain: socket.socket) -> None:
+        peer = plain.getpeername()[0].removeprefix("::ffff:")
+        if not (first := plain.recv(1, socket.MSG_PEEK)):
+            return  # A probe of the port.
+        if first != _TLS_HANDSHAKE:
+            self._warn(peer, "it does not use TLS", "set TFDIST_EXT_PROTECT_TRAFFIC=1 there")
+            plain.recv(_MAX_REQUEST_BYTES)  # Closing with unread data would reset the connection.
+            plain.sendall(TLS_REQUIRED)
+            return
+        try:
+            remote = self._server.wrap_socket(plain, server_side=True)
+        except ssl.SSLError as error:
+            if not isinstance(error, ssl.SSLEOFError):  # A probe that timed out.
+                self._warn(peer, f"TLS failed with {error.reason}", "give it the same cluster secret")
+            return
+        with remote, socket.create_connection(("127.0.0.1", self._server_port), _CONNECT_SECONDS) as local:
+            remote.sendall(_ACCEPTED)
+            _relay(remote, local)
+
+    def _warn(self, peer: str, cause: str, fix: str) -> None:
+        if time.monotonic() - self._warned_at >= _SECONDS_BETWEEN_WARNINGS:
+            self._warned_at = time.monotonic()
+            with contextlib.suppress(OSError):
+                sys.stderr.write(
+                    f"[tfdist-ext] {self._task} rejected a connection from {peer}: {cause}. If it is a task of "
+                    f"this job, {fix}.\n"
+                )
+
+
+def main(task: str, parent: int, credentials: int, local: int, public: int) -> None:
+    """Serves until the process `parent` ends. The last three arguments are inherited file descriptors."""
+    # Signals to the task's process group must not end the proxy: the task still saves and sends notices.
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(signum, signal.SIG_IGN)
+    # Each connection takes two descriptors here.
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    proxy = _Proxy(task, f"/proc/self/fd/{credentials}", socket.socket(fileno=public))
+    _serve(socket.socket(fileno=local), proxy.handle_local)
+    # Standard input closes with the task, unless a forked child of the task still holds it.
+    while os.getppid() == parent and not select.select([sys.stdin], [], [], _POLL_SECONDS)[0]:
+        pass
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], *map(int, sys.argv[2:]))
