@@ -38,31 +38,28 @@ def connect_to_cluster(cluster_spec, protocol: str, filters: dict[str, list[str]
     for job, visible in filters.items():
         for index in range(cluster_spec.num_tasks(job)):
             device_filters.set_device_filters(job, index, visible)
-    with _sending_functions_named_by_content(), _serving_on(port):
-        eager_remote.connect_to_cluster(
-            cluster_spec, job_name="chief", protocol=protocol, cluster_device_filters=device_filters
-        )
+    with _sending_functions_named_by_content():
+        if port:  # TensorFlow's `connect_to_cluster` builds this definition too, but cannot set its port.
+            server_def = tf.train.ServerDef(
+                cluster=cluster_spec.as_cluster_def(),
+                job_name="chief",
+                protocol=protocol,
+                port=port,
+                default_session_config=eager_context.context().config,
+                cluster_device_filters=device_filters._as_cluster_device_filters(),
+            )
+            server_def.default_session_config.experimental.collective_group_leader = (
+                "/job:ps/replica:0/task:0"
+            )
+            eager_context.set_server_def(server_def)
+        else:
+            eager_remote.connect_to_cluster(
+                cluster_spec, job_name="chief", protocol=protocol, cluster_device_filters=device_filters
+            )
         eager_context.set_server_def_retries(3)
         eager_context.ensure_initialized()
         _let_threads_run_while_functions_are_sent()
         _let_threads_run_while_constants_are_sent()
-
-
-@contextlib.contextmanager
-def _serving_on(port: int) -> Iterator[None]:
-    """Sets `ServerDef.port`, for which TensorFlow's `connect_to_cluster` has no argument. 0 is its default."""
-    context = eager_context.context()
-    original = context.set_server_def
-
-    def set_server_def(server_def) -> None:
-        server_def.port = port
-        original(server_def)
-
-    context.set_server_def = set_server_def
-    try:
-        yield
-    finally:
-        del context.set_server_def
 
 
 @contextlib.contextmanager
