@@ -69,6 +69,18 @@ def test_beyond_loopback_a_secret_is_needed(visit):
     assert code == 0 and "trusted network" in text
 
 
+def test_protected_traffic_needs_a_secret_and_a_clear_setting(visit, monkeypatch):
+    servers = config({**REMOTE, "ps": ["10.0.0.3:1"]})
+    monkeypatch.setenv("TFDIST_EXT_PROTECT_TRAFFIC", "1")
+    code, text = visit(servers, secret="correct horse battery")
+    assert code == 0 and "tasks use TLS" in text and "trusted network" not in text
+    code, text = visit(servers)
+    assert code == 1 and "PROBLEM: Protected traffic requires TFDIST_EXT_CLUSTER_SECRET" in text
+    monkeypatch.setenv("TFDIST_EXT_PROTECT_TRAFFIC", "yes")
+    code, text = visit(servers)
+    assert code == 1 and "must be 1 or 0" in text
+
+
 def test_h17_a_short_secret_is_a_problem(visit):
     code, text = visit(config(REMOTE), secret="s")
     assert code == 1 and "has 1 characters" in text and "openssl rand -hex 32" in text

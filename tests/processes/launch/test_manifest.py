@@ -323,9 +323,22 @@ def test_slurm_passes_arguments_unchanged(printed, tmp_path, flags, omitted):
     assert output.split(b"\0")[:-1] == list(map(os.fsencode, arguments))
 
 
-@pytest.mark.parametrize(("flags", "expected"), [([], ""), (["--trusted-network"], "1")])
-def test_trusted_network_reaches_the_tasks(printed, tmp_path, flags, expected):
-    name = "TFDIST_EXT_TRUSTED_NETWORK"
+def test_protected_traffic_is_rejected_without_parameter_servers(capsys):
+    with pytest.raises(SystemExit):
+        manifest.main(["slurm", "--protect-traffic", *SCRIPT])
+    assert "add --ps" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("flags", "name", "expected"),
+    [
+        ([], "TFDIST_EXT_TRUSTED_NETWORK", ""),
+        (["--trusted-network"], "TFDIST_EXT_TRUSTED_NETWORK", "1"),
+        (["--ps", "1"], "TFDIST_EXT_PROTECT_TRAFFIC", ""),
+        (["--ps", "1", "--protect-traffic"], "TFDIST_EXT_PROTECT_TRAFFIC", "1"),
+    ],
+)
+def test_security_flags_reach_the_tasks(printed, tmp_path, flags, name, expected):
     for kind in ("job", "tfjob"):
         container = worker_container(printed(*KUBERNETES, "--kind", kind, *flags, *SCRIPT))
         assert values(container, 0).get(name, "") == expected
