@@ -25,22 +25,37 @@ from tfdist_ext.compat import c_api, patches
 _REMOTE = re.compile("/job:(ps|worker)/")
 
 
-def connect_to_cluster(cluster_spec, protocol: str, filters: dict[str, list[str]]) -> None:
+def connect_to_cluster(cluster_spec, protocol: str, filters: dict[str, list[str]], port: int = 0) -> None:
     """Connects this process, the chief, to its workers and parameter servers.
 
     Args:
         cluster_spec: `tf.train.ClusterSpec`.
         protocol: For instance "grpc".
         filters: For each job the job prefixes that its tasks may see.
+        port: The port of this process's server, if it is not that of its address.
     """
     device_filters = tf.config.experimental.ClusterDeviceFilters()
     for job, visible in filters.items():
         for index in range(cluster_spec.num_tasks(job)):
             device_filters.set_device_filters(job, index, visible)
     with _sending_functions_named_by_content():
-        eager_remote.connect_to_cluster(
-            cluster_spec, job_name="chief", protocol=protocol, cluster_device_filters=device_filters
-        )
+        if port:  # TensorFlow's `connect_to_cluster` builds this definition too, but cannot set its port.
+            server_def = tf.train.ServerDef(
+                cluster=cluster_spec.as_cluster_def(),
+                job_name="chief",
+                protocol=protocol,
+                port=port,
+                default_session_config=eager_context.context().config,
+                cluster_device_filters=device_filters._as_cluster_device_filters(),
+            )
+            server_def.default_session_config.experimental.collective_group_leader = (
+                "/job:ps/replica:0/task:0"
+            )
+            eager_context.set_server_def(server_def)
+        else:
+            eager_remote.connect_to_cluster(
+                cluster_spec, job_name="chief", protocol=protocol, cluster_device_filters=device_filters
+            )
         eager_context.set_server_def_retries(3)
         eager_context.ensure_initialized()
         _let_threads_run_while_functions_are_sent()
