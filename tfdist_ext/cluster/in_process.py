@@ -103,8 +103,18 @@ def _shape(num_workers: int, num_ps: int, worker_threads: int | None, ps_threads
     given = {name: value for name, value in asked.items() if value is not None}
     _check_at_least(num_servers, **given)
     # A call holds a thread while other threads run its operations. A worker can compute and send at the same time.
-    num_threads = max(given.values(), default=max(num_cpus(), 2 * num_workers + num_ps + 2))
+    num_threads = max(given.values(), default=max(num_cpus(), _enough_threads(num_workers, num_ps)))
     return _Shape(num_workers=num_workers, num_ps=num_ps, num_threads=num_threads)
+
+
+def _enough_threads(num_workers: int, num_ps: int) -> int:
+    return 2 * num_workers + num_ps + 2
+
+
+def is_short_of_threads() -> bool:
+    """Returns whether this process has a cluster with too few threads for all its tasks to wait at once."""
+    shape = None if _running is None else _running.shape
+    return shape is not None and shape.num_threads < _enough_threads(shape.num_workers, shape.num_ps)
 
 
 def runs_in_this_process(specification: ClusterSpecification) -> bool:

@@ -252,6 +252,7 @@ from tfdist_ext.compat.pipelines import (
 )
 from tfdist_ext.compat.remote import (
     connect_to_cluster,
+    detached_executor,
     executing_on,
     forget_error,
     is_context_initialized,

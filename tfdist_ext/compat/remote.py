@@ -216,6 +216,15 @@ def executing_on(executor) -> Iterator[None]:
         context.executor = before
 
 
+def detached_executor() -> eager_executor.Executor:
+    """Returns an executor for remote calls that last until this process ends them. Its `wait` raises their errors.
+
+    `tf.random.set_seed` and `clear_session` wait for the current executor of every thread, and hold the interpreter's
+    lock meanwhile. A call on this executor returns at once, so a thread can switch back and then wait unnoticed.
+    """
+    return eager_executor.new_executor(enable_async=True, enable_streaming_enqueue=False)
+
+
 def forget_error() -> None:
     """Clears the error of this thread's executor, which the next operations would fail with otherwise."""
     eager_context.context().executor.clear_error()

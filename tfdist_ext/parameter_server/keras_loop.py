@@ -100,12 +100,23 @@ class _OnServers(ReadingParticipant):
 
     def __init__(self, strategy: tf.distribute.Strategy):
         self._strategy = strategy
+        self._readers: list[WorkerReader] = []
 
     def new_reader(self) -> WorkerReader:
-        return WorkerReader()
+        self._readers.append(WorkerReader())
+        return self._readers[-1]
 
-    def running(self) -> contextlib.AbstractContextManager[None]:
-        return blaming_lost_servers(self._strategy)
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        try:
+            with blaming_lost_servers(self._strategy):
+                yield
+        except BaseException:
+            for reader in self._readers:
+                reader.abandon()
+            raise
+        finally:
+            self._readers.clear()
 
 
 @contextlib.contextmanager

@@ -2,20 +2,39 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Iterator
+import weakref
+from collections.abc import Callable, Iterator
 
+from tfdist_ext import errors
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.epochs import Epochs, Execution, Reader
 from tfdist_ext.parameter_server.engine.leases_of_pass import leases_of
+from tfdist_ext.parameter_server.executions.driver import ExecutionDriver
 from tfdist_ext.parameter_server.step_functions import PredictedBatch
 from tfdist_ext.update_policies import BoundedStaleness, Synchronous
 
 
 class WorkerReader(Reader):
     """Hands Keras a `WorkerIterator`, from which the step functions get the workers' results."""
+
+    _epochs: Callable[[], Epochs | None] | None = None
+
+    def attach(self, epochs: Epochs) -> None:
+        """See `Reader`."""
+        self._epochs = weakref.ref(epochs)
+
+    def abandon(self) -> None:
+        """Ends the workers' loops after an error, without waiting for the garbage collector. No batch is dropped."""
+        epochs = None if self._epochs is None else self._epochs()
+        data = None if epochs is None else epochs.open_pass
+        if isinstance(data, WorkerIterator) and isinstance(data.source, ExecutionDriver):
+            if data.source.is_open_on(data):
+                with contextlib.suppress(errors.ParameterServerLostError):
+                    data.source.leave()
 
     def executions(self, epochs: Epochs) -> Iterator[Execution]:
         """See `Reader`."""

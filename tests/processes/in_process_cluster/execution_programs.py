@@ -197,7 +197,7 @@ def with_callbacks(cluster, rows=24):
     actions = {
         2: lambda: model.predict(nothing[0], verbose=0),
         5: lambda: other.fit(data, verbose=0, shuffle=False),
-        8: lambda: time.sleep(0.1),
+        8: lambda: (keras.utils.set_random_seed(1), tf.test.experimental.sync_devices()),
         11: lambda: model.train_on_batch(*nothing),
     }
 

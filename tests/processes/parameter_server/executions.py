@@ -10,7 +10,14 @@ import keras
 
 import tfdist_ext
 from tests.processes.in_process_cluster.execution_programs import recording, witness
-from tests.processes.parameter_server.counting import listening_to_events, rows, say, send, strategy_of_all
+from tests.processes.parameter_server.counting import (
+    At,
+    listening_to_events,
+    rows,
+    say,
+    send,
+    strategy_of_all,
+)
 
 POLICIES = {
     "bounded": tfdist_ext.BoundedStaleness(3),
@@ -62,6 +69,19 @@ def kill_worker(pids, policy, victim):
     return train_while(
         lambda: send(pids, signal.SIGKILL, victim), policy, ["worker_returned", f"worker:{victim}"]
     )
+
+
+def rejoin_between_executions(pids):
+    """Waits in a callback for a worker to return, while the loop of the other worker waits for a ticket."""
+    strategy = strategy_of_all()
+    model = witness(strategy, NUM_ROWS, size=5)
+    with listening_to_events() as kept, recording() as record:
+        actions = {9: lambda: send(pids, signal.SIGKILL, 1), 19: kept.wait_for("worker_returned", "worker:1")}
+        model.fit(rows(NUM_ROWS, 0.01), verbose=0, shuffle=False, callbacks=[At(actions)])
+    after = record[record.index(["joined", 1]) :]
+    workers = {push[1] for entry in after if entry[0] == "applied" for push in entry[2]}
+    lost = [entry[1] for entry in record if entry[0] == "lost"]
+    return {"counts": sorted(set(model.get_weights()[0].tolist())), "workers": sorted(workers), "lost": lost}
 
 
 def stop_worker(pids):

@@ -26,6 +26,15 @@ def test_a_worker_that_is_killed_during_an_execution_rejoins_and_each_example_co
     kill_and_restart(cluster, "bounded", 1)
 
 
+@pytest.mark.full
+def test_a_worker_rejoins_without_disturbing_the_loop_of_another(cluster):
+    cluster.begin("rejoin_between_executions", "executions")
+    cluster.wait_for("signalled 1")
+    cluster.restart("worker", 1)
+    facts = cluster.result()
+    assert (facts["counts"], facts["workers"], set(facts["lost"])) == ([1], [0, 1], {1})
+
+
 @pytest.fixture
 def larger_cluster(monkeypatch):
     """Three workers, and two servers that both hold variables."""

@@ -64,6 +64,7 @@ class ExecutionDriver(Dispatcher):
         self._commands: list[list[Any]] = []
         # The loop that each worker is meant to run.
         self._current: dict[int, int] = {}
+        self._is_running = False
         self._data: Any = None
         self._report: dict[str, Any] = {}
         self._publisher = Publisher(self.counts.transferred)
@@ -153,9 +154,14 @@ class ExecutionDriver(Dispatcher):
     def _run(self, num_updates: int, looks_ahead: bool = False) -> None:
         with interrupts_afterwards():
             with self._changed:
-                commands, self._commands = self._commands, []
-            with self._naming_lost_servers():
-                report, logs = self._remote.run(self._loops.run, num_updates, looks_ahead, commands)
+                commands, self._commands, self._is_running = self._commands, [], True
+                self._changed.notify_all()
+            try:
+                with self._naming_lost_servers():
+                    report, logs = self._remote.run(self._loops.run, num_updates, looks_ahead, commands)
+            finally:
+                with self._changed:
+                    self._is_running = False
             self._report = report
             applied = self._publisher.publish(report["record"], report["clock_offset"])
             if applied:
@@ -236,6 +242,8 @@ class ExecutionDriver(Dispatcher):
         finally:
             self._remote.abandon()
             with self._changed:
+                for worker in list(self._current):
+                    self._time_loop(worker)
                 self._commands = [command for command in self._commands if command[0] in ("joined", "lost")]
             self._crew.end_epoch()
             self._threads.let_go(self)
@@ -254,13 +262,21 @@ class ExecutionDriver(Dispatcher):
         """Gives a loop that is being stopped the usual timeout of a call."""
         if self._current.pop(worker, None) is not None:
             self._threads.members.time_call_from(worker, time.monotonic())
+            self._changed.notify_all()
 
     # --- from the workers' threads -----------------------------------------------------------------------------------
-    def loop_begins(self, worker: int, loop: int) -> None:
-        """See `loop_job.Receiver`. The scheduler times each push, so the call itself has no timeout."""
+    @contextlib.contextmanager
+    def launching(self, worker: int, loop: int) -> Iterator[bool]:
+        """See `loop_job.Receiver`.
+
+        It waits for the next run, so that a callback never finds the loop on the executor of the worker's thread; see
+        `compat.detached_executor`. The scheduler times each push, so the call has no timeout until the loop is stopped.
+        """
         with self._changed:
             if self._current.get(worker) == loop:
                 self._threads.members.time_call_from(worker, math.inf)
+            self._changed.wait_for(lambda: self._is_running or self._current.get(worker) != loop)
+            yield self._current.get(worker) == loop
 
     def ran_out(self, epoch: int, worker: int, loop: int) -> list[list[int]] | None:
         """See `loop_job.Receiver`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 import tensorflow as tf
@@ -15,8 +16,8 @@ from tfdist_ext.update_policies import Batch
 class Receiver(Protocol):
     """The driver that wants a loop."""
 
-    def loop_begins(self, worker: int, loop: int) -> None:
-        """Records that the worker's current call is a loop."""
+    def launching(self, worker: int, loop: int) -> AbstractContextManager[bool]:
+        """Returns a context in which a loop can be launched. It yields whether the loop is still wanted."""
 
     def ran_out(self, epoch: int, worker: int, loop: int) -> list[list[int]] | None:
         """See `Scheduler.ran_out`."""
@@ -58,17 +59,30 @@ class LoopJob:
                 tf.constant([self._epoch, worker.index, self._loop], tf.int64),
                 tf.constant(cursors, tf.int64),
             )
-        self._receiver.loop_begins(worker.index, self._loop)
         after: list[list[int]] | None
         try:
-            taken = self._function(*arguments, handles).numpy().tolist()
+            taken = self._call(worker, *arguments, handles) or [0] * len(cursors)
             after = [[shard, position + n] for (shard, position), n in zip(cursors, taken, strict=True)]
         except tf.errors.OutOfRangeError:
-            compat.forget_error()
             after = self._receiver.ran_out(self._epoch, worker.index, self._loop)
         if after is not None:
             for (shard, position), (_, _, iterator) in zip(after, opened, strict=True):
                 worker.reader.give_back(self._data, shard, position, iterator)
+
+    def _call(self, worker: Worker, *arguments: tf.Tensor) -> list[int] | None:
+        executor = compat.detached_executor()
+        try:
+            with (
+                self._receiver.launching(worker.index, self._loop) as is_wanted,
+                compat.executing_on(executor),
+            ):
+                if not is_wanted:
+                    return None
+                taken = self._function(*arguments)
+            executor.wait()
+        finally:
+            executor.clear_error()
+        return taken.numpy().tolist()
 
     def lost(self, worker: Worker) -> None:
         """See `worker.Job`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tfdist_ext import compat
+from tfdist_ext.cluster.in_process import is_short_of_threads
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 from tfdist_ext.parameter_server.engine.push_job import PushJob
 from tfdist_ext.parameter_server.executions import remote_scheduler
@@ -59,6 +60,8 @@ def why_job_needs_chief(strategy: Any, data: WorkerIterator) -> str | None:
         return "the chief simulates delays"
     if data.dataset.fed_by_chief is not None:
         return f"the chief reads the dataset ({data.dataset.fed_by_chief})"
+    if is_short_of_threads():
+        return "`in_process` was given fewer threads than its default"
     if not remote_scheduler.is_available():
         return "ps:0 does not run this release of tfdist_ext"
     return None
