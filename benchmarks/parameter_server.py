@@ -8,9 +8,15 @@ turns on the same model and data, and quotes medians. TensorFlow's loop runs twi
 servers, as its users have it ("stock"), and on our servers and variables ("there"). What is measured:
 
     async, fit      updates per second of Dense models: what the engine itself costs
+    executions      the same with 25 steps per execution, against one step and against stock with 25
     sparse          bytes and updates per second of a large embedding table, beside a small one
     no delay,       every step sleeps on its worker, and one worker sleeps ten times as long: how much of the speed
     one slow worker does each policy keep?
+
+Two more cases have clusters of their own; see `parameter_server_sizes`:
+
+    size            throughput and CPU time per update from 2 to 64 workers, with 1 and 25 steps per execution
+    quality         time to a target loss with one slow worker, likewise
 """
 
 from __future__ import annotations
@@ -21,13 +27,16 @@ import pathlib
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
+from benchmarks import parameter_server_sizes
 from benchmarks.machine import write_results
 
 CLUSTERS = ((2, 1), (4, 2))
 # The smallest cluster in which one slow worker is a quarter of all.
 CLUSTER_WITH_DELAYS = (4, 2)
+SIZES = (2, 4, 8, 16, 32, 64)
+CASES = ("dense", "executions", "sparse", "delays", "size", "quality")
 PROGRAM = "benchmarks.parameter_server_programs"
 # (beginning of the case, its field, at least or at most, number)
 AIMS = (
@@ -35,6 +44,10 @@ AIMS = (
     ("async 8MB 6", "ratio_to_stock", ">=", 1.0),
     ("async 8MB 200", "ratio_to_stock", ">=", 2.0),
     ("fit", "ratio_to_custom_loop", ">=", 0.95),
+    ("executions", "ratio_to_stock", ">=", 1.0),
+    ("executions 0.01MB", "ratio_to_single_steps", ">=", 2.0),
+    ("executions 0.01MB", "chief_cpu_ms", "<=", 0.3),
+    ("quality", "time_to_single_steps", "<=", 1.0),
     ("sparse", "ratio_to_touched_rows", "<=", 2.0),
     ("sparse", "ratio_to_small_table", ">=", 0.8),
     ("one slow worker Synchronous(1)", "ratio_to_workers_that_are_not_slow", ">=", 0.85),
@@ -47,7 +60,7 @@ def measure(num_workers: int, num_ps: int, cases: Sequence[str], *, quick: bool 
     Args:
         num_workers: Workers.
         num_ps: Parameter servers.
-        cases: Some of "dense", "sparse" and "delays".
+        cases: Some of "dense", "executions", "sparse" and "delays".
         quick: Whether to measure small models for moments only.
 
     Returns:
@@ -97,11 +110,28 @@ def table(results: Sequence[Mapping]) -> str:
         aims = [f"{text}: {'reached' if reached else 'MISSED'}" for text, reached in aims_of(result)]
         if not aims and "ratio_to_no_delay" in result:
             aims = [f"ratio_to_no_delay {result['ratio_to_no_delay']:.2f}"]
+        shown = [
+            name for name in result if name.endswith(("_ms", "single_steps", "warm_up_seconds", "threads"))
+        ]
+        aims += [
+            f"{name} {result[name]:.3g}" for name in shown if not any(aim.startswith(name) for aim in aims)
+        ]
         lines.append(
             f"{result['workers']:7} {result['ps']:2}  {result['case']:42} {result['updates_per_second']:9.1f} "
             f"{numbers}  {'; '.join(aims)}".rstrip()
         )
     return "\n".join(lines)
+
+
+def _measure_all(cases: Sequence[str], quick: bool) -> Iterator[list[dict]]:
+    for cluster in CLUSTERS[:1] if quick else CLUSTERS:
+        possible = ["dense", "executions", "sparse", *["delays"] * (quick or cluster == CLUSTER_WITH_DELAYS)]
+        if chosen := [case for case in possible if case in cases]:
+            yield measure(*cluster, chosen, quick=quick)
+    for size in SIZES[: 1 if quick else None] if "size" in cases else ():
+        yield parameter_server_sizes.measure("size", size, quick)
+    if "quality" in cases:
+        yield parameter_server_sizes.measure("quality", 4, quick)
 
 
 def main() -> None:
@@ -113,17 +143,19 @@ def main() -> None:
     parser.add_argument(
         "--quick", action="store_true", help="2 workers, small models and few steps: does it run?"
     )
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
+    parser.add_argument("--plot", help="PNG file for the throughput by cluster size")
     arguments = parser.parse_args()
     results = []
-    for cluster in CLUSTERS[:1] if arguments.quick else CLUSTERS:
-        cases = ["dense", "sparse"]
-        if arguments.quick or cluster == CLUSTER_WITH_DELAYS:
-            cases.append("delays")
-        some = measure(*cluster, cases, quick=arguments.quick)
+    for some in _measure_all(arguments.cases, arguments.quick):
         print(table(some), flush=True)
         results += some
         if arguments.json:
             write_results(arguments.json, results)
+    if arguments.plot:
+        parameter_server_sizes.plot(
+            [one for one in results if one["case"].startswith("size")], arguments.plot
+        )
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -85,7 +86,12 @@ class StockLoop(_Contestant):
     """The same with `tf.distribute.coordinator.ClusterCoordinator`; each worker makes a dataset with `make_data`."""
 
     def __init__(
-        self, strategy, make_model: Callable, make_data: Callable, prepare: Callable = lambda x, y: (x, y)
+        self,
+        strategy,
+        make_model: Callable,
+        make_data: Callable,
+        prepare: Callable = lambda x, y: (x, y),
+        steps: int = 1,
     ):
         super().__init__(_built(strategy, make_model))
         self._coordinator = tf.distribute.coordinator.ClusterCoordinator(strategy)
@@ -95,11 +101,16 @@ class StockLoop(_Contestant):
         def step(iterator):
             return strategy.run(lambda batch: _train(self.model, *prepare(*batch)), args=(next(iterator),))
 
-        self._step = step
+        @tf.function
+        def execution(iterator):
+            for _ in tf.range(steps):
+                step(iterator)
+
+        self._step, self._steps = step if steps == 1 else execution, steps
 
     def run(self, num_steps: int) -> None:
         """See `_Contestant`."""
-        for _ in range(num_steps):
+        for _ in range(num_steps // self._steps):
             self._coordinator.schedule(self._step, args=(self._iterator,))
         self._coordinator.join()
         self.num_updates += num_steps
@@ -111,6 +122,7 @@ class Fit(_Contestant):
     def __init__(self, strategy, make_model: Callable, data):
         super().__init__(_built(strategy, make_model))
         self._data = data
+        self.chief_cpu_ms: list[float] = []
 
     def run(self, num_steps: int, num_epochs: int = 1, callbacks: Sequence = ()) -> None:
         """Applies so many updates in each epoch."""
@@ -123,6 +135,7 @@ class Fit(_Contestant):
         """Returns the rate of an epoch that goes on with the data of another one."""
         times = _EpochTimes()
         self.run(num_steps, 2, [times])
+        self.chief_cpu_ms.append(times.cpu_seconds / num_steps * 1e3)
         return num_steps / times.seconds
 
 
@@ -130,10 +143,11 @@ class _EpochTimes(keras.callbacks.Callback):
     """Notes how long the last epoch took."""
 
     def on_epoch_begin(self, epoch, logs=None):
-        self._started = time.perf_counter()
+        self._started, self._cpu = time.perf_counter(), time.process_time()
 
     def on_epoch_end(self, epoch, logs=None):
         self.seconds = time.perf_counter() - self._started
+        self.cpu_seconds = time.process_time() - self._cpu
 
 
 def _built(strategy, make_model):
@@ -159,6 +173,7 @@ def race(
     num_rounds: int,
     turn_seconds: float,
     warm_up_steps: int,
+    multiple: int = 1,
 ) -> dict[Name, list[float]]:
     """Lets contestants take turns on the one cluster, every second round in reverse.
 
@@ -167,6 +182,7 @@ def race(
         num_rounds: Turns of each.
         turn_seconds: How long a turn of each is to take, about.
         warm_up_steps: Updates before, in which everything is traced and sent.
+        multiple: All numbers of updates are rounded up to a multiple of this.
 
     Returns:
         Updates per second of each turn, by name.
@@ -174,10 +190,10 @@ def race(
     Raises:
         RuntimeError: A contestant did not apply as many updates as it was asked for.
     """
-    num_steps = {}
+    num_steps, warm_up_steps = {}, math.ceil(warm_up_steps / multiple) * multiple
     for name, contestant in contestants.items():
         contestant.run(warm_up_steps)
-        num_steps[name] = steps_for(turn_seconds, contestant, warm_up_steps)
+        num_steps[name] = math.ceil(steps_for(turn_seconds, contestant, warm_up_steps) / multiple) * multiple
     rates: dict[Name, list[float]] = {name: [] for name in contestants}
     for index in range(num_rounds):
         turns = list(contestants.items())

@@ -10,8 +10,10 @@ import numpy as np
 import tensorflow as tf
 
 BATCH_SIZE = 32
+STEPS_PER_EXECUTION = 25
 # Inputs and widths of Dense layers, each of which has a kernel and a bias.
 DENSE_MODELS = {
+    "0.01MB 4 variables": (32, [74, 1]),
     "0.5MB 6 variables": (128, [512, 112, 10]),
     "8MB 6 variables": (784, [1024, 1100, 64]),
     "8MB 200 variables": (141, [141] * 100),
@@ -65,12 +67,14 @@ def endless(*batches: np.ndarray) -> Callable[[], tf.data.Dataset]:
     return lambda: tf.data.Dataset.from_tensor_slices(batches).repeat()
 
 
-def dense_model(num_inputs: int, widths: list[int]) -> keras.Model:
+def dense_model(num_inputs: int, widths: list[int], steps_per_execution: int = 1) -> keras.Model:
     """Returns Dense layers one after another, with SGD."""
     layers = [keras.layers.Dense(width, activation="tanh") for width in widths]
     model = keras.Sequential([keras.Input((num_inputs,)), *layers])
     # Workers compile nothing under TensorFlow's own coordinator, so nobody does.
-    model.compile(keras.optimizers.SGD(0.01), "mse", jit_compile=False)
+    model.compile(
+        keras.optimizers.SGD(0.01), "mse", jit_compile=False, steps_per_execution=steps_per_execution
+    )
     return model
 
 

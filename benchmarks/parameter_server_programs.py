@@ -21,6 +21,7 @@ import numpy as np
 import tfdist_ext
 from benchmarks.parameter_server_contestants import Fit, OurLoop, StockLoop, medians, race
 from benchmarks.parameter_server_delays import measure_delays
+from benchmarks.parameter_server_executions import measure_executions
 from benchmarks.parameter_server_models import (
     BATCH_SIZE,
     DENSE_MODELS,
@@ -38,7 +39,7 @@ from benchmarks.parameter_server_models import (
 )
 from benchmarks.stock_cluster import OwnServers, StockCluster
 
-CASES = ("dense", "sparse", "delays")
+CASES = ("dense", "executions", "sparse", "delays")
 STOCK_SPARSE_STEPS = 3
 
 
@@ -165,7 +166,12 @@ def main() -> None:
     arguments = parser.parse_args()
     # Makes this task serve if it is a worker or a ps.
     strategy = tfdist_ext.ParameterServerStrategy()
-    measures = {"dense": measure_dense, "sparse": measure_sparse, "delays": measure_delays}
+    measures = {
+        "dense": measure_dense,
+        "executions": measure_executions,
+        "sparse": measure_sparse,
+        "delays": measure_delays,
+    }
     for case in arguments.cases:
         started = time.monotonic()
         for result in measures[case](QUICK if arguments.quick else Size()):

@@ -60,17 +60,18 @@ class StockCluster:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE} if job == "chief" else {}
         return subprocess.Popen([sys.executable, "-m", _PROGRAM, "--job", job], env=environment, **pipes)
 
-    def train(self, model_name: str, num_steps: int) -> float:
+    def train(self, model_name: str, num_steps: int, steps_per_execution: int) -> float:
         """Applies updates to a model, and returns the seconds they took.
 
         Args:
             model_name: One of `DENSE_MODELS`; made when it is asked for first.
             num_steps: How many updates.
+            steps_per_execution: How many of them each scheduled function makes.
 
         Raises:
             RuntimeError: The chief has ended.
         """
-        self._chief.stdin.write(json.dumps([model_name, num_steps]).encode() + b"\n")
+        self._chief.stdin.write(json.dumps([model_name, num_steps, steps_per_execution]).encode() + b"\n")
         self._chief.stdin.flush()
         while line := self._chief.stdout.readline():
             if line.startswith(b"seconds "):
@@ -85,17 +86,18 @@ class OwnServers(_Contestant):
     nothing to compare.
     """
 
-    def __init__(self, cluster: StockCluster, model_name: str):
+    def __init__(self, cluster: StockCluster, model_name: str, steps_per_execution: int = 1):
         super().__init__(None)
         self._cluster, self._model_name = cluster, model_name
+        self._steps = steps_per_execution
 
     def run(self, num_steps: int) -> None:
         """See `_Contestant`."""
-        self._cluster.train(self._model_name, num_steps)
+        self._cluster.train(self._model_name, num_steps, self._steps)
 
     def updates_per_second(self, num_steps: int) -> float:
         """See `_Contestant`."""
-        return num_steps / self._cluster.train(self._model_name, num_steps)
+        return num_steps / self._cluster.train(self._model_name, num_steps, self._steps)
 
     def check(self) -> None:
         """Does nothing."""
@@ -114,12 +116,12 @@ def _train_what_is_asked_for(resolver) -> None:
 
     strategy, loops = tf.distribute.ParameterServerStrategy(resolver), {}
     for line in sys.stdin:
-        name, num_steps = json.loads(line)
-        if name not in loops:
+        name, num_steps, steps = json.loads(line)
+        if (name, steps) not in loops:
             make_model = functools.partial(dense_model, *DENSE_MODELS[name])
-            loops[name] = StockLoop(strategy, make_model, endless(*dense_batch(name)))
+            loops[name, steps] = StockLoop(strategy, make_model, endless(*dense_batch(name)), steps=steps)
         started = time.perf_counter()
-        loops[name].run(num_steps)
+        loops[name, steps].run(num_steps)
         print(f"seconds {time.perf_counter() - started}", flush=True)
 
 

@@ -59,7 +59,7 @@ def test_a_toy_run(tmp_path):
         [sys.executable, "-m", "benchmarks.parameter_server", "--quick", "--json", str(path)],
         capture_output=True,
         text=True,
-        timeout=300,
+        timeout=600,
     )
     assert done.returncode == 0, done.stdout + done.stderr
     document = json.loads(path.read_text())
@@ -68,9 +68,14 @@ def test_a_toy_run(tmp_path):
     kinds = [f"{kind} {name}" for name in ("Synchronous(0)", "Synchronous(1)", "BoundedStaleness(8)", "Asynchronous")
              for kind in ("no delay", "one slow worker")]  # fmt: skip
     dense = ["async 0.5MB 6 variables", "fit 0.5MB 6 variables"]
-    assert list(results) == [*dense, "sparse 4000 x 32", "sparse 40000 x 32", *kinds]
-    for result in results.values():
-        assert (result["workers"], result["ps"]) == (2, 1) and result["updates_per_second"] > 0
+    dense.append("executions 0.5MB 6 variables")
+    sizes = ["size, 25 per execution", "size, 1 per execution"]
+    quality = [f"quality {name}" for name in ("Asynchronous", "BoundedStaleness", "Synchronous")]
+    assert list(results) == [*dense, "sparse 4000 x 32", "sparse 40000 x 32", *kinds, *sizes, *quality]
+    for case, result in results.items():
+        assert (result["workers"], result["ps"]) == (4 if case in quality else 2, 1) and result[
+            "updates_per_second"
+        ] > 0
     # TensorFlow's own loop has no policies, and no way to make one worker slow.
     with_stock = {case for case, result in results.items() if "stock_updates_per_second" in result}
     assert with_stock == {*dense, "sparse 4000 x 32", "sparse 40000 x 32", "no delay Asynchronous"}

@@ -325,6 +325,7 @@ from tfdist_ext.compat.strategies import (
     regroup,
     select_replica,
     strategy_of_dataset,
+    table_creators,
     variable_class_mapping,
     variable_policy_mapping,
 )

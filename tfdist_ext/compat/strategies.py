@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+import functools
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import tensorflow as tf
@@ -17,17 +19,19 @@ from tensorflow.python.distribute import (
     device_util,
     distribute_lib,
     distribute_utils,
+    load_context,
     mirrored_run,
     mirrored_strategy,
     numpy_dataset,
     one_device_strategy,
     parameter_server_strategy_v2,
+    ps_values,
     sharded_variable,
     values,
     values_util,
 )
 from tensorflow.python.eager import context as eager_context
-from tensorflow.python.framework import composite_tensor, indexed_slices
+from tensorflow.python.framework import composite_tensor, indexed_slices, ops
 from tensorflow.python.ops import control_flow_v2_func_graphs
 
 CollectiveAllReduceExtended = collective_all_reduce_strategy.CollectiveAllReduceExtended
@@ -194,3 +198,22 @@ def local_task() -> tuple[str, int] | None:
 def parts_of(value: tf.Variable | sharded_variable.ShardedVariable) -> list[tf.Variable]:
     """Returns the shards of a variable that this process can address; an unsharded variable is its own only shard."""
     return list(value.variables) if isinstance(value, ShardedVariable) else [value]
+
+
+def table_creators(strategy: tf.distribute.Strategy) -> list[contextlib.AbstractContextManager]:
+    """Returns the scopes in which a parameter server strategy creates lookup tables.
+
+    TensorFlow's own version starts a `ClusterCoordinator`, with a thread per worker, whenever a scope is entered. Only
+    tables need it, so here the first table does.
+    """
+
+    def create(kind: type, next_creator: Callable, *args: object, **kwargs: object) -> object:
+        tf.distribute.coordinator.ClusterCoordinator(strategy)
+        kind = ps_values.RestoredDistributedTable if load_context.in_load_context() else kind
+        return kind(strategy, lambda: next_creator(*args, **kwargs))
+
+    kinds = {
+        "StaticHashTable": ps_values.DistributedTable,
+        "RestoredStaticHashTable": ps_values.RestoredDistributedTable,
+    }
+    return [ops.resource_creator_scope(name, functools.partial(create, kind)) for name, kind in kinds.items()]

@@ -103,8 +103,14 @@ class ParameterServerExtended(compat.ParameterServerExtended):
 
     def _create_variable(self, next_creator, **kwargs):
         if kwargs.pop("per_worker_variable", False):
+            tf.distribute.coordinator.ClusterCoordinator(
+                self._container_strategy()
+            )  # It creates them on the workers.
             return self._create_per_worker_variable(next_creator, **kwargs)
         return self.placer.create(next_creator, kwargs)
+
+    def _resource_creator_scope(self):
+        return compat.table_creators(self._container_strategy())
 
     def _validate_colocate_with_variable(self, colocate_with_variable):
         if not isinstance(colocate_with_variable, compat.ShardedVariable):

@@ -130,7 +130,8 @@ class Scheduler:
         self._num_drops = ledger.num_drops
         # Of the current run.
         self._updates_left, self._looks_ahead = 0, False
-        self._began_at = self._ends_at = self._earlier_run_seconds = 0.0
+        self._began_at = self._ends_at = self._earlier_run_seconds = self._idle_seconds = 0.0
+        self._idle_since: float | None = None
 
     # --- from the chief ----------------------------------------------------------------------------------------------
     def begin_run(self, num_updates: int, looks_ahead: bool, seconds: float) -> None:
@@ -144,6 +145,7 @@ class Scheduler:
         self._updates_left, self._looks_ahead = num_updates, looks_ahead
         self._began_at = self._clock()
         self._ends_at = self._began_at + seconds
+        self._idle_seconds, self._idle_since = 0.0, None
 
     def joined(self, worker: int) -> None:
         """See `Ledger`."""
@@ -221,6 +223,7 @@ class Scheduler:
             "is_finished": self._ledger.epoch_finished,
             "steps_left": self._ledger.steps_left,
             "waiting_for": self._ledger.waiting_for() if now >= self._ends_at else "",
+            "idle_seconds": self._idle_seconds,
             "began": self._began_at,
             "ended": now,
         }
@@ -249,6 +252,8 @@ class Scheduler:
     def next_order(self) -> Order | None:
         """Returns the next order of the run, or None if there is none before another event or `seconds_left`."""
         now = self._order_done()
+        if self._idle_since is not None:
+            self._idle_seconds, self._idle_since = self._idle_seconds + now - self._idle_since, None
         apply = self._next_update() if self._updates_left else None
         pushes = {}
         if apply is not None:
@@ -271,6 +276,7 @@ class Scheduler:
             is_last = not self._looks_ahead or self._next_update() is not None
         self._note_drops()
         if not (apply or self._tickets or is_last):
+            self._idle_since = self._clock()
             return None
         deleted, self._deleted, tickets, self._tickets = self._deleted, [], self._tickets, []
         if apply is None:

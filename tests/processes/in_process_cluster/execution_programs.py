@@ -312,10 +312,12 @@ def with_a_slow_server(cluster):
     return times
 
 
-def graph_sizes(cluster):
+def graph_sizes(cluster, workers):
     """Returns the number of operations in the functions of `Synchronous` rounds."""
     models.in_single_precision()
-    model = witness(models.strategy(cluster, "one backup"), 7)
+    model = witness(
+        models.strategy(cluster, "synchronous", elastic=tfdist_ext.Elastic(max_workers=workers)), 7
+    )
     model.fit(models.numbered_rows(7, 1), verbose=0, shuffle=False)
     loops = model.train_function._driver._loops
     graphs = [function.graph.as_graph_def() for function in (loops.run, loops.work)]

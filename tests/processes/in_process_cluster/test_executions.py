@@ -104,5 +104,5 @@ def test_a_server_does_not_wait_for_another(chief):
 
 
 @pytest.mark.full
-def test_the_functions_of_a_round_do_not_grow_with_the_workers(chief, chief_of_four):
-    assert chief(programs.graph_sizes) == chief_of_four(programs.graph_sizes)
+def test_the_functions_of_a_round_do_not_grow_with_the_workers(chief_of_four):
+    assert chief_of_four(programs.graph_sizes, workers=2) == chief_of_four(programs.graph_sizes, workers=4)

@@ -127,6 +127,34 @@ def test_slow_updates_are_not_blamed_on_a_worker(monkeypatch):
     assert "Updates are applied" in summary["advice"][0]["text"]
 
 
+@pytest.mark.parametrize(
+    ("steps", "reason", "timed", "expected"),
+    [
+        (1, None, {"chief_cpu_seconds": 9}, ["The chief is", "90% of a core", "steps_per_execution=25"]),
+        (8, "the policy is custom", {"chief_cpu_seconds": 9}, ["The chief is", "but the policy is custom"]),
+        (8, None, {"server_seconds": 8}, ["servers are the bottleneck", "80%", "variable_partitioner"]),
+        (8, None, {"server_seconds": 3, "paused_seconds": 5}, ["The chief is", "50%", "above 8"]),
+        (1, None, {}, ["Updates are applied"]),
+    ],
+)
+def test_the_report_names_the_chief_or_the_servers_as_the_bottleneck(
+    monkeypatch, steps, reason, timed, expected
+):
+    monkeypatch.setitem(recorded.PUSH, "wait", 0.3)
+    run = recorded.pushes(noise=0.0, apply_seconds=0.1)
+    plan = {"on_servers": steps > 1 and not reason, "steps_per_execution": steps, "reason": reason}
+    times = {
+        "updates": 900,
+        "seconds": 10,
+        "chief_cpu_seconds": None,
+        "server_seconds": 0,
+        "paused_seconds": 0,
+    }
+    run.others.update(updates_planned=[{"at": 1, **plan}], updates_timed=[{"at": 2, **times, **timed}])
+    text = summary_of(run)["advice"][0]["text"]
+    assert all(part in text for part in expected), text
+
+
 def test_a_slow_callback_is_not_mistaken_for_the_network():
     """worker:1 spends 0.1 s in a callback before each step of 5 ms, and worker:0 waits for it in the all-reduce."""
     run = recorded.steps(num_workers=2, noise=0.0)

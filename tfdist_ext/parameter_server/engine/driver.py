@@ -23,6 +23,7 @@ from tfdist_ext.parameter_server.engine.evictor import Evictor
 from tfdist_ext.parameter_server.engine.half_push import tell_each_other
 from tfdist_ext.parameter_server.engine.interrupts import interrupts_afterwards
 from tfdist_ext.parameter_server.engine.leases_of_pass import leases_of
+from tfdist_ext.parameter_server.engine.load import Load
 from tfdist_ext.parameter_server.engine.push import ComputedPush, TrainingCounts, TransferredBytes, send_all
 from tfdist_ext.parameter_server.engine.push_job import PushJob
 from tfdist_ext.parameter_server.engine.worker import Worker
@@ -70,6 +71,7 @@ class Driver(Dispatcher):
         self._program = program
         self.ledger: ResumableLedger = make_ledger(version)
         self._merges = merges
+        self._load = Load(threads.specification)
         self._crew = Crew(
             threads,
             self.ledger.joined,
@@ -173,6 +175,7 @@ class Driver(Dispatcher):
             if (following := self.next_outputs()) is None:
                 break
             read = following
+            self._load.add(1)
         return read
 
     def next_outputs(self):
@@ -280,6 +283,7 @@ class Driver(Dispatcher):
                 return
             self._is_open = False
             self._crew.end_epoch()
+            self._load.end_epoch()
             if self._ready is not None:
                 self._settle(self._ready)
             if reads_again:

@@ -46,7 +46,7 @@ class WorkerThreads:
     _of_this_process: WorkerThreads | None = None
 
     def __init__(self, specification, server_def):
-        self._specification = specification
+        self.specification = specification
         self._server_def = server_def
         self.servers = LostServers(specification)
         # Held while TensorFlow's list of tasks changes. When the interpreter has ended nobody cuts connections: a
@@ -116,7 +116,7 @@ class WorkerThreads:
 
     def address(self, index: int) -> str:
         """Returns `host:port` of a worker."""
-        return self._specification.address_of(Task("worker", index))
+        return self.specification.address_of(Task("worker", index))
 
     # --- on the thread that watches ------------------------------------------------------------------------------
     def _watch(self) -> None:

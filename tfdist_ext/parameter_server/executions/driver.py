@@ -21,6 +21,7 @@ from tfdist_ext.parameter_server.engine.dispatcher import Dispatcher
 from tfdist_ext.parameter_server.engine.evictor import Evictor
 from tfdist_ext.parameter_server.engine.interrupts import interrupts_afterwards
 from tfdist_ext.parameter_server.engine.leases_of_pass import leases_of
+from tfdist_ext.parameter_server.engine.load import Load
 from tfdist_ext.parameter_server.engine.push import TrainingCounts, TransferredBytes
 from tfdist_ext.parameter_server.executions import remote_scheduler
 from tfdist_ext.parameter_server.executions.loop_job import LoopJob
@@ -68,6 +69,7 @@ class ExecutionDriver(Dispatcher):
         self._data: Any = None
         self._report: dict[str, Any] = {}
         self._publisher = Publisher(self.counts.transferred)
+        self._load = Load(threads.specification)
         self._num_updates = 0
         self._logs: Logs | None = None
 
@@ -162,8 +164,9 @@ class ExecutionDriver(Dispatcher):
             finally:
                 with self._changed:
                     self._is_running = False
-            self._report = report
+            paused, self._report = report["began"] - self._report.get("ended", report["began"]), report
             applied = self._publisher.publish(report["record"], report["clock_offset"])
+            self._load.add(applied, report["ended"] - report["began"] - report["idle_seconds"], paused)
             if applied:
                 self._logs = functools.partial(self._loops.program.logs.read, logs)
             with self._changed:
@@ -246,6 +249,7 @@ class ExecutionDriver(Dispatcher):
                     self._time_loop(worker)
                 self._commands = [command for command in self._commands if command[0] in ("joined", "lost")]
             self._crew.end_epoch()
+            self._load.end_epoch()
             self._threads.let_go(self)
 
     # --- called under the lock ---------------------------------------------------------------------------------------

@@ -10,6 +10,7 @@ import re
 import statistics
 import time
 
+from tfdist_ext.run_records.analysis.bottleneck import bottleneck
 from tfdist_ext.run_records.analysis.run import Run
 from tfdist_ext.run_records.analysis.split import TimeSplit
 from tfdist_ext.run_records.analysis.straggler import Straggler
@@ -163,7 +164,9 @@ def _for_all(run: Run, split: TimeSplit, named: set[str]) -> list[Advice]:
             + "sends less."
         )
         found.append(Advice(text, network))
-    if run.kind == "pushes" and (waits := min(share("wait"), _share_of_updates(run))) >= _WORTH_A_WORD:
+    if run.kind == "pushes" and share("wait") >= _WORTH_A_WORD and (limit := bottleneck(run)) is not None:
+        found.append(Advice(limit[0], min(share("wait"), limit[1])))
+    elif run.kind == "pushes" and (waits := min(share("wait"), _share_of_updates(run))) >= _WORTH_A_WORD:
         text = (
             f"Updates are applied {_share_of_updates(run):.0%} of the time, and workers wait for that. Larger batches "
             "need fewer updates; more servers speed up updates of large variables."

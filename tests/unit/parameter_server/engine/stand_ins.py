@@ -26,6 +26,7 @@ class Threads:
             number=1,
         )
         self.jobs = []
+        self.specification = None
 
     def take_over(self, owner, *seconds):
         self.owner = owner
