@@ -76,6 +76,7 @@ py_library(
     deps = [
         ":base",
         ":compat",
+        ":update_policies",
     ],
 )
 

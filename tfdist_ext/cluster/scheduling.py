@@ -5,6 +5,7 @@ The graphs run the op `PyFunc` with the tokens below. Inputs are numbers and JSO
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import itertools
 import json
@@ -15,13 +16,14 @@ from typing import Any
 
 import numpy as np
 
-from tfdist_ext.update_policies import Batch, Leases, ResumableLedger, portable
+from tfdist_ext.update_policies import Batch, BoundedStaleness, Leases, ResumableLedger, portable
 from tfdist_ext.update_policies.scheduler import Arrival, Scheduler
 
 # The suffix is the version of the protocol: a server of another release does not know the tokens.
 ASK, BEGIN_RUN, NEXT_ORDER, END_RUN, STARTED, ARRIVED = (
     f"tfdist_ext_{name}_1" for name in ("ask", "begin_run", "next_order", "end_run", "started", "arrived")
 )
+STALE, FRESH, MERGE = range(3)
 # The chief regains control this often, to handle interrupts, timeouts and workers that join or leave.
 _LONGEST_RUN_SECONDS = 0.25
 _COMMANDS: dict[str, Callable[..., None]] = {
@@ -40,30 +42,49 @@ def loads(text: bytes | str) -> Any:
     )
 
 
+@dataclasses.dataclass
+class _Epoch:
+    """An open epoch.
+
+    Attributes:
+        error: What a worker's call raised. The servers' loop raises it again, so that the chief sees it.
+        attempt: Incremented when the chief gives up a call. A run of an earlier attempt is refused.
+        num_runs: How many runs have begun.
+        report: The report of the last run, or None while it lasts.
+    """
+
+    scheduler: Scheduler
+    error: Exception | None = None
+    attempt: int = 0
+    num_runs: int = 0
+    report: dict[str, Any] | None = None
+
+
 class Service:
-    """The schedulers of this task, by the number of their epoch. TensorFlow's threads call the methods."""
+    """The open epochs of this task, by number. TensorFlow's threads call the methods."""
 
     def __init__(self) -> None:
-        self._schedulers: dict[int, Scheduler] = {}
+        self._epochs: dict[int, _Epoch] = {}
         self._loop_numbers = itertools.count()
         self._changed = threading.Condition(threading.Lock())
-        self._errors: dict[int, Exception] = {}
 
     def ask(self, text: bytes) -> bytes:
-        """Answers the chief's request `[name, epoch, *arguments]`."""
-        name, epoch, *arguments = loads(text)
+        """Answers the chief's request `[name, epoch, *arguments]`; with null if the epoch is not open."""
+        name, number, *arguments = loads(text)
         answer: Any = None
         with self._changed:
-            scheduler = self._schedulers.get(epoch)
+            epoch = self._epochs.get(number)
             if name == "open":
-                self._schedulers[epoch] = self._new_scheduler(**arguments[0])
-            elif scheduler is not None and name == "ran_out":
-                answer = self._guarded(epoch, scheduler.ran_out, *arguments)
-            elif scheduler is not None and name in ("snapshot", "release"):
-                answer = scheduler.snapshot()
+                self._epochs[number] = _Epoch(self._new_scheduler(**arguments[0]))
+            elif name == "ran_out":
+                answer = self._tell(number, Scheduler.ran_out, *arguments)
+            elif epoch is not None and name == "last_run":
+                (epoch.attempt,) = arguments
+                answer = epoch.num_runs, epoch.report
+            elif epoch is not None and name in ("snapshot", "release"):
+                answer = epoch.scheduler.snapshot()
                 if name == "release":
-                    del self._schedulers[epoch]
-                    self._errors.pop(epoch, None)
+                    del self._epochs[number]
         return json.dumps(answer).encode()
 
     def _new_scheduler(
@@ -76,75 +97,87 @@ class Service:
         max_steps: int | None,
         timeout_seconds: float,
     ) -> Scheduler:
-        ledger = ResumableLedger(portable.from_plain(policy), **options)
+        policy = portable.from_plain(policy)
+        ledger = ResumableLedger(policy, **options)
         for worker in live:
             ledger.joined(worker)
         ledger.take_over(accounts)
         unread = Leases(len(leases["shards"]))
         unread.load_state_dict(leases)
         ledger.begin_epoch(unread, max_steps)
-        return Scheduler(ledger, unread, self._loop_numbers, timeout_seconds, time.time)
+        merges = isinstance(policy, BoundedStaleness) and policy.merges
+        return Scheduler(ledger, unread, self._loop_numbers, timeout_seconds, time.time, merges)
 
-    def _guarded(self, epoch: int, method: Callable[..., Any], *arguments: Any) -> Any:
-        """Calls a method for a worker. An error is raised in the servers' loop, so that the chief sees it."""
-        self._changed.notify()
+    def _tell(self, number: int, method: Callable[..., Any], *arguments: Any) -> Any:
+        """Calls a method of a scheduler for a worker, unless the epoch has ended."""
+        if (epoch := self._epochs.get(number)) is None:
+            return None
+        self._changed.notify_all()
         try:
-            return method(*arguments)
+            return method(epoch.scheduler, *arguments)
         except Exception as error:
-            self._errors.setdefault(epoch, error)
+            epoch.error = epoch.error or error
             return None
 
     def begin_run(self, text: bytes) -> np.int64:
-        """Starts the run `[epoch, num_updates, looks_ahead, commands]`, and returns its epoch."""
-        epoch, num_updates, looks_ahead, commands = json.loads(text)
+        """Starts the run `[epoch, attempt, num_updates, looks_ahead, commands]`, and returns its epoch."""
+        number, attempt, num_updates, looks_ahead, commands = json.loads(text)
         with self._changed:
-            scheduler = self._schedulers[epoch]
+            epoch = self._epochs[number]
+            if attempt != epoch.attempt:
+                raise RuntimeError("The chief has given up this call.")
+            epoch.num_runs, epoch.report = epoch.num_runs + 1, None
             for name, *arguments in commands:
-                _COMMANDS[name](scheduler, *arguments)
-            scheduler.begin_run(num_updates, looks_ahead, _LONGEST_RUN_SECONDS)
-        return np.int64(epoch)
+                _COMMANDS[name](epoch.scheduler, *arguments)
+            epoch.scheduler.begin_run(num_updates, looks_ahead, _LONGEST_RUN_SECONDS)
+        return np.int64(number)
 
-    def next_order(self, epoch: np.int64) -> tuple[np.bool_, np.ndarray, np.ndarray]:
+    def next_order(self, number: np.int64) -> tuple[np.bool_, np.ndarray, np.ndarray]:
         """Waits for the next order, at most until the end of the run.
 
         Returns:
-            Whether more orders follow; the integers `[pushes, deleted, ticket fields, is_fresh]`, of which the first
+            Whether more orders follow; the integers `[pushes, deleted, ticket fields, kind]`, of which the first
             three are lengths, followed by these three lists; and the floats `[factor, *weights, *counted_rows]`.
         """
         with self._changed:
-            scheduler = self._schedulers[int(epoch)]
-            while (order := None if int(epoch) in self._errors else scheduler.next_order()) is None:
-                if (error := self._errors.pop(int(epoch), None)) is not None:
+            epoch = self._epochs[int(number)]
+            while (order := None if epoch.error else epoch.scheduler.next_order()) is None:
+                if (error := epoch.error) is not None:
+                    epoch.error = None
                     raise error
-                self._changed.wait(max(0.0, scheduler.seconds_left))
+                self._changed.wait(max(0.0, epoch.scheduler.seconds_left))
         tickets = list(itertools.chain.from_iterable(order.tickets))
         lengths = len(order.pushes), len(order.deleted), len(tickets)
-        integers = [*lengths, order.is_fresh, *order.pushes, *order.deleted, *tickets]
+        kind = MERGE if order.is_merge else FRESH if order.is_fresh else STALE
+        integers = [*lengths, kind, *order.pushes, *order.deleted, *tickets]
         pushes = order.pushes.values()
         floats = [order.factor, *(push.weight for push in pushes), *(push.counted_rows for push in pushes)]
         return np.bool_(not order.is_last), np.array(integers, np.int64), np.array(floats, np.float64)
 
-    def end_run(self, epoch: np.int64) -> bytes:
+    def end_run(self, number: np.int64) -> bytes:
         """Returns the report of the run."""
         with self._changed:
-            return json.dumps(self._schedulers[int(epoch)].end_run()).encode()
+            epoch = self._epochs[int(number)]
+            epoch.report = epoch.scheduler.end_run()
+            return json.dumps(epoch.report).encode()
 
     def started(self, identity: np.ndarray, cursors: np.ndarray) -> np.bool_:
         """Registers the loop `[epoch, worker, loop]`."""
-        epoch, worker, loop = identity.tolist()
+        number, worker, loop = identity.tolist()
         with self._changed:
-            if (scheduler := self._schedulers.get(epoch)) is not None:
-                self._guarded(epoch, scheduler.started, worker, loop, [Batch(*c) for c in cursors.tolist()])
+            self._tell(
+                number, Scheduler.started, worker, loop, [Batch(*cursor) for cursor in cursors.tolist()]
+            )
         return np.True_
 
     def arrived(self, integers: np.ndarray, floats: np.ndarray) -> np.bool_:
         """Registers the push `[epoch, worker, push_id, rows, *measurements]` with `[weight, counted_rows]`."""
-        epoch, worker, push_id, rows, *measurements = integers.tolist()
+        number, worker, push_id, rows, *measurements = integers.tolist()
         weight, counted_rows = floats.tolist()
         with self._changed:
-            if (scheduler := self._schedulers.get(epoch)) is not None:
-                arrival = Arrival(rows, weight, counted_rows, measurements)
-                self._guarded(epoch, scheduler.arrived, worker, push_id, arrival)
+            self._tell(
+                number, Scheduler.arrived, worker, push_id, Arrival(rows, weight, counted_rows, measurements)
+            )
         return np.True_
 
 

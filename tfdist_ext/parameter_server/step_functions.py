@@ -29,7 +29,6 @@ from tfdist_ext.parameter_server.program.predict_program import PredictProgram
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.program.undivided import check_assigns_nothing, why_whole
 from tfdist_ext.parameter_server.whole_step import WholeStepProgram
-from tfdist_ext.update_policies import Synchronous
 
 _EAGER = "the model is compiled with `run_eagerly=True`"
 
@@ -124,7 +123,7 @@ class TrainFunction:
             )
             if self._why_step_needs_chief is None:
                 merges = self._merges(program)
-                loops = Loops(strategy, program, merges or isinstance(strategy.update_policy, Synchronous))
+                loops = Loops(strategy, program, merges)
                 driver = driver or new_execution_driver(strategy, loops, self._version(), merges)
                 driver.use_program(loops)
                 self._drivers[ExecutionDriver] = driver, data.element_spec

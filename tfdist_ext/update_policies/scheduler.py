@@ -65,6 +65,7 @@ class Order(NamedTuple):
         deleted: The pushes to delete afterwards.
         tickets: The tickets to issue afterwards.
         is_last: Whether the run ends with it.
+        is_merge: Whether `pushes` are not applied, but combined and stored under the ID of the first.
     """
 
     pushes: dict[int, Arrival]
@@ -73,6 +74,7 @@ class Order(NamedTuple):
     deleted: list[int]
     tickets: list[Ticket]
     is_last: bool
+    is_merge: bool = False
 
 
 @dataclasses.dataclass
@@ -99,6 +101,8 @@ class Scheduler:
         loop_numbers: Increasing numbers, shared by all schedulers of the same workers.
         timeout_seconds: A push that is in flight for longer is reported as overdue. Time between runs does not count.
         clock: Returns seconds.
+        merges: Whether the policy applies the pushes of one base version together. Those that a worker adds while they
+            are held are then combined at once, so that the servers' memory does not grow with the wait.
     """
 
     def __init__(
@@ -108,6 +112,7 @@ class Scheduler:
         loop_numbers: Iterator[int],
         timeout_seconds: float,
         clock: Callable[[], float],
+        merges: bool = False,
     ):
         self._ledger, self._leases = ledger, leases
         self._loop_numbers, self._timeout_seconds, self._clock = loop_numbers, timeout_seconds, clock
@@ -115,6 +120,9 @@ class Scheduler:
         self._flights: dict[int, _Flight] = {}
         self._without_ticket: dict[int, _Flight] = {}
         self._stored: dict[int, tuple[int, Arrival]] = {}
+        self._merges = merges
+        # For each worker, the base version and IDs of its latest pushes, if they are held.
+        self._held: dict[int, tuple[int, list[int]]] = {}
         self._ready: Apply | None = None
         self._is_paused = False
         # For the next order.
@@ -149,14 +157,17 @@ class Scheduler:
 
     def joined(self, worker: int) -> None:
         """See `Ledger`."""
-        self.lost(worker)
         self._ledger.joined(worker)
+        self._forget(worker)
         self._record.append(["joined", worker])
 
     def lost(self, worker: int) -> None:
         """See `Ledger`."""
         self._ledger.lost(worker)
         self._record.append(["lost", worker])
+        self._forget(worker)
+
+    def _forget(self, worker: int) -> None:
         self._stop(worker)
         self._flights.pop(worker, None)
         self._without_ticket.pop(worker, None)
@@ -247,6 +258,10 @@ class Scheduler:
         self._record.append(["arrived", push_id, worker, outcome, arrival.rows, *times, arrival.measurements])
         if outcome == "dropped":
             self._delete([push_id])
+        elif outcome == "held" and self._merges:
+            base, held = self._held.get(worker, (None, []))
+            same = held if base == flight.dispatch.base_version else []
+            self._held[worker] = flight.dispatch.base_version, [*same, push_id]
 
     # --- from the servers --------------------------------------------------------------------------------------------
     def next_order(self) -> Order | None:
@@ -266,7 +281,11 @@ class Scheduler:
             self._ready, self._applying = None, ["applied", apply.version, admitted, now]
             self._record.append(self._applying)
             self._updates_left -= 1
-            pushes = {push.push_id: self._stored[push.push_id][1] for push in apply.pushes}
+            pushes = {
+                push.push_id: self._stored[push.push_id][1]
+                for push in apply.pushes
+                if push.push_id in self._stored
+            }
             self._delete(list(pushes))
         self._dispatch(now)
         if self._updates_left and apply is None and self._next_update() is not None:
@@ -275,12 +294,14 @@ class Scheduler:
         if not (is_last or self._updates_left):
             is_last = not self._looks_ahead or self._next_update() is not None
         self._note_drops()
-        if not (apply or self._tickets or is_last):
+        if apply is None and self._ready is None:
+            pushes = self._next_merge()
+        if not (pushes or self._tickets or is_last):
             self._idle_since = self._clock()
             return None
         deleted, self._deleted, tickets, self._tickets = self._deleted, [], self._tickets, []
         if apply is None:
-            return Order({}, 1.0, True, deleted, tickets, is_last)
+            return Order(pushes, 1.0, True, deleted, tickets, is_last, is_merge=bool(pushes))
         is_fresh = not any(push.staleness for push in apply.pushes)
         return Order(pushes, apply.factor, is_fresh, deleted, tickets, is_last)
 
@@ -295,6 +316,24 @@ class Scheduler:
             if self._ready is not None:
                 self._record.append(["admitted"])
         return self._ready
+
+    def _next_merge(self) -> dict[int, Arrival]:
+        for worker, (base, held) in list(self._held.items()):
+            pushes = {push_id: self._stored[push_id][1] for push_id in held if push_id in self._stored}
+            if len(pushes) > 1:
+                first, *others = pushes
+                rows, weight, counted_rows = map(
+                    sum, zip(*(push[:3] for push in pushes.values()), strict=True)
+                )
+                self._stored[first], self._held[worker] = (
+                    (worker, Arrival(rows, weight, counted_rows)),
+                    (base, [first]),
+                )
+                self._delete(others)
+                return pushes
+            if not pushes:
+                del self._held[worker]
+        return {}
 
     def _order_done(self) -> float:
         now = self._clock()

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import itertools
 import signal
 import threading
 import time
@@ -19,6 +20,7 @@ from tests.single_host import oracle
 from tfdist_ext import events
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
 from tfdist_ext.parameter_server.executions.record import Publisher
+from tfdist_ext.parameter_server.executions.remote_scheduler import RemoteScheduler
 
 ROWS = 22
 _SHARDS = tf.distribute.experimental.partitioners.FixedShardsPartitioner(2)
@@ -236,6 +238,27 @@ def interrupted(cluster, rows=40):
     counted = placed.statistics["total"]["applied"], int(model.optimizer.iterations), int(before.sum())
     model.fit(models.numbered_rows(rows, 1), verbose=0, shuffle=False)
     return {"counted": counted, "added": model.get_weights()[0] - before}
+
+
+def with_broken_calls(cluster, rows=24):
+    """Returns the counts if some calls of the chief fail before they reach the servers, and others afterwards."""
+    models.in_single_precision()
+    placed = models.strategy(cluster, "bounded 4", _SHARDS)
+    model, run, calls = witness(placed, rows), RemoteScheduler.run, itertools.count()
+
+    def breaking(self, function, *request):
+        def call(text):
+            number = next(calls)
+            outputs = None if number in (0, 5) else function(text)
+            if number in (0, 2, 3, 5, 7):
+                raise tf.errors.UnavailableError(None, None, "Socket closed")
+            return outputs
+
+        return run(self, call, *request)
+
+    with mock.patch.object(RemoteScheduler, "run", breaking), heard("step_applied") as updates:
+        model.fit(models.numbered_rows(rows, 1), verbose=0, shuffle=False)
+    return model.get_weights()[0], [update["version"] for update in updates]
 
 
 def resumed(cluster, directory, policy, sizes, rows=24):

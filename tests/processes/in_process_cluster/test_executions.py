@@ -63,6 +63,12 @@ def test_callbacks_see_whole_executions_and_can_use_the_workers(chief):
     assert result["applied"] == 25
 
 
+def test_training_continues_after_the_connection_to_the_chief_breaks(chief):
+    counts, versions = chief(programs.with_broken_calls)
+    np.testing.assert_array_equal(counts, np.ones(24))
+    assert versions == list(range(24))
+
+
 def test_ctrl_c_ends_a_long_execution_between_two_updates(chief):
     result = chief(programs.interrupted)
     assert len(set(result["counted"])) == 1

@@ -41,7 +41,9 @@ class Job:
             self.ledger.joined(worker)
         leases = Leases(len(LENGTHS), lengths)
         self.ledger.begin_epoch(leases)
-        self.scheduler = Scheduler(self.ledger, leases, itertools.count(), 10.0, lambda: self.now)
+        self.scheduler = Scheduler(
+            self.ledger, leases, itertools.count(), 10.0, lambda: self.now, getattr(policy, "merges", False)
+        )
         self.queues = collections.defaultdict(collections.deque)
         self.jobs = collections.defaultdict(collections.deque)
         self.loops, self.computing, self.stored = {}, {}, {}
@@ -52,7 +54,7 @@ class Job:
         """Advances a worker by one action."""
         if worker in self.computing:
             push_id, batch, version = self.computing.pop(worker)
-            self.stored[push_id] = batch, version
+            self.stored[push_id] = [(batch, version)]
             self.scheduler.arrived(worker, push_id, Arrival(rows=2))
         elif worker not in self.loops and self.jobs[worker]:
             self.loops[worker], batch = self.jobs[worker].popleft()
@@ -95,8 +97,13 @@ class Job:
         return report
 
     def carry_out(self, order):
-        self.applied += [(*self.stored[push_id], self.version) for push_id in order.pushes]
-        self.version += bool(order.pushes)
+        parts = [part for push_id in order.pushes for part in self.stored[push_id]]
+        assert sum(push.weight for push in order.pushes.values()) == len(parts)
+        if order.is_merge:
+            self.stored[next(iter(order.pushes))] = parts
+        else:
+            self.applied += [(*part, self.version) for part in parts]
+            self.version += bool(parts)
         for push_id in order.deleted:
             del self.stored[push_id]
         for ticket in order.tickets:
@@ -140,6 +147,14 @@ def test_kills_and_pauses_lose_no_batch_and_keep_the_bound(policy, lengths):
         job.scheduler.close(reads_again=False)
         job.run(0)
         assert not job.stored
+
+
+def test_pushes_that_wait_for_a_straggler_do_not_pile_up():
+    job = Job(BoundedStaleness(1, late="merge"), LENGTHS)
+    for _ in range(20):
+        job.run(5, lambda: [job.work(worker) for worker in (1, 2)])
+    assert job.ledger.statistics.total().held >= 10
+    assert len(job.stored) <= 4
 
 
 def test_only_time_within_runs_makes_a_push_overdue():

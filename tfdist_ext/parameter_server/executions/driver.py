@@ -17,7 +17,7 @@ import tensorflow as tf
 from tfdist_ext import compat, errors
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 from tfdist_ext.parameter_server.engine.crew import Crew
-from tfdist_ext.parameter_server.engine.dispatcher import Dispatcher
+from tfdist_ext.parameter_server.engine.dispatcher import POLL_SECONDS, Dispatcher
 from tfdist_ext.parameter_server.engine.evictor import Evictor
 from tfdist_ext.parameter_server.engine.interrupts import interrupts_afterwards
 from tfdist_ext.parameter_server.engine.leases_of_pass import leases_of
@@ -31,6 +31,8 @@ from tfdist_ext.parameter_server.program.layout import FIRST_PS
 from tfdist_ext.update_policies import Batch, Policy, ResumableLedger, portable
 
 Logs = Callable[[], Any]
+# How often a server that answers is asked for the result of a broken call.
+_MOST_TRIES = 20
 
 
 class ExecutionDriver(Dispatcher):
@@ -127,7 +129,8 @@ class ExecutionDriver(Dispatcher):
             ParameterServerLostError: A server died, or the connection to it broke.
             WorkersLostError: No update could be applied in time.
         """
-        self._logs, target = None, self._num_updates + num_updates
+        first = self._num_updates
+        target = first + num_updates
 
         def run() -> None:
             count = target - self._num_updates
@@ -138,7 +141,8 @@ class ExecutionDriver(Dispatcher):
         while self._num_updates < target and not self._report.get("is_finished"):
             before = self._num_updates
             self._run_until(lambda before=before: self._num_updates > before, run)
-        return self._logs
+        # The logs are those of an earlier update, or empty, if a broken connection has lost the last ones.
+        return None if self._num_updates == first else self._logs or dict
 
     def _run_until(self, is_done: Callable[..., bool], run: Callable[[], None]) -> None:
         self._resume()
@@ -160,18 +164,36 @@ class ExecutionDriver(Dispatcher):
                 self._changed.notify_all()
             try:
                 with self._naming_lost_servers():
-                    report, logs = self._remote.run(self._loops.run, num_updates, looks_ahead, commands)
+                    report, logs = self._call(num_updates, looks_ahead, commands)
             finally:
                 with self._changed:
                     self._is_running = False
             paused, self._report = report["began"] - self._report.get("ended", report["began"]), report
             applied = self._publisher.publish(report["record"], report["clock_offset"])
             self._load.add(applied, report["ended"] - report["began"] - report["idle_seconds"], paused)
-            if applied:
+            if applied and logs is not None:
                 self._logs = functools.partial(self._loops.program.logs.read, logs)
             with self._changed:
                 self._num_updates, self._version = self._num_updates + applied, self._version + applied
                 self._follow(report)
+
+    def _call(self, *request: Any) -> tuple[dict[str, Any], list[tf.Tensor] | None]:
+        """Returns the report and logs of a run. After a broken connection, it fetches the report without the logs."""
+        servers, tries = self._threads.servers, 0
+        try:
+            return self._remote.run(self._loops.run, *request)
+        except tf.errors.OpError as error:
+            while compat.is_unreachable(error) and tries < _MOST_TRIES and servers.behind(error) is None:
+                with contextlib.suppress(tf.errors.UnavailableError, tf.errors.AbortedError):
+                    has_begun, report = self._remote.recover()
+                    if report is not None:
+                        return report, None
+                    if not has_begun:
+                        return self._remote.run(self._loops.run, *request)
+                # A server that cannot be reached at all is waited for until `behind` gives it up.
+                tries += servers.are_reached()
+                time.sleep(POLL_SECONDS)
+            raise
 
     def _follow(self, report: dict[str, Any]) -> None:
         if report["too_few"] is not None:

@@ -15,7 +15,7 @@ from tfdist_ext.parameter_server.executions.worker_loop import trace_worker_loop
 from tfdist_ext.parameter_server.program.layout import FIRST_PS
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.variables import device_of_task
-from tfdist_ext.update_policies import portable
+from tfdist_ext.update_policies import Synchronous, portable
 
 
 class Loops:
@@ -24,7 +24,7 @@ class Loops:
     Args:
         strategy: The `ParameterServerStrategy`.
         program: A traced program that takes the small variables as arguments.
-        combines: Whether an update can have several pushes.
+        merges: Whether the pushes of one base version are applied together.
 
     Attributes:
         work: See `trace_worker_loop`.
@@ -32,11 +32,13 @@ class Loops:
         clear: See `ServerLoop`.
     """
 
-    def __init__(self, strategy: Any, program: TrainProgram, combines: bool):
+    def __init__(self, strategy: Any, program: TrainProgram, merges: bool):
         self.program = program
         with compat.own_executor():
             channels = [Channel(device, strategy.num_workers) for device in _devices_of(program)]
-        servers = ServerLoop(program, channels, combines, strategy.update_policy.damping is not None)
+        policy = strategy.update_policy
+        combines = merges or isinstance(policy, Synchronous)
+        servers = ServerLoop(program, channels, combines, merges, policy.damping is not None)
         self.run, self.clear = servers.run, servers.clear
         self.work = trace_worker_loop(program, channels)
 

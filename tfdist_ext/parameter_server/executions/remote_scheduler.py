@@ -53,6 +53,7 @@ class RemoteScheduler:
         self._leases: Leases | None = None
         self._lock = threading.RLock()
         self._num_runs = self._num_runs_copied = 0
+        self._attempt = self._num_reports = 0
         self._executor = compat.synchronous_executor()
         self._request: tuple[str, tf.Tensor] | None = None
         self._least_delay = self._clock_offset = 0.0
@@ -60,14 +61,14 @@ class RemoteScheduler:
     def open(self, leases: Leases, **arguments: Any) -> None:
         """Opens an epoch on the server; see `scheduling.Service`."""
         with self._lock:
-            self.epoch = next(self._epochs)
+            self.epoch, self._attempt, self._num_reports = next(self._epochs), 0, 0
             state = {"accounts": self._ledger.hand_over(), "leases": leases.state_dict()}
             ask("open", self.epoch, {**state, **arguments})
             self._leases, self._num_runs_copied, self._least_delay = leases, self._num_runs, float("inf")
 
     def run(self, function: Any, *request: Any) -> tuple[dict[str, Any], list[tf.Tensor]]:
         """Calls `ServerLoop.run`. Returns its report, with the server's `clock_offset`, and the logs."""
-        text = json.dumps([self.epoch, *request])
+        text = json.dumps([self.epoch, self._attempt, *request])
         try:
             with compat.executing_on(self._executor), tf.device(FIRST_PS):
                 if self._request is None or self._request[0] != text:
@@ -79,11 +80,24 @@ class RemoteScheduler:
         finally:
             self._executor.clear_error()
             self._num_runs += 1
+        self._num_reports += 1
         # The run lies within the call, so the shortest round trip gives the best estimate.
         delay = (returned - called - (report["ended"] - report["began"])) / 2
         if delay < self._least_delay:
             self._least_delay, self._clock_offset = delay, called + delay - report["began"]
         return {**report, "clock_offset": self._clock_offset}, logs
+
+    def recover(self) -> tuple[bool, dict[str, Any] | None]:
+        """Returns whether the run of a failed call has begun on the server, and its report if it has ended.
+
+        A server completes a run even if the connection to the chief breaks. One that has not begun no longer can.
+        """
+        self._attempt += 1
+        num_runs, report = ask("last_run", self.epoch, self._attempt)
+        if num_runs == self._num_reports or report is None:
+            return num_runs > self._num_reports, None
+        self._num_reports += 1
+        return True, {**report, "clock_offset": self._clock_offset}
 
     def release(self) -> None:
         """Takes the accounts back from the server."""

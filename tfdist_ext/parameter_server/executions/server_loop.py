@@ -29,6 +29,7 @@ class ServerLoop:
         program: A traced program.
         channels: One for each server that the program uses, starting with the first.
         combines: Whether an update can have several pushes.
+        merges: Whether held pushes are combined before their update.
         is_damped: Whether the learning rate is multiplied by the factor of an order.
 
     Attributes:
@@ -37,7 +38,14 @@ class ServerLoop:
         clear: The function that deletes all stored pushes.
     """
 
-    def __init__(self, program: TrainProgram, channels: Sequence[Channel], combines: bool, is_damped: bool):
+    def __init__(
+        self,
+        program: TrainProgram,
+        channels: Sequence[Channel],
+        combines: bool,
+        merges: bool,
+        is_damped: bool,
+    ):
         self._program, self._channels, self._is_damped = program, channels, is_damped
         traced = program.traced
         self._folding = (
@@ -50,6 +58,7 @@ class ServerLoop:
         specs = each([], tf.bool), each([None], tf.int64), each([None], tf.float64), each([], tf.int64)
         with tf.device(FIRST_PS):
             self._update = _trace(self._trace_update, *specs)
+            self._merge = _trace(self._trace_merge, *specs[:3]) if merges else None
             self.run = _trace(self._trace_run, tf.TensorSpec([], tf.string))
             self.clear = _trace(lambda: [channel.clear() for channel in channels] and None)
 
@@ -86,13 +95,16 @@ class ServerLoop:
         for channel in self._channels:
             with tf.device(channel.device):
                 sizes = tf.concat([tf.constant([3, 1], tf.int64), integers[:3]], 0)
-                _, is_fresh, pushes, deleted, tickets = tf.split(integers, sizes, num=5)
-                parts.append((pushes, tf.identity(floats), tf.reshape(is_fresh, []), deleted, tickets))
-        pushes, numbers, are_fresh, deleted, tickets = map(list, zip(*parts, strict=True))
+                _, kind, pushes, deleted, tickets = tf.split(integers, sizes, num=5)
+                parts.append((pushes, tf.identity(floats), tf.reshape(kind, []), deleted, tickets))
+        pushes, numbers, kinds, deleted, tickets = map(list, zip(*parts, strict=True))
+        has_pushes = tf.size(pushes[0]) > 0
+        if (merge := self._merge) is not None:
+            is_merge, before = kinds[0] == scheduling.MERGE, tokens
+            tokens = tf.cond(is_merge, lambda: merge(before, pushes, numbers), lambda: before)
+            has_pushes &= ~is_merge
         tokens, logs = tf.cond(
-            tf.size(pushes[0]) > 0,
-            lambda: self._update(tokens, pushes, numbers, are_fresh),
-            lambda: (tokens, logs),
+            has_pushes, lambda: self._update(tokens, pushes, numbers, kinds), lambda: (tokens, logs)
         )
         return more, list(map(self._finish_order, self._channels, tokens, deleted, tickets)), logs
 
@@ -124,23 +136,41 @@ class ServerLoop:
         tokens: list[tf.Tensor],
         pushes: list[tf.Tensor],
         numbers: list[tf.Tensor],
-        are_fresh: list[tf.Tensor],
+        kinds: list[tf.Tensor],
     ) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
         compat.return_early()
         tensors: dict[int, tf.Tensor] = {}
         for channel, push_ids, floats in zip(self._channels, pushes, numbers, strict=True):
-            with tf.device(channel.device):
-                if self._folding is None:
-                    tensors.update(self._read(channel, push_ids[0]))
-                    continue
-                weights, rows = tf.split(floats[1:], 2)
-                read = lambda index, channel=channel, ids=push_ids: self._read(channel, ids[index])  # noqa: E731
-                tensors.update(self._folding.fold(read, weights, rows))
+            tensors.update(self._combined(channel, push_ids, floats))
         push = ReceivedPush(self._program.layout, [tensors[position] for position in sorted(tensors)])
         factor = tf.cast(numbers[0][0], tf.float32) if self._is_damped else None
-        logs = self._program.apply_received([push], factor, are_fresh[0] > 0)
-        devices = [channel.device for channel in self._channels]
-        return compat.order_by_device(dict(zip(devices, tokens, strict=True))), logs
+        logs = self._program.apply_received([push], factor, kinds[0] == scheduling.FRESH)
+        return self._ordered_by(tokens), logs
+
+    def _trace_merge(
+        self, tokens: list[tf.Tensor], pushes: list[tf.Tensor], numbers: list[tf.Tensor]
+    ) -> list[tf.Tensor]:
+        compat.return_early()
+        packing = self._program.layout.packing
+        for channel, push_ids, floats in zip(self._channels, pushes, numbers, strict=True):
+            combined = self._combined(channel, push_ids, floats)
+            tensors = [combined.get(position) for position in range(len(packing.specs))]
+            with tf.device(channel.device):
+                groups = [group for group in packing.groups if group.device == channel.device]
+                channel.store(push_ids[0], [packing.pack_group(group, tensors) for group in groups])
+        return self._ordered_by(tokens)
+
+    def _ordered_by(self, tokens: list[tf.Tensor]) -> list[tf.Tensor]:
+        return compat.order_by_device(
+            {channel.device: token for channel, token in zip(self._channels, tokens, strict=True)}
+        )
+
+    def _combined(self, channel: Channel, push_ids: tf.Tensor, floats: tf.Tensor) -> Mapping[int, tf.Tensor]:
+        with tf.device(channel.device):
+            if self._folding is None:
+                return self._read(channel, push_ids[0])
+            weights, rows = tf.split(floats[1:], 2)
+            return self._folding.fold(lambda index: self._read(channel, push_ids[index]), weights, rows)
 
     def _read(self, channel: Channel, push_id: tf.Tensor) -> Mapping[int, tf.Tensor]:
         packing = self._program.layout.packing
