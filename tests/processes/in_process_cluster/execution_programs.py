@@ -164,12 +164,12 @@ def witness(placed, rows, size=3):
     return model
 
 
-def with_slow_shard(placed, rows):
+def with_slow_shard(placed, rows, seconds=0.02):
     """Returns batches of one example, of which worker 0 reads its own slowly."""
 
     def dataset(context):
         shard = models.numbered_rows(rows, 1).shard(context.num_input_pipelines, context.input_pipeline_id)
-        return shard.apply(tf_data_testing.sleep(1000 if context.input_pipeline_id else 20_000))
+        return shard.apply(tf_data_testing.sleep(1000 if context.input_pipeline_id else int(seconds * 1e6)))
 
     return placed.distribute_datasets_from_function(dataset)
 
@@ -187,6 +187,42 @@ def with_a_straggler(cluster, policy, rows=48):
         "record": record, "counts": counts, "read": read, "iterations": int(model.optimizer.iterations),
         "applied": total["applied"], "dropped": total["dropped"],
     }  # fmt: skip
+
+
+def with_eviction(cluster, rows=48):
+    """Trains three of four workers until the slow one is evicted. Returns the evictions, and the counts per epoch."""
+    models.in_single_precision()
+    rule = tfdist_ext.EvictStragglers(slowdown=3, window_seconds=2)
+    placed = models.strategy(cluster, elastic=tfdist_ext.Elastic(min_workers=3, max_workers=3, evict=rule))
+    model = witness(placed, rows)
+    with heard("worker_evicted") as evictions, recording():
+        stop = keras.callbacks.LambdaCallback(
+            on_epoch_end=lambda *_: setattr(model, "stop_training", bool(evictions))
+        )
+        history = model.fit(
+            with_slow_shard(placed, rows, 0.3), epochs=5, verbose=0, shuffle=False, callbacks=[stop]
+        )
+    return [[one["task"], one["replacement"]] for one in evictions], model.get_weights()[0] / len(
+        history.epoch
+    )
+
+
+def with_a_failing_step(cluster, rows=12):
+    """Returns the error of an ID that is out of range in mid-epoch, and the updates of a later `fit`."""
+    models.in_single_precision()
+    with models.strategy(cluster, "bounded 1").scope():
+        model = keras.Sequential([keras.Input((1,), dtype="int64"), *_table(20_000), keras.layers.Dense(1)])
+        model.compile("sgd", "mse", steps_per_execution=3)
+    ids, y = np.arange(rows)[:, None], np.zeros((rows, 1), "float32")
+    message = ""
+    try:
+        model.fit(models.batched((np.where(ids == 7, 10**6, ids), y), 1), verbose=0, shuffle=False)
+    except tf.errors.InvalidArgumentError as error:
+        message = str(error)
+    before = int(model.optimizer.iterations)
+    with recording():
+        model.fit(ids, y, batch_size=1, verbose=0)
+    return message, int(model.optimizer.iterations) - before
 
 
 def with_callbacks(cluster, rows=24):

@@ -56,6 +56,20 @@ def test_the_record_of_two_servers_replays_through_the_ledger(chief, policy):
     check_promises(chief(programs.with_a_straggler, policy=policy), policy, 2)
 
 
+@pytest.mark.full
+def test_a_spare_replaces_a_slow_worker(chief_of_four):
+    evictions, counts = chief_of_four(programs.with_eviction)
+    assert evictions == [["worker:0", "worker:3"]]
+    np.testing.assert_array_equal(counts, np.ones(48))
+
+
+@pytest.mark.full
+def test_an_error_of_a_step_reaches_fit_and_the_cluster_stays_usable(chief):
+    message, updates = chief(programs.with_a_failing_step)
+    assert "1000000" in message
+    assert updates == 12
+
+
 def test_callbacks_see_whole_executions_and_can_use_the_workers(chief):
     result = chief(programs.with_callbacks)
     assert result["seen"] == list(range(3, 25, 3))

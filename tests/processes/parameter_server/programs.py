@@ -26,6 +26,7 @@ from tests.processes.parameter_server.counting import (
     strategy_of_all,
 )
 from tfdist_ext.parameter_server.engine.push import ComputedPush
+from tfdist_ext.parameter_server.engine.push_job import PushJob
 from tfdist_ext.parameter_server.lbfgs.whole_gradient import WholeGradient
 from tfdist_ext.testing import lab
 
@@ -161,9 +162,15 @@ def lose_a_worker_with_its_set(pids, moment, victim=1, num_rows=120):
             if moment == "held" and worker is not None and worker["held"] and batch > 3:
                 kill_once()
 
+    def slow_until_the_kill(job, worker, run=PushJob.run):
+        # The victim's pushes are held only while the other worker is late.
+        time.sleep(0.05 if moment == "held" and worker.index != victim and not killed.is_set() else 0)
+        run(job, worker)
+
     ComputedPush.send = send_or_kill
     try:
-        model.fit(rows(num_rows, 0.005), verbose=0, callbacks=[KillHolder()])
+        with mock.patch.object(PushJob, "run", slow_until_the_kill):
+            model.fit(rows(num_rows, 0.005), verbose=0, callbacks=[KillHolder()])
     finally:
         ComputedPush.send = original
     return facts(model, strategy, killed=killed.is_set())
