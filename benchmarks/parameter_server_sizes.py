@@ -84,6 +84,7 @@ def plot(results: Sequence[dict], path: str) -> None:
 
 
 class _Sleep(keras.layers.Layer):
+    @tfdist_ext.batch.per_example
     def call(self, x: tf.Tensor, microseconds: tf.Tensor) -> tf.Tensor:
         return sleeping(x, None, microseconds)[0]
 
@@ -213,7 +214,11 @@ def main() -> None:
         cluster, count = tf.train.ClusterSpec(config["cluster"]), len(config["cluster"]["worker"])
         servers = [start_server(cluster, "worker", index, "grpc", 2 * count + 2) for index in range(count)]
         servers[0].join()
+    plans: list[dict] = []
+    events.subscribe(lambda name, fields: name == "updates_planned" and plans.append(dict(fields)))
     for result in {"size": _throughput, "quality": _quality}[arguments.case](arguments.quick):
+        if reasons := [plan["reason"] for plan in plans if plan["reason"]]:
+            raise RuntimeError(f"The chief dispatched the batches of an execution, because {reasons[0]}.")
         print(_RESULT + json.dumps(result), flush=True)
 
 

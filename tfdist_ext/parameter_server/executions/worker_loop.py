@@ -16,6 +16,8 @@ from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.update_policies.scheduler import STOP, Ticket
 
 _HOST = "/device:CPU:0"
+# Joining copies a tensor on both sides, which above this size costs more than a message of its own.
+_JOIN_BELOW_BYTES = 128 << 10
 
 
 def trace_worker_loop(program: TrainProgram, channels: Sequence[Channel]) -> Any:
@@ -122,10 +124,9 @@ class _WorkerLoop:
 
 
 def _transfer(tensors: Sequence[tf.Tensor], source: str, target: str) -> list[tf.Tensor]:
-    """Returns tensors on another device. The small ones share a message, which costs more than copying them."""
-    packing = Packing(
-        [tf.TensorSpec(tensor.shape, tensor.dtype) for tensor in tensors], [target] * len(tensors)
-    )
+    """Returns tensors on another device. The small ones share one message."""
+    specs = [tf.TensorSpec(tensor.shape, tensor.dtype) for tensor in tensors]
+    packing = Packing(specs, [target] * len(tensors), below_bytes=_JOIN_BELOW_BYTES)
     with tf.device(source):
         packed = packing.pack(tensors)
     with tf.device(target):
