@@ -6,9 +6,9 @@ import pytest
 from tests.processes.in_process_cluster import execution_programs as programs
 from tests.processes.in_process_cluster import models
 from tests.processes.in_process_cluster.test_oracles import assert_same
-from tests.replay import replay
 from tests.single_host import oracle
 from tests.tiers import short
+from tests.unit.update_policies.replay import replay
 
 _CASES = [f"{name}: {policy}" for name, case in programs.CASES.items() for policy in case.policies]
 _POLICIES = [name for name in models.POLICIES if name != "clock 0, in order"]

@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from tests.replay import replay
+from tests.unit.update_policies.replay import replay
 from tfdist_ext.update_policies import (
     Asynchronous,
     Batch,
