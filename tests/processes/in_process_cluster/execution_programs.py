@@ -375,7 +375,10 @@ def graph_sizes(cluster, workers):
     """Returns the number of operations in the functions of `Synchronous` rounds."""
     models.in_single_precision()
     model = witness(
-        models.strategy(cluster, "synchronous", elastic=tfdist_ext.Elastic(max_workers=workers)), 7
+        models.strategy(
+            cluster, "synchronous", elastic=tfdist_ext.Elastic(min_workers=1, max_workers=workers)
+        ),
+        7,
     )
     model.fit(models.numbered_rows(7, 1), verbose=0, shuffle=False)
     loops = model.train_function._driver._loops
