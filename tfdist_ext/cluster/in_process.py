@@ -10,7 +10,6 @@ import dataclasses
 import threading
 from typing import TYPE_CHECKING, Any
 
-from tfdist_ext.cluster import scheduling
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.cluster.server import num_cpus, start_server
 from tfdist_ext.cluster.specification import ClusterSpecification
@@ -133,6 +132,8 @@ def runs_in_this_process(specification: ClusterSpecification) -> bool:
 
 def _start(shape: _Shape) -> _Running:
     import tensorflow as tf
+
+    from tfdist_ext.cluster import scheduling
 
     counts = {"chief": 1, "worker": shape.num_workers, "ps": shape.num_ps}
     reserved = ReservedPorts(sum(counts.values()))

@@ -14,7 +14,7 @@ import threading
 import time
 from typing import Any
 
-from tfdist_ext.cluster import completion, environment, protection, scheduling
+from tfdist_ext.cluster import completion, environment, protection
 from tfdist_ext.cluster.addresses import split_address, words_if_elsewhere
 from tfdist_ext.cluster.control import TOKEN, Control, ShutdownNotice
 from tfdist_ext.cluster.ports import socket_of_both_families
@@ -308,6 +308,7 @@ def _chief_of(specification: ClusterSpecification) -> Task:
 
 def _start_once(specification: ClusterSpecification, control: Control, secret: str | None) -> None:
     from tfdist_ext import compat
+    from tfdist_ext.cluster import scheduling
 
     global _serves
     task = specification.task
