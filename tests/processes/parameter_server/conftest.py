@@ -1,11 +1,11 @@
-"""One cluster for most tests of this folder: what a test kills it starts again."""
+"""One cluster per test file. A test restarts what it kills; only the last test of a file may end the cluster."""
 
 import pytest
 
 from tests.processes.parameter_server.cluster import Cluster
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def cluster():
     """A chief, two workers and a ps."""
     with Cluster(num_workers=2, num_ps=1) as running:
