@@ -16,7 +16,8 @@ from typing import Any
 
 import numpy as np
 
-from tfdist_ext.update_policies import Batch, BoundedStaleness, Leases, ResumableLedger, portable
+from tfdist_ext.update_policies import Batch, BoundedStaleness, Leases, portable
+from tfdist_ext.update_policies.moving import MovableLedger
 from tfdist_ext.update_policies.scheduler import Arrival, Scheduler
 
 # The suffix is the version of the protocol: a server of another release does not know the tokens.
@@ -98,7 +99,7 @@ class Service:
         timeout_seconds: float,
     ) -> Scheduler:
         policy = portable.from_plain(policy)
-        ledger = ResumableLedger(policy, **options)
+        ledger = MovableLedger(policy, **options)
         for worker in live:
             ledger.joined(worker)
         ledger.take_over(accounts)

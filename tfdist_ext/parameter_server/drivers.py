@@ -15,7 +15,8 @@ from tfdist_ext.parameter_server.executions.loops import Loops
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.whole_step import WholeStepProgram
 from tfdist_ext.step_check import check
-from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, ResumableLedger, Synchronous
+from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, Synchronous
+from tfdist_ext.update_policies.moving import MovableLedger
 
 
 def new_driver(
@@ -34,7 +35,7 @@ def new_driver(
         policy = BoundedStaleness(0)
 
     def make_ledger(version):
-        return ResumableLedger(policy, **_ledger_options(strategy, version))
+        return MovableLedger(policy, **_ledger_options(strategy, version))
 
     return Driver(
         strategy.worker_threads, program, make_ledger, version, strategy.worker_timeout_seconds,

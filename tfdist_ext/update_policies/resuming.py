@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import collections
 from typing import Any
 
 from tfdist_ext.update_policies.leases import Leases
 from tfdist_ext.update_policies.ledger import Ledger
 from tfdist_ext.update_policies.rule import RememberingRule
-from tfdist_ext.update_policies.statistics import WorkerStatistics
 
 
 class ResumableLedger(Ledger):
@@ -30,7 +28,7 @@ class ResumableLedger(Ledger):
         return {
             "version": self.version,
             "statistics": self.statistics.state_dict(),
-            "rule": self._saved_rule if memory is None else {"name": type(rule).__name__, "state": memory},
+            "rule": None if memory is None else {"name": type(rule).__name__, "state": memory},
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -46,22 +44,6 @@ class ResumableLedger(Ledger):
             raise RuntimeError("An epoch is open. Call `close_epoch` first.")
         self._state.version, self._saved_rule = state["version"], state["rule"]
         self.statistics.load_state_dict(state["statistics"])
-
-    def hand_over(self) -> dict[str, Any]:
-        """Returns all accounts as plain data, including those that a checkpoint omits."""
-        workers = {
-            index: {**vars(counts), "ages": dict(counts.ages)}
-            for index, counts in self.statistics.workers.items()
-        }
-        return {**self.state_dict(), "statistics": workers, "num_pushes": self._accounts.num_pushes}
-
-    def take_over(self, accounts: dict[str, Any]) -> None:
-        """Continues from the `hand_over` of another ledger in the same job. No epoch is open."""
-        self.load_state_dict({**accounts, "statistics": {}})
-        self._accounts.num_pushes = accounts["num_pushes"]
-        for index, counts in accounts["statistics"].items():
-            ages = collections.Counter(counts["ages"])
-            self.statistics.workers[index] = WorkerStatistics(**{**counts, "ages": ages})
 
     def begin_epoch(self, leases: Leases, max_steps: int | None = None) -> None:
         """Opens an epoch; the first one after `load_state_dict` with what the rule remembered.

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 from tfdist_ext.update_policies.exceptions import TooFewWorkers
 from tfdist_ext.update_policies.leases import Leases
+from tfdist_ext.update_policies.moving import MovableLedger
 from tfdist_ext.update_policies.records import Apply, Batch, Dispatch
-from tfdist_ext.update_policies.resuming import ResumableLedger
 
 STOP = -1
 
@@ -107,7 +107,7 @@ class Scheduler:
 
     def __init__(
         self,
-        ledger: ResumableLedger,
+        ledger: MovableLedger,
         leases: Leases,
         loop_numbers: Iterator[int],
         timeout_seconds: float,

@@ -15,10 +15,10 @@ from tfdist_ext.update_policies import (
     BoundedStaleness,
     HyperbolicStaleness,
     Leases,
-    ResumableLedger,
     Synchronous,
     portable,
 )
+from tfdist_ext.update_policies.moving import MovableLedger
 from tfdist_ext.update_policies.scheduler import STOP, Arrival, Scheduler
 
 POLICIES = [
@@ -36,7 +36,7 @@ LENGTHS = [7, 6, 6, 2]
 class Job:
     def __init__(self, policy, lengths, **options):
         self.now = 0.0
-        self.ledger = ResumableLedger(policy, len(LENGTHS), clock=lambda: self.now, **options)
+        self.ledger = MovableLedger(policy, len(LENGTHS), clock=lambda: self.now, **options)
         for worker in range(len(LENGTHS)):
             self.ledger.joined(worker)
         leases = Leases(len(LENGTHS), lengths)

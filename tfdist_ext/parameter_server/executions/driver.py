@@ -28,7 +28,8 @@ from tfdist_ext.parameter_server.executions.loop_job import LoopJob
 from tfdist_ext.parameter_server.executions.loops import Loops
 from tfdist_ext.parameter_server.executions.record import Publisher
 from tfdist_ext.parameter_server.program.layout import FIRST_PS
-from tfdist_ext.update_policies import Batch, Policy, ResumableLedger, portable
+from tfdist_ext.update_policies import Batch, Policy, portable
+from tfdist_ext.update_policies.moving import MovableLedger
 
 Logs = Callable[[], Any]
 # How often a server that answers is asked for the result of a broken call.
@@ -56,7 +57,7 @@ class ExecutionDriver(Dispatcher):
         super().__init__(threads, strategy.worker_timeout_seconds, strategy.patience_seconds, active)
         self._loops, self._policy, self._options = loops, policy, options
         self._warm_start_steps = strategy.warm_start_steps
-        self.ledger = ResumableLedger(policy, **options)
+        self.ledger = MovableLedger(policy, **options)
         self.lock = self._remote = remote_scheduler.RemoteScheduler(self.ledger)
         self.counts = TrainingCounts(self.ledger, self.lock, TransferredBytes(len(threads.workers)))
         self._version = self.ledger.version

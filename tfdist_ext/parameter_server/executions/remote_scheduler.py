@@ -12,7 +12,8 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.cluster import scheduling
 from tfdist_ext.parameter_server.program.layout import FIRST_PS
-from tfdist_ext.update_policies import Leases, ResumableLedger
+from tfdist_ext.update_policies import Leases
+from tfdist_ext.update_policies.moving import MovableLedger
 
 
 def ask(*request: Any) -> Any:
@@ -47,7 +48,7 @@ class RemoteScheduler:
 
     _epochs = iter(range(1, 2**62))
 
-    def __init__(self, ledger: ResumableLedger):
+    def __init__(self, ledger: MovableLedger):
         self.epoch = 0
         self._ledger = ledger
         self._leases: Leases | None = None
