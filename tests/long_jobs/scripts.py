@@ -51,6 +51,7 @@ class Script:
     phases: list[Phase]
     # Each restart is interrupted at this fraction of the steps and of the gaps between phases.
     interruptions: list[float]
+    steps_per_execution: int = 1
 
 
 def generate(seed):
@@ -111,7 +112,8 @@ class Run:
 
     def compile(self, optimizer, loss="mse"):
         with self.strategy.scope():
-            self.model.compile(OPTIMIZERS[optimizer](), loss, metrics=["mae"])
+            size = self.script.steps_per_execution
+            self.model.compile(OPTIMIZERS[optimizer](), loss, metrics=["mae"], steps_per_execution=size)
 
     def passes(self, *point):
         self.points.append(point)
@@ -213,12 +215,13 @@ def strategy_for(where):
     return servers() if where == "parameter servers" else tfdist_ext.MultiWorkerMirroredStrategy()
 
 
-def check(seed, where, folder):
+def check(seed, where, folder, steps_per_execution=1):
     """Asserts that an interrupted script computes what it does without interruptions and without checkpoints."""
     keras.config.set_floatx("float64")
     keras.config.set_dtype_policy("float64")
     try:
         script, strategy, folder = generate(seed), strategy_for(where), pathlib.Path(folder)
+        script.steps_per_execution = steps_per_execution
         # Replicas have their own dropout masks, Keras' LoRA weights are always float32, and each `fit` on parameter
         # servers restarts the shuffle orders. Such scripts are compared with a run under the same strategy.
         is_portable = not script.has_dropout and not any("lora" in phase.actions for phase in script.phases)

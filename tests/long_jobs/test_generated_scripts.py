@@ -20,3 +20,10 @@ def test_two_workers(seed, worker_pool, tmp_path):
 def test_parameter_servers(seed, chiefs, tmp_path):
     arguments = {"seed": seed, "where": "parameter servers", "folder": str(tmp_path)}
     chiefs.run(scripts.check, num_workers=1, timeout_seconds=300, **arguments)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(300, 312))
+def test_executions_on_parameter_servers(seed, chiefs, tmp_path):
+    arguments = {"seed": seed, "where": "parameter servers", "folder": str(tmp_path)}
+    chiefs.run(scripts.check, num_workers=1, timeout_seconds=300, steps_per_execution=3, **arguments)

@@ -32,3 +32,10 @@ def chief_of_four():
     """Runs a program on the chief of 4 workers and 1 ps."""
     with WorkerPool() as pool:
         yield _runner(pool, 4, 1)
+
+
+@pytest.fixture(scope="module")
+def chief_of_many():
+    """Runs a program on the chief of 32 workers and 2 ps."""
+    with WorkerPool() as pool:
+        yield _runner(pool, 32, 2)

@@ -189,6 +189,19 @@ def with_a_straggler(cluster, policy, rows=48):
     }  # fmt: skip
 
 
+def with_merged_dropout(cluster, size, rows=48, **arguments):
+    """Returns the counter of a seed generator, and the numbers of updates and of applied pushes."""
+    models.in_single_precision()
+    placed = models.strategy(cluster, "merged 1", **arguments)
+    with placed.scope():
+        dropout = keras.layers.Dropout(0.5, seed=1)
+        model = keras.Sequential([keras.Input((rows,)), dropout, keras.layers.Dense(1)])
+        model.compile("sgd", "mse", steps_per_execution=size)
+    model.fit(with_slow_shard(placed, rows), verbose=0, shuffle=False)
+    draws = dropout.seed_generator.state.numpy()[1]
+    return int(draws), int(model.optimizer.iterations), placed.statistics["total"]["applied"]
+
+
 def with_eviction(cluster, rows=48):
     """Trains three of four workers until the slow one is evicted. Returns the evictions, and the counts per epoch."""
     models.in_single_precision()

@@ -57,6 +57,19 @@ def test_the_record_of_two_servers_replays_through_the_ledger(chief, policy):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("policy", ["bounded 4", "merged 1", "clock 1", "one backup"])
+def test_the_record_of_32_workers_replays_through_the_ledger(chief_of_many, policy):
+    check_promises(chief_of_many(programs.with_a_straggler, policy=policy, rows=192), policy, 32, 192)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("arguments", [{"size": 3}, {"size": 1, "fetch_every_steps": 2}], ids=str)
+def test_merged_pushes_advance_a_seed_generator_once(chief_of_four, arguments):
+    draws, updates, pushes = chief_of_four(programs.with_merged_dropout, **arguments)
+    assert draws == updates < pushes
+
+
+@pytest.mark.full
 def test_a_spare_replaces_a_slow_worker(chief_of_four):
     evictions, counts = chief_of_four(programs.with_eviction)
     assert evictions == [["worker:0", "worker:3"]]

@@ -13,6 +13,7 @@ from tfdist_ext.testing import lab
 
 WHY_NOT = lab.why_not()
 pytestmark = pytest.mark.skipif(WHY_NOT is not None, reason=str(WHY_NOT))
+each_size = pytest.mark.parametrize("size", [1, 25], ids="{} steps per execution".format)
 
 
 def cluster_on(hosts, **arguments):
@@ -21,16 +22,17 @@ def cluster_on(hosts, **arguments):
     return Cluster(num_workers=2, num_ps=1, spare=False, hosts=places, **arguments)
 
 
-def begin(cluster, host, timeout_seconds):
-    cluster.begin("train_over_a_link", host=host.pid, timeout_seconds=timeout_seconds)
+def begin(cluster, host, timeout_seconds, size):
+    cluster.begin("train_over_a_link", host=host.pid, timeout_seconds=timeout_seconds, size=size)
     cluster.wait_for("in mid-epoch")
     host.unplug()
 
 
 @pytest.mark.full
-def test_a_link_that_is_cut_for_ten_seconds_costs_no_row_and_none_counts_twice():
+@each_size
+def test_a_link_that_is_cut_for_ten_seconds_costs_no_row_and_none_counts_twice(size):
     with lab.Lab(2) as hosts, cluster_on(hosts.hosts) as cluster:
-        begin(cluster, hosts.hosts[0], 600.0)
+        begin(cluster, hosts.hosts[0], 600.0, size)
         time.sleep(10.0)  # The cut.
         assert cluster.is_running()
         hosts.hosts[0].plug()
@@ -40,9 +42,10 @@ def test_a_link_that_is_cut_for_ten_seconds_costs_no_row_and_none_counts_twice()
 
 
 @pytest.mark.full
-def test_a_link_that_stays_cut_ends_both_sides_after_the_time_that_both_were_given():
+@each_size
+def test_a_link_that_stays_cut_ends_both_sides_after_the_time_that_both_were_given(size):
     with lab.Lab(2) as hosts, cluster_on(hosts.hosts, timeout_seconds=12.0) as cluster:
-        begin(cluster, hosts.hosts[0], 12.0)
+        begin(cluster, hosts.hosts[0], 12.0, size)
         fact = cluster.result()
         assert fact["task"] == "ps:0" and "has not answered for" in fact["text"]
         assert cluster.wait_for("training waits").endswith("training waits 12 s for it.")

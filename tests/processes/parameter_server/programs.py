@@ -345,13 +345,13 @@ def train_and_stop_a_ps(pids, index, patience_seconds, num_rows=400):
     return _fate_without_a_ps(strategy, num_rows, pids[f"ps:{index}"], signal.SIGSTOP)
 
 
-def train_over_a_link(pids, host, timeout_seconds, num_rows=1000):
+def train_over_a_link(pids, host, timeout_seconds, size=1, num_rows=1000):
     """Trains on a host of the test's lab, which cuts it off; returns the facts, or what `fit` raised."""
     lab.enter(host)
     strategy = strategy_of_all(startup_timeout_seconds=timeout_seconds)
-    model = counting_model(strategy, num_rows)
+    model = counting_model(strategy, num_rows, steps_per_execution=size)
     try:
-        model.fit(rows(num_rows, 0.005), verbose=0, callbacks=[At({5: lambda: say("in mid-epoch")})])
+        model.fit(rows(num_rows, 0.005), verbose=0, callbacks=[At({24: lambda: say("in mid-epoch")})])
     except tfdist_ext.ParameterServerLostError as error:
         return {"text": str(error), "task": error.task}
     return facts(model, strategy)

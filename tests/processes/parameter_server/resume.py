@@ -1,6 +1,6 @@
-"""A training script as a user writes it, the same on every task of the cluster: `python resume.py DIR STEP`.
+"""A training script as a user writes it, the same on every task of the cluster: `python resume.py DIR STEP SIZE`.
 
-The chief says when it is at that step.
+The chief says when it is at that step. SIZE is `steps_per_execution`.
 """
 
 import pathlib
@@ -16,7 +16,7 @@ NUM_ROWS = 80
 
 directory, step = pathlib.Path(sys.argv[1]), int(sys.argv[2])
 strategy = tfdist_ext.ParameterServerStrategy(update_policy=tfdist_ext.Asynchronous())
-model = counting_model(strategy, NUM_ROWS)
+model = counting_model(strategy, NUM_ROWS, steps_per_execution=int(sys.argv[3]))
 # 40 batches an epoch.
 state = TrainingState(model, rows(NUM_ROWS, delay_seconds=0.01))
 checkpoints = TrainingCheckpointManager(state, directory / "checkpoints", save=EverySteps(10))

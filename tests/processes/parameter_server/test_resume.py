@@ -9,6 +9,7 @@ import threading
 
 import pytest
 
+from tests.tiers import short
 from tests.unit.cluster.processes import environment_of_a_task
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
 from tfdist_ext.cluster import ClusterSpecification, ServingExit, Task, to_tf_config
@@ -24,18 +25,19 @@ DEADLINE_SECONDS = 60
 class Job:
     """One process for each task; what runs at the end of the `with` is killed."""
 
-    def __init__(self, directory, step):
-        reserved = ReservedPorts(len(TASKS))
+    def __init__(self, directory, step, steps_per_execution=1, more_tasks=()):
+        tasks = [*TASKS, *more_tasks]
+        reserved = ReservedPorts(len(tasks))
         jobs = {}
-        for task, port in zip(TASKS, reserved.ports, strict=True):
+        for task, port in zip(tasks, reserved.ports, strict=True):
             jobs.setdefault(task.type, []).append(f"127.0.0.1:{port}")
         reserved.release()
         self.processes, self._logs = {}, directory
-        for task in TASKS:
+        for task in tasks:
             tf_config = to_tf_config(ClusterSpecification.from_jobs(jobs, task=task))
             with open(directory / f"{task.type}-{task.index}.log", "ab") as log:
                 self.processes[task] = subprocess.Popen(
-                    [sys.executable, str(SCRIPT), str(directory), str(step)],
+                    [sys.executable, str(SCRIPT), str(directory), str(step), str(steps_per_execution)],
                     env={**environment_of_a_task(), "TF_CONFIG": tf_config},
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.PIPE if task.type == "chief" else log,
@@ -72,8 +74,9 @@ def saved_steps(directory):
     return [record.step for record in records if record.problem is None]
 
 
-def test_c6_sigterm_at_a_worker_makes_the_chief_save_and_everybody_end_with_143(tmp_path):
-    with Job(tmp_path, step=25) as job:
+@pytest.mark.parametrize("size", short([1], [1, 5]))
+def test_c6_sigterm_at_a_worker_makes_the_chief_save_and_everybody_end_with_143(tmp_path, size):
+    with Job(tmp_path, step=25, steps_per_execution=size) as job:
         job.read("at the step")
         job.processes[Task("worker", 0)].send_signal(signal.SIGTERM)
         assert job.exit_codes() == {str(task): int(ServingExit.STOPPED) for task in TASKS}
@@ -108,5 +111,19 @@ def test_a_chief_killed_in_mid_epoch_starts_again_and_every_row_is_applied_once_
     steps = saved_steps(tmp_path)
     assert steps and 40 <= steps[-1] <= 60
     with Job(tmp_path, step=0) as job:
+        assert job.read("counts ") == "[2.0] iterations 80"
+        assert job.exit_codes() == {str(task): 0 for task in TASKS}
+
+
+@pytest.mark.full
+def test_a_chief_killed_during_an_execution_resumes_on_a_cluster_of_another_size(tmp_path):
+    with Job(tmp_path, 25, 5, [Task("worker", 1)]) as job:
+        job.read("at the step")
+        job.chief.kill()
+    with Job(tmp_path, 60, 5, [Task("worker", 1), Task("worker", 2), Task("ps", 1)]) as job:
+        job.read("at the step")
+        job.chief.kill()
+    assert 40 <= saved_steps(tmp_path)[-1] <= 70
+    with Job(tmp_path, 0, 7) as job:
         assert job.read("counts ") == "[2.0] iterations 80"
         assert job.exit_codes() == {str(task): 0 for task in TASKS}
