@@ -41,7 +41,7 @@ class Accounts:
         self._push_every_steps = push_every_steps
         self._clock = clock
         self._num_arrived = 0
-        self._held: collections.Counter[int] = collections.Counter()
+        self._held: dict[int, int] = {}
         self._stream_indices: dict[int, set[int]] = {}
 
     def start(self, choice: Choice) -> Dispatch:
@@ -193,10 +193,11 @@ class Accounts:
 
     def count_held(self) -> None:
         """Counts the pushes held now."""
-        held = collections.Counter(record.worker for record in self._state.with_status(Status.HELD))
-        for worker in {*held, *self._held}:
-            self.statistics.of(worker).held = held[worker]
-        self._held = held
+        held = self._state.held_by_worker
+        if held != self._held:
+            for worker, _ in held.items() ^ self._held.items():
+                self.statistics.of(worker).held = held.get(worker, 0)
+            self._held = dict(held)
 
     def verdict(self, record: PushRecord) -> Verdict:
         """What has become of a push that came."""

@@ -121,9 +121,9 @@ class ClockRule(FreeRule):
     def clocks(self, state: State) -> dict[int, int]:
         """The clocks of the active workers that have data."""
         busy = {record.worker for record in state.unapplied.values()}
-        present = {worker for worker in state.live() if worker in busy or state.leases.fresh(worker)}
+        present = (busy | state.leases.readers()).intersection(state.live())
         staying = present & self._counted
-        lowest = min((self._clocks[worker] for worker in staying), default=0)
+        lowest = min(map(self._clocks.__getitem__, staying), default=0)
         for worker in present - staying:
             self._clocks[worker] = max(self._clocks.get(worker, 0), lowest)
         self._counted = present

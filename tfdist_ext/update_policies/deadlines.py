@@ -17,7 +17,9 @@ version stands still, and the others do on it what synchronous training would do
 
 from __future__ import annotations
 
+import itertools
 import math
+import operator
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -28,6 +30,7 @@ from tfdist_ext.update_policies.rule import Choice, Drop
 from tfdist_ext.update_policies.state import PushRecord, State, Status
 
 _CAME = (Status.ARRIVED, Status.HELD, Status.ADMITTED)
+_BASE_AND_ID = operator.attrgetter("base_version", "push_id")
 
 
 def feasible(version: int, deadlines: Iterable[float]) -> bool:
@@ -44,7 +47,7 @@ def feasible(version: int, deadlines: Iterable[float]) -> bool:
         >>> feasible(3, [4, 3]), feasible(3, [3, 3])
         (True, False)
     """
-    return all(version + place <= deadline for place, deadline in enumerate(sorted(deadlines)))
+    return all(map(operator.le, itertools.count(version), sorted(deadlines)))
 
 
 def last_appliable(version: int, deadlines: Iterable[float]) -> float:
@@ -62,10 +65,8 @@ def last_appliable(version: int, deadlines: Iterable[float]) -> float:
         >>> last_appliable(3, [9, 4, 5]), last_appliable(3, [3, 9])
         (inf, 3)
     """
-    for place, deadline in enumerate(sorted(deadlines)):
-        if version + place >= deadline:
-            return deadline
-    return math.inf
+    ordered = sorted(deadlines)
+    return next(itertools.compress(ordered, map(operator.ge, itertools.count(version), ordered)), math.inf)
 
 
 def _waits_for_oldest(state: State, max_staleness: float) -> str:
@@ -120,17 +121,16 @@ class DeadlineRule:
 
     def settle(self, state: State) -> list[Drop]:
         """Admits what may be applied now, holds the rest; a held push does not become admitted again."""
-        limit = self._limit(state)
-        for record in state.with_status(Status.ARRIVED, Status.ADMITTED):
-            state.mark(record, Status.ADMITTED if self._deadline(record) <= limit else Status.HELD)
+        if records := state.with_status(Status.ARRIVED, Status.ADMITTED):
+            limit = self._limit(state)
+            for record in records:
+                state.mark(record, Status.ADMITTED if self._deadline(record) <= limit else Status.HELD)
         return []
 
     def next_apply(self, state: State) -> list[PushRecord]:
         """The arrived push of the oldest base that may be applied."""
-        limit = self._limit(state)
-        arrived = state.with_status(Status.ARRIVED, Status.HELD, Status.ADMITTED)
-        oldest = min(arrived, key=lambda record: (record.base_version, record.push_id), default=None)
-        return [oldest] if oldest is not None and self._deadline(oldest) <= limit else []
+        oldest = min(state.with_status(*_CAME), key=_BASE_AND_ID, default=None)
+        return [oldest] if oldest is not None and self._deadline(oldest) <= self._limit(state) else []
 
     def on_applied(self, state: State, records: list[PushRecord]) -> None:
         """A batch that was applied is given up by nobody."""
@@ -174,39 +174,34 @@ class DeadlineRule:
     def _ahead(self, state: State) -> tuple[int, list[float]]:
         """The version once what is being applied is, and the deadlines of the other pushes."""
         bound = self._max_staleness
-        deadlines = [
-            record.base_version + bound
-            for record in state.unapplied.values()
-            if record.status is not Status.APPLYING
-        ]
+        deadlines = [record.base_version + bound for record in state.with_status(Status.IN_FLIGHT, *_CAME)]
         return state.version + len(state.applying), deadlines
 
     def _limit(self, state: State) -> float:
         return last_appliable(*self._ahead(state))
 
     def _next_choice(self, state: State) -> Choice | None:
-        if not state.has_room():
+        workers = self._may_start(state)
+        if not (workers and state.has_room() and self._has_room_for(state, state.version)):
             return None
-        candidates = []
-        for worker in self._may_start(state):
-            batch = state.leases.peek(worker)
-            if batch is not None:
-                candidates.append((state.leases.index(batch), worker, batch))
-        for _, worker, batch in sorted(candidates):
-            if self._max_staleness == 0 and batch != state.leases.lowest():
-                return None
-            base, refresh = state.base_for(worker)
-            if self._has_room_for(state, base):
-                return Choice(worker, batch, refresh=refresh)
-            # What it has may be too old where fresh variables are not.
-            if self._has_room_for(state, state.version):
-                return Choice(worker, batch, refresh=True)
+        candidates = [
+            (batch.position, batch.shard, worker)
+            for worker in workers
+            if (batch := state.leases.peek(worker))
+        ]
+        if not candidates:
             return None
-        return None
+        position, shard, worker = min(candidates)
+        batch = Batch(shard, position)
+        if self._max_staleness == 0 and batch != state.leases.lowest():
+            return None
+        base, refresh = state.base_for(worker)
+        # What it has may be too old where fresh variables are not.
+        return Choice(worker, batch, refresh=refresh or not self._has_room_for(state, base))
 
     def _may_start(self, state: State) -> list[int]:
         """Those who wait for nothing. One whose push is held would compute on what stands still as long as that."""
-        held = {record.worker for record in state.with_status(Status.HELD)}
+        held = state.held_by_worker
         return [worker for worker in state.idle() if worker not in held]
 
     def _has_room_for(self, state: State, base: int) -> bool:

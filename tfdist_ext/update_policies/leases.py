@@ -107,12 +107,20 @@ class Leases:
         batches = [Batch(shard, self._shards[shard].position) for shard in self._held.get(worker, ())]
         return sorted(batches, key=self.index)
 
+    def readers(self) -> set[int]:
+        """The workers that have an unfinished shard."""
+        return {worker for worker, shards in self._held.items() if shards}
+
     def peek(self, worker: int) -> Batch | None:
         """The batch a free worker should take: the first of the queue, else one that is behind, else of its own."""
         if self._pending:
             return self._batch(self._pending[0])
-        behind = self.behind(worker)
-        return next(iter(self.fresh(worker)), None) if behind is None else behind
+        shards = self._held.get(worker)
+        if not shards:
+            return None
+        if len(shards) == 1 and self._most_ahead is None:
+            return Batch(shards[0], self._shards[shards[0]].position)
+        return self.behind(worker) or self.fresh(worker)[0]
 
     def behind(self, worker: int) -> Batch | None:
         """The next batch of a shard of somebody else that is too far behind what a worker would read."""
@@ -321,12 +329,13 @@ class Leases:
                 for number in self._held[donor]
                 if number % self._num_workers != donor
             ]
-            if foreign:
-                number = min(foreign, key=lambda number: self._shards[number].position)
-                donor = self._shards[number].holder
-                assert donor is not None
-                self._held[donor].remove(number)
-                self._give(number, worker)
+            if not foreign:
+                return
+            number = min(foreign, key=lambda number: self._shards[number].position)
+            donor = self._shards[number].holder
+            assert donor is not None
+            self._held[donor].remove(number)
+            self._give(number, worker)
 
     def _give(self, number: int, worker: int) -> None:
         self._shards[number].holder = worker

@@ -318,7 +318,7 @@ class Scheduler:
         return self._ready
 
     def _next_merge(self) -> dict[int, Arrival]:
-        for worker, (base, held) in list(self._held.items()):
+        for worker, (base, held) in [entry for entry in self._held.items() if len(entry[1][1]) > 1]:
             pushes = {push_id: self._stored[push_id][1] for push_id in held if push_id in self._stored}
             if len(pushes) > 1:
                 first, *others = pushes
@@ -331,8 +331,7 @@ class Scheduler:
                 )
                 self._delete(others)
                 return pushes
-            if not pushes:
-                del self._held[worker]
+            self._held[worker] = base, list(pushes)
         return {}
 
     def _order_done(self) -> float:

@@ -11,6 +11,7 @@ import dataclasses
 import enum
 import heapq
 import math
+from collections.abc import Mapping
 
 from tfdist_ext import deprecated
 from tfdist_ext.update_policies.leases import Leases
@@ -141,6 +142,7 @@ class State:
     _taken: dict[int | None, collections.Counter[int]] = dataclasses.field(
         default_factory=lambda: collections.defaultdict(collections.Counter)
     )
+    _held: dict[int, int] = dataclasses.field(default_factory=dict, init=False)
 
     def mark(self, record: PushRecord, status: Status) -> None:
         """Moves a push to another state; it is unapplied until that one is final.
@@ -170,6 +172,8 @@ class State:
         bases[record.base_version] += change
         if not bases[record.base_version]:
             del bases[record.base_version]
+        if record.status is Status.HELD and (count := self._held.pop(record.worker, 0) + change):
+            self._held[record.worker] = count
         if record.status not in (Status.IN_FLIGHT, Status.ADMITTED):
             return
         round_ = record.base_version if record.status is Status.IN_FLIGHT else None
@@ -179,6 +183,11 @@ class State:
             del places[record.round_place]
             if not places:
                 del self._taken[round_]
+
+    @property
+    def held_by_worker(self) -> Mapping[int, int]:
+        """The number of held pushes of each worker that has any."""
+        return self._held
 
     def is_awaited(self) -> bool:
         """Whether somebody computes a push on the present version."""

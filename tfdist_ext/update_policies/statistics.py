@@ -64,7 +64,7 @@ class Statistics:
 
     def of(self, worker: int) -> WorkerStatistics:
         """The statistics of one worker."""
-        return self.workers.setdefault(worker, WorkerStatistics())
+        return self.workers.get(worker) or self.workers.setdefault(worker, WorkerStatistics())
 
     def total(self) -> WorkerStatistics:
         """The sums over all workers."""
