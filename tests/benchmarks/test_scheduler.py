@@ -4,16 +4,16 @@ import cProfile
 
 import pytest
 
-from benchmarks import ledger
+from benchmarks import scheduler
 
 
 def calls_per_push(name, size):
     with cProfile.Profile() as profile:
-        num_pushes = ledger.simulate_epoch(ledger.POLICIES[name](size), size, 10)
+        num_pushes = scheduler.simulate_epoch(scheduler.POLICIES[name](size), size, 10)
     assert num_pushes == 10 * size
     return sum(entry.callcount for entry in profile.getstats()) / num_pushes
 
 
-@pytest.mark.parametrize("name", ledger.POLICIES)
+@pytest.mark.parametrize("name", scheduler.POLICIES)
 def test_eight_times_the_workers_take_less_than_twice_the_function_calls(name):
     assert calls_per_push(name, 64) < 2 * calls_per_push(name, 8)

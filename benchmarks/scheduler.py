@@ -1,6 +1,6 @@
 """Measures the CPU time that the scheduler and its ledger take per push, for clusters of several sizes.
 
-    python -m benchmarks.ledger
+    python -m benchmarks.scheduler
 
 Workers are simulated, so the result is the part of the first server's serial time that depends on their number.
 """
