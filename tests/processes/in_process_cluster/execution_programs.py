@@ -141,6 +141,27 @@ def both_ways(cluster, name, policy):
     return runs
 
 
+def rounds_of_many_sizes(cluster, name, last_rounds):
+    """Returns the float64 runs on the servers and on one device, and how many functions the chief traced to apply."""
+    case, size, runs = CASES[name], cluster[0], []
+    placed = models.strategy(cluster, "synchronous", **case.strategy)
+    for strategy, batch in ((tf.distribute.get_strategy(), 2 * size), (placed, 2)):
+        models.in_double_precision()
+        with strategy.scope():
+            inputs = keras.Input((3,), dtype="int64" if case.ids else None)
+            model = case.kind([inputs, *case.hidden(), keras.layers.Dense(1)])
+            # The loss object of a case was created in float32.
+            loss = keras.losses.deserialize(keras.losses.serialize(keras.losses.get(case.loss)))
+            model.compile(case.optimizer(), loss)
+        for last in last_rounds:
+            rows = 2 * (size + last) - 1
+            x, y = oracle.regression_data(rows)
+            x = np.random.default_rng(0).integers(40, size=(rows, 3)) if case.ids else x
+            history = model.fit(models.batched((x, y), batch), verbose=0, shuffle=False)
+        runs.append(models.run_of(model, history))
+    return runs[1], runs[0], len(model.train_function._driver._program._apply_functions)
+
+
 class Witness(keras.Model):
     """Counts how often each example is applied, and stores the sum of the counts that its worker had read."""
 

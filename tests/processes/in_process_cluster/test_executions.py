@@ -63,6 +63,16 @@ def test_the_record_of_32_workers_replays_through_the_ledger(chief_of_many, poli
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("name", ["large table", "summed loss", "custom step"])
+def test_the_chief_applies_large_rounds_of_any_size_with_one_function(chief_of_many, name):
+    actual, expected, num_functions = chief_of_many(
+        programs.rounds_of_many_sizes, name=name, last_rounds=[5, 19]
+    )
+    assert_same(actual, expected, oracle.TOLERANCE)
+    assert num_functions == 1
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("arguments", [{"size": 3}, {"size": 1, "fetch_every_steps": 2}], ids=str)
 def test_merged_pushes_advance_a_seed_generator_once(chief_of_four, arguments):
     draws, updates, pushes = chief_of_four(programs.with_merged_dropout, **arguments)

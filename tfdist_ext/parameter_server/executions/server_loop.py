@@ -14,7 +14,6 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.cluster import scheduling
 from tfdist_ext.parameter_server.executions.channels import TICKET_LENGTH, Channel, wrap
-from tfdist_ext.parameter_server.executions.folding import Folding
 from tfdist_ext.parameter_server.program.layout import FIRST_PS, ReceivedPush
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 
@@ -47,10 +46,7 @@ class ServerLoop:
         is_damped: bool,
     ):
         self._program, self._channels, self._is_damped = program, channels, is_damped
-        traced = program.traced
-        self._folding = (
-            Folding(program.layout, traced.fixed_share, traced.merging == "sum") if combines else None
-        )
+        self._folding = program.folding() if combines else None
 
         def each(shape: list[None], dtype: tf.DType) -> list[tf.TensorSpec]:
             return [tf.TensorSpec(shape, dtype)] * len(channels)
@@ -175,12 +171,7 @@ class ServerLoop:
     def _read(self, channel: Channel, push_id: tf.Tensor) -> Mapping[int, tf.Tensor]:
         packing = self._program.layout.packing
         groups = [group for group in packing.groups if group.device == channel.device]
-        tensors: dict[int, tf.Tensor] = {}
-        for group, bucket in zip(
-            groups, channel.read(push_id, list(map(packing.spec_of, groups))), strict=True
-        ):
-            tensors.update(zip(group.members, packing.unpack_group(group, bucket), strict=True))
-        return tensors
+        return packing.unpack_groups(groups, channel.read(push_id, list(map(packing.spec_of, groups))))
 
 
 def _trace(function: Any, *specs: Any) -> Any:

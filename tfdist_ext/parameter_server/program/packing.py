@@ -128,10 +128,14 @@ class Packing:
 
     def unpack(self, buckets: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         """Returns the tensors, in the order in which they were given."""
-        tensors: list = [None] * len(self.specs)
-        for group, bucket in zip(self.groups, buckets, strict=True):
-            for position, part in zip(group.members, self.unpack_group(group, bucket), strict=True):
-                tensors[position] = part
+        tensors = self.unpack_groups(self.groups, buckets)
+        return [tensors[position] for position in range(len(self.specs))]
+
+    def unpack_groups(self, groups: Sequence[Group], buckets: Sequence[tf.Tensor]) -> dict[int, tf.Tensor]:
+        """Returns the members of some groups by their positions."""
+        tensors: dict[int, tf.Tensor] = {}
+        for group, bucket in zip(groups, buckets, strict=True):
+            tensors.update(zip(group.members, self.unpack_group(group, bucket), strict=True))
         return tensors
 
     def length(self, group: Group) -> int:

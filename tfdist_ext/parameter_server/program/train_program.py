@@ -25,10 +25,15 @@ from tfdist_ext.parameter_server.program import (
 )
 from tfdist_ext.parameter_server.program import logs as logs_lib
 from tfdist_ext.parameter_server.program.computation import WorkerComputation
+from tfdist_ext.parameter_server.program.folding import Folding
 from tfdist_ext.parameter_server.program.layout import FIRST_PS, ReceivedPush
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import is_sharded
 from tfdist_ext.sharding import row_update, sparse_gradients
+
+# A function for one count of pushes runs a little faster than the loop that serves all counts, but its graph grows with
+# the count. Only small rounds get one, and complete rounds up to a larger size.
+_MOST_UNROLLED, _MOST_UNROLLED_COMPLETE = 4, 16
 
 
 class TrainProgram(WorkerComputation):
@@ -43,6 +48,7 @@ class TrainProgram(WorkerComputation):
         self.steps_locally = steps_locally
         self.logs: Any = None  # `LogReading`, once `apply_function` is traced.
         self._apply_functions: dict = {}
+        self._counts: dict[int, tf.Tensor] = {}
         self._means: dict = {}
         self._send = self._join = None
         self._merge_functions: dict = {}
@@ -147,21 +153,39 @@ class TrainProgram(WorkerComputation):
             is_fresh: Whether all of them were computed on the present version.
             is_damped: Whether the learning rate is multiplied by `factor`.
         """
-        key = (num_pushes, is_fresh, is_damped)
+        most = _MOST_UNROLLED_COMPLETE if num_pushes == self._round_size else _MOST_UNROLLED
+        if num_pushes <= most or self.halves is not None or self._kept_specs():
+            return self._traced_apply(num_pushes, is_fresh, is_damped, takes_count=False)
+        capacity = max(num_pushes, self._strategy.max_workers)
+        function = self._traced_apply(capacity, is_fresh, is_damped, takes_count=True)
+
+        def padded(factor: tf.Tensor, pushes: list[list[tf.Tensor]]) -> list[tf.Tensor]:
+            if num_pushes not in self._counts:
+                self._counts[num_pushes] = tf.constant(num_pushes)
+            return function(factor, pushes + pushes[:1] * (capacity - num_pushes), self._counts[num_pushes])
+
+        return padded
+
+    def _traced_apply(self, num_pushes: int, is_fresh: bool, is_damped: bool, takes_count: bool) -> Any:
+        key = (num_pushes, is_fresh, is_damped, takes_count)
         if key not in self._apply_functions:
             self._version = self._strategy.version_variable()
             specs = [[*self.bucket_specs(), *self._kept_specs()] for _ in range(num_pushes)]
-            factor = tf.TensorSpec([], tf.float32)
+            factor, count = tf.TensorSpec([], tf.float32), [tf.TensorSpec([], tf.int32)] * takes_count
 
-            def apply(factor, pushes):
+            def apply(factor: tf.Tensor, pushes: list, *count: tf.Tensor) -> list[tf.Tensor]:
                 compat.return_early()
-                return self._apply_all(factor if is_damped else None, pushes, is_fresh)
+                return self._apply_all(factor if is_damped else None, pushes, is_fresh, *count)
 
             with tf.device(FIRST_PS):
                 self._apply_functions[key] = tf.function(apply, autograph=False).get_concrete_function(
-                    factor, specs
+                    factor, specs, *count
                 )
         return self._apply_functions[key]
+
+    def folding(self) -> Folding:
+        """Returns what combines any number of pushes of this program."""
+        return Folding(self.layout, self.traced.fixed_share, self.traced.merging == "sum")
 
     def note_applied(self) -> None:
         """Counts a step that was applied."""
@@ -173,13 +197,16 @@ class TrainProgram(WorkerComputation):
             bool(self._apply_functions) and int(self._version.read_value()) > self._strategy.num_steps_applied
         )
 
-    def _apply_all(self, factor, pushes, is_fresh):
+    def _apply_all(self, factor, pushes, is_fresh, count=None):
         # All of it is on the ps already: what was admitted was sent before, so that no worker takes part here.
         with tf.device(FIRST_PS):
             buckets = [self._pinned(tensors) for tensors in pushes]
-            received = [self.layout.unpack(tensors[: self.traced.num_buckets]) for tensors in buckets]
-            kept = [tensors[self.traced.num_buckets :] for tensors in buckets]
-            outputs = self.apply_received(received, factor, is_fresh, kept, self.traced.fixed_share)
+            if count is None:
+                received = [self.layout.unpack(tensors[: self.traced.num_buckets]) for tensors in buckets]
+                kept = [tensors[self.traced.num_buckets :] for tensors in buckets]
+                outputs = self.apply_received(received, factor, is_fresh, kept, self.traced.fixed_share)
+            else:
+                outputs = self.apply_received([self.folding().fold_first(count, buckets)], factor, is_fresh)
             if self._trains:
                 self._version.assign_add(1)
             return outputs

@@ -6,12 +6,12 @@ The result has the effect that `aggregation` gives the separate pushes. Each ser
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import tensorflow as tf
 
-from tfdist_ext.parameter_server.program.layout import DenseParts, PushLayout
+from tfdist_ext.parameter_server.program.layout import FIRST_PS, DenseParts, PushLayout, ReceivedPush
 from tfdist_ext.sharding.sparse_gradients import summed
 from tfdist_ext.step.rules import Rule
 
@@ -39,7 +39,7 @@ class Folding:
     """
 
     def __init__(self, layout: PushLayout, fixed_share: float | None, sums_gradients: bool):
-        self._fixed_share, self._sums_gradients = fixed_share, sums_gradients
+        self._layout, self._fixed_share, self._sums_gradients = layout, fixed_share, sums_gradients
         self._sums: dict[int, _Sum] = {}
         self._maxima = {position for position in layout.scale_positions if position is not None}
         self._rows: list[tuple[int, int]] = []
@@ -75,6 +75,33 @@ class Folding:
             "gradient": ones if self._sums_gradients else loss,
             "example": example,
         }
+
+    def fold_first(self, count: tf.Tensor, pushes: Sequence[Sequence[tf.Tensor]]) -> ReceivedPush:
+        """Returns the combination of the first `count` pushes, given the buckets of each on their servers."""
+        packing = self._layout.packing
+        with tf.device(FIRST_PS):
+            numbers = tf.stack([self._layout.weights(buckets) for buckets in pushes])[:count]
+        tensors: dict[int, tf.Tensor] = {}
+        for device in dict.fromkeys(group.device for group in packing.groups):
+            own = [index for index, group in enumerate(packing.groups) if group.device == device]
+            with tf.device(device):
+                read = self._reader(own, pushes)
+                tensors.update(self.fold(read, *tf.unstack(numbers, axis=1)))
+        return ReceivedPush(self._layout, [tensors[position] for position in sorted(tensors)])
+
+    def _reader(
+        self, indices: Sequence[int], pushes: Sequence[Sequence[tf.Tensor]]
+    ) -> Callable[[Any], Mapping[int, tf.Tensor]]:
+        """Returns `read` of `fold` for some buckets. A `TensorArray` indexes them without a copy."""
+        packing, arrays = self._layout.packing, []
+        for index in indices:
+            first = pushes[0][index]
+            array = tf.TensorArray(first.dtype, len(pushes), element_shape=first.shape)
+            for place, buckets in enumerate(pushes):
+                array = array.write(place, buckets[index])
+            arrays.append(array)
+        groups = [packing.groups[index] for index in indices]
+        return lambda place: packing.unpack_groups(groups, [array.read(place) for array in arrays])
 
     def fold(
         self, read: Callable[[Any], Mapping[int, tf.Tensor]], weights: tf.Tensor, rows: tf.Tensor
