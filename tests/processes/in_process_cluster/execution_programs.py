@@ -21,6 +21,7 @@ from tfdist_ext import events
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
 from tfdist_ext.parameter_server.executions.record import Publisher
 from tfdist_ext.parameter_server.executions.remote_scheduler import RemoteScheduler
+from tfdist_ext.parameter_server.program import train_program
 
 ROWS = 22
 _SHARDS = tf.distribute.experimental.partitioners.FixedShardsPartitioner(2)
@@ -160,6 +161,11 @@ def rounds_of_many_sizes(cluster, name, last_rounds):
             history = model.fit(models.batched((x, y), batch), verbose=0, shuffle=False)
         runs.append(models.run_of(model, history))
     return runs[1], runs[0], len(model.train_function._driver._program._apply_functions)
+
+
+def small_rounds_in_a_loop(cluster):
+    with mock.patch.multiple(train_program, _MOST_UNROLLED=0, _MOST_UNROLLED_COMPLETE=0):
+        return rounds_of_many_sizes(cluster, "large table", [1, 3])
 
 
 class Witness(keras.Model):

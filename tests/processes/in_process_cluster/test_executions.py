@@ -62,6 +62,12 @@ def test_the_record_of_32_workers_replays_through_the_ledger(chief_of_many, poli
     check_promises(chief_of_many(programs.with_a_straggler, policy=policy, rows=192), policy, 32, 192)
 
 
+def test_the_loop_of_the_chiefs_rounds_equals_one_device(chief_of_four):
+    actual, expected, num_functions = chief_of_four(programs.small_rounds_in_a_loop)
+    assert_same(actual, expected, oracle.TOLERANCE)
+    assert num_functions == 1
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("name", ["large table", "summed loss", "custom step"])
 def test_the_chief_applies_large_rounds_of_any_size_with_one_function(chief_of_many, name):
