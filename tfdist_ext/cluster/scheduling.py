@@ -155,11 +155,11 @@ class Service:
         floats = [order.factor, *(push.weight for push in pushes), *(push.counted_rows for push in pushes)]
         return np.bool_(not order.is_last), np.array(integers, np.int64), np.array(floats, np.float64)
 
-    def end_run(self, number: np.int64) -> bytes:
-        """Returns the report of the run."""
+    def end_run(self, number: np.int64, *busy_seconds: np.float64) -> bytes:
+        """Returns the report of the run, with how long each of the other servers carried out orders."""
         with self._changed:
             epoch = self._epochs[int(number)]
-            epoch.report = epoch.scheduler.end_run()
+            epoch.report = {**epoch.scheduler.end_run(), "busy_seconds": list(map(float, busy_seconds))}
             return json.dumps(epoch.report).encode()
 
     def started(self, identity: np.ndarray, cursors: np.ndarray) -> np.bool_:

@@ -382,14 +382,14 @@ def on_the_chief(cluster, cause, rows=8):
     ]
 
 
-def with_a_slow_server(cluster):
-    """Returns when each server finished the updates of two pushes that arrived together; ps:1 takes 0.3 s for each."""
+def with_a_slow_server(cluster, rows=8, seconds=0.3):
+    """Returns when each server finished each update, for which ps:1 sleeps, and the `updates_timed` events."""
     models.in_single_precision()
     placed = models.strategy(cluster)
     times = {"fast": [], "slow": []}
 
     def note(name):
-        time.sleep(0.3 if name == b"slow" else 0)
+        time.sleep(seconds if name == b"slow" else 0)
         times[name.decode()].append(time.time())
         return np.float32(0)
 
@@ -404,11 +404,11 @@ def with_a_slow_server(cluster):
                 variable.assign_sub(gradient + tf.reshape(zero, []))
 
     with mock.patch.object(placed.extended.placer, "_full_bytes", 1), placed.scope():
-        model = Witness(8)
-        model.compile(Noting(1.0), models.MinusOutput(reduction="sum"), steps_per_execution=8)
-    with recording():
-        model.fit(models.numbered_rows(8, 1), verbose=0, shuffle=False)
-    return times
+        model = Witness(rows)
+        model.compile(Noting(1.0), models.MinusOutput(reduction="sum"), steps_per_execution=rows)
+    with recording(), heard("updates_timed") as timed:
+        model.fit(models.numbered_rows(rows, 1), verbose=0, shuffle=False)
+    return {**times, "timed": timed}
 
 
 def graph_sizes(cluster, workers):

@@ -153,5 +153,13 @@ def test_a_server_does_not_wait_for_another(chief):
 
 
 @pytest.mark.full
+def test_the_busy_time_is_that_of_the_slowest_server(chief):
+    timed = chief(programs.with_a_slow_server, rows=60, seconds=0.04)["timed"]
+    assert timed
+    # A lower bound, which the injected sleep guarantees.
+    assert all(period["server_seconds"] >= 0.04 * period["updates"] for period in timed), timed
+
+
+@pytest.mark.full
 def test_the_functions_of_a_round_do_not_grow_with_the_workers(chief_of_four):
     assert chief_of_four(programs.graph_sizes, workers=2) == chief_of_four(programs.graph_sizes, workers=4)

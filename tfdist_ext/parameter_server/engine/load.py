@@ -28,7 +28,7 @@ class Load:
 
         Args:
             updates: Their number.
-            server_seconds: How long the servers scheduled and applied them without the chief.
+            server_seconds: How long the busiest server scheduled and applied them without the chief.
             paused_seconds: How long the servers waited for the chief before that.
         """
         if self._since is None:

@@ -171,7 +171,8 @@ class ExecutionDriver(Dispatcher):
                     self._is_running = False
             paused, self._report = report["began"] - self._report.get("ended", report["began"]), report
             applied = self._publisher.publish(report["record"], report["clock_offset"])
-            self._load.add(applied, report["ended"] - report["began"] - report["idle_seconds"], paused)
+            busy = [report["ended"] - report["began"] - report["idle_seconds"], *report["busy_seconds"]]
+            self._load.add(applied, max(busy), paused)
             if applied and logs is not None:
                 self._logs = functools.partial(self._loops.program.logs.read, logs)
             with self._changed:

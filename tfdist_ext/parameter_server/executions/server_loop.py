@@ -61,26 +61,32 @@ class ServerLoop:
     def _trace_run(self, request: tf.Tensor) -> list[tf.Tensor]:
         with compat.explicit_order(), tf.device(FIRST_PS):
             (epoch,) = tf.raw_ops.PyFunc(input=[request], token=scheduling.BEGIN_RUN, Tout=[tf.int64])
-            tokens = []
+            tokens, busy = [], []
             for channel in self._channels:
                 with tf.device(channel.device):
                     tokens.append(tf.constant(True))
+                    busy.append(tf.constant(0.0, tf.float64))
             specs = self._update.structured_outputs[1]
             logs = [
                 tf.zeros([size or 0 for size in log.shape] if log.shape else [], log.dtype) for log in specs
             ]
             scalar = tf.TensorShape([])
-            _, tokens, logs = tf.while_loop(
+            scalars = [scalar] * len(tokens)
+            # The scheduler times the first server.
+            _, tokens, busy, logs = tf.while_loop(
                 lambda more, *_: more,
-                lambda _, tokens, logs: self._carry_out_order(epoch, tokens, logs),
-                (tf.constant(True), tokens, logs),
-                shape_invariants=(scalar, [scalar] * len(tokens), [log.shape for log in specs]),
+                lambda _, *state: self._carry_out_order(epoch, *state),
+                (tf.constant(True), tokens, busy[1:], logs),
+                shape_invariants=(scalar, scalars, scalars[1:], [log.shape for log in specs]),
                 parallel_iterations=_MOST_ORDERS_AHEAD,
             )
             with tf.control_dependencies(tokens):
-                return [*tf.raw_ops.PyFunc(input=[epoch], token=scheduling.END_RUN, Tout=[tf.string]), *logs]
+                report = tf.raw_ops.PyFunc(input=[epoch, *busy], token=scheduling.END_RUN, Tout=[tf.string])
+                return [*report, *logs]
 
-    def _carry_out_order(self, epoch: tf.Tensor, tokens: list[tf.Tensor], logs: list[tf.Tensor]) -> tuple:
+    def _carry_out_order(
+        self, epoch: tf.Tensor, tokens: list[tf.Tensor], busy: list[tf.Tensor], logs: list[tf.Tensor]
+    ) -> tuple:
         with tf.control_dependencies(tokens[:1]):
             more, integers, floats = tf.raw_ops.PyFunc(
                 input=[epoch], token=scheduling.NEXT_ORDER, Tout=[tf.bool, tf.int64, tf.float64]
@@ -94,6 +100,8 @@ class ServerLoop:
                 _, kind, pushes, deleted, tickets = tf.split(integers, sizes, num=5)
                 parts.append((pushes, tf.identity(floats), tf.reshape(kind, []), deleted, tickets))
         pushes, numbers, kinds, deleted, tickets = map(list, zip(*parts, strict=True))
+        started = list(map(_start_timer, self._channels[1:], tokens[1:], pushes[1:], busy))
+        tokens, busy = [tokens[0], *(token for token, _ in started)], [timer for _, timer in started]
         has_pushes = tf.size(pushes[0]) > 0
         if (merge := self._merge) is not None:
             is_merge, before = kinds[0] == scheduling.MERGE, tokens
@@ -102,7 +110,8 @@ class ServerLoop:
         tokens, logs = tf.cond(
             has_pushes, lambda: self._update(tokens, pushes, numbers, kinds), lambda: (tokens, logs)
         )
-        return more, list(map(self._finish_order, self._channels, tokens, deleted, tickets)), logs
+        tokens = list(map(self._finish_order, self._channels, tokens, deleted, tickets))
+        return more, tokens, list(map(_stop_timer, self._channels[1:], tokens[1:], busy)), logs
 
     def _finish_order(
         self, channel: Channel, token: tf.Tensor, deleted: tf.Tensor, tickets: tf.Tensor
@@ -172,6 +181,22 @@ class ServerLoop:
         packing = self._program.layout.packing
         groups = [group for group in packing.groups if group.device == channel.device]
         return packing.unpack_groups(groups, channel.read(push_id, list(map(packing.spec_of, groups))))
+
+
+def _start_timer(
+    channel: Channel, token: tf.Tensor, order: tf.Tensor, seconds: tf.Tensor
+) -> tuple[tf.Tensor, tf.Tensor]:
+    """Returns a token that waits for the start of a timer, and the timer. It starts when the server has its order."""
+    with tf.device(channel.device):
+        with tf.control_dependencies([token, order]):
+            began = tf.timestamp()
+        with tf.control_dependencies([began]):
+            return tf.identity(token), seconds - began
+
+
+def _stop_timer(channel: Channel, token: tf.Tensor, timer: tf.Tensor) -> tf.Tensor:
+    with tf.device(channel.device), tf.control_dependencies([token]):
+        return timer + tf.timestamp()
 
 
 def _trace(function: Any, *specs: Any) -> Any:
