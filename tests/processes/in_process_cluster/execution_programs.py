@@ -191,12 +191,13 @@ def witness(placed, rows, size=3):
     return model
 
 
-def with_slow_shard(placed, rows, seconds=0.02):
+def with_slow_shard(placed, rows, seconds=0.02, other_seconds=0.001):
     """Returns batches of one example, of which worker 0 reads its own slowly."""
 
     def dataset(context):
         shard = models.numbered_rows(rows, 1).shard(context.num_input_pipelines, context.input_pipeline_id)
-        return shard.apply(tf_data_testing.sleep(1000 if context.input_pipeline_id else int(seconds * 1e6)))
+        delay = other_seconds if context.input_pipeline_id else seconds
+        return shard.apply(tf_data_testing.sleep(int(delay * 1e6)))
 
     return placed.distribute_datasets_from_function(dataset)
 
@@ -239,9 +240,9 @@ def with_eviction(cluster, rows=48):
         stop = keras.callbacks.LambdaCallback(
             on_epoch_end=lambda *_: setattr(model, "stop_training", bool(evictions))
         )
-        history = model.fit(
-            with_slow_shard(placed, rows, 0.3), epochs=5, verbose=0, shuffle=False, callbacks=[stop]
-        )
+        # The window counts only time in which other workers train too, here a second per epoch.
+        data = with_slow_shard(placed, rows, 0.4, other_seconds=0.06)
+        history = model.fit(data, epochs=5, verbose=0, shuffle=False, callbacks=[stop])
     return [[one["task"], one["replacement"]] for one in evictions], model.get_weights()[0] / len(
         history.epoch
     )
