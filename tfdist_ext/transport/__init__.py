@@ -1,9 +1,9 @@
 """Connections between the tasks of a process group.
 
-A full mesh of links between the N tasks of a group. Every task binds one address and connects to all
-the others; a link carries bytes one way, so there are two between each pair. One engine thread a group
-owns every ZeroMQ socket (`mesh.py`); the start-up protocol (`handshake.py`), the frames (`framing.py`), the
-addresses (`addresses.py`) and the keys (`security.py`) are plain functions and state machines beside it.
+Every task binds one address. A link carries bytes one way; `topology.py` decides which links exist from the start,
+and the others are opened on first use. One engine thread a group owns every ZeroMQ socket (`routes.py`) and tracks
+the peers (`mesh.py`); the start-up protocol (`handshake.py`), the frames (`framing.py`), the addresses
+(`addresses.py`) and the keys (`security.py`) are plain functions and state machines beside it.
 Large messages use Unix sockets within a host (`bulk.py`) and, with a secret, AES-GCM between hosts
 (`encrypted_links.py`).
 """

@@ -10,12 +10,10 @@ from typing import Any
 import zmq
 
 from tfdist_ext.transport import framing
-from tfdist_ext.transport.links import BulkLink
+from tfdist_ext.transport.links import BACKLOG, BulkLink
 
 # The @ makes it an abstract socket, which has no file and ends with its process.
 _PREFIX = "ipc://@tfdist_ext-"
-# Every task of the host connects once, and is not to be turned away because others do so at the same time.
-_BACKLOG = 4096
 
 
 class BulkLinks:
@@ -44,7 +42,7 @@ class BulkLinks:
         listener = context.socket(zmq.PULL)
         listener.linger = 0
         listener.rcvhwm = 0
-        listener.backlog = _BACKLOG
+        listener.backlog = BACKLOG
         listener.handshake_ivl = 0
         listener.maxmsgsize = framing.MAX_PAYLOAD_BYTES
         listener.setsockopt(zmq.IPC_FILTER_UID, os.geteuid())
@@ -52,9 +50,8 @@ class BulkLinks:
         return listener
 
     def open(self, rank: int, announcement: Any) -> None:
-        """Opens the way to a peer if it is on this host, anew for each of its processes."""
-        self.close(rank)
-        if not isinstance(announcement, dict) or not self.announcement:
+        """Opens the way to a peer if it is on this host, unless it is open. Call it only while the peer lives."""
+        if rank in self.links or not isinstance(announcement, dict) or not self.announcement:
             return
         endpoint = str(announcement.get("endpoint"))
         if announcement.get("host") == self.announcement["host"] and endpoint.startswith(_PREFIX):
@@ -63,11 +60,6 @@ class BulkLinks:
     def num_sent(self, rank: int) -> int:
         """Large messages that were sent to a peer."""
         return self.links[rank].num_sent if rank in self.links else 0
-
-    def restart_sequence(self, rank: int) -> None:
-        """Numbers the next message to a peer 0."""
-        if rank in self.links:
-            self.links[rank].num_sent = 0
 
     def close(self, rank: int, linger_seconds: float = 0.0) -> None:
         """Closes the way to a peer, if there is one."""

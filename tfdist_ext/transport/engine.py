@@ -54,15 +54,10 @@ class Engine:
         """Starts the thread."""
         self._thread.start()
 
-    def watch(self, source: zmq.Socket, callback: Callable[[], None]) -> None:
+    def watch(self, source: zmq.Socket | int, callback: Callable[[], None]) -> None:
         """Calls `callback` whenever `source` can be read. Before `start`, or in the engine thread."""
         self._poller.register(source, zmq.POLLIN)
         self._callbacks[source] = callback
-
-    def unwatch(self, source: zmq.Socket) -> None:
-        """Undoes `watch`. In the engine thread."""
-        if self._callbacks.pop(source, None) is not None:
-            self._poller.unregister(source)
 
     def call(self, function: Callable[[], None]) -> None:
         """Has `function` run in the engine thread, in the order of the calls. Any thread; never blocks."""
@@ -100,9 +95,7 @@ class Engine:
             self._run_calls()
             delay = self._guard(self._tick)
             for source, _ in self._poller.poll(round(1000 * (0.1 if delay is None else delay))):
-                callback = self._callbacks.get(source)
-                if callback is not None:  # None: an earlier callback of this round has closed it.
-                    self._guard(callback)
+                self._guard(self._callbacks[source])
         self._guard(self._on_stop)
         self._finished = True
         self._run_calls()

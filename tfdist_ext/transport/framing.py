@@ -11,12 +11,15 @@ import enum
 import json
 import struct
 import time
+import zlib
 from typing import Any, NamedTuple
 
-PROTOCOL_VERSION = 5
+PROTOCOL_VERSION = 6
 MAX_BODY_BYTES = 64 * 1024
 MAX_JSON_BYTES = 4 * 1024 * 1024
 MAX_PAYLOAD_BYTES = 1 << 32
+# Of JSON that describes all tasks of a group.
+_MAX_EXPANDED_BYTES = 64 * 1024 * 1024
 
 _MAGIC = b"TFDX"
 # magic, protocol version, kind, source rank, incarnation of the source, sequence number on this link
@@ -42,9 +45,14 @@ class Kind(enum.IntEnum):
     BULK_DATA = 7
     OFFER_CONNECTION = 8
     ACCEPT_CONNECTION = 9
+    # Only in large groups.
+    ROSTER = 10
+    ANNOUNCE = 11
+    NEWS = 12
+    PROBE = 13
 
 
-_DATA_KINDS = (Kind.DATA, Kind.BULK_DATA)
+_DATA_KINDS = (Kind.DATA, Kind.BULK_DATA, Kind.PROBE)
 
 
 class Header(NamedTuple):
@@ -79,7 +87,7 @@ def unpack_head(head: bytes | memoryview, num_tasks: int) -> tuple[Header, bytes
         raise ProtocolViolation("a message of another protocol")
     if version != PROTOCOL_VERSION and kind != Kind.HELLO:
         raise ProtocolViolation(f"protocol version {version}")
-    if not Kind.HELLO <= kind <= Kind.ACCEPT_CONNECTION:
+    if not Kind.HELLO <= kind <= Kind.PROBE:
         raise ProtocolViolation(f"message kind {kind}")
     if source >= num_tasks:
         raise ProtocolViolation(f"source rank {source} in a group of {num_tasks}")
@@ -114,6 +122,27 @@ def unpack_json(payload: bytes | memoryview) -> dict[str, Any]:
     """
     if len(payload) > MAX_JSON_BYTES:
         raise ProtocolViolation(f"{len(payload)} bytes of JSON")
+    return _parse_object(payload)
+
+
+def pack_compressed(fields: dict[str, Any]) -> bytes:
+    """Encodes fields that repeat for many tasks."""
+    return zlib.compress(json.dumps(fields).encode(), 1)
+
+
+def unpack_compressed(payload: bytes | memoryview) -> dict[str, Any]:
+    """Decodes what `pack_compressed` made.
+
+    Raises:
+        ProtocolViolation: If the payload is damaged, expands too far or is no JSON object.
+    """
+    try:
+        return _parse_object(zlib.decompressobj().decompress(payload, _MAX_EXPANDED_BYTES))
+    except zlib.error as error:
+        raise ProtocolViolation(f"damaged compressed data ({error})") from error
+
+
+def _parse_object(payload: bytes | memoryview) -> dict[str, Any]:
     try:
         fields = json.loads(bytes(payload))
     except (ValueError, RecursionError) as error:

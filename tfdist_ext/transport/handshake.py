@@ -8,6 +8,9 @@ the group forms is simply waited for again.
 A peer that has acknowledged this very process is at the other end of a link that lives. A `HELLO` of another
 process in its name is then kept aside until that link breaks: a restarted task takes the place of the one that
 died, and an impostor takes nobody's.
+
+In a large group this runs only between the hub and each other task. The hub then sends a roster with the `HELLO` of
+every task, and until then the list of those that it waits for.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tfdist_ext import errors
+from tfdist_ext.transport import topology
 from tfdist_ext.transport.framing import PROTOCOL_VERSION, Kind, ProtocolViolation
 
 # What the handshake wants sent: (peer, kind, JSON fields).
@@ -76,12 +80,52 @@ class Handshake:
     def __init__(self, identity: Identity):
         self._identity = identity
         self._peers = {rank: _Peer() for rank in range(len(identity.task_names)) if rank != identity.rank}
+        self._first_peers = topology.first_peers(identity.rank, len(identity.task_names))
+        self._missing_at_hub = [topology.HUB] if len(self._first_peers) < len(self._peers) else []
         self.mismatch: errors.ConfigurationMismatchError | None = None
 
     @property
     def missing(self) -> list[int]:
         """Ranks that are not ready yet."""
-        return [rank for rank, peer in self._peers.items() if peer.hello is None or not peer.acknowledged]
+        peers = ((rank, self._peers[rank]) for rank in self._first_peers)
+        return [
+            rank for rank, peer in peers if peer.hello is None or not peer.acknowledged
+        ] or self._missing_at_hub
+
+    def roster(self) -> dict[str, Any]:
+        """Returns what the hub tells the others: a disagreement, the missing tasks, or all members."""
+        if self.mismatch is not None:
+            facts = {name: getattr(self.mismatch, name) for name in ("field", "tasks", "values")}
+            return {"mismatch": [str(self.mismatch), facts]}
+        if missing := self.missing:
+            return {"missing": missing}
+        return {
+            "members": [[rank, one.incarnation, one.hello, one.bulk] for rank, one in self._peers.items()]
+        }
+
+    def receive_roster(self, fields: Mapping[str, Any]) -> None:
+        """Takes the result of the hub's `roster`.
+
+        Raises:
+            ProtocolViolation: If it is malformed.
+        """
+        try:
+            if "mismatch" in fields:
+                text, facts = fields["mismatch"]
+                self.mismatch = self.mismatch or errors.ConfigurationMismatchError(text, **facts)
+            elif "missing" in fields:
+                self._missing_at_hub = [rank for rank in self._peers if rank in fields["missing"]] or [
+                    topology.HUB
+                ]
+            else:
+                members = {
+                    rank: _Peer(False, number, dict(hello), bulk)
+                    for rank, number, hello, bulk in fields["members"]
+                }
+                self._peers |= {rank: members[rank] for rank in self._peers if rank != topology.HUB}
+                self._missing_at_hub = []
+        except (KeyError, TypeError, ValueError) as error:
+            raise ProtocolViolation(f"a malformed roster ({error!r})") from error
 
     @property
     def hellos(self) -> list[dict[str, Any]]:
@@ -210,9 +254,9 @@ def incomplete(
         remark: What else may be the reason, after a space; or nothing.
     """
     return errors.StartupTimeoutError(
-        f"{', '.join(missing)} did not answer {name} within {waited_seconds:.0f} s. Check that it runs, that it was "
-        "given the same addresses, and that its port can be reached from here; a wrong cluster secret looks the "
-        f"same.{remark}",
+        f"{topology.listed(missing)} did not answer {name} within {waited_seconds:.0f} s. Check that it runs, that "
+        "it was given the same addresses, and that its port can be reached from here; a wrong cluster secret looks "
+        f"the same.{remark}",
         missing=tuple(missing),
         waited_seconds=waited_seconds,
     )

@@ -19,6 +19,8 @@ from tfdist_ext.transport.security import Curve
 # again.
 ZERO_COPY_BYTES = 64 * 1024
 _MAX_CONNECT_MILLISECONDS = 5000
+# All tasks of a group may connect at once.
+BACKLOG = 4096
 
 # Its `wait` returns once the payload of a message may be changed again.
 Tracker = zmq.MessageTracker | threading.Event
@@ -29,6 +31,8 @@ class LinkEvent(enum.Enum):
 
     UP = enum.auto()
     DOWN = enum.auto()
+    # An attempt to connect has failed.
+    RETRYING = enum.auto()
 
 
 _EVENTS = {zmq.EVENT_HANDSHAKE_SUCCEEDED: LinkEvent.UP, zmq.EVENT_DISCONNECTED: LinkEvent.DOWN}
@@ -46,8 +50,14 @@ class Link:
     """
 
     def __init__(
-        self, context: zmq.Context, address: Address, curve: Curve | None, peer_timeout_seconds: float
+        self,
+        context: zmq.Context,
+        address: Address,
+        curve: Curve | None,
+        peer_timeout_seconds: float,
+        reports_retries: bool = False,
     ):
+        self._reports_retries = reports_retries
         self.num_sent = 0
         self._socket = context.socket(zmq.PUSH)
         self._socket.linger = 0
@@ -70,7 +80,7 @@ class Link:
         self._socket.connect_timeout = min(timeout_ms, _MAX_CONNECT_MILLISECONDS)
         if curve is not None:
             curve.protect_connector(self._socket)
-        retries = zmq.EVENT_CONNECT_RETRIED if self._family is None else 0
+        retries = zmq.EVENT_CONNECT_RETRIED if self._family is None or reports_retries else 0
         self.monitor = self._socket.get_monitor_socket(sum(_EVENTS) | retries)
         self._socket.connect(address.connect_endpoint)
 
@@ -96,11 +106,13 @@ class Link:
 
     def events(self) -> list[LinkEvent]:
         """What happened since the last call. Blocks only to look up a name that has never resolved."""
-        happened = []
+        happened, has_retried = [], False
         while self.monitor.poll(0):
             event = zmq.utils.monitor.recv_monitor_message(self.monitor)
             if event["event"] in _EVENTS:
                 happened.append(_EVENTS[event["event"]])
+            else:
+                has_retried = True
         if self._family is None:
             self._family = socket.AF_INET if happened else family_of(self._address)
             if self._family == socket.AF_INET6:
@@ -108,7 +120,7 @@ class Link:
                 self._socket.disconnect(self._address.connect_endpoint)
                 self._socket.ipv6 = True
                 self._socket.connect(self._address.connect_endpoint)
-        return happened
+        return happened or [LinkEvent.RETRYING] * (has_retried and self._reports_retries)
 
     def close(self, linger_seconds: float = 0.0) -> None:
         """Closes the link, giving what is queued `linger_seconds` to leave."""
@@ -161,6 +173,7 @@ def open_listener(context: zmq.Context, address: Address, task_name: str, curve:
     listener = context.socket(zmq.PULL)
     listener.linger = 0
     listener.rcvhwm = 0
+    listener.backlog = BACKLOG
     listener.maxmsgsize = framing.MAX_PAYLOAD_BYTES
     if curve is not None:
         curve.protect_listener(listener)

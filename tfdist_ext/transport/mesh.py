@@ -4,42 +4,31 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-import functools
-import json
-import threading
+import math
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-import zmq
 from absl import logging
 
-from tfdist_ext import deprecated, errors
-from tfdist_ext.cluster.addresses import words_if_elsewhere
-from tfdist_ext.transport import encrypted_links, framing, records, security
+from tfdist_ext import deprecated
+from tfdist_ext.transport import framing, records, relay, security, topology
 from tfdist_ext.transport.addresses import Address
 from tfdist_ext.transport.arrivals import Arrivals
-from tfdist_ext.transport.bulk import BulkLinks, has_come
-from tfdist_ext.transport.encrypted_connection import Sender
+from tfdist_ext.transport.bulk import has_come
 from tfdist_ext.transport.engine import Engine
+from tfdist_ext.transport.formation import Formation
 from tfdist_ext.transport.framing import Kind, ProtocolViolation
 from tfdist_ext.transport.handler import Handler
-from tfdist_ext.transport.handshake import Handshake, Identity, Outgoing, incomplete
-from tfdist_ext.transport.links import (
-    ZERO_COPY_BYTES,
-    BulkLink,
-    Link,
-    LinkEvent,
-    Tracker,
-    listening_host,
-    open_listener,
-    receive,
-)
+from tfdist_ext.transport.handshake import Identity
+from tfdist_ext.transport.links import LinkEvent, Tracker
+from tfdist_ext.transport.routes import EMPTY, Routes
 
-_EMPTY = memoryview(b"")
-_MESSAGES_PER_ROUND = 64
 # How long a task that leaves waits for a peer that is alive and still takes its large messages.
 _BULK_LINGER_SECONDS = 60.0
+_MESSAGES_PER_PROBE = 64
+_MOST_HELD_MESSAGES = 1 << 16
+_CLOSED = "its connection closed or stopped answering"
 
 
 class _State(enum.Enum):
@@ -49,7 +38,7 @@ class _State(enum.Enum):
 
 
 class Mesh:
-    """The links of one task to all the others.
+    """The links of one task to the others; see `topology.py` for those that exist from the start.
 
     Args:
         addresses: Address of every task, by rank.
@@ -65,7 +54,7 @@ class Mesh:
 
     Raises:
         AuthenticationError: If the links leave this machine without a secret.
-        ClusterSpecError: If an address is malformed or in use.
+        ClusterSpecError: If an address is malformed or in use, or the limit of open files is too low.
     """
 
     def __init__(
@@ -82,24 +71,25 @@ class Mesh:
         self._addresses = [Address.parse(address) for address in addresses]
         self._rank = identity.rank
         self._names = identity.task_names
-        self._incarnation = identity.incarnation
         self._handler = handler
         self._get_last_words = deprecated.last_words_of(handler)
-        self._bulk = BulkLinks()
-        self._handshake = Handshake(dataclasses.replace(identity, bulk=self._bulk.announcement))
-        self._peer_timeout_seconds = peer_timeout_seconds
+        self._peer_timeout_seconds, self._connect_seconds = peer_timeout_seconds, math.inf
         self._states = {rank: _State.ALIVE for rank in range(len(addresses)) if rank != self._rank}
         self.arrivals = Arrivals(self._states)
-        self._formed = threading.Event()
-        self._start_error: Exception | None = None
         self._closing_until: float | None = None
         self._bulk_linger_seconds = 0.0
+        self._own_last_words: dict[str, Any] | None = None
         self._unacknowledged: set[int] = set()
         # Notices of an end that have overtaken the last large messages, which come another way.
         self._last_words_of: dict[int, dict[str, Any]] = {}
-        self._greeted: set[int] = set()
-        # Offers of a second connection wait here until the group is formed.
+        # Offers of a second connection wait here until the group is formed, as do messages ahead of the roster.
         self._offers: dict[int, dict[str, Any]] = {}
+        self._held: list[tuple[Sequence[memoryview], bool]] = []
+        self._is_large = topology.is_large(len(addresses))
+        self._relay = relay.Relay() if self._is_large and self._rank == topology.HUB else None
+        self._has_reported_loss = False
+        # By rank, when and why a peer counts as lost unless the hub reports that it has left.
+        self._suspected: dict[int, tuple[float, str]] = {}
         security.require_secret_beyond_loopback(self._addresses, secret, insecure)
         self._engine = Engine(
             f"tfdist_ext {identity.group_name} {self._names[self._rank]}",
@@ -107,45 +97,24 @@ class Mesh:
             on_crash=lambda error: handler.closed(error),
             on_stop=self._close_sockets,
         )
-        self._open_sockets(security.Curve(secret) if secret else None)
-        self._encrypted = encrypted_links.EncryptedLinks(
-            encrypted_links.eligible_peers(self._addresses, self._rank) if secret else {},
-            listening_host(self._listener),
+        self._routes = Routes(
+            self._engine,
+            self._addresses,
+            identity,
+            self,
+            secret=secret,
             peer_timeout_seconds=peer_timeout_seconds,
             allocate=allocate,
-            call=self._engine.call,
-            send_control=self._send_fields,
-            on_message=self._receive_decrypted,
-            on_failure=self._lose_encrypted_link,
         )
+        identity = dataclasses.replace(identity, bulk=self._routes.bulk.announcement)
+        self._formation = Formation(identity, self._addresses, self._routes)
+        self._handshake, self._formed = self._formation.handshake, self._formation.is_over
         self._engine.start()
-
-    def _open_sockets(self, curve: security.Curve | None) -> None:
-        self._context = zmq.Context()
-        try:
-            if curve is not None:
-                gatekeeper = security.Gatekeeper(self._context, curve)
-                self._engine.watch(gatekeeper.socket, gatekeeper.answer_requests)
-            own_address = self._addresses[self._rank]
-            self._listener = open_listener(self._context, own_address, self._names[self._rank], curve)
-            self._bulk_listener = self._bulk.listen(self._context)
-            self._links = {
-                rank: Link(self._context, self._addresses[rank], curve, self._peer_timeout_seconds)
-                for rank in self._states
-            }
-        except BaseException:
-            self._context.destroy(linger=0)
-            raise
-        self._engine.watch(self._listener, self._receive_messages)
-        if self._bulk_listener is not None:
-            self._engine.watch(self._bulk_listener, self._receive_bulk)
-        for rank, link in self._links.items():
-            self._engine.watch(link.monitor, functools.partial(self._watch_link, rank))
 
     # Any thread.
 
     def start(self, timeout_seconds: float, *, first_notice_seconds: float = 5.0) -> list[dict[str, Any]]:
-        """Waits until every task is there.
+        """Waits until every task is there. The timeout also applies to each link that is opened later.
 
         Returns:
             The `hello` fields of all tasks, by rank.
@@ -154,24 +123,8 @@ class Mesh:
             StartupTimeoutError: If a task did not answer in time.
             ConfigurationMismatchError: If a task has other settings.
         """
-        begin = time.monotonic()
-        notice_seconds = first_notice_seconds
-        while not self._formed.wait(
-            max(0.0, min(notice_seconds, timeout_seconds) - (time.monotonic() - begin))
-        ):
-            waited = time.monotonic() - begin
-            missing = [f"{self._names[rank]} at {self._addresses[rank]}" for rank in self._handshake.missing]
-            if waited >= timeout_seconds:
-                remark = words_if_elsewhere(str(self._addresses[self._rank]))
-                raise self._handshake.mismatch or incomplete(missing, self._names[self._rank], waited, remark)
-            if waited >= notice_seconds:
-                logging.warning(
-                    "%s has waited %.0f s for %s.", self._names[self._rank], waited, ", ".join(missing)
-                )
-                notice_seconds = waited + 10.0
-        if self._start_error is not None:
-            raise self._start_error
-        return json.loads(json.dumps(self._handshake.hellos))
+        self._connect_seconds = timeout_seconds
+        return self._formation.wait(timeout_seconds, first_notice_seconds)
 
     def call(self, function) -> None:
         """Has `function` run in the engine thread; never blocks."""
@@ -184,65 +137,67 @@ class Mesh:
 
     # Engine thread only.
 
-    def send(self, rank: int, body: bytes, payload=_EMPTY, *, track: bool = False) -> Tracker | None:
+    def send(self, rank: int, body: bytes, payload=EMPTY, *, track: bool = False) -> Tracker | None:
         """Queues a message for a peer, or drops it if the peer is gone; see `Link.send`."""
         if self._states[rank] is not _State.ALIVE:
             return None
-        return self._send(rank, Kind.DATA, body, payload, track)
+        return self._routes.send(rank, Kind.DATA, body, payload, track)
 
-    def _send(self, rank: int, kind: Kind, body: bytes = b"", payload=_EMPTY, track: bool = False):
-        link: Link | BulkLink | Sender = self._links[rank]
-        if kind is Kind.DATA and payload.nbytes >= ZERO_COPY_BYTES:
-            bulk_link = self._bulk.links.get(rank) or self._encrypted.link_to(rank)
-            if bulk_link is not None:
-                kind, link = Kind.BULK_DATA, bulk_link
-        head = framing.pack_head(kind, self._rank, self._incarnation, link.num_sent, body)
-        return link.send(head, payload, track=track)
+    def announce(self, body: bytes, payload: memoryview = EMPTY) -> None:
+        """Sends a short message to all peers. In a large group it may overtake other messages, or be overtaken.
 
-    def _send_fields(self, messages: Outgoing) -> None:
-        for rank, kind, fields in messages:
-            if kind is Kind.HELLO:
-                self._links[rank].restart_sequence()
-                self._bulk.restart_sequence(rank)
-            self._send(rank, kind, payload=memoryview(framing.pack_json(fields)))
+        After the hub of a large group has left, it reaches only the peers that this task has exchanged messages with.
+        """
+        if self._relay is not None:
+            self._relay.add(relay.Announcement(self._rank, body, bytes(payload)))
+        elif self._has_hub:
+            self._routes.send(topology.HUB, Kind.ANNOUNCE, body, payload)
+        else:
+            self._send_to_all(Kind.DATA, body, payload)
 
-    def _receive_messages(self, limit: int = _MESSAGES_PER_ROUND) -> None:
-        self._receive_from(self._listener, limit)
+    @property
+    def _has_hub(self) -> bool:
+        return self._is_large and self._states.get(topology.HUB) is _State.ALIVE
 
-    def _receive_bulk(self, limit: int = _MESSAGES_PER_ROUND) -> None:
-        if self._bulk_listener is not None:
-            self._receive_from(self._bulk_listener, limit)
+    def _send_to_all(self, kind: Kind, body: bytes, payload: memoryview) -> None:
+        """Sends to the living peers with an open link."""
+        for rank in self._routes.links:
+            if self._states[rank] is _State.ALIVE:
+                self._routes.send(rank, kind, body, payload)
 
-    def _receive_from(self, listener: zmq.Socket, limit: int) -> None:
-        for frames in receive(listener, limit):
-            try:
-                if len(frames) != 2:
-                    raise ProtocolViolation(f"a message of {len(frames)} frames")
-                self._handle(*frames, is_bulk=listener is self._bulk_listener)
-            except ProtocolViolation as violation:
-                logging.log_every_n_seconds(
-                    logging.WARNING, "%s ignored %s.", 10, self._names[self._rank], violation
-                )
+    def _bulk_of(self, rank: int) -> Any:
+        return self._handshake.bulk(rank)
 
-    def _receive_decrypted(self, rank: int, head: memoryview, payload: memoryview) -> None:
+    def _on_new_link(self, rank: int) -> None:
+        if self._own_last_words is not None:
+            self._say_goodbye(rank, self._own_last_words)
+
+    def _on_frames(self, frames: Sequence[memoryview], is_bulk: bool) -> None:
+        try:
+            if len(frames) != 2:
+                raise ProtocolViolation(f"a message of {len(frames)} frames")
+            self._handle(*frames, is_bulk=is_bulk)
+        except ProtocolViolation as violation:
+            logging.log_every_n_seconds(
+                logging.WARNING, "%s ignored %s.", 10, self._names[self._rank], violation
+            )
+
+    def _on_decrypted(self, rank: int, head: memoryview, payload: memoryview) -> None:
         try:
             self._handle(head, payload, is_bulk=True)
         except ProtocolViolation as violation:
-            self._lose_encrypted_link(rank, violation)
+            self._on_encrypted_failure(rank, violation)
 
-    def _lose_encrypted_link(self, rank: int, error: Exception) -> None:
+    def _on_encrypted_failure(self, rank: int, error: Exception) -> None:
         # The peer may have left normally, with its notice still in the listener.
-        self._receive_messages(limit=1 << 30)
-        self._encrypted.close(rank)
+        self._routes.drain()
+        self._routes.encrypted.close(rank)
         if self._states[rank] is not _State.ALIVE:
             return
-        reason = f"its connection closed or stopped answering: {error}"
+        reason = f"{_CLOSED}: {error}"
         if isinstance(error, ProtocolViolation):
             reason = f"its connection delivered {error}"
-        # Heartbeats may still pass, in which case the peer has no other way to find out.
-        self._send_fields([(rank, Kind.LOST, {"rank": rank, "reason": reason})])
-        self._links[rank].close(linger_seconds=0.5)
-        self._lose(rank, reason)
+        self._lose(rank, reason, tells_peer=True)
 
     def _handle(self, head: memoryview, payload: memoryview, *, is_bulk: bool) -> None:
         header, body = framing.unpack_head(head, len(self._names))
@@ -254,9 +209,14 @@ class Mesh:
             raise ProtocolViolation(f"a message of kind {kind.name} on the wrong socket")
         if self._states[source] is _State.LOST:
             return
+        if source not in self._formation.first_peers and not self._formed.is_set():
+            if kind is Kind.HELLO or len(self._held) >= _MOST_HELD_MESSAGES:
+                raise ProtocolViolation(f"a message of kind {kind.name} before the start")
+            self._held.append(((head, payload), is_bulk))
+            return
         if kind is Kind.HELLO and not self._formed.is_set():
             fields = framing.unpack_json(payload)
-            self._send_fields(self._handshake.receive_hello(source, header.incarnation, fields))
+            self._routes.send_fields(self._handshake.receive_hello(source, header.incarnation, fields))
             if self._handshake.incarnation(source) == header.incarnation:
                 self._begin_to_hear(source)
             return
@@ -271,6 +231,16 @@ class Mesh:
             self.arrivals.came(source, payload.nbytes, header.sent_at, time.time())
             self._handler.receive(source, body, payload)
             self._note_leaving_if_all_is_here(source)
+            if self._is_large and not header.sequence % _MESSAGES_PER_PROBE:
+                # Data may flow one way only, but liveness and the comparison of clocks need both.
+                self._routes.send(source, Kind.PROBE)
+        elif kind is Kind.PROBE:
+            self.arrivals.came(source, 0, header.sent_at, time.time())
+        elif kind is Kind.ANNOUNCE and self._relay is not None:
+            self._handler.receive(source, body, payload)
+            self._relay.add(relay.Announcement(source, body, bytes(payload)))
+        elif kind in (Kind.ROSTER, Kind.NEWS) and source == topology.HUB:
+            (self._take_roster if kind is Kind.ROSTER else self._take_news)(payload)
         else:
             self._handle_control(source, kind, payload)
 
@@ -278,7 +248,23 @@ class Mesh:
         """Counts anew what comes from a peer whose HELLO was taken."""
         self.arrivals.begin_anew(rank)
         self._offers.pop(rank, None)
-        self._bulk.open(rank, self._handshake.bulk(rank))
+
+    def _take_roster(self, payload: memoryview) -> None:
+        if not self._formed.is_set():
+            self._handshake.receive_roster(framing.unpack_compressed(payload))
+
+    def _take_news(self, payload: memoryview) -> None:
+        for item in relay.unpack(payload, len(self._names)):
+            if self._states.get(item.source, _State.LOST) is _State.LOST:
+                continue
+            if isinstance(item, relay.Announcement):
+                self._handler.receive(item.source, item.body, memoryview(item.payload))
+            # A peer that has sent anything here says so itself, behind its last message.
+            elif self._states[item.source] is _State.ALIVE and self._rank not in item.last_words.get(
+                "told", ()
+            ):
+                self._close_link(item.source)
+                self._note_left(item.source, item.last_words)
 
     def _handle_control(self, source: int, kind: Kind, payload: memoryview) -> None:
         if kind is Kind.ACKNOWLEDGE_HELLO:
@@ -291,7 +277,7 @@ class Mesh:
         elif kind is Kind.OFFER_CONNECTION:
             self._offers[source] = framing.unpack_json(payload)
         elif kind is Kind.ACCEPT_CONNECTION:
-            self._encrypted.receive_acceptance(source)
+            self._routes.encrypted.receive_acceptance(source)
         elif kind is Kind.LOST:
             fields = framing.unpack_json(payload)
             rank, reason = fields.get("rank"), str(fields.get("reason"))[:500]
@@ -305,74 +291,104 @@ class Mesh:
         if last_words is None or not has_come(self.arrivals.num_bulk(source), last_words.get("bulk")):
             return
         del self._last_words_of[source]
-        self._send(source, Kind.ACKNOWLEDGE_LEAVING)
+        self._routes.send(source, Kind.ACKNOWLEDGE_LEAVING)
         if self._states[source] is _State.ALIVE:
-            self._states[source] = _State.LEFT
-            self._handler.peer_left(source, last_words)
+            self._note_left(source, last_words)
 
-    def _watch_link(self, rank: int) -> None:
-        for event in self._links[rank].events():
-            if event is LinkEvent.UP:
-                self._greeted.add(rank)
-                self._send_fields(self._handshake.link_up(rank))
-            elif self._formed.is_set() or self._states[rank] is not _State.ALIVE:
-                # What the peer sent before its end may still wait in a listener; the notice of it, above all.
-                self._receive_messages(limit=1 << 30)
-                self._receive_bulk(limit=1 << 30)
-                if self._states[rank] is _State.ALIVE:
-                    self._lose(rank, "its connection closed or stopped answering")
+    def _note_left(self, rank: int, last_words: Mapping[str, Any]) -> None:
+        self._states[rank] = _State.LEFT
+        if self._relay is not None:
+            self._relay.add(relay.Departure(rank, last_words))
+        self._handler.peer_left(rank, last_words)
+
+    def _on_link_event(self, rank: int, event: LinkEvent) -> None:
+        if event is LinkEvent.RETRYING:
+            if self._closing_until is not None:
                 self._close_link(rank)
-                return
-            elif self._handshake.link_down(rank):
-                self._begin_to_hear(rank)
+        elif event is LinkEvent.UP:
+            self._formation.greet(rank)
+        elif self._formed.is_set() or self._states[rank] is not _State.ALIVE:
+            # What the peer sent before its end may still wait in a listener; the notice of it, above all.
+            self._routes.drain()
+            self._suspect(rank, _CLOSED)
+        elif self._handshake.link_down(rank):
+            self._begin_to_hear(rank)
 
-    def _lose(self, rank: int, reason: str) -> None:
+    def _suspect(self, rank: int, reason: str) -> None:
+        """Closes a broken link. The hub, if there is one, knows whether the peer has left normally."""
+        self._close_link(rank)
+        if rank in self._formation.first_peers or not self._has_hub:
+            self._lose(rank, reason)
+        elif self._states[rank] is _State.ALIVE and self._closing_until is None:
+            self._suspected[rank] = time.monotonic() + self._peer_timeout_seconds, reason
+            self._routes.send_fields([(topology.HUB, Kind.LOST, {"rank": rank, "reason": reason})])
+
+    def _lose(self, rank: int, reason: str, *, tells_peer: bool = False) -> None:
         if self._states[rank] is not _State.ALIVE:
             return
         self._states[rank] = _State.LOST
-        self._close_link(rank)
-        if self._closing_until is not None:
-            return  # A peer does not announce its own departure to a task that has already left.
-        # Every task should see it on its own link. The notice covers a failure between two tasks only, of
-        # which the others would otherwise learn from a collective that times out.
+        # A peer does not announce its own departure to a task that has already left.
+        is_news = self._closing_until is None
         notice = memoryview(framing.pack_json({"rank": rank, "reason": reason}))
-        for other, state in self._states.items():
-            if state is _State.ALIVE:
-                self._send(other, Kind.LOST, payload=notice)
-        self._handler.peer_lost(rank, reason)
+        # The notice covers the tasks without a link to the peer, and a failure between two tasks only. One loss ends
+        # the group, so a large one is spared the rest.
+        if is_news and not (self._is_large and self._has_reported_loss):
+            self._has_reported_loss, tells_peer = True, tells_peer or self._relay is not None
+            if self._has_hub:
+                self._routes.send(topology.HUB, Kind.LOST, payload=notice)
+            else:
+                self._send_to_all(Kind.LOST, b"", notice)
+        # Heartbeats may still pass, in which case the peer has no other way to find out.
+        tells_peer = tells_peer and rank in self._routes.links.up
+        if tells_peer:
+            self._routes.send(rank, Kind.LOST, payload=notice)
+        self._close_link(rank, linger_seconds=0.5 * tells_peer)
+        if is_news:
+            self._handler.peer_lost(rank, reason)
 
-    def _close_link(self, rank: int) -> None:
+    def _close_link(self, rank: int, linger_seconds: float = 0.0) -> None:
         self._unacknowledged.discard(rank)
-        self._engine.unwatch(self._links[rank].monitor)
-        self._links[rank].close()
-        self._bulk.close(rank)
-        self._encrypted.close(rank)
+        self._routes.close(rank, linger_seconds)
 
     def _tick(self) -> float:
+        now = time.monotonic()
         if self._closing_until is not None:
-            remaining = self._closing_until - time.monotonic()
-            if self._unacknowledged & (self._bulk.links.keys() | self._encrypted.links.keys()):
+            self._send_news(now)
+            remaining = self._closing_until - now
+            if self._unacknowledged & (self._routes.bulk.links.keys() | self._routes.encrypted.links.keys()):
                 remaining += self._bulk_linger_seconds
             if not self._unacknowledged or remaining <= 0:
                 self._engine.stop()
                 return 0.0
             return min(remaining, 0.1)
         if not self._formed.is_set():
-            mismatch = self._handshake.mismatch
-            if mismatch is not None:
-                self._fail_start(mismatch)
-            elif not self._handshake.missing:
-                self._formed.set()
-            return 0.1
+            if not self._formation.advance(now):
+                return 0.1
+            held, self._held = self._held, []
+            for frames, is_bulk in held:
+                self._on_frames(frames, is_bulk)
         while self._offers:
-            self._encrypted.receive_offer(*self._offers.popitem())
-        return self._handler.tick()
+            self._routes.encrypted.receive_offer(*self._offers.popitem())
+        self._check_deadlines(now)
+        return min(self._handler.tick(), self._send_news(now))
 
-    def _fail_start(self, mismatch: errors.ConfigurationMismatchError) -> None:
-        # The other task should learn of the disagreement too, so it must have had our HELLO first.
-        if self._names.index(mismatch.tasks[1]) in self._greeted:
-            self._start_error = mismatch
-            self._formed.set()
+    def _check_deadlines(self, now: float) -> None:
+        since = self._routes.connecting_since
+        for rank in [rank for rank in since if now - since[rank] >= self._connect_seconds]:
+            waited = f"within {self._connect_seconds:g} s; check that no firewall blocks the port"
+            self._suspect(
+                rank, f"{self._names[self._rank]} could not connect to {self._addresses[rank]} {waited}"
+            )
+        for rank in [rank for rank, (deadline, _) in self._suspected.items() if now >= deadline]:
+            self._lose(rank, self._suspected.pop(rank)[1])
+
+    def _send_news(self, now: float, *, may_wait: bool = True) -> float:
+        """Sends the hub's news if it is due, and returns the seconds until the next batch."""
+        if self._relay is None:
+            return math.inf
+        if not (may_wait and self._relay.seconds_until_due(now)) and (batch := self._relay.take(now)):
+            self._send_to_all(Kind.NEWS, b"", memoryview(batch))
+        return self._relay.seconds_until_due(now)
 
     def _begin_close(self, linger_seconds: float) -> None:
         if self._closing_until is not None:
@@ -382,20 +398,21 @@ class Mesh:
         # Before `closed`, which fails what is pending here: peers must learn how far this task really came.
         last_words = self._get_last_words()
         self._handler.closed(None)
-        if not self._formed.is_set() or self._start_error is not None:
+        if not self._formed.is_set() or self._formation.error is not None:
             return
-        for rank, state in self._states.items():
-            if state is _State.ALIVE:
-                num_bulk = self._bulk.num_sent(rank) + self._encrypted.num_sent(rank)
-                message = framing.pack_json({**last_words, "bulk": num_bulk})
-                self._send(rank, Kind.LEAVING, payload=memoryview(message))
-                self._unacknowledged.add(rank)
+        self._send_news(time.monotonic(), may_wait=False)
+        self._own_last_words = {**last_words, "told": list(self._routes.links)}
+        for rank in self._routes.links:
+            self._say_goodbye(rank, self._own_last_words)
+
+    def _say_goodbye(self, rank: int, last_words: Mapping[str, Any]) -> None:
+        if self._states[rank] is _State.ALIVE:
+            num_bulk = self._routes.num_bulk_sent(rank)
+            self._routes.send_fields([(rank, Kind.LEAVING, {**last_words, "bulk": num_bulk})])
+            self._unacknowledged.add(rank)
 
     def _close_sockets(self) -> None:
-        for link in self._links.values():
-            # Acknowledged notices of an end mean that everything arrived. What lingers is the HELLO of a failed start,
-            # and our acknowledgement of that a task leaves that crossed our own.
-            link.close(linger_seconds=0.5)
-        self._bulk.close_all(linger_seconds=0.5)
-        self._context.destroy()
-        self._encrypted.close_all()
+        self._send_news(time.monotonic(), may_wait=False)
+        # Acknowledged notices of an end mean that everything arrived. What lingers is the HELLO of a failed start,
+        # and our acknowledgement of that a task leaves that crossed our own.
+        self._routes.close_all(linger_seconds=0.5)

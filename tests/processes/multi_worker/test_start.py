@@ -234,7 +234,7 @@ def train_insecure_with_a_secret_of_the_launcher():
         again = make_strategy()
         with pytest.raises(ValueError, match="`cluster_secret` is another"):
             make_strategy(insecure=True, cluster_secret="battery staple correct")
-    mechanism = strategy.process_group._mesh._listener.mechanism
+    mechanism = strategy.process_group._mesh._routes.links.listener.mechanism
     return weight_after_one_step(strategy), mechanism, again.process_group is strategy.process_group
 
 

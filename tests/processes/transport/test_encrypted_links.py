@@ -105,7 +105,7 @@ def sum_until_upgraded(groups):
 def test_each_connection_has_its_own_secret_and_ends_with_the_group(as_hosts, size):
     with connected(size, secret=SECRET) as groups:
         sum_until_upgraded(groups)
-        senders = [sender for group in groups for sender in group._mesh._encrypted.links.values()]
+        senders = [sender for group in groups for sender in group._mesh._routes.encrypted.links.values()]
         assert len({sender.offer["secret"] for sender in senders}) == size
     assert not any(group.last_failure for group in groups)
     assert not [thread for thread in threading.enumerate() if "AES-GCM" in thread.name]
@@ -116,7 +116,7 @@ def test_no_port_is_opened_on_loopback_or_without_a_secret(request, layout, secr
     request.getfixturevalue(layout)
     with connected(2, secret=secret) as groups:
         check_sums(groups)
-        assert not any(group._mesh._encrypted._offered for group in groups)
+        assert not any(group._mesh._routes.encrypted._offered for group in groups)
 
 
 def test_the_last_messages_of_a_task_that_leaves_arrive(as_hosts):
@@ -132,7 +132,7 @@ def test_the_last_messages_of_a_task_that_leaves_arrive(as_hosts):
 def test_a_failed_connection_loses_the_peer_on_both_sides(as_hosts, reason):
     with connected(2, secret=SECRET, collective_timeout_seconds=10) as groups:
         sum_until_upgraded(groups)
-        (connection,) = groups[0]._mesh._encrypted.links[1]._sockets
+        (connection,) = groups[0]._mesh._routes.encrypted.links[1]._sockets
         if reason == "connection closed":
             connection.shutdown(socket.SHUT_RDWR)
         else:
@@ -172,7 +172,7 @@ def test_a_firewall_that_opens_only_the_configured_port(no_unix_sockets, monkeyp
             check_sums(groups)
             assert all(fallbacks.acquire(timeout=DEADLINE_SECONDS) for _ in range(4))
             check_sums(groups)
-            assert not any(group._mesh._encrypted.links for group in groups)
+            assert not any(group._mesh._routes.encrypted.links for group in groups)
 
 
 @pytest.mark.full
@@ -181,7 +181,7 @@ def test_a_firewall_that_opens_only_the_configured_port(no_unix_sockets, monkeyp
 def test_a_silent_cut_of_only_the_second_connection_loses_the_peer(no_unix_sockets, ipv6):
     with lab.Lab(2) as network, on_hosts(network.hosts, ipv6=ipv6, peer_timeout_seconds=2) as groups:
         sum_until_upgraded(groups)
-        port = groups[0]._mesh._encrypted.links[1].offer["port"]
+        port = groups[0]._mesh._routes.encrypted.links[1].offer["port"]
         network.hosts[1].run("nft", f"add rule inet lab input tcp sport {port} drop")
         found = sums(groups)
         assert all(isinstance(error, errors.PeerLostError) for error in found), found

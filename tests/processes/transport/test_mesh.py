@@ -34,7 +34,7 @@ def test_missing_task_is_announced_and_then_an_error(caplog, monkeypatch):
     # The clock is read once at the start, then before and after each wait.
     clock = mock.Mock(wraps=time)
     clock.monotonic.side_effect = itertools.chain([0.0, 0.1, 0.1, 0.4, 0.4], itertools.count(1.0))
-    monkeypatch.setattr("tfdist_ext.transport.mesh.time", clock)
+    monkeypatch.setattr("tfdist_ext.transport.formation.time", clock)
     addresses = free_addresses(2)
     with caplog.at_level(logging.WARNING), pytest.raises(errors.StartupTimeoutError) as caught:
         connect(addresses, 0, first_notice_seconds=0.1, start_timeout_seconds=0.4)
@@ -182,7 +182,7 @@ def test_g10_a_goodbye_that_overtakes_large_messages_is_heard_after_them():
     mesh = Mesh.__new__(Mesh)  # Its bookkeeping alone: no sockets.
     mesh._last_words_of, mesh.arrivals, mesh._states = {}, Arrivals([1]), {1: _State.ALIVE}
     assert mesh.arrivals.is_next(1, 0, is_bulk=True)
-    mesh._send = lambda rank, kind, **_: sent.append((rank, kind))
+    mesh._routes, mesh._relay = SimpleNamespace(send=lambda rank, kind: sent.append((rank, kind))), None
     mesh._handler = SimpleNamespace(
         peer_left=lambda rank, last_words: heard.append((rank, last_words["streams"]))
     )
@@ -214,7 +214,7 @@ def test_g9_local_sockets_are_for_the_user_of_the_job_alone(is_other, secret):
     # Only root can be somebody else; elsewhere the own user is let in once more.
     other = 65534 if is_other and os.getuid() == 0 else os.getuid()
     with connected(2, secret=secret) as groups:
-        endpoint = groups[0]._mesh._bulk.announcement["endpoint"]
+        endpoint = groups[0]._mesh._routes.bulk.announcement["endpoint"]
         command = [sys.executable, "-c", STRANGER, endpoint, str(other)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=30)
         assert done.stdout.strip() == ("let in" if other == os.getuid() else "refused"), done.stderr
@@ -231,7 +231,10 @@ def test_g9_large_messages_between_processes_of_a_host_are_not_encrypted(monkeyp
         for result in each(groups, lambda group: group.all_reduce(np.full(400_000, 1.0), name="sum")):
             np.testing.assert_array_equal(result, np.full(400_000, 2.0))
         for group in groups:
-            mechanisms = [group._mesh._listener.mechanism, group._mesh._bulk_listener.mechanism]
+            mechanisms = [
+                group._mesh._routes.links.listener.mechanism,
+                group._mesh._routes.bulk_listener.mechanism,
+            ]
             assert mechanisms == [zmq.CURVE, zmq.NULL]
     assert sum(sent) > 3_000_000
 
@@ -239,7 +242,7 @@ def test_g9_large_messages_between_processes_of_a_host_are_not_encrypted(monkeyp
 def test_g9_the_socket_for_large_messages_takes_nothing_else(caplog):
     with connected(2, secret="correct horse battery") as groups:
         mesh = groups[0]._mesh
-        known = groups[1]._mesh._incarnation
+        known = groups[1]._mesh._routes._identity.incarnation
         heads = [
             framing.pack_head(kind, 1, incarnation, 0)
             for kind in framing.Kind
@@ -248,7 +251,7 @@ def test_g9_the_socket_for_large_messages_takes_nothing_else(caplog):
         ]
         with zmq.Context() as context, context.socket(zmq.PUSH) as stranger, caplog.at_level(logging.WARNING):
             stranger.linger = 1000
-            stranger.connect(mesh._bulk.announcement["endpoint"])
+            stranger.connect(mesh._routes.bulk.announcement["endpoint"])
             for head in heads:
                 stranger.send_multipart([head, b'{"rank": 1, "reason": "no reason"}'])
         assert each(groups, lambda group: group.all_reduce(np.ones(1), name="sum")[0]) == [2.0, 2.0]
@@ -283,7 +286,7 @@ def test_g9_large_messages_between_hosts_go_over_the_links_that_the_secret_prote
             np.testing.assert_array_equal(result, values * size)
         for result in each(groups, lambda group: group.broadcast(values + group.rank, name="first")):
             np.testing.assert_array_equal(result, values)
-        assert not any(group._mesh._bulk.links for group in groups)
+        assert not any(group._mesh._routes.bulk.links for group in groups)
 
 
 def test_g9_an_impostor_does_not_take_the_place_of_a_live_peer_while_the_group_forms():

@@ -1,0 +1,164 @@
+"""Carries the messages of a mesh: over a link, a Unix socket or an AES-GCM connection, each opened on first use."""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+import zmq
+
+from tfdist_ext.transport import encrypted_links, framing, records, topology
+from tfdist_ext.transport.addresses import Address
+from tfdist_ext.transport.bulk import BulkLinks
+from tfdist_ext.transport.encrypted_connection import Sender
+from tfdist_ext.transport.engine import Engine
+from tfdist_ext.transport.framing import Kind
+from tfdist_ext.transport.handshake import Identity, Outgoing
+from tfdist_ext.transport.link_table import LinkTable
+from tfdist_ext.transport.links import (
+    ZERO_COPY_BYTES,
+    BulkLink,
+    Link,
+    LinkEvent,
+    Tracker,
+    listening_host,
+    receive,
+)
+
+EMPTY = memoryview(b"")
+_MESSAGES_PER_ROUND = 64
+
+
+class Callbacks(Protocol):
+    """What `Routes` calls, always in the engine thread."""
+
+    def _on_frames(self, frames: Sequence[memoryview], is_bulk: bool) -> None: ...
+
+    def _on_decrypted(self, rank: int, head: memoryview, payload: memoryview) -> None: ...
+
+    def _on_encrypted_failure(self, rank: int, error: Exception) -> None: ...
+
+    def _on_link_event(self, rank: int, event: LinkEvent) -> None: ...
+
+    def _on_new_link(self, rank: int) -> None: ...
+
+    def _bulk_of(self, rank: int) -> Any: ...
+
+
+class Routes:
+    """All sockets of one task of a mesh. See `Mesh` for the arguments.
+
+    Attributes:
+        links: The ZeroMQ links, which carry small messages and heartbeats.
+        bulk: The Unix sockets for large messages within this host.
+        encrypted: The connections for large messages to other hosts.
+        connecting_since: By rank, when each link that was opened on demand and is not up yet was opened.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        addresses: Sequence[Address],
+        identity: Identity,
+        callbacks: Callbacks,
+        *,
+        secret: str | None,
+        peer_timeout_seconds: float,
+        allocate: records.Allocator,
+    ):
+        rank = identity.rank
+        self._identity, self._callbacks = identity, callbacks
+        self._closed: set[int] = set()
+        self.connecting_since: dict[int, float] = {}
+        self.bulk = BulkLinks()
+        self.links = LinkTable(
+            engine,
+            addresses,
+            rank,
+            identity.task_names[rank],
+            secret=secret,
+            peer_timeout_seconds=peer_timeout_seconds,
+            on_event=self._watch,
+        )
+        try:
+            self.bulk_listener = self.bulk.listen(self.links.context)
+            for peer in topology.first_peers(rank, len(addresses)):
+                self.links.open(peer)
+        except BaseException:
+            self.links.close_all(linger_seconds=0)
+            raise
+        self._listeners = [one for one in (self.links.listener, self.bulk_listener) if one is not None]
+        for listener in self._listeners:
+            engine.watch(listener, functools.partial(self._receive, listener, _MESSAGES_PER_ROUND))
+        self.encrypted = encrypted_links.EncryptedLinks(
+            encrypted_links.eligible_peers(addresses, rank) if secret else {},
+            listening_host(self.links.listener),
+            peer_timeout_seconds=peer_timeout_seconds,
+            allocate=allocate,
+            call=engine.call,
+            send_control=self.send_fields,
+            on_message=callbacks._on_decrypted,
+            on_failure=callbacks._on_encrypted_failure,
+        )
+
+    def send(
+        self, rank: int, kind: Kind, body: bytes = b"", payload: Any = EMPTY, track: bool = False
+    ) -> Tracker | None:
+        """Queues a message, or drops it if the peer's connections were closed; see `Link.send`."""
+        if rank not in self.links:
+            if rank in self._closed:
+                return None
+            self.links.open(rank, reports_retries=True)
+            self.connecting_since[rank] = time.monotonic()
+            self._callbacks._on_new_link(rank)
+        link: Link | BulkLink | Sender = self.links[rank]
+        if kind is Kind.DATA and payload.nbytes >= ZERO_COPY_BYTES:
+            if rank in self.links.up:
+                self.bulk.open(rank, self._callbacks._bulk_of(rank))
+            bulk_link = self.bulk.links.get(rank) or self.encrypted.link_to(rank)
+            if bulk_link is not None:
+                kind, link = Kind.BULK_DATA, bulk_link
+        head = framing.pack_head(kind, self._identity.rank, self._identity.incarnation, link.num_sent, body)
+        return link.send(head, payload, track=track)
+
+    def send_fields(self, messages: Outgoing) -> None:
+        """Queues messages with a JSON payload."""
+        for rank, kind, fields in messages:
+            if kind is Kind.HELLO:
+                self.links[rank].restart_sequence()
+            self.send(rank, kind, payload=memoryview(framing.pack_json(fields)))
+
+    def num_bulk_sent(self, rank: int) -> int:
+        """Returns how many messages have taken a second connection to a peer."""
+        return self.bulk.num_sent(rank) + self.encrypted.num_sent(rank)
+
+    def drain(self) -> None:
+        """Receives everything that is waiting."""
+        for listener in self._listeners:
+            self._receive(listener, limit=1 << 30)
+
+    def close(self, rank: int, linger_seconds: float = 0.0) -> None:
+        """Closes the connections to a peer permanently."""
+        self._closed.add(rank)
+        self.connecting_since.pop(rank, None)
+        self.links.close(rank, linger_seconds)
+        self.bulk.close(rank)
+        self.encrypted.close(rank)
+
+    def close_all(self, linger_seconds: float) -> None:
+        """Closes all sockets."""
+        self._closed.update(range(len(self._identity.task_names)))
+        self.bulk.close_all(linger_seconds)
+        self.links.close_all(linger_seconds)
+        self.encrypted.close_all()
+
+    def _receive(self, listener: zmq.Socket, limit: int) -> None:
+        for frames in receive(listener, limit):
+            self._callbacks._on_frames(frames, listener is self.bulk_listener)
+
+    def _watch(self, rank: int, event: LinkEvent) -> None:
+        if event is LinkEvent.UP:
+            self.connecting_since.pop(rank, None)
+        self._callbacks._on_link_event(rank, event)
