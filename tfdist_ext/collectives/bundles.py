@@ -1,4 +1,4 @@
-"""Exchanges many arrays whose lengths vary, with one message per peer."""
+"""Exchanges many arrays whose lengths vary in one collective."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def all_to_all(
 
 def all_gather(group: ProcessGroup, arrays: Sequence[np.ndarray], name: str) -> list[Sequence[np.ndarray]]:
     """Returns the arrays of each rank. Only first dimensions may differ."""
-    received = group.all_to_all([_pack(arrays)] * group.size, name=f"{name} ({len(arrays)} arrays)")
+    received = group.all_gather(_pack(arrays), name=f"{name} ({len(arrays)} arrays)")
     return [_unpack(data, arrays) for data in received]
 
 

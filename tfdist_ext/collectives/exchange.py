@@ -102,8 +102,9 @@ class AllToAll(AllGather):
 class Broadcast:
     """Every rank gets the array of the root. See `message.Collective`.
 
-    The root waits until every rank has joined, so that a rank which expects something else is noticed by
-    both. In a message of the root, `piece` is the number of the chunk.
+    Chunks flow down a binary tree without waiting for each other, so no rank sends the array more than twice. An
+    empty message reports up the tree that a subtree has joined, so that the root notices a rank which expects
+    something else. In a message with a chunk, `piece` is its number.
 
     Args:
         rank: This rank.
@@ -116,43 +117,64 @@ class Broadcast:
     def __init__(
         self, rank: int, size: int, array: np.ndarray, *, root: int, chunk_bytes: int = _CHUNK_BYTES
     ):
-        self._array = array
-        self._root = root
-        self._is_root = rank == root
+        self._array, self._size, self._root = array, size, root
         self._chunk_bytes = chunk_bytes
         self._incoming = _Incoming(_flat(array), chunk_bytes)
-        self.missing = set(range(size)) - {rank} if self._is_root else {root}
+        self._children = self._children_of(rank)
+        self._unreported = set(self._children)
+        self._ancestors: list[int] = []
+        node = (rank - root) % size
+        while node:
+            node = (node - 1) // 2
+            self._ancestors.append((node + root) % size)
 
     @property
     def done(self) -> bool:
-        """True once the value is here and, on the root, everybody has joined."""
-        return not self.missing
+        """True once the value is here and all ranks below have joined."""
+        return not self._unreported and (not self._ancestors or self._incoming.is_complete)
+
+    @property
+    def missing(self) -> set[int]:
+        """The ranks above until the value is here, and the subtrees that have not reported."""
+        below = list(self._unreported)
+        for rank in below:
+            below += self._children_of(rank)
+        return {*below, *([] if self._incoming.is_complete else self._ancestors)}
 
     def start(self) -> list[Message]:
-        """Sends the value from the root, chunk by chunk, and an empty message to it from the others."""
-        if not self._is_root:
-            return [Message(self._root, _EMPTY)]
+        """Sends the value from the root, and reports from the leaves."""
+        if self._ancestors:
+            return self._report()
         return [
             Message(peer, chunk, piece=number, borrowed=True)
             for number, chunk in enumerate(_chunks(_flat(self._array), self._chunk_bytes))
-            for peer in sorted(self.missing)
+            for peer in self._children
         ]
 
     def receive(self, message: Message) -> list[Message]:
-        """Takes a chunk of the value on the others, and notes who joined on the root."""
+        """Stores and forwards a chunk, or notes the report of a child."""
         payload = memoryview(message.payload)
-        fits = message.peer in self.missing and not message.hop
-        if self._is_root:
-            fits = fits and not message.piece and not payload.nbytes
-        if not fits or not (self._is_root or self._incoming.take(message.piece, payload)):
+        if message.peer in self._unreported and not (message.hop or message.piece or payload.nbytes):
+            self._unreported.remove(message.peer)
+            return self._report()
+        if (
+            message.peer not in self._ancestors[:1]
+            or message.hop
+            or not self._incoming.take(message.piece, payload)
+        ):
             raise ProtocolViolation(f"an unexpected broadcast of {payload.nbytes} bytes")
-        if self._is_root or self._incoming.is_complete:
-            self.missing.discard(message.peer)
-        return []
+        return [Message(peer, payload, piece=message.piece) for peer in self._children]
 
     def result(self) -> np.ndarray:
         """The root's value."""
         return self._array
+
+    def _report(self) -> list[Message]:
+        return [] if self._unreported else [Message(parent, _EMPTY) for parent in self._ancestors[:1]]
+
+    def _children_of(self, rank: int) -> list[int]:
+        first = 2 * ((rank - self._root) % self._size) + 1
+        return [(node + self._root) % self._size for node in range(first, min(first + 2, self._size))]
 
 
 class Barrier:

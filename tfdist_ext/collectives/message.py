@@ -9,8 +9,8 @@ from typing import Any, NamedTuple, Protocol
 from tfdist_ext.transport import ProtocolViolation
 
 _MAX_NAME_BYTES = 16 * 1024
-# kind, length of the stream name, hop, sequence number in the stream, piece
-_BODY = struct.Struct("!BHIQQ")
+# kind, flag, length of the stream name, hop, sequence number in the stream, piece
+_BODY = struct.Struct("!B?HIQQ")
 
 
 class Message(NamedTuple):
@@ -82,6 +82,7 @@ class Body(NamedTuple):
     piece: int
     stream: str
     signature: str
+    flag: bool
 
 
 def pack_names(stream: str, signature: str) -> tuple[int, bytes]:
@@ -96,9 +97,11 @@ def pack_names(stream: str, signature: str) -> tuple[int, bytes]:
     return len(stream.encode()), names
 
 
-def pack_body(kind: Kind, hop: int, sequence: int, piece: int, names: tuple[int, bytes]) -> bytes:
+def pack_body(
+    kind: Kind, hop: int, sequence: int, piece: int, names: tuple[int, bytes], flag: bool = False
+) -> bytes:
     """Builds a body."""
-    return _BODY.pack(kind, names[0], hop, sequence, piece) + names[1]
+    return _BODY.pack(kind, flag, names[0], hop, sequence, piece) + names[1]
 
 
 def unpack_body(body: bytes) -> Body:
@@ -109,15 +112,14 @@ def unpack_body(body: bytes) -> Body:
     """
     if not _BODY.size <= len(body) <= _BODY.size + _MAX_NAME_BYTES:
         raise ProtocolViolation(f"a body of {len(body)} bytes")
-    kind, stream_bytes, hop, sequence, piece = _BODY.unpack_from(body)
+    kind, flag, stream_bytes, hop, sequence, piece = _BODY.unpack_from(body)
     if not Kind.DATA <= kind <= Kind.ABANDON:
         raise ProtocolViolation(f"a body of kind {kind}")
     names = body[_BODY.size :]
     if stream_bytes > len(names):
         raise ProtocolViolation("a body with a truncated stream name")
     try:
-        return Body(
-            Kind(kind), hop, sequence, piece, names[:stream_bytes].decode(), names[stream_bytes:].decode()
-        )
+        stream, signature = names[:stream_bytes].decode(), names[stream_bytes:].decode()
+        return Body(Kind(kind), hop, sequence, piece, stream, signature, flag)
     except UnicodeDecodeError as error:
         raise ProtocolViolation("a body whose names are not UTF-8") from error

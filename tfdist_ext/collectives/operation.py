@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import dataclasses
 import time
+from collections.abc import Callable
 from typing import Any
 
 from tfdist_ext import errors
 from tfdist_ext.collectives.future import Future, StreamAbandoned
 from tfdist_ext.collectives.message import Collective, pack_names
 from tfdist_ext.collectives.outbox import Outbox
+from tfdist_ext.transport import topology
 from tfdist_ext.transport.links import Tracker
+
+# How long a task waits beyond the deadline of the task that knows who is absent, for the error of that task.
+_REPORT_SECONDS = 2.0
 
 
 @dataclasses.dataclass
@@ -28,6 +33,8 @@ class Operation:
         task_names: Names of all tasks, by rank.
         rank: This task.
         outbox: What it has to send, and who is known to have entered it too.
+        flag: The OR of this task's flag and those received so far; see `flags.py`.
+        on_result: Called before the result is handed out.
     """
 
     kind: str
@@ -40,6 +47,8 @@ class Operation:
     task_names: tuple[str, ...]
     rank: int
     outbox: Outbox
+    flag: bool = False
+    on_result: Callable[[Operation], None] | None = None
 
     def __post_init__(self):
         self.signature = f"{self.kind} {self.name!r} {self.details}".rstrip()
@@ -47,6 +56,8 @@ class Operation:
         self.begin = time.monotonic()
         self.future = Future(self.timeout_error)
         self.asked = False
+        self.deadline = self.begin + self.timeout_seconds
+        self._witness: int | None = None
         self.trackers: list[Tracker] = []
 
     @property
@@ -64,12 +75,32 @@ class Operation:
         """Whether this task has its result and owes nothing to the others."""
         return self.machine.done and self.outbox.is_empty
 
+    def ranks_to_ask(self) -> set[int]:
+        """Returns the ranks to ask whether they have entered, once the operation takes long.
+
+        If many are missing, only the lowest rank asks them all. It is the witness for the others, who ask only it.
+        """
+        self.asked, missing = True, self.missing
+        if not topology.is_large(len(missing) + 1) or self.rank < min(missing):
+            return missing
+        self._witness = min(missing)
+        return {self._witness}
+
+    def note_answer(self, rank: int) -> None:
+        """Leaves the timeout to the witness, if it is the rank that has answered."""
+        if rank == self._witness:
+            self.deadline = time.monotonic() + self.timeout_seconds + _REPORT_SECONDS
+
     def timeout_error(self, waited_seconds: float) -> errors.CollectiveTimeoutError:
         """Nobody is dead, but it takes too long."""
-        absent = [self.task_names[rank] for rank in sorted(self.missing - self.outbox.joined)]
+        asked = self.missing if self._witness is None else {self._witness}
+        absent = [self.task_names[rank] for rank in sorted(asked - self.outbox.joined)]
         if absent:
+            text = f"{topology.listed(absent)} did not join {self._where} within {waited_seconds:.1f} s of {self._me}."
+        elif self._witness is not None:
             text = (
-                f"{', '.join(absent)} did not join {self._where} within {waited_seconds:.1f} s of {self._me}."
+                f"{self._where} did not finish on {self._me} within {waited_seconds:.1f} s. The log of "
+                f"{self.task_names[self._witness]} names any task that has not joined it."
             )
         else:
             text = (

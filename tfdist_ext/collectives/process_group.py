@@ -11,14 +11,12 @@ from typing import Any
 import numpy as np
 
 from tfdist_ext import errors
-from tfdist_ext.collectives import arithmetic
+from tfdist_ext.collectives import algorithms, arithmetic, flags
 from tfdist_ext.collectives.buffer_pool import BufferPool
-from tfdist_ext.collectives.direct import DirectAllReduce
-from tfdist_ext.collectives.exchange import AllGather, AllToAll, Barrier, Broadcast
+from tfdist_ext.collectives.exchange import AllToAll, Broadcast
 from tfdist_ext.collectives.future import Future
 from tfdist_ext.collectives.message import Collective
 from tfdist_ext.collectives.operation import Operation
-from tfdist_ext.collectives.ring import RingAllReduce, RingHalf
 from tfdist_ext.collectives.streams import StreamTable
 from tfdist_ext.transport import MAX_PAYLOAD_BYTES, Identity, Mesh
 from tfdist_ext.transport.alone import Alone
@@ -49,6 +47,7 @@ class ProcessGroup:
         task_names: Names of all tasks, by rank.
         hellos: What each task said about itself at the start, by rank.
         step: Training step for error messages, counted since this start; set by whoever counts steps, or None.
+        step_flag: A flag that travels with the all-reduces of the stream "step".
 
     Example:
         >>> group = ProcessGroup.connect(["127.0.0.1:2222"], 0, task_names=["worker:0"])
@@ -67,6 +66,7 @@ class ProcessGroup:
         self.step: int | None = None
         self._mesh = mesh
         self._table = table
+        self.step_flag = flags.StepFlag()
         self._timeout_seconds: float = options["collective_timeout_seconds"]
         self._chunk_bytes: int = options["ring_chunk_bytes"]
         self._direct_threshold_bytes: int = options["direct_threshold_bytes"]
@@ -108,14 +108,14 @@ class ProcessGroup:
                 counts as lost at once; one that is merely busy answers, since answering needs no Python.
             collective_timeout_seconds: Deadline of every operation.
             ring_chunk_bytes: Size of one message of the ring, of a gather and of a broadcast.
-            direct_threshold_bytes: A reduction whose buffer times (size - 1) is at most this is exchanged
-                directly; a larger one goes around the ring.
+            direct_threshold_bytes: A reduction whose buffer times (size - 1) is at most this is gathered
+                and added by every task; a larger one is divided among them.
 
         Raises:
             StartupTimeoutError: If a task did not answer in time.
             ConfigurationMismatchError: If a task believes the group to be another.
             AuthenticationError: If the links leave this machine without a secret.
-            ClusterSpecError: If an address is malformed, or in use.
+            ClusterSpecError: If an address is malformed or in use, or the limit of open files is too low.
         """
         check_members(addresses, rank, task_names)
         options = {
@@ -234,9 +234,7 @@ class ProcessGroup:
             raise ValueError(
                 f"Argument `bounds` must divide {_describe(buffer)} among {self.size} tasks; received {bounds}."
             )
-        machine = RingHalf(
-            self.rank, buffer, bounds, gathers=kind == "all_gather", chunk_bytes=self._chunk_bytes
-        )
+        machine = self._algorithms.half(buffer, bounds, gathers=kind == "all_gather")
         return self._submit(kind, name, "step", _describe(buffer), machine)
 
     def submit_all_gather(self, array: Any, *, name: str, stream: str = "step") -> Future:
@@ -256,7 +254,7 @@ class ProcessGroup:
                 f"Argument `array` must have a first dimension and no objects; received {array!r}."
             )
         details = f"{array.dtype.name}[{','.join(['?', *map(str, array.shape[1:])])}]"
-        machine = AllGather(self.rank, self.size, array, chunk_bytes=self._chunk_bytes)
+        machine = self._algorithms.all_gather(array)
         return self._submit("all_gather", name, stream, details, machine, array.nbytes)
 
     def all_gather(self, array: Any, *, name: str, stream: str = "step") -> list[np.ndarray]:
@@ -289,9 +287,7 @@ class ProcessGroup:
 
     def submit_all_gather_bytes(self, payload: bytes, *, name: str, stream: str = "step") -> Future:
         """Collects a byte string of every task; returns the future of their list, by rank."""
-        machine = _AllGatherBytes(
-            self.rank, self.size, np.frombuffer(payload, np.uint8), chunk_bytes=self._chunk_bytes
-        )
+        machine = self._algorithms.all_gather_bytes(np.frombuffer(payload, np.uint8))
         return self._submit("all_gather_bytes", name, stream, "", machine, len(payload))
 
     def all_gather_bytes(self, payload: bytes, *, name: str, stream: str = "step") -> list[bytes]:
@@ -324,7 +320,7 @@ class ProcessGroup:
 
     def submit_barrier(self, name: str, stream: str = "step", timeout_seconds: float | None = None) -> Future:
         """Finishes once all tasks have entered it, or fails at its deadline."""
-        return self._submit("barrier", name, stream, "", Barrier(self.rank, self.size), 0, timeout_seconds)
+        return self._submit("barrier", name, stream, "", self._algorithms.barrier(), 0, timeout_seconds)
 
     def barrier(self, name: str, stream: str = "step", timeout_seconds: float | None = None) -> None:
         """Waits until all tasks have entered it; see `submit_barrier`."""
@@ -346,18 +342,15 @@ class ProcessGroup:
         """Announces the end, after what was sent has arrived; waits a bounded time. May be called twice."""
         self._close()
 
+    @property
+    def _algorithms(self) -> algorithms.Algorithms:
+        return algorithms.for_group(self.rank, self.size, self._chunk_bytes, self._direct_threshold_bytes)
+
     def _submit_all_reduce(
         self, buffer: np.ndarray, shape: tuple[int, ...], name: str, stream: str, reduction: str
     ) -> Future:
         arithmetic.check_reduction(buffer.dtype, reduction)
-        machine: Collective
-        # An empty buffer sends nothing around a ring, so nobody would notice that a task did not join.
-        if buffer.nbytes * (self.size - 1) <= self._direct_threshold_bytes or buffer.size == 0:
-            machine = DirectAllReduce(self.rank, self.size, buffer, reduction=reduction)
-        else:
-            machine = RingAllReduce(
-                self.rank, self.size, buffer, reduction=reduction, chunk_bytes=self._chunk_bytes
-            )
+        machine = self._algorithms.all_reduce(buffer, reduction)
         details = f"{buffer.dtype.name}{list(shape)} {reduction}"
         return self._submit("all_reduce", name, stream, details, machine, 0)
 
@@ -387,16 +380,11 @@ class ProcessGroup:
             rank=self.rank,
             outbox=self._table.new_outbox(),
         )
+        if kind == "all_reduce" and stream == flags.STREAM:
+            self.step_flag.carry(operation)
         table = self._table
         self._mesh.call(lambda: table.submit(operation))
         return operation.future
-
-
-class _AllGatherBytes(AllGather):
-    """A gather whose arrays are byte strings outside."""
-
-    def result(self) -> Any:
-        return [array.tobytes() for array in super().result()]
 
 
 def _close(mesh: Mesh | Alone, process_id: int) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from tfdist_ext import errors
-from tfdist_ext.collectives.message import Message
+from tfdist_ext.collectives.message import Body, Message
 from tfdist_ext.collectives.operation import Operation
 
 
@@ -24,7 +24,7 @@ class Stream:
     Attributes:
         next_sequence: Number of the next operation that this task enters.
         pending: Operations that are not finished, by number.
-        early: Messages of operations that this task has not entered yet, each with the sender's signature.
+        early: Messages of operations that this task has not entered yet, each with its head.
         askers: Ranks that want to know when this task enters an operation, by number.
         abandoned_from: By rank, the first operation that it will not finish, having abandoned the stream.
         reasons: By rank, why it did, where it said so.
@@ -34,7 +34,7 @@ class Stream:
     def __init__(self):
         self.next_sequence = 0
         self.pending: dict[int, Operation] = {}
-        self.early: dict[int, list[tuple[Message, str]]] = {}
+        self.early: dict[int, list[tuple[Message, Body]]] = {}
         self.askers: dict[int, set[int]] = {}
         self.abandoned_from: dict[int, int] = {}
         self.reasons: dict[int, str] = {}

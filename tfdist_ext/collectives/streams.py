@@ -7,12 +7,13 @@ the engine thread of the transport.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from tfdist_ext import errors
 from tfdist_ext.collectives.future import StreamAbandoned
-from tfdist_ext.collectives.message import Kind, Message, pack_body, pack_names, unpack_body
+from tfdist_ext.collectives.message import Body, Kind, Message, pack_body, pack_names, unpack_body
 from tfdist_ext.collectives.operation import Operation
 from tfdist_ext.collectives.outbox import Budget, Outbox
 from tfdist_ext.collectives.stream import Failure, Stream
@@ -82,10 +83,10 @@ class StreamTable:
         for rank in askers | {message.peer for message, _ in early}:
             operation.outbox.peer_joined(rank)  # Before the start, which may then send everything at once.
         self._post(operation, sequence, operation.machine.start())
-        for message, signature in early:
+        for message, head in early:
             self._early_bytes -= memoryview(message.payload).nbytes
             if sequence in stream.pending:
-                self._deliver(stream, sequence, message, signature)
+                self._deliver(stream, message, head)
         for rank in askers:
             self._mesh.send(rank, pack_body(Kind.JOINED, 0, sequence, 0, operation.names))
         self._finish_if_done(stream, sequence)
@@ -104,8 +105,8 @@ class StreamTable:
         stream = self._streams.pop(name, None) or Stream()
         body = pack_body(Kind.ABANDON, 0, stream.first_incomplete, 0, pack_names(name, ""))
         payload = memoryview(framing.pack_json({"reason": reason[:_REASON_LENGTH]}))
-        for rank in self._peers():
-            self._mesh.send(rank, body, payload)
+        if self._mesh is not None:
+            self._mesh.announce(body, payload)
         for operation in stream.pending.values():
             operation.outbox.close()
             operation.future.set_error(operation.abandoned_error(self._rank))
@@ -132,7 +133,7 @@ class StreamTable:
 
     def receive(self, source: int, body: bytes, payload: memoryview) -> None:
         """Takes a message of a peer."""
-        kind, hop, sequence, piece, name, signature = unpack_body(body)
+        kind, hop, sequence, piece, name, signature, _ = head = unpack_body(body)
         if name in self._abandoned or self._lost is not None or self._closed is not None:
             return
         stream = self._streams.setdefault(name, Stream())
@@ -141,13 +142,14 @@ class StreamTable:
         if kind is Kind.DATA:
             message = Message(source, payload, hop, piece)
             if sequence >= stream.next_sequence:
-                self._keep_early(name, stream, sequence, message, signature)
+                self._keep_early(stream, message, head)
             elif sequence in stream.pending:
-                self._deliver(stream, sequence, message, signature)
+                self._deliver(stream, message, head)
                 self._finish_if_done(stream, sequence)
         elif kind is Kind.ASK:
             self._answer(stream, source, sequence, name, signature)
         elif kind is Kind.JOINED and sequence in stream.pending:
+            stream.pending[sequence].note_answer(source)
             self._note_joined(stream, sequence, source)
             self._finish_if_done(stream, sequence)
         elif kind is Kind.STREAM_FAILED:
@@ -190,12 +192,11 @@ class StreamTable:
             for sequence, operation in list(stream.pending.items()):
                 is_waiting = True
                 waited = operation.waited_seconds
-                if waited >= operation.timeout_seconds and sequence in stream.pending:
+                if time.monotonic() >= operation.deadline and sequence in stream.pending:
                     error = operation.timeout_error(waited)
                     self._fail_stream(stream, operation.stream, Failure(type(error), str(error), error.task))
                 elif not operation.asked and waited >= min(_ASK_AFTER_SECONDS, operation.timeout_seconds / 4):
-                    operation.asked = True
-                    for rank in operation.missing:
+                    for rank in operation.ranks_to_ask():
                         self._mesh.send(rank, pack_body(Kind.ASK, 0, sequence, 0, operation.names))
         self._send_for_relief()
         return _TICK_SECONDS if is_waiting else 1.0
@@ -207,9 +208,6 @@ class StreamTable:
         self._fail_all(lambda operation: operation.error(errors.CollectiveError, text, me))
 
     # Parts of the above.
-
-    def _peers(self) -> Iterable[int]:
-        return (rank for rank in range(len(self._task_names)) if rank != self._rank)
 
     def _post(self, operation: Operation, sequence: int, messages: Iterable[Message]) -> None:
         ready, to_ask = operation.outbox.offer(messages)
@@ -233,18 +231,20 @@ class StreamTable:
 
     def _send(self, operation: Operation, sequence: int, messages: Iterable[Message]) -> None:
         for peer, payload, hop, piece, borrowed in messages:
-            body = pack_body(Kind.DATA, hop, sequence, piece, operation.names)
+            body = pack_body(Kind.DATA, hop, sequence, piece, operation.names, operation.flag)
             # bfloat16 arrays have no buffer protocol; bytes always do.
             data = payload if isinstance(payload, memoryview) else payload.view("uint8")
             tracker = self._mesh.send(peer, body, data, track=borrowed)
             if tracker is not None and borrowed:
                 operation.trackers.append(tracker)
 
-    def _deliver(self, stream: Stream, sequence: int, message: Message, signature: str) -> None:
+    def _deliver(self, stream: Stream, message: Message, head: Body) -> None:
+        sequence = head.sequence
         operation = stream.pending[sequence]
-        if signature != operation.signature:
-            self._fail_on_mismatch(stream, sequence, message.peer, signature)
+        if head.signature != operation.signature:
+            self._fail_on_mismatch(stream, sequence, message.peer, head.signature)
             return
+        operation.flag |= head.flag
         try:
             replies = operation.machine.receive(message)
         except ProtocolViolation as violation:
@@ -262,11 +262,14 @@ class StreamTable:
         if operation is not None and operation.is_over:
             del stream.pending[sequence]
             operation.outbox.close()
+            if operation.on_result is not None:
+                operation.on_result(operation)
             operation.future.set_result(operation.machine.result(), operation.trackers)
 
-    def _keep_early(self, name: str, stream: Stream, sequence: int, message: Message, signature: str) -> None:
+    def _keep_early(self, stream: Stream, message: Message, head: Body) -> None:
+        name = head.stream
         self._early_bytes += memoryview(message.payload).nbytes
-        stream.early.setdefault(sequence, []).append((message, signature))
+        stream.early.setdefault(head.sequence, []).append((message, head))
         if self._early_bytes > self._early_limit_bytes:
             peer, me = self._task_names[message.peer], self._task_names[self._rank]
             text = (
@@ -310,8 +313,7 @@ class StreamTable:
         if tell:
             fields = {"error": failure.error_class.__name__, "text": failure.text, "task": failure.task}
             payload = memoryview(framing.pack_json(fields))
-            for rank in self._peers():
-                self._mesh.send(rank, pack_body(Kind.STREAM_FAILED, 0, 0, 0, pack_names(name, "")), payload)
+            self._mesh.announce(pack_body(Kind.STREAM_FAILED, 0, 0, 0, pack_names(name, "")), payload)
         pending, stream.pending = stream.pending, {}
         for operation in pending.values():
             operation.outbox.close()
@@ -322,6 +324,8 @@ class StreamTable:
 
     def _fail_without_departed(self, name: str, stream: Stream) -> None:
         """Fails the operations that need a task which left the group or the stream."""
+        if not self._left and not stream.abandoned_from:
+            return
         for sequence, operation in list(stream.pending.items()):
             for rank in sorted(operation.missing):
                 error: errors.CollectiveError

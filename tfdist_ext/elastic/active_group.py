@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -104,12 +104,13 @@ class ActiveGroup:
 
     def all_gather(self, array: np.ndarray, *, name: str) -> list[np.ndarray]:
         """See `ProcessGroup`. The arrays of absent workers are empty."""
-        return self._exchange(lambda group: group.submit_all_gather(array, name=name), array[:0])
-
-    def all_to_all(self, arrays: Sequence[np.ndarray], *, name: str) -> list[np.ndarray]:
-        """See `ProcessGroup`. All of `arrays` must be equal, because any worker's log may be replayed."""
-        present = [arrays[worker] for worker in self.workers]
-        return self._exchange(lambda group: group.submit_all_to_all(present, name=name), arrays[0][:0])
+        arrays = self._next_logged()
+        if arrays is None:
+            assert self._group is not None and self._log is not None
+            arrays = list(self._watched(self._group.submit_all_gather(array, name=name)).result())
+            self._log.results.append(arrays)
+        by_worker = dict(zip(self.workers, arrays, strict=True))
+        return [by_worker.get(worker, array[:0]) for worker in range(self.size)]
 
     def abandon_all(self, prefix: str, reason: str) -> None:
         """Does nothing: elastic input has no streams of its own."""
@@ -118,15 +119,6 @@ class ActiveGroup:
         if callable(getattr(ProcessGroup, name, None)) and not name.startswith("_"):
             raise NotImplementedError(CUSTOM_LOOP)
         raise AttributeError(name)
-
-    def _exchange(self, submit: Callable[[ProcessGroup], Future], absent: np.ndarray) -> list[np.ndarray]:
-        arrays = self._next_logged()
-        if arrays is None:
-            assert self._group is not None and self._log is not None
-            arrays = list(self._watched(submit(self._group)).result())
-            self._log.results.append(arrays)
-        by_worker = dict(zip(self.workers, arrays, strict=True))
-        return [by_worker.get(worker, absent) for worker in range(self.size)]
 
     def _next_logged(self) -> list[np.ndarray] | None:
         if self._log is None:
