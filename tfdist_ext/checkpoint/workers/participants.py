@@ -17,6 +17,7 @@ from tfdist_ext import compat
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.cluster.evaluator import evaluator_name
 from tfdist_ext.contracts import savable
+from tfdist_ext.transport import topology
 
 # Managers are made in the same order by all workers of a group, which may have seen different groups before.
 _numbers: weakref.WeakKeyDictionary[Any, itertools.count] = weakref.WeakKeyDictionary()
@@ -43,8 +44,27 @@ class Participants(Protocol):
         """Returns the `payload` of `source` on each of `targets`. All call it, the others with an empty payload."""
         ...
 
+    def raise_flag(self, is_raised: bool) -> None:
+        """Sets the flag that this worker sends with the collectives of the following training steps."""
+        ...
 
-class Alone:
+    def take_flag(self) -> bool | None:
+        """Returns whether any worker's flag was raised since the last call, or None if no collective carried it."""
+        ...
+
+
+class _WithoutFlag:
+    """Workers whose training steps carry no flag."""
+
+    def raise_flag(self, is_raised: bool) -> None:
+        """Does nothing."""
+
+    def take_flag(self) -> bool | None:
+        """Returns None."""
+        return None
+
+
+class Alone(_WithoutFlag):
     """One process that trains, or the chief of parameter servers."""
 
     index = 0
@@ -66,7 +86,7 @@ class Group:
     """The workers of a synchronous multi-worker strategy of this package.
 
     Args:
-        process_group: What links them: has `rank`, `task_names`, `all_gather_bytes` and `all_to_all`.
+        process_group: What links them: a `ProcessGroup`.
     """
 
     reads_together = False
@@ -76,6 +96,18 @@ class Group:
         self._number = next(_numbers.setdefault(process_group, itertools.count()))
         self.index = process_group.rank
         self.task_names = tuple(process_group.task_names)
+        self._flag_counts: tuple[int, int] | None = None
+
+    def raise_flag(self, is_raised: bool) -> None:
+        """See `Participants.raise_flag`."""
+        self._group.step_flag.set(self._number, is_raised)
+
+    def take_flag(self) -> bool | None:
+        """See `Participants.take_flag`."""
+        before, self._flag_counts = self._flag_counts, self._group.step_flag.counts()
+        if before is None or before[0] == self._flag_counts[0]:
+            return None
+        return before[1] != self._flag_counts[1]
 
     def gather(self, value: Any, name: str, *, stream: str = "steps") -> list[Any]:
         """Returns everybody's value, by index.
@@ -91,13 +123,16 @@ class Group:
 
     def send(self, payload: bytes, source: int, targets: Collection[int], *, stream: str) -> bytes:
         """See `Participants.send`."""
+        stream = f"checkpoint/{self._number}/{stream}"
+        if topology.is_large(len(self.task_names)):
+            return self._group.all_gather_bytes(payload, name="file", stream=stream)[source]
         data = np.frombuffer(payload, np.uint8)
         parts = [data if rank in targets else data[:0] for rank in range(len(self.task_names))]
-        received = self._group.all_to_all(parts, name="file", stream=f"checkpoint/{self._number}/{stream}")
+        received = self._group.all_to_all(parts, name="file", stream=stream)
         return received[source].tobytes()
 
 
-class StockGroup:
+class StockGroup(_WithoutFlag):
     """The workers of TensorFlow's own multi-worker strategy.
 
     Its collectives are matched by the order in which they are called, so that a save is not written behind training.
