@@ -35,6 +35,11 @@ SLURM_JOBS = "TFDIST_EXT_SLURM_JOBS"
 # "MIN:MAX" workers of an elastic job, and the file in which a task reports its recovery mode. Launchers set both.
 ELASTIC = "TFDIST_EXT_ELASTIC"
 ELASTIC_MODE_FILE = "TFDIST_EXT_ELASTIC_MODE_FILE"
+# "0" leaves glibc's allocator as it is.
+KEEP_FREED_MEMORY = "TFDIST_EXT_KEEP_FREED_MEMORY"
+# Defaults for `jit_compile` and `bytes_per_pack`. Launchers set them from a settings file.
+XLA = "TFDIST_EXT_XLA"
+BUCKET_BYTES = "TFDIST_EXT_BUCKET_BYTES"
 
 
 def tf_config(environ: Mapping[str, str] | None = None) -> str | None:
@@ -78,6 +83,38 @@ def protects_traffic(environ: Mapping[str, str] | None = None) -> bool:
         ValueError: The value is not 1, true, 0, false or empty.
     """
     return _is_on(PROTECT_TRAFFIC, environ)
+
+
+def keeps_freed_memory(environ: Mapping[str, str] | None = None) -> bool:
+    """Returns whether glibc's allocator may be adjusted, which TFDIST_EXT_KEEP_FREED_MEMORY=0 forbids.
+
+    Raises:
+        ValueError: The value is not 1, true, 0, false or empty.
+    """
+    return not (variable(KEEP_FREED_MEMORY, environ) or "").strip() or _is_on(KEEP_FREED_MEMORY, environ)
+
+
+def prefers_xla(environ: Mapping[str, str] | None = None) -> bool:
+    """Returns whether TFDIST_EXT_XLA makes `jit_compile="auto"` mean True.
+
+    Raises:
+        ValueError: The value is not 1, true, 0, false or empty.
+    """
+    return _is_on(XLA, environ)
+
+
+def bucket_bytes(environ: Mapping[str, str] | None = None) -> int | None:
+    """Returns the default size of a gradient bucket from TFDIST_EXT_BUCKET_BYTES, or None if it is unset.
+
+    Raises:
+        ValueError: The value is not a positive integer.
+    """
+    text = (variable(BUCKET_BYTES, environ) or "").strip()
+    if text and not (text.isdecimal() and int(text)):
+        raise ValueError(
+            f"{BUCKET_BYTES} must be a positive number of bytes, such as 4194304; it is {text!r}."
+        )
+    return int(text) if text else None
 
 
 def _is_on(name: str, environ: Mapping[str, str] | None) -> bool:

@@ -34,10 +34,15 @@ def note_jit_compile(model: keras.Model, jit_compile: bool | str) -> None:
         _models_without_xla.add(model)
 
 
+def allows_xla(model: keras.Model) -> bool:
+    """Returns False for a model that was compiled with `jit_compile=False`."""
+    return model not in _models_without_xla
+
+
 @contextlib.contextmanager
 def in_step_of(model: keras.Model) -> Iterator[None]:
     """Keeps XLA out of the updates in the block if the model was compiled with `jit_compile=False`."""
-    token = _allows_xla.set(model not in _models_without_xla)
+    token = _allows_xla.set(allows_xla(model))
     try:
         yield
     finally:

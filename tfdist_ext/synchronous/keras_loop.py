@@ -15,7 +15,7 @@ from tfdist_ext import compat
 from tfdist_ext.cluster import environment
 from tfdist_ext.contracts import batch_spec_of
 from tfdist_ext.data.replicas import sharding_policy
-from tfdist_ext.keras_seams import batching, building, patches, row_states, trainer
+from tfdist_ext.keras_seams import batching, building, fused_updates, patches, row_states, trainer
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.epochs import ReadingParticipant
 from tfdist_ext.loop.loop import Loop
@@ -129,6 +129,8 @@ class SynchronousHooks:
     def check_compiled(self, model) -> None:
         """See `KerasHooks`."""
         saving.stage_hub_savers()  # KerasHub may have been imported after the strategy was created.
+        if environment.prefers_xla() and fused_updates.allows_xla(model) and not model.run_eagerly:
+            model.jit_compile = True
 
     def participants(self, loop: Loop) -> list[Participant]:
         """See `KerasHooks`."""

@@ -12,7 +12,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, deprecated, errors
-from tfdist_ext.cluster import environment
+from tfdist_ext.cluster import environment, server
 from tfdist_ext.contracts import SavableStrategy
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.keras_seams import fused_updates
@@ -46,6 +46,8 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
 
     def train_keras_models(self) -> None:
         """Has Keras' loops ask this strategy; called when it is made."""
+        if environment.keeps_freed_memory():
+            server.keep_freed_memory()
         keras_loop.install()
         self.keras_hooks = keras_loop.SynchronousHooks(self)
 
