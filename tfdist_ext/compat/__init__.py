@@ -27,6 +27,7 @@ from tfdist_ext.compat.checkpoints import (
     tracked_objects,
     variables_in_containers,
 )
+from tfdist_ext.compat.cpu_runtime import requested_bytes_per_pack, uses_onednn
 from tfdist_ext.compat.dataset_adapters import PyDatasetAdapter
 from tfdist_ext.compat.dataset_seeds import (
     has_no_seed,

@@ -19,6 +19,11 @@ _SUBCOMMANDS = (
     ("demo", "tfdist_ext.launch.demo", "train on one device, then on two workers, and compare the results"),
     ("run", "tfdist_ext.launch.run", "start a script on a local cluster: tfdist-ext run -- python train.py"),
     (
+        "tune",
+        "tfdist_ext.launch.tune",
+        "find the fastest CPU settings for a script, for `run` and `manifest`",
+    ),
+    (
         "manifest",
         "tfdist_ext.launch.manifest",
         "generate a Kubernetes or Slurm job that runs a script on multiple hosts",

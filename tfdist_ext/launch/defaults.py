@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Default(int):
-    """The default of an integer flag that `--elastic` overrides."""
+    """The default of an integer flag that `--elastic` or `--settings` overrides."""
 
 
 def given(value: int) -> int | None:

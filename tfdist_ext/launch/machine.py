@@ -23,7 +23,7 @@ def describe_machine() -> dict[str, Any]:
     """
     return {
         "system": f"{platform.system()} {platform.release()}",
-        "processor": _processor(),
+        "processor": processor(),
         "cpus": num_cpus(),
         "memory_gigabytes": round(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 1e9, 1),
         "python": platform.python_version(),
@@ -51,7 +51,8 @@ def _is_second_thread(cpu: int) -> bool:
     return siblings.strip().replace("-", ",").split(",")[0] != str(cpu)
 
 
-def _processor() -> str:
+def processor() -> str:
+    """Returns the model name of the CPU."""
     try:
         lines = pathlib.Path("/proc/cpuinfo").read_text().splitlines()
     except OSError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -10,8 +11,11 @@ from typing import Any
 from tfdist_ext.launch.defaults import Default, given
 from tfdist_ext.launch.manifests import kubernetes, slurm, tfjob
 from tfdist_ext.launch.manifests.request import MAX_REQUEUES, Request
-from tfdist_ext.launch.plan import job_shape
+from tfdist_ext.launch.plan import SETTINGS_EXCLUDE_PS, job_shape
 from tfdist_ext.launch.run import secret_of_job, worker_range
+from tfdist_ext.launch.tuning import settings_file
+from tfdist_ext.launch.tuning.host import Host
+from tfdist_ext.launch.tuning.settings import worker_runtime
 
 _EPILOG = """\
 Prints the manifest without submitting it. Use the same script as with `tfdist-ext run`.
@@ -50,7 +54,7 @@ def main(argv: Sequence[str]) -> int:
             ),
             command=tuple(command),
             name=arguments.name,
-            cpus=arguments.cpus,
+            cpus=int(arguments.cpus),
             memory=arguments.memory,
             gpus=arguments.gpus,
             max_restarts=arguments.max_restarts,
@@ -59,13 +63,34 @@ def main(argv: Sequence[str]) -> int:
             trusted_network=arguments.trusted_network,
             protect_traffic=arguments.protect_traffic,
         )
+        request, notes = _with_settings(request, arguments)
         text = slurm.script(request) if arguments.engine == "slurm" else _kubernetes(request, arguments)
     except ValueError as error:
         parser.error(str(error))
-    for note in _notes(request, arguments):
+    for note in (*notes, *_notes(request, arguments)):
         sys.stderr.write(f"tfdist-ext manifest: {note}\n")
     sys.stdout.write(text)
     return 0
+
+
+def _with_settings(request: Request, arguments: argparse.Namespace) -> tuple[Request, list[str]]:
+    """Applies `--settings`. The scheduler places and pins the tasks, so each counts as a host with one worker."""
+    if arguments.settings is None:
+        return request, []
+    if request.shape.num_ps:
+        raise ValueError(SETTINGS_EXCLUDE_PS)
+    if request.gpus:
+        raise ValueError("--settings applies only to CPU training; remove it, or remove --gpus")
+    tuned = settings_file.read(arguments.settings)
+    cpus = given(arguments.cpus) or tuned.cpus_per_worker or request.cpus
+    settings, notes = tuned.adapted(1, cpus)
+    if given(arguments.workers) is None and request.shape.num_trainers != tuned.settings.num_workers:
+        notes.append(
+            f"The worker count of the settings ({tuned.settings.num_workers}) is for one host, and is not used. "
+            f"This job has {request.shape.num_trainers}; pass --workers to choose."
+        )
+    runtime = worker_runtime(settings, 0, host=Host(num_cpus=cpus), inherited={})
+    return dataclasses.replace(request, cpus=cpus, variables=runtime.variables), notes
 
 
 def _notes(request: Request, arguments: argparse.Namespace) -> Iterator[str]:
@@ -197,7 +222,10 @@ def _add_shape(parser: argparse.ArgumentParser) -> None:
     add("--ps", type=int, default=0, metavar="N", help="parameter server tasks (default 0)")
     add("--evaluator", action="store_true", help="add an evaluator, which runs alone outside the cluster")
     add("--name", default="train", help="name of the job (default train)")
-    add("--cpus", type=int, default=1, metavar="N", help="CPUs of each task (default 1)")
+    add(
+        "--cpus", type=int, default=Default(1), metavar="N", help="CPUs of each task (default 1, or as tuned)"
+    )
+    add("--settings", metavar="FILE", help="runtime settings from `tfdist-ext tune`")
     add("--memory", metavar="8Gi", help="memory of each task")
     add(
         "--gpus",

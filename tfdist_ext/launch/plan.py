@@ -10,6 +10,7 @@ from tfdist_ext.cluster import environment as environment_lib
 
 HOST = "127.0.0.1"
 PROTECTION_NEEDS_PS = "--protect-traffic applies only to parameter server jobs; add --ps, or remove the flag"
+SETTINGS_EXCLUDE_PS = "--settings applies only to synchronous jobs; remove it, or remove --ps"
 INTRA_OP = "TF_NUM_INTRAOP_THREADS"
 INTER_OP = "TF_NUM_INTEROP_THREADS"
 OPEN_MP = "OMP_NUM_THREADS"

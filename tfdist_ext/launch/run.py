@@ -10,27 +10,22 @@ import shutil
 import tempfile
 from collections.abc import Sequence
 
-from tfdist_ext.cluster import Task, elastic_launch
+from tfdist_ext.cluster import elastic_launch
 from tfdist_ext.cluster import environment as environment_lib
-from tfdist_ext.cluster.ports import ReservedPorts
-from tfdist_ext.cluster.server import num_cpus
-from tfdist_ext.launch import report
+from tfdist_ext.launch import machine, report
 from tfdist_ext.launch.defaults import Default, given
 from tfdist_ext.launch.local_hosts import LocalHosts
-from tfdist_ext.launch.plan import (
-    HOST,
-    PROTECTION_NEEDS_PS,
-    JobShape,
-    job_shape,
-    plan_environments,
-    tasks_with_address,
-)
+from tfdist_ext.launch.local_job import LocalJob
+from tfdist_ext.launch.plan import PROTECTION_NEEDS_PS, SETTINGS_EXCLUDE_PS, JobShape, job_shape
 from tfdist_ext.launch.supervision.decisions import Rules
 from tfdist_ext.launch.supervision.elastic_decisions import WorkerRange
 from tfdist_ext.launch.supervision.elastic_supervisor import DEFAULT_MAX_RESTARTS, ElasticSupervisor
 from tfdist_ext.launch.supervision.output import say
 from tfdist_ext.launch.supervision.restarts import RestartRules
 from tfdist_ext.launch.supervision.supervisor import Supervisor
+from tfdist_ext.launch.tuning import settings_file
+from tfdist_ext.launch.tuning.host import this_host
+from tfdist_ext.launch.tuning.settings import Settings
 from tfdist_ext.run_records.recording.files import files_of
 
 _EPILOG = """\
@@ -55,6 +50,7 @@ a group without the lost ones, but with at least MIN.
   tfdist-ext run --workers 2 -- python train.py --epochs 3
   tfdist-ext run --workers 2 --max-restarts 5 -- python train.py
   tfdist-ext run --elastic 2:4 -- python train.py
+  tfdist-ext run --settings tuned.json -- python train.py
   tfdist-ext run --chief --workers 2 --ps 1 --log-dir logs -- python train.py
 """
 
@@ -69,62 +65,29 @@ def main(argv: Sequence[str]) -> int:
         The exit code of the job.
     """
     parser = _parser()
-    own, command = _split(list(argv))
-    arguments, unknown = parser.parse_known_args(own)
-    if unknown:
-        hint = (
-            ""
-            if "--" in argv
-            else " Write the command after `--`: tfdist-ext run --workers 2 -- python train.py"
-        )
-        parser.error(f"unrecognized arguments: {' '.join(unknown)}.{hint}")
+    arguments, command = parse_with_command(parser, argv)
     try:
         bounds = worker_range(arguments.elastic)
-        shape = job_shape(
-            given(arguments.workers),
-            max_workers=None if bounds is None else bounds.max_workers,
-            chief=arguments.chief,
-            num_ps=arguments.ps,
-            evaluator=arguments.evaluator,
-        )
-        if arguments.protect_traffic and not shape.num_ps:
-            raise ValueError(PROTECTION_NEEDS_PS)
-        rules = Rules(
-            grace_seconds=arguments.grace_seconds,
-            worker_restarts=arguments.worker_restarts,
-            evaluator_timeout_seconds=arguments.evaluator_timeout_seconds,
-        )
-        max_restarts = given(arguments.max_restarts)
-        if max_restarts is None:
-            max_restarts = 0 if bounds is None else DEFAULT_MAX_RESTARTS
-        restart_rules = RestartRules(
-            max_restarts=max_restarts, backoff_seconds=arguments.restart_backoff_seconds
-        )
+        shape, settings = _shape_and_settings(arguments, bounds)
+        rules, restart_rules = _rules(arguments, bounds)
         log_dir, report_dir = _made(arguments.log_dir), _made(arguments.report)
-        if report_dir is not None and files_of(report_dir):
-            raise ValueError(
-                f"--report {report_dir} has the records of another run. Use a new directory, or delete it"
-            )
+        inherited = _environment(report_dir, arguments.protect_traffic)
     except (ValueError, OSError) as error:
         parser.error(str(error))
-    problem = _problem_with(command)
-    if problem:
+    if problem := problem_with(command):
         parser.error(problem)
-    plan = functools.partial(_plan, arguments.threads, secret_of_job(), report_dir, arguments.protect_traffic)
+    job = LocalJob(inherited, secret_of_job(), num_threads=arguments.threads, settings=settings, announce=say)
     try:
         if bounds is None:
             code = Supervisor(
-                command,
-                functools.partial(plan, shape),
-                rules=rules,
-                restart_rules=restart_rules,
-                log_dir=log_dir,
-            ).run()
+                command, functools.partial(job.plan, shape), rules=rules, restart_rules=restart_rules,
+                log_dir=log_dir, cpus_of=job.cpus_of,
+            ).run()  # fmt: skip
         else:
             with tempfile.TemporaryDirectory(prefix="tfdist_ext-") as folder:
                 code = ElasticSupervisor(
-                    command, LocalHosts(plan, pathlib.Path(folder)), shape=shape, bounds=bounds, rules=rules,
-                    restart_rules=restart_rules, log_dir=log_dir,
+                    command, LocalHosts(job.plan, pathlib.Path(folder)), shape=shape, bounds=bounds, rules=rules,
+                    restart_rules=restart_rules, log_dir=log_dir, cpus_of=job.cpus_of,
                 ).run()  # fmt: skip
     except OSError as error:
         say(f"cannot start {command[0]!r}: {error}")
@@ -132,6 +95,76 @@ def main(argv: Sequence[str]) -> int:
     if report_dir is not None:
         _report(report_dir)
     return code
+
+
+def parse_with_command(
+    parser: argparse.ArgumentParser, argv: Sequence[str]
+) -> tuple[argparse.Namespace, list[str]]:
+    """Returns the parsed flags before `--`, and the command after it."""
+    own, command = _split(list(argv))
+    arguments, unknown = parser.parse_known_args(own)
+    if unknown:
+        hint = (
+            ""
+            if "--" in argv
+            else f" Write the command after `--`: {parser.prog} --workers 2 -- python train.py"
+        )
+        parser.error(f"unrecognized arguments: {' '.join(unknown)}.{hint}")
+    return arguments, command
+
+
+def _shape_and_settings(
+    arguments: argparse.Namespace, bounds: WorkerRange | None
+) -> tuple[JobShape, Settings | None]:
+    shape = job_shape(
+        given(arguments.workers),
+        max_workers=None if bounds is None else bounds.max_workers,
+        chief=arguments.chief,
+        num_ps=arguments.ps,
+        evaluator=arguments.evaluator,
+    )
+    if arguments.protect_traffic and not shape.num_ps:
+        raise ValueError(PROTECTION_NEEDS_PS)
+    if arguments.settings is None:
+        return shape, None
+    if shape.num_ps:
+        raise ValueError(SETTINGS_EXCLUDE_PS)
+    tuned = settings_file.read(arguments.settings)
+    if given(arguments.workers) is None and bounds is None:
+        shape = shape.with_trainers(tuned.settings.num_workers)
+    settings, warnings = tuned.adapted(shape.num_trainers, this_host().num_cpus)
+    if tuned.processor not in (None, machine.processor()):
+        warnings.append(
+            f"the settings were tuned on another processor ({tuned.processor}), and may be slower here"
+        )
+    for warning in warnings:
+        say(warning)
+    return shape, settings
+
+
+def _rules(arguments: argparse.Namespace, bounds: WorkerRange | None) -> tuple[Rules, RestartRules]:
+    rules = Rules(
+        grace_seconds=arguments.grace_seconds,
+        worker_restarts=arguments.worker_restarts,
+        evaluator_timeout_seconds=arguments.evaluator_timeout_seconds,
+    )
+    max_restarts = given(arguments.max_restarts)
+    if max_restarts is None:
+        max_restarts = 0 if bounds is None else DEFAULT_MAX_RESTARTS
+    return rules, RestartRules(max_restarts=max_restarts, backoff_seconds=arguments.restart_backoff_seconds)
+
+
+def _environment(report_dir: pathlib.Path | None, protect_traffic: bool) -> dict[str, str]:
+    variables = environment_lib.inherited()
+    if report_dir is not None:
+        if files_of(report_dir):
+            raise ValueError(
+                f"--report {report_dir} has the records of another run. Use a new directory, or delete it"
+            )
+        variables[environment_lib.REPORT] = str(report_dir.absolute())
+    if protect_traffic:
+        variables[environment_lib.PROTECT_TRAFFIC] = "1"
+    return variables
 
 
 def worker_range(text: str | None) -> WorkerRange | None:
@@ -160,40 +193,6 @@ def _report(directory: pathlib.Path) -> None:
         say(f"no report: {error}")
 
 
-def _plan(
-    num_threads: int | None,
-    secret: str,
-    report_dir: pathlib.Path | None,
-    protect_traffic: bool,
-    shape: JobShape,
-    restart_count: int,
-) -> dict[Task, dict[str, str]]:
-    """Gives an attempt new ports, says where it starts, and leaves the ports to it."""
-    addressed = tasks_with_address(shape)
-    reserved = ReservedPorts(len(addressed))
-    environments = plan_environments(
-        shape,
-        reserved.ports,
-        num_threads=num_threads or num_cpus(),
-        inherited=environment_lib.inherited(),
-        secret=secret,
-        restart_count=restart_count,
-        force=num_threads is not None,
-    )
-    if report_dir is not None:
-        for variables in environments.values():
-            variables[environment_lib.REPORT] = str(report_dir.absolute())
-    if protect_traffic:
-        for variables in environments.values():
-            variables[environment_lib.PROTECT_TRAFFIC] = "1"
-    places = ", ".join(
-        f"{task} at {HOST}:{port}" for task, port in zip(addressed, reserved.ports, strict=True)
-    )
-    say(f"starting {places}{', and evaluator:0' if shape.evaluator else ''}")
-    reserved.release()
-    return environments
-
-
 def _split(argv: list[str]) -> tuple[list[str], list[str]]:
     """Parts our flags from the command, so that flags of the script are never taken for ours."""
     if "--" not in argv:
@@ -202,9 +201,10 @@ def _split(argv: list[str]) -> tuple[list[str], list[str]]:
     return argv[:position], argv[position + 1 :]
 
 
-def _problem_with(command: list[str]) -> str | None:
+def problem_with(command: list[str], program: str = "tfdist-ext run") -> str | None:
+    """Returns why the launcher `program` cannot start a command, or None."""
     if not command:
-        return "no command to run. Write it after `--`: tfdist-ext run --workers 2 -- python train.py"
+        return f"no command to run. Write it after `--`: {program} --workers 2 -- python train.py"
     if shutil.which(command[0]) is not None:
         return None
     if command[0].endswith(".py"):
@@ -253,6 +253,19 @@ def _parser() -> argparse.ArgumentParser:
         help="record timings in DIR and write DIR/report.html at the end",
     )
     add(
+        "--threads",
+        type=positive,
+        metavar="N",
+        help="CPU threads to divide among tasks (default: all available)",
+    )
+    add("--settings", metavar="FILE", help="runtime settings and default worker count from `tfdist-ext tune`")
+    _add_failure_flags(parser)
+    return parser
+
+
+def _add_failure_flags(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add(
         "--worker-restarts",
         type=int,
         default=3,
@@ -287,16 +300,10 @@ def _parser() -> argparse.ArgumentParser:
         metavar="S",
         help="seconds that the evaluator may run after training (default 600)",
     )
-    add(
-        "--threads",
-        type=_positive,
-        metavar="N",
-        help="CPU threads to divide among tasks (default: all available)",
-    )
-    return parser
 
 
-def _positive(text: str) -> int:
+def positive(text: str) -> int:
+    """Parses the value of a flag that must be at least 1."""
     number = int(text)
     if number < 1:
         raise argparse.ArgumentTypeError(f"must be at least 1; received {number}")

@@ -183,6 +183,7 @@ def pod_spec(request: Request, pods: Pods, job: str, *, container: str = _CONTAI
             {"name": environment_lib.CLUSTER_SECRET, "valueFrom": secret},
             {"name": environment_lib.START_TIMEOUT, "value": str(_START_SECONDS)},
             {"name": "PYTHONUNBUFFERED", "value": "1"},
+            *({"name": name, "value": value} for name, value in request.variables.items()),
         ],
         "ports": [{"name": "cluster", "containerPort": PORT}],
         # Without a limit of CPUs: they are shared out by the requests, and nobody is slowed down while some are free.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
+from collections.abc import Mapping
 
 from tfdist_ext.launch.plan import PROTECTION_NEEDS_PS, JobShape
 from tfdist_ext.launch.supervision.elastic_decisions import WorkerRange
@@ -31,6 +32,7 @@ class Request:
         trusted_network: Whether TensorFlow's unauthenticated collectives may run between hosts.
         protect_traffic: Whether parameter server traffic is authenticated and encrypted.
         elastic: The number of workers that may train, or None for a job of fixed size.
+        variables: Runtime settings for every task, as environment variables.
 
     Raises:
         ValueError: Something of it cannot be.
@@ -48,6 +50,7 @@ class Request:
     trusted_network: bool = False
     protect_traffic: bool = False
     elastic: WorkerRange | None = None
+    variables: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if self.shape.num_ps and not self.shape.chief:

@@ -22,7 +22,7 @@ export {secret}="${{{secret}:-$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' 
 # What Slurm's tasks do, in the order of their numbers.
 export {jobs}={listed}
 export PYTHONUNBUFFERED=1
-{trusted_network}{protect_traffic}{worker}
+{variables}{trusted_network}{protect_traffic}{worker}
 for ((attempt = 0; attempt <= {max_restarts}; attempt++)); do
   export {restarts}=$((attempt + ${{SLURM_RESTART_COUNT:-0}})){completion}
   # Who loses a partner ends by itself. Ended by srun instead, it would look as if it had been asked to save.
@@ -91,6 +91,9 @@ def script(request: Request) -> str:
         max_requeues=request.max_requeues,
         step_options=" ".join(_step_options(request)),
         completion=_COMPLETION if has_ps else "",
+        variables="".join(
+            f'export {name}="${{{name}:-{value}}}"\n' for name, value in request.variables.items()
+        ),
         trusted_network=f"export {environment_lib.TRUSTED_NETWORK}=1\n" if request.trusted_network else "",
         protect_traffic=f"export {environment_lib.PROTECT_TRAFFIC}=1\n" if request.protect_traffic else "",
     )

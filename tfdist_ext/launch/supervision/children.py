@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import os
 import selectors
 import signal
@@ -10,7 +11,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import IO, Protocol
 
 from tfdist_ext.launch.supervision import guard as guard_lib
@@ -90,6 +91,7 @@ class Child:
         log_file: LogFile | None,
         guard: Guard,
         on_exit: Callable[[int], None],
+        cpus: Collection[int] | None = None,
     ):
         self.last_lines: collections.deque[str] = collections.deque(maxlen=NUM_LAST_LINES)
         self.name = name
@@ -98,14 +100,15 @@ class Child:
         self._ended = False
         self._guard = guard
         # A session of its own: Ctrl-C in the terminal reaches the launcher alone, which passes it on once.
-        self._process = subprocess.Popen(
-            command,
-            env=environment,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            start_new_session=True,
-        )
+        with _running_on(cpus):
+            self._process = subprocess.Popen(
+                command,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                start_new_session=True,
+            )
         self.pid = self._process.pid
         guard.tell("+", self.pid)
         self._reader = threading.Thread(target=self._read, args=(printers, log_file), daemon=True)
@@ -200,6 +203,18 @@ class _Stream:
         if state and now - self._shown_at >= _PROGRESS_SECONDS:
             self._shown_at = now
             self._printer.write(self._child.name, [state])
+
+
+@contextlib.contextmanager
+def _running_on(cpus: Collection[int] | None) -> Iterator[None]:
+    """Pins the calling thread, so that a process that it starts is pinned before it creates any thread."""
+    with contextlib.ExitStack() as stack:
+        if cpus is not None:
+            with contextlib.suppress(OSError):  # Some sandboxes forbid it.
+                before = os.sched_getaffinity(0)
+                os.sched_setaffinity(0, cpus)
+                stack.callback(os.sched_setaffinity, 0, before)
+        yield
 
 
 def _signal_group(group: int, signum: int) -> None:

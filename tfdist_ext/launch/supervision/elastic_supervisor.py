@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pathlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
 from tfdist_ext.cluster import Task, environment
@@ -50,6 +50,7 @@ class ElasticSupervisor(Supervisor):
         rules: See `Supervisor`.
         restart_rules: See `Supervisor`.
         log_dir: See `Supervisor`.
+        cpus_of: See `Supervisor`.
     """
 
     _decisions: ElasticDecisions
@@ -64,9 +65,15 @@ class ElasticSupervisor(Supervisor):
         rules: Rules,
         restart_rules: RestartRules,
         log_dir: pathlib.Path | None = None,
+        cpus_of: Callable[[Task], Collection[int] | None] = lambda task: None,
     ):
         super().__init__(
-            command, self._plan_attempt, rules=rules, restart_rules=restart_rules, log_dir=log_dir
+            command,
+            self._plan_attempt,
+            rules=rules,
+            restart_rules=restart_rules,
+            log_dir=log_dir,
+            cpus_of=cpus_of,
         )
         self._hosts, self._shape, self._bounds = hosts, shape, bounds
         self._num_available = shape.num_trainers

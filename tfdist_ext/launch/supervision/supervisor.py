@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from types import FrameType
 from typing import Protocol
 
@@ -74,6 +74,7 @@ class Supervisor:
         log_dir: Folder for a full copy of each task's output, or None.
         names: What to call a task in the output, where that is not its own name.
         hidden: Lines of standard error that begin like this are not shown.
+        cpus_of: Returns the CPUs to which a task on this machine is pinned, or None.
     """
 
     def __init__(
@@ -86,9 +87,11 @@ class Supervisor:
         log_dir: pathlib.Path | None = None,
         names: Mapping[Task, str] | None = None,
         hidden: re.Pattern[str] | None = None,
+        cpus_of: Callable[[Task], Collection[int] | None] = lambda task: None,
     ):
         self._command = command
         self._plan = plan
+        self._cpus_of = cpus_of
         self._rules = rules
         self._restarts = GroupRestarts(restart_rules or RestartRules())
         self._log_dir = log_dir
@@ -218,6 +221,7 @@ class Supervisor:
             log_file=self._log_file(task),
             guard=self._guard,
             on_exit=on_exit,
+            cpus=self._cpus_of(task),
         )
 
     def _next_event(self, deadline: float | None) -> _Exited | _Interrupted | None:

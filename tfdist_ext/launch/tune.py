@@ -1,0 +1,208 @@
+"""`tfdist-ext tune`: measures a script under several CPU settings, and writes the fastest ones to a file."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import pathlib
+import shlex
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from types import FrameType
+
+from tfdist_ext.cluster import environment
+from tfdist_ext.launch import machine
+from tfdist_ext.launch.run import parse_with_command, positive, problem_with
+from tfdist_ext.launch.supervision.output import say
+from tfdist_ext.launch.tuning import settings_file, table
+from tfdist_ext.launch.tuning.host import this_host
+from tfdist_ext.launch.tuning.measurement import Failure, Measurement
+from tfdist_ext.launch.tuning.search import Search
+from tfdist_ext.launch.tuning.settings import Settings, set_by_user
+from tfdist_ext.launch.tuning.trial import PythonCommand, run_trial
+
+_EPILOG = """\
+Each trial starts the script anew and times its first `fit`, without its callbacks and validation. Code before that
+`fit` runs in every trial, including any writes; code after it never runs. Checkpoints are neither read nor written.
+
+  tfdist-ext tune -- python train.py
+  tfdist-ext run --settings tuned.json -- python train.py
+"""
+
+
+def main(argv: Sequence[str]) -> int:
+    """Runs the subcommand.
+
+    Args:
+        argv: Its flags, `--`, and the training command.
+
+    Returns:
+        0 if settings were written, 1 if the script could not be measured, or 128 + the signal that stopped it.
+    """
+    parser = _parser()
+    arguments, command = parse_with_command(parser, argv)
+    try:
+        if problem := problem_with(command, parser.prog):
+            raise ValueError(problem)
+        trials = _Trials(PythonCommand.of(command), arguments.seconds, arguments.max_seconds)
+        _check_output(arguments.output)
+    except (ValueError, OSError) as error:
+        parser.error(str(error))
+    host = this_host()
+    search = Search(
+        trials.run, time.monotonic, host, max_seconds=arguments.max_seconds, num_workers=arguments.workers,
+        set_by_user=set_by_user(environment.inherited()),
+    )  # fmt: skip
+    say(
+        f"tuning on {host.num_cpus} CPUs for at most {arguments.max_seconds:g} s; keep the host otherwise idle"
+    )
+    try:
+        with _raising_on_signals():
+            search.run()
+    except _Stopped as stopped:
+        say(f"stopped by {stopped.signum.name}; no settings were written")
+        return 128 + stopped.signum
+    except OSError as error:
+        say(f"cannot run a trial: {error}")
+        return 1
+    finally:
+        if search.best.runs:
+            with contextlib.suppress(OSError):  # A closed terminal or pipe must not lose the result.
+                print(f"\n{table.render(search)}", end="", flush=True)  # noqa: T201
+    if (failure := search.best.failure) is not None:
+        for line in failure.output:
+            say(f"  {line}")
+        say(f"cannot tune this job: {failure.reason}")
+        return 1
+    tuned = settings_file.Tuned(
+        settings=search.best.settings, num_cpus=host.num_cpus, processor=machine.processor()
+    )
+    return _write(arguments.output, tuned, command)
+
+
+def _check_output(path: pathlib.Path) -> None:
+    if (
+        path.is_dir()
+        or not path.parent.is_dir()
+        or not os.access(path if path.exists() else path.parent, os.W_OK)
+    ):
+        raise ValueError(
+            f"cannot write to {path}. Pass --output with a file in an existing, writable directory"
+        )
+    if path.is_file() and path.stat().st_size:
+        try:
+            settings_file.read(path)
+        except ValueError:
+            raise ValueError(
+                f"{path} exists and is not a valid settings file. Delete it, or pass --output"
+            ) from None
+
+
+def _write(path: pathlib.Path, tuned: settings_file.Tuned, command: Sequence[str]) -> int:
+    try:
+        settings_file.write(path, tuned)
+    except OSError as error:
+        say(f"cannot write to {path}: {error.strerror}. The choice was {tuned.settings}")
+        return 1
+    say(
+        f"wrote {path}. Use it with: {shlex.join(['tfdist-ext', 'run', '--settings', str(path), '--', *command])}"
+    )
+    return 0
+
+
+class _Trials:
+    """Runs trials and shows their progress: a line for each, with a running clock on a terminal."""
+
+    def __init__(self, command: PythonCommand, seconds: float, max_seconds: float):
+        if not 0 < seconds < max_seconds < float("inf"):
+            raise ValueError(
+                f"--seconds must be above 0 and below a finite --max-seconds; received {seconds:g} and {max_seconds:g}"
+            )
+        self._command, self._seconds, self._max_seconds = command, seconds, max_seconds
+        self._started_at, self._count = time.monotonic(), 0
+
+    def run(self, settings: Settings, timeout_seconds: float) -> Measurement | Failure:
+        self._count += 1
+        name = f"trial {self._count}: {table.label(settings)}"
+        try:
+            result = run_trial(
+                self._command, settings, seconds=self._seconds, timeout_seconds=timeout_seconds,
+                on_wait=lambda: self._show(f"{self._elapsed()} {name} ..."),
+            )  # fmt: skip
+        finally:
+            self._show("")
+        outcome = "failed" if isinstance(result, Failure) else f"{result.rate:,.1f} examples/s"
+        say(f"{self._elapsed()} {name}: {outcome}")
+        return result
+
+    def _elapsed(self) -> str:
+        return f"{time.monotonic() - self._started_at:3.0f}/{self._max_seconds:g} s"
+
+    def _show(self, text: str) -> None:
+        with contextlib.suppress(OSError):
+            if sys.stderr.isatty():
+                sys.stderr.write(f"\r\x1b[K{text[: shutil.get_terminal_size().columns - 1]}")
+                sys.stderr.flush()
+
+
+class _Stopped(BaseException):
+    def __init__(self, signum: int):
+        self.signum = signal.Signals(signum)
+
+
+@contextlib.contextmanager
+def _raising_on_signals() -> Iterator[None]:
+    """Turns the first signal into an exception, and ignores further ones while the trial is cleaned up."""
+
+    def stop(signum: int, frame: FrameType | None) -> None:
+        for one in previous:
+            signal.signal(one, signal.SIG_IGN)
+        raise _Stopped(signum)
+
+    signals = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    previous = {one: signal.getsignal(one) for one in signals if signal.getsignal(one) is not signal.SIG_IGN}
+    try:
+        for one in previous:
+            signal.signal(one, stop)
+        yield
+    finally:
+        for one, handler in previous.items():
+            signal.signal(one, handler)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="tfdist-ext tune",
+        usage="tfdist-ext tune [flags] -- python SCRIPT [ARGUMENTS]",
+        description="Finds the fastest CPU runtime settings for a training script on this machine.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    add = parser.add_argument
+    add(
+        "--output",
+        type=pathlib.Path,
+        default="tuned.json",
+        metavar="FILE",
+        help="settings file (default tuned.json)",
+    )
+    add(
+        "--workers",
+        type=positive,
+        metavar="N",
+        help="tune for this many workers (default: the fastest number)",
+    )
+    add("--seconds", type=float, default=3.0, metavar="S", help="measured time of each trial (default 3)")
+    add(
+        "--max-seconds",
+        type=float,
+        default=600.0,
+        metavar="S",
+        help="limit for the whole search (default 600)",
+    )
+    return parser

@@ -1,0 +1,158 @@
+"""Runs a user's script in a worker of a trial, up to its first `fit`, and keeps it from writing training state.
+
+Usage: `python -m tfdist_ext.launch.tuning.probe FOLDER SECONDS (SCRIPT | -m MODULE) [ARGUMENTS]`.
+
+The replacements here exist only in trial processes, and must also work for scripts that never import this package.
+Each is made when the script imports its module, because scripts set environment variables before their imports.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import importlib.abc
+import importlib.machinery
+import os
+import pathlib
+import runpy
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from types import ModuleType
+from typing import Any, NoReturn
+
+from tfdist_ext.cluster import environment
+from tfdist_ext.launch.tuning.measurement import Failure, ResultFile
+
+_CUSTOM_LOOP = (
+    "the script trains in a custom loop, and `tune` measures only `fit` of Keras 3. Write a settings file by hand, "
+    "and compare runs with `tfdist-ext run --settings`"
+)
+_PARAMETER_SERVERS = "the script uses parameter servers, and `tune` supports only synchronous training"
+
+
+class _AfterImport(importlib.abc.MetaPathFinder):
+    """Calls a function with each of some modules, once it has been executed."""
+
+    def __init__(self, hooks: Mapping[str, Callable[[Any], None]]):
+        self._hooks = hooks
+
+    def install(self) -> None:
+        sys.meta_path.insert(0, self)
+        for name in self._hooks.keys() & sys.modules.keys():
+            self._hooks[name](sys.modules[name])
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> importlib.machinery.ModuleSpec | None:
+        if name not in self._hooks:
+            return None
+        specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if finder is not self)
+        spec: Any = next(filter(None, specs), None)
+        if spec is not None and spec.loader is not None:
+            execute = spec.loader.exec_module
+
+            def execute_and_hook(module: ModuleType) -> None:
+                execute(module)
+                if module.__name__ == name:  # A loader can serve several modules.
+                    self._hooks[name](module)
+
+            spec.loader.exec_module = execute_and_hook
+        return spec
+
+
+class _Probe:
+    def __init__(self, folder: pathlib.Path, seconds: float):
+        self._folder, self._seconds = folder, seconds
+        self._result = ResultFile(folder)
+        self._variables = environment.inherited()
+        self._is_in_fit = False
+
+    def install(self) -> None:
+        _AfterImport(
+            {
+                "keras": self._measure_fit,
+                "tensorflow": self._guard_tensorflow,
+                "tf_keras": self._reject_keras_2,
+                "tfdist_ext.checkpoint.manager": self._redirect_checkpoints,
+                "tfdist_ext.parameter_server.strategy": self._reject_parameter_servers,
+                "tfdist_ext.run_records.recording.run_record": self._redirect_records,
+            }
+        ).install()
+
+    def _reject(self, reason: str) -> NoReturn:
+        self._result.end_with(Failure(reason))
+
+    def _scratch(self, path: object) -> str:
+        """Returns a temporary stand-in for a path; the same one on all workers."""
+        return str(self._folder.parent / hashlib.sha256(str(path).encode()).hexdigest()[:16])
+
+    def _measure_fit(self, keras: Any) -> None:
+        def fit(model: Any, *args: Any, **kwargs: Any) -> NoReturn:
+            if keras.backend.backend() != "tensorflow":
+                self._reject(
+                    f"Keras uses the {keras.backend.backend()} backend; set KERAS_BACKEND=tensorflow"
+                )
+            from tfdist_ext.launch.tuning import timed_fit
+
+            self._is_in_fit = True
+            timed_fit.run(model, args, kwargs, self._result, self._seconds, self._variables)
+
+        keras.Model.fit = fit
+
+    def _guard_tensorflow(self, tf: Any) -> None:
+        gradient, cache = tf.GradientTape.gradient, tf.data.Dataset.cache
+
+        @functools.wraps(gradient)
+        def checked_gradient(tape: Any, target: Any, sources: Any, *args: Any, **kwargs: Any) -> Any:
+            # A model may differentiate by its inputs in any call. Only variables can be assigned.
+            if not self._is_in_fit and any("assign" in dir(one) for one in tf.nest.flatten(sources)):
+                self._reject(_CUSTOM_LOOP)
+            return gradient(tape, target, sources, *args, **kwargs)
+
+        @functools.wraps(cache)
+        def redirected_cache(dataset: Any, filename: Any = "", name: str | None = None) -> Any:
+            # A killed writer leaves a lock file, on which every later run would fail.
+            if isinstance(filename, str) and filename and not tf.io.gfile.exists(f"{filename}.index"):
+                filename = str(self._folder / pathlib.Path(self._scratch(filename)).name)
+            return cache(dataset, filename, name)
+
+        tf.GradientTape.gradient, tf.data.Dataset.cache = checked_gradient, redirected_cache
+
+    def _reject_keras_2(self, tf_keras: Any) -> None:
+        tf_keras.Model.fit = lambda *args, **kwargs: self._reject(
+            "the script uses Keras 2; `tune` needs Keras 3"
+        )
+
+    def _reject_parameter_servers(self, module: Any) -> None:
+        module.ParameterServerStrategy.__init__ = lambda *args, **kwargs: self._reject(_PARAMETER_SERVERS)
+
+    def _redirect_checkpoints(self, module: Any) -> None:
+        """Gives every manager an empty directory, so that a finished or running job is measured like a new one."""
+        original = module.open_directory
+        module.open_directory = lambda path: original(self._scratch(path))
+
+    def _redirect_records(self, module: Any) -> None:
+        original = module.RunRecord.__init__
+
+        def create(record: Any, listener: Any, directory: object, *args: Any, **kwargs: Any) -> None:
+            original(record, listener, self._scratch(directory), *args, **kwargs)
+
+        module.RunRecord.__init__ = create
+
+
+def main(argv: Sequence[str]) -> NoReturn:
+    """Runs the script as Python would."""
+    folder, seconds, *sys.argv[:] = argv
+    _Probe(pathlib.Path(folder), float(seconds)).install()
+    if sys.argv[0] == "-m":
+        del sys.argv[0]
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    else:
+        if not sys.flags.safe_path:
+            sys.path[0] = os.path.dirname(os.path.realpath(sys.argv[0]))
+        runpy.run_path(sys.argv[0], run_name="__main__")
+    sys.exit()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

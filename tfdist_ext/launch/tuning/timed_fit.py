@@ -1,0 +1,175 @@
+"""Takes the place of a script's `fit` in a trial: trains without the script's callbacks, and reports the rate."""
+
+from __future__ import annotations
+
+import inspect
+import itertools
+import math
+import resource
+import statistics
+import sys
+import time
+import traceback
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NoReturn
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.cluster import environment, resolve
+from tfdist_ext.data.replicas import replica_values
+from tfdist_ext.keras_seams import fused_updates, hooks
+from tfdist_ext.launch.tuning.measurement import MIN_WINDOWS, Failure, Measurement, RateWindows, ResultFile
+from tfdist_ext.launch.tuning.settings import set_by_user
+
+# The mean size of this many batches stands for all. A partial batch after them changes it by 3% at most.
+_NUM_COUNTED_BATCHES = 32
+_ENDLESS_EPOCHS = 10**9
+_INPUT_ENDED = (
+    "the input ended before the measurement did. Use a dataset that can be read again, or lower --seconds"
+)
+
+
+def run(
+    model: keras.Model,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    result: ResultFile,
+    seconds: float,
+    launch_variables: Mapping[str, str],
+) -> NoReturn:
+    """Trains until the process is killed. Neither a result nor an exception reaches the script.
+
+    Args:
+        model: The model whose `fit` the script called.
+        args: The positional arguments of that call.
+        kwargs: Its keyword arguments.
+        result: Receives the measurement or the failure.
+        seconds: How long to measure.
+        launch_variables: The environment before the script started.
+    """
+    try:
+        if problem := _problem_with(model):
+            result.end_with(Failure(problem))
+        fit = super(keras.Model, model).fit
+        arguments = inspect.signature(fit).bind(*args, **kwargs).arguments
+        limit = max(_NUM_COUNTED_BATCHES, 2 * model.steps_per_execution)
+        sizes = list(itertools.islice(_batch_sizes(model, arguments), limit))
+        if sizes:
+            length = len(sizes) if len(sizes) < limit else None
+            meter = _Meter(result, seconds, sizes, length, _set_by_script(model, launch_variables))
+            fit(
+                **arguments
+                | {"callbacks": [meter], "verbose": 0, "initial_epoch": 0, "epochs": _ENDLESS_EPOCHS}
+                | {"validation_data": None, "validation_freq": _ENDLESS_EPOCHS}
+            )
+        result.end_with(Failure(_INPUT_ENDED))
+    except BaseException as error:
+        lines = "".join(traceback.format_exception(error)).splitlines()
+        result.end_with(Failure(f"`fit` raised {_summary(error)}", tuple(lines[-40:])))
+
+
+def _summary(error: BaseException) -> str:
+    lines = [line.strip() for line in str(error).splitlines() if line.strip()] or [""]
+    # TensorFlow puts a Python stack before its message, and the node after it.
+    is_stack = lines[0].startswith("Graph execution error")
+    ends = [position for position, line in enumerate(lines[:-1]) if line.startswith('File "')]
+    return f"{type(error).__name__}: {lines[ends[-1] + 1 if is_stack and ends else 0]}"
+
+
+def _problem_with(model: keras.Model) -> str | None:
+    strategy = model.distribute_strategy
+    if tf.config.get_visible_devices("GPU") or isinstance(strategy, tf.distribute.TPUStrategy):
+        return "the script can use a GPU or TPU, and `tune` is for CPUs. To train on CPUs, set CUDA_VISIBLE_DEVICES=-1"
+    is_distributed = hooks.is_synchronous(strategy) and strategy.process_group is not None
+    if resolve().world_size > 1 and not is_distributed:
+        return "each worker would train alone; several workers need `tfdist_ext.MultiWorkerMirroredStrategy`"
+    if environment.prefers_xla() and _leaves_xla_open(model):
+        return "Keras cannot use XLA for this model"
+    return None
+
+
+def _leaves_xla_open(model: keras.Model) -> bool:
+    """Returns whether TFDIST_EXT_XLA applies to a model that is not compiled with XLA."""
+    is_eligible = hooks.is_synchronous(model.distribute_strategy) and fused_updates.allows_xla(model)
+    return is_eligible and not model.run_eagerly and not model.jit_compile
+
+
+def _set_by_script(model: keras.Model, launch_variables: Mapping[str, str]) -> list[str]:
+    changed = dict(environment.inherited().items() - launch_variables.items())
+    in_code = {
+        "intra_op_threads": tf.config.threading.get_intra_op_parallelism_threads(),
+        "inter_op_threads": tf.config.threading.get_inter_op_parallelism_threads(),
+        "xla": not _leaves_xla_open(model) and hooks.is_synchronous(model.distribute_strategy),
+        "bucket_bytes": compat.requested_bytes_per_pack(model.distribute_strategy),
+    }
+    return sorted(set_by_user(changed) | {name for name, is_set in in_code.items() if is_set})
+
+
+def _batch_sizes(model: keras.Model, arguments: Mapping[str, Any]) -> Iterator[int]:
+    """Yields the number of examples in each global batch of one pass over the input."""
+    strategy = model.distribute_strategy
+    given = {name: arguments.get(name) for name in ("x", "y", "batch_size", "steps_per_epoch")}
+    for batch in compat.EpochIterator(strategy, **given).dataset:
+        if (rows := replica_values.rows_of(batch)) is not None:
+            yield int(tf.reduce_sum(rows))
+        else:
+            yield sum(_num_rows(part) for part in strategy.experimental_local_results(batch))
+
+
+def _num_rows(batch: Any) -> int:
+    tensors = (leaf for leaf in tf.nest.flatten(batch) if tf.is_tensor(leaf) and leaf.shape.rank)
+    return next((int(tensor.shape[0]) for tensor in tensors), 1)
+
+
+class _Meter(keras.callbacks.Callback):
+    """Times whole calls of the training function, and continues after its report because other workers need it."""
+
+    def __init__(
+        self,
+        result: ResultFile,
+        seconds: float,
+        sizes: list[int],
+        length: int | None,
+        set_by_script: list[str],
+    ):
+        super().__init__()
+        self._result, self._windows = result, RateWindows(seconds)
+        self._sizes, self._length, self._set_by_script = sizes, length, set_by_script
+        self._mean_size = statistics.fmean(sizes)
+        self._first_step = self._num_epochs_without_steps = 0
+        self._has_reported = False
+
+    def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
+        self._first_step = batch
+
+    def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
+        # The last execution of an epoch can have fewer than `steps_per_execution` steps.
+        end = min(batch + 1, self._length or self.params["steps"] or math.inf)
+        num_steps = end - self._first_step if end > self._first_step else batch + 1 - self._first_step
+        self._windows.add(num_steps * self._mean_size, time.perf_counter())
+        self._num_epochs_without_steps = 0
+        if self._windows.is_complete and not self._has_reported:
+            self._has_reported = True
+            self._result.write(self._measurement())
+
+    def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
+        # One empty epoch is normal where `steps_per_epoch` meets the end of the data.
+        if self._num_epochs_without_steps > 2:
+            has_enough = len(self._windows.rates) >= MIN_WINDOWS
+            self._result.end_with(self._measurement() if has_enough else Failure(_INPUT_ENDED))
+        self._num_epochs_without_steps += 1
+
+    def _measurement(self) -> Measurement:
+        variables = self.model.trainable_variables
+        return Measurement(
+            rates=self._windows.rates,
+            batch_size=max(self._sizes),
+            peak_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+            * (1 if sys.platform == "darwin" else 1024),
+            gradient_bytes=sum(math.prod(one.shape) * tf.as_dtype(one.dtype).size for one in variables),
+            uses_onednn=compat.uses_onednn(),
+            has_strategy=hooks.is_synchronous(self.model.distribute_strategy),
+            set_by_script=self._set_by_script,
+        )

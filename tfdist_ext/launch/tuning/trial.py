@@ -1,0 +1,159 @@
+"""Runs a script once under some settings, and kills it as soon as its workers have reported."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+import pathlib
+import re
+import shutil
+import signal
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Sequence
+
+from tfdist_ext.cluster import environment
+from tfdist_ext.launch.local_job import LocalJob
+from tfdist_ext.launch.plan import JobShape
+from tfdist_ext.launch.run import secret_of_job
+from tfdist_ext.launch.supervision.children import Child, Guard
+from tfdist_ext.launch.supervision.decisions import ending
+from tfdist_ext.launch.tuning.measurement import Failure, Measurement, ResultFile
+from tfdist_ext.launch.tuning.settings import Settings
+
+_PROBE = "tfdist_ext.launch.tuning.probe"
+_PYTHON = re.compile(r"python[\d.]*t?")
+_POLL_SECONDS, _EXIT_SECONDS = 0.1, 10.0
+
+
+@dataclasses.dataclass(frozen=True)
+class PythonCommand:
+    """A command in two parts, between which a trial inserts its probe.
+
+    Attributes:
+        interpreter: Python with its options.
+        program: A script, or `-m` and a module, with the arguments.
+    """
+
+    interpreter: list[str]
+    program: list[str]
+
+    @classmethod
+    def of(cls, command: Sequence[str]) -> PythonCommand:
+        """Splits a command that starts with Python or with an executable Python script.
+
+        Raises:
+            ValueError: It does neither. Under a wrapper, the script could run unprotected and overwrite checkpoints.
+        """
+        if not _is_python(command[0]):
+            path = shutil.which(command[0]) or command[0]
+            with open(path, "rb") as file:
+                line = file.readline(4096).decode(errors="replace")
+            if line.startswith("#!") and any(map(_is_python, line[2:].split())):
+                return cls(line[2:].split(), [path, *command[1:]])
+            raise ValueError(
+                f"{command[0]!r} is not Python, which `tune` must start itself to protect the job's checkpoints. Put "
+                "wrappers and variables before `tfdist-ext`, and end with: -- python train.py"
+            )
+        position = 1
+        while position < len(command) and re.fullmatch(r"-[bBdEIOPqRsSuv]+|-[WX].*", command[position]):
+            position += 2 if command[position] in ("-W", "-X") else 1
+        program = list(command[position:])
+        if not program or (program[0].startswith("-") and (program[0] != "-m" or len(program) == 1)):
+            raise ValueError(
+                "the command must name a script or a module: -- python train.py, or -- python -m train"
+            )
+        return cls(list(command[:position]), program)
+
+
+def _is_python(word: str) -> bool:
+    return bool(_PYTHON.fullmatch(pathlib.PurePath(word).name))
+
+
+def run_trial(
+    command: PythonCommand,
+    settings: Settings,
+    *,
+    seconds: float,
+    timeout_seconds: float,
+    on_wait: Callable[[], None] = lambda: None,
+) -> Measurement | Failure:
+    """Measures one candidate. However it ends, its processes and temporary files are gone afterwards.
+
+    Args:
+        command: The user's command.
+        settings: The candidate.
+        seconds: How long to measure.
+        timeout_seconds: The limit for the whole trial, including the script's start.
+        on_wait: Called several times per second.
+    """
+    job = LocalJob(environment.inherited(), secret_of_job(), settings=settings)
+    deadline = time.monotonic() + timeout_seconds
+    with contextlib.ExitStack() as stack:
+        folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tfdist_ext-tune-")))
+        guard = stack.enter_context(contextlib.closing(Guard()))
+        workers = []
+        for task, variables in job.plan(JobShape(num_workers=settings.num_workers), 0).items():
+            own = folder / f"worker-{task.index}"
+            own.mkdir()
+            probed = [*command.interpreter, "-m", _PROBE, str(own), str(seconds), *command.program]
+            workers.append(_Worker(probed, variables, job.cpus_of(task), guard, ResultFile(own)))
+            stack.callback(workers[-1].kill)
+        while time.monotonic() < deadline:
+            results = [worker.result() for worker in workers]
+            if failures := [result for result in results if isinstance(result, Failure)]:
+                return failures[0]
+            measured = [result for result in results if isinstance(result, Measurement)]
+            if len(measured) == len(workers):
+                return dataclasses.replace(measured[0], peak_bytes=sum(one.peak_bytes for one in measured))
+            on_wait()
+            time.sleep(_POLL_SECONDS)
+        return Failure(f"no result within {timeout_seconds:.0f} s", tuple(workers[0].child.last_lines))
+
+
+class _Silent:
+    def write(self, name: str, lines: list[str]) -> None:
+        """Drops the lines; `Child` keeps the last ones."""
+
+
+class _Worker:
+    def __init__(
+        self,
+        command: Sequence[str],
+        variables: dict[str, str],
+        cpus: tuple[int, ...] | None,
+        guard: Guard,
+        file: ResultFile,
+    ):
+        self._file, self._code, self._has_exited = file, 0, threading.Event()
+        self.child = Child(
+            "worker", command, variables, printers=(_Silent(), _Silent()), log_file=None, guard=guard,
+            on_exit=self._exited, cpus=cpus,
+        )  # fmt: skip
+
+    def _exited(self, code: int) -> None:
+        self._code = code
+        self._has_exited.set()
+
+    def result(self) -> Measurement | Failure | None:
+        has_exited = self._has_exited.is_set()  # First, so that a result written before the exit is seen.
+        if (reported := self._file.read()) is not None or not has_exited:
+            return reported
+        self.child.join_output(_EXIT_SECONDS)
+        lines = tuple(self.child.last_lines)
+        if self._code == 0:
+            return Failure(
+                "the script ended without calling `fit`. If it skips finished work, give it a new directory",
+                lines,
+            )
+        if self._code == -signal.SIGKILL:
+            return Failure("the script was ended by SIGKILL, probably for lack of memory", lines)
+        errors = (line for line in reversed(lines) if re.match(r"[\w.]+(Error|Exception): ", line))
+        return Failure(": ".join([f"the script {ending(self._code)}", *itertools.islice(errors, 1)]), lines)
+
+    def kill(self) -> None:
+        """Sends SIGKILL, because a script may save its state on any other signal."""
+        self.child.send_signal(signal.SIGKILL)
+        self._has_exited.wait(_EXIT_SECONDS)
