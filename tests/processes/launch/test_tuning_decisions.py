@@ -1,0 +1,160 @@
+"""The search, the settings and their file, with scripted trials and a fake clock."""
+
+import dataclasses
+import json
+import os
+import sys
+
+import pytest
+
+from tfdist_ext.launch.tuning import settings_file, table
+from tfdist_ext.launch.tuning.host import Host, this_host
+from tfdist_ext.launch.tuning.measurement import Failure, Measurement, RateWindows
+from tfdist_ext.launch.tuning.search import Search
+from tfdist_ext.launch.tuning.settings import Settings, worker_runtime
+from tfdist_ext.launch.tuning.trial import PythonCommand
+
+pytestmark = pytest.mark.quick
+HOST = Host(num_cpus=4, pinnable_cpus=(0, 2, 1, 3))
+
+
+def measured(rate, **fields):
+    return Measurement(**{"rates": [rate] * 8, "batch_size": 32, **fields})
+
+
+def searched(result_of, host=HOST, max_seconds=1000, **options):
+    """Returns a finished search, its text and its trials, each of which takes 10 seconds."""
+    tried = []
+
+    def trial(settings, timeout_seconds):
+        assert 10 * len(tried) + timeout_seconds <= max_seconds
+        tried.append(settings)
+        return result_of(settings)
+
+    search = Search(trial, lambda: 10 * len(tried), host, max_seconds=max_seconds, **options)
+    search.run()
+    return search, " ".join(table.render(search).split()), tried
+
+
+def test_gains_accumulate_and_a_failure_is_a_row():
+    def result_of(one):
+        rate = 100 * (1.4 if one.onednn else 1) * {1: 1, 2: 1.5, 4: 1.2}[one.num_workers]
+        rate *= 1.1 if one.bucket_bytes == 2**20 else 1
+        return Failure("no kernel") if one.xla else measured(rate, gradient_bytes=2**26)
+
+    search, text, _ = searched(result_of)
+    assert search.best.settings == Settings(num_workers=2, pin_cores=True, onednn=True, bucket_bytes=2**20)
+    assert "> 2 pinned workers, oneDNN on*, 1 MiB buckets 231 2.31" in text  # 1.4 * 1.5 * 1.1
+    assert "Failed (1 process, oneDNN on*, XLA*): no kernel" in text and "rounding" in text
+    assert "One process" not in text
+
+
+@pytest.mark.parametrize("rates", [[102] * 8, [80, 90, 95, 110, 110, 120, 130, 140]])
+def test_noise_does_not_win(rates):
+    search, text, _ = searched(lambda one: measured(100, rates=rates) if one.onednn else measured(100))
+    assert search.best.settings == Settings() and "about as fast as 2 workers" in text
+
+
+@pytest.mark.parametrize("first", [[50], [100, 200]], ids=["load ends", "lucky run"])
+def test_a_gain_must_repeat(first):
+    rates = iter(first)
+    assert searched(lambda one: measured(next(rates, 100)))[0].best.settings == Settings()
+
+
+def test_an_unconfirmed_gain_does_not_win_when_time_runs_out():
+    search, text, tried = searched(lambda one: measured(200 if one.onednn else 100), max_seconds=35)
+    assert len(tried) == 3 and search.best.settings == Settings()
+    assert "not confirmed" in text and "--max-seconds" in text
+
+
+def test_explicit_settings_are_not_tried():
+    _, text, tried = searched(lambda one: measured(100, set_by_script=["xla"]), set_by_user={"onednn"})
+    assert not any(one.xla or one.onednn for one in tried) and "sets them: onednn, xla" in text
+
+
+def test_a_required_worker_count_wins_but_is_compared_with_one_process():
+    search, text, _ = searched(
+        lambda one: measured(180 if one.num_workers == 1 else 100, batch_size=32 * one.num_workers),
+        num_workers=2,
+    )
+    assert search.best.settings == Settings(num_workers=2)
+    assert (
+        "1.80 times as fast as 2 workers" in text and "32 examples in one process, 64 with 2 workers" in text
+    )
+
+
+def test_workers_that_would_exceed_the_memory_are_not_started():
+    host = dataclasses.replace(HOST, memory_bytes=3 * 2**30)
+    _, text, tried = searched(
+        lambda one: measured(100 * one.num_workers, peak_bytes=2**30 * one.num_workers), host
+    )
+    assert max(one.num_workers for one in tried) == 2 and "4.0 GiB" in text
+
+
+def test_rates_exclude_the_warm_up():
+    windows = RateWindows(seconds=3)
+    for call in range(17):  # Five calls fill 1 s of warm-up, and twelve fill 3 s.
+        assert not windows.is_complete
+        windows.add(1000 if call < 5 else 8, 60 + call / 4)
+    assert windows.is_complete and windows.rates == [32] * 6
+
+
+def test_workers_get_separate_cpus_and_keep_the_users_variables():
+    settings = Settings(num_workers=2, pin_cores=True, onednn=True, keep_memory=True)
+    users = {"TF_ENABLE_ONEDNN_OPTS": "0", "TFDIST_EXT_KEEP_FREED_MEMORY": "0", "OMP_NUM_THREADS": "1"}
+    first, second = (worker_runtime(settings, index, host=HOST, inherited=users) for index in range(2))
+    assert (first.cpus, second.cpus) == ((0, 2), (1, 3))
+    assert first.variables == {"TF_NUM_INTRAOP_THREADS": "2", "TF_NUM_INTEROP_THREADS": "2"}
+    assert worker_runtime(dataclasses.replace(settings, num_workers=5), 4, host=HOST).cpus is None
+
+
+@pytest.mark.parametrize(
+    ("group", "files"),
+    [
+        ("0::/job/task", {"job/cpu.max": "250000 100000", "job/task/cpu.max": "max 100000"}),
+        ("1:cpu:/job", {"cpu/job/cpu.cfs_quota_us": "250000", "cpu/job/cpu.cfs_period_us": "100000"}),
+    ],
+)
+def test_a_cgroup_quota_limits_the_cpus_and_prevents_pinning(group, files, tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(8)))
+    assert this_host(tmp_path) == Host(num_cpus=8, pinnable_cpus=tuple(range(8)))
+    for name, text in {
+        "proc/self/cgroup": group,
+        **{f"sys/fs/cgroup/{k}": v for k, v in files.items()},
+    }.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert this_host(tmp_path) == Host(num_cpus=3)
+
+
+def test_thread_counts_apply_only_to_the_tuned_share_of_cpus(tmp_path):
+    tuned = settings_file.Tuned(settings=Settings(onednn=True, intra_op_threads=4), num_cpus=8)
+    settings_file.write(tmp_path / "tuned.json", tuned)
+    assert settings_file.read(tmp_path / "tuned.json").adapted(1, 8) == (tuned.settings, [])
+    settings, (warning,) = tuned.adapted(1, 2)
+    assert settings == Settings(onednn=True) and "8 when the settings were tuned, 2 in this job" in warning
+
+
+@pytest.mark.parametrize(
+    ("document", "message"),
+    [
+        ([], 'the object "settings"'),
+        ({"format": 2}, "Upgrade tfdist_ext"),
+        ({"settings": {"onedn": True}}, "unknown setting 'onedn'"),
+        ({"settings": {"xla": "false"}}, "`xla` must be true or false"),
+        ({"settings": {"num_workers": 0}}, "`num_workers` must be a positive"),
+    ],
+)
+def test_an_invalid_file_is_explained(document, message, tmp_path):
+    (tmp_path / "tuned.json").write_text(json.dumps(document))
+    with pytest.raises(ValueError, match=message):
+        settings_file.read(tmp_path / "tuned.json")
+
+
+def test_only_commands_that_can_be_probed_are_accepted():
+    interpreter = [sys.executable, "-u", "-W", "error"]
+    assert PythonCommand.of([*interpreter, "-m", "a", "-u"]) == PythonCommand(interpreter, ["-m", "a", "-u"])
+    with pytest.raises(ValueError, match="is not Python"):
+        PythonCommand.of(["sh", "train.sh"])
+    with pytest.raises(ValueError, match="a script or a module"):
+        PythonCommand.of([sys.executable, "-c", "pass"])
