@@ -107,10 +107,12 @@ def _set_by_script(model: keras.Model, launch_variables: Mapping[str, str]) -> l
     return sorted(set_by_user(changed) | {name for name, is_set in in_code.items() if is_set})
 
 
-def _batch_sizes(model: keras.Model, arguments: Mapping[str, Any]) -> Iterator[int]:
-    """Yields the number of examples in each global batch of one pass over the input."""
+def _batch_sizes(model: keras.Model, arguments: dict[str, Any]) -> Iterator[int]:
+    """Yields the number of examples in each global batch of one pass, and leaves `arguments` a whole input."""
     strategy = model.distribute_strategy
     given = {name: arguments.get(name) for name in ("x", "y", "batch_size", "steps_per_epoch")}
+    if inspect.isgenerator(given["x"]):
+        given["x"], arguments["x"] = itertools.tee(given["x"])
     for batch in compat.EpochIterator(strategy, **given).dataset:
         if (rows := replica_values.rows_of(batch)) is not None:
             yield int(tf.reduce_sum(rows))
