@@ -86,11 +86,11 @@ class Handshake:
 
     @property
     def missing(self) -> list[int]:
-        """Ranks that are not ready yet."""
-        peers = ((rank, self._peers[rank]) for rank in self._first_peers)
-        return [
-            rank for rank, peer in peers if peer.hello is None or not peer.acknowledged
-        ] or self._missing_at_hub
+        """Ranks that are not ready yet, beginning with those that were never heard from."""
+        peers = [(rank, self._peers[rank]) for rank in self._first_peers]
+        silent = [rank for rank, peer in peers if peer.hello is None]
+        others = [rank for rank, peer in peers if peer.hello is not None and not peer.acknowledged]
+        return silent + others or self._missing_at_hub
 
     def roster(self) -> dict[str, Any]:
         """Returns what the hub tells the others: a disagreement, the missing tasks, or all members."""
@@ -114,7 +114,7 @@ class Handshake:
                 text, facts = fields["mismatch"]
                 self.mismatch = self.mismatch or errors.ConfigurationMismatchError(text, **facts)
             elif "missing" in fields:
-                self._missing_at_hub = [rank for rank in self._peers if rank in fields["missing"]] or [
+                self._missing_at_hub = [rank for rank in fields["missing"] if rank in self._peers] or [
                     topology.HUB
                 ]
             else:

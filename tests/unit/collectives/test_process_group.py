@@ -1,6 +1,7 @@
 """Whole groups over real sockets, their tasks being threads of this process."""
 
 import concurrent.futures
+import re
 
 import ml_dtypes
 import numpy as np
@@ -11,7 +12,7 @@ from tfdist_ext import errors
 from tfdist_ext.collectives import ProcessGroup, StreamAbandoned
 
 
-@pytest.fixture(scope="module", params=[1, 2, 3])
+@pytest.fixture(scope="module", params=[1, 2, 3, 9])
 def groups(request):
     # Small limits, so that arrays of a few hundred values go around the ring in several chunks.
     with connected(
@@ -69,7 +70,7 @@ def test_gathers(groups):
         for got, sent in zip(result, arrays, strict=True):
             assert got.dtype == sent.dtype
             np.testing.assert_array_equal(got, sent)
-    texts = [b"x" * (100_000 * rank) for rank in range(size)]
+    texts = [b"x" * (100_000 * rank * (rank < 3)) for rank in range(size)]
     assert (
         each(groups, lambda group: group.all_gather_bytes(texts[group.rank], name="bytes")) == [texts] * size
     )
@@ -124,12 +125,13 @@ def test_results_may_be_overwritten_at_once():
         lambda group: group.all_gather(np.ones((2, 1 + group.rank % 2)), name="w"),
     ],
 )
-@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("size", [2, 3, 9])
 def test_signature_mismatch_fails_on_all_tasks_and_names_both(entries, size):
     with connected(size) as groups:
         for error in each(groups, entries):
             assert isinstance(error, errors.SignatureMismatchError)
-            assert "worker:1" in str(error) and error.collective in ("w", "v")
+            named = re.findall(r" on worker:(\d)", str(error))
+            assert {int(rank) % 2 for rank in named} == {0, 1} and error.collective in ("w", "v")
         assert "worker:0" in str(groups[0].last_failure)
         # The stream stays failed, others go on.
         for error in each(groups, lambda group: group.barrier("next")):
