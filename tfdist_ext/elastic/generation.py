@@ -12,8 +12,29 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-from collections.abc import Collection, Mapping, Sequence
+import functools
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
+
+
+class Workers(int):
+    """A set of workers, one bit for each.
+
+    Example:
+        >>> Workers.of([3, 0]), list(Workers(9)), 1 in Workers(9)
+        (9, [0, 3], False)
+    """
+
+    @classmethod
+    def of(cls, workers: Iterable[int]) -> Workers:
+        """Returns the set of distinct workers."""
+        return cls(sum(1 << worker for worker in workers))
+
+    def __contains__(self, worker: int) -> bool:
+        return bool(self >> worker & 1)
+
+    def __iter__(self) -> Iterator[int]:
+        return (worker for worker, bit in enumerate(reversed(f"{self:b}")) if bit == "1")
 
 
 class Process(NamedTuple):
@@ -57,7 +78,15 @@ class Generation:
     @property
     def processes(self) -> list[Process]:
         """The members' processes."""
-        return [member.process for member in self.members]
+        return list(self.seniority)
+
+    @functools.cached_property
+    def seniority(self) -> dict[Process, int]:
+        """The position of each member's process."""
+        return {member.process: position for position, member in enumerate(self.members)}
+
+    def __hash__(self) -> int:
+        return hash(self.key)
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> Generation:
@@ -86,6 +115,7 @@ class Status:
 
     Attributes:
         process: The sender.
+        version: Counts the changes of its status.
         phase: Only a waiting process votes.
         offer: Identifies the current wait. A process accepts at most one proposal for each offer.
         address: Where it would listen for collectives.
@@ -95,11 +125,12 @@ class Status:
         attempts: The proposals that it has accepted since. Other members may have run in them.
         accepted: The proposal that it accepted for this offer.
         horizon: The largest generation key that it has known.
-        reaches: The workers that it has a connection to.
+        reaches: The workers that it can reach.
         evicts: A process that it asks to evict.
     """
 
     process: Process
+    version: int = 0
     phase: Phase = Phase.PREPARING
     offer: int = 0
     address: str = ""
@@ -109,30 +140,17 @@ class Status:
     attempts: tuple[Generation, ...] = ()
     accepted: Generation | None = None
     horizon: tuple[int, int] = (0, 0)
-    reaches: tuple[int, ...] = ()
+    reaches: Workers = Workers()  # noqa: RUF009 - immutable
     evicts: Process | None = None
+
+    @property
+    def is_follower(self) -> bool:
+        """Whether the process runs without leading, and so does not act on the statuses of others."""
+        return self.phase is Phase.RUNNING and self.last is not None and self.last.seniority[self.process] > 0
 
     def remembers(self, generation: Generation) -> bool:
         """Returns whether the process accepted a generation and has not moved past it."""
         return generation == self.last or generation in self.attempts
-
-    @classmethod
-    def from_json(cls, fields: Mapping[str, Any]) -> Status:
-        """Reverses `dataclasses.asdict` and JSON encoding."""
-        return cls(
-            process=Process(*map(int, fields["process"])),
-            phase=Phase(fields["phase"]),
-            offer=int(fields["offer"]),
-            address=str(fields["address"]),
-            count=fields["count"],
-            is_ready=bool(fields["is_ready"]),
-            last=fields["last"] and Generation.from_json(fields["last"]),
-            attempts=tuple(map(Generation.from_json, fields["attempts"])),
-            accepted=fields["accepted"] and Generation.from_json(fields["accepted"]),
-            horizon=tuple(fields["horizon"]),
-            reaches=tuple(fields["reaches"]),
-            evicts=fields["evicts"] and Process(*fields["evicts"]),
-        )
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -187,7 +205,7 @@ def plan(
     if not counts:
         return Obstacle.NO_STATE
     evicted = _evicted(voters, last)
-    chosen = _choose(voters, [] if last is None else last.processes, counts, evicted, limits)
+    chosen = _choose(voters, {} if last is None else last.seniority, counts, evicted, limits)
     newest = max(counts.get(one.process, -1) for one in chosen)
     members = [
         Member(
@@ -225,14 +243,14 @@ def _check_quorum(
 
 
 def _holders(generation: Generation, voters: Sequence[Status]) -> dict[int, Status]:
-    processes = generation.processes
+    processes = generation.seniority
     return {
         one.process.worker: one for one in voters if one.process in processes and one.remembers(generation)
     }
 
 
 def _never_ran(attempt: Generation, voters: Sequence[Status]) -> bool:
-    return any(one.process in attempt.processes and one.horizon < attempt.key for one in voters)
+    return any(one.process in attempt.seniority and one.horizon < attempt.key for one in voters)
 
 
 def _counts_in(last: Generation, voters: Sequence[Status]) -> dict[Process, int]:
@@ -253,7 +271,7 @@ def _evicted(voters: Sequence[Status], last: Generation | None) -> tuple[Process
 
 def _choose(
     voters: Sequence[Status],
-    seniors: Sequence[Process],
+    seniors: Mapping[Process, int],
     counts: Collection[Process],
     evicted: Collection[Process],
     limits: Limits,
@@ -263,7 +281,7 @@ def _choose(
         return is_prompt and one.process not in evicted
 
     def priority(one: Status) -> tuple[bool, bool, int, int]:
-        seniority = seniors.index(one.process) if one.process in seniors else len(seniors)
+        seniority = seniors.get(one.process, len(seniors))
         return not is_wanted(one), one.process not in counts, seniority, one.process.worker
 
     ordered = sorted(voters, key=priority)

@@ -10,17 +10,19 @@ import dataclasses
 from collections.abc import Collection
 from typing import Any
 
-from tfdist_ext.elastic.generation import Generation, Limits, Obstacle, Phase, Process, Status, plan
+from tfdist_ext.elastic.generation import Generation, Limits, Obstacle, Phase, Process, Status, Workers, plan
 
 # Proposers take turns, lowest worker first, so that their proposals rarely compete.
 TURN_SECONDS = 1.0
 # How long a new job waits for workers that it could start without.
 START_GRACE_SECONDS = 15.0
 _VOTE_SECONDS = 5.0
+# Statuses of more workers travel in slower batches, so turns and votes are longer in proportion.
+_WORKERS_AT_FULL_PACE = 64
 
 
 class Membership:
-    """The protocol state of one process. Its owner sends `status` to all workers whenever it changes.
+    """The protocol state of one process. Its owner makes `status` known to all workers whenever it changes.
 
     Args:
         process: This process.
@@ -30,6 +32,7 @@ class Membership:
         status: What this process tells the others.
         peers: The latest status of each other worker.
         obstacle: Why the last `advance` could not propose a generation, if the waiting processes were the reason.
+        pace: The factor by which this job's size stretches the protocol's intervals.
     """
 
     def __init__(self, process: Process, limits: Limits):
@@ -37,7 +40,8 @@ class Membership:
         self.status = Status(process=process, offer=process.incarnation)
         self.peers: dict[int, Status] = {}
         self.obstacle: Obstacle | None = None
-        self._limits = limits
+        self.pace = max(1.0, limits.num_workers / _WORKERS_AT_FULL_PACE)
+        self._limits, self._vote_seconds = limits, self.pace * _VOTE_SECONDS
         self._waiting_since = self._patience_seconds = self._accepted_at = self._quiet_until = 0.0
         self._ready_since: float | None = None
 
@@ -56,6 +60,7 @@ class Membership:
             patience_seconds: How long to wait for members that are reachable but have not stopped.
         """
         self._waiting_since, self._patience_seconds = now, patience_seconds
+        self._vote_seconds = self.pace * _VOTE_SECONDS
         self._update(phase=Phase.WAITING, address=address, count=count, is_ready=is_ready)
         self._renew()
         for peer in self._reachable():
@@ -81,30 +86,41 @@ class Membership:
     # Events of the network.
 
     def connect(self, workers: Collection[int]) -> None:
-        """Sets the workers that this process has a connection to."""
-        self._update(reaches=tuple(sorted(workers)))
+        """Sets the workers that this process can reach."""
+        if (reaches := Workers.of(workers)) != self.status.reaches:
+            self._update(reaches=reaches)
 
     def receive(self, peer: Status) -> None:
-        """Takes the status of another process."""
+        """Takes the status of another process, unless a later one has overtaken it."""
+        known = self.peers.get(peer.process.worker)
+        if known and known.process == peer.process and known.version > peer.version:
+            return
         self.peers[peer.process.worker] = peer
         if self.status.phase is Phase.WAITING:
             self._note_running(peer)
 
-    def advance(self, now: float, stopped: Collection[int] = (), new_job: int = 0) -> None:
-        """Abandons, accepts or makes a proposal. See `plan` for the last two arguments."""
+    def advance(
+        self, now: float, stopped: Collection[int] = (), new_job: int = 0, *, may_propose: bool = True
+    ) -> None:
+        """Abandons, accepts or makes a proposal. See `plan` for `stopped` and `new_job`."""
         if self.status.phase is not Phase.WAITING:
             return
+        self.obstacle = None
         if (accepted := self.status.accepted) is not None:
-            is_overdue = self.decided is None and now - self._accepted_at >= _VOTE_SECONDS
+            is_overdue = self.decided is None and now - self._accepted_at >= self._vote_seconds
             if not is_overdue and not self._has_failed(accepted):
                 return
+            # On overloaded hosts, every vote could otherwise time out just before it completes.
+            self._vote_seconds *= 2 if is_overdue else 1
             self._renew()
             # The next proposal must not rest on the offers that the other voters are withdrawing now.
-            self._quiet_until = now + TURN_SECONDS
+            self._quiet_until = now + self.pace * TURN_SECONDS
         own = self.status.process.worker, self.status.offer
-        proposals = (peer.accepted for peer in self._reachable() if peer.accepted)
+        proposals = dict.fromkeys(peer.accepted for peer in self._reachable() if peer.accepted)
         proposal = next((one for one in proposals if own in one.offers and not self._has_failed(one)), None)
-        if proposal := proposal or self._propose(now, stopped, new_job):
+        if proposal is None and may_propose:
+            proposal = self._propose(now, stopped, new_job)
+        if proposal:
             self._accepted_at, horizon = now, max(self.status.horizon, proposal.key)
             self._update(accepted=proposal, attempts=(*self.status.attempts, proposal), horizon=horizon)
 
@@ -114,7 +130,7 @@ class Membership:
     def decided(self) -> Generation | None:
         """The generation that all voters have accepted and that this process is a member of."""
         proposal = self.status.accepted
-        if proposal is None or self.status.process not in proposal.processes:
+        if proposal is None or self.status.process not in proposal.seniority:
             return None
         voters = [self._status_of(worker) for worker, _ in proposal.offers]
         return proposal if all(voter and voter.remembers(proposal) for voter in voters) else None
@@ -125,7 +141,7 @@ class Membership:
         last = self.status.last
         if last is None:
             return []
-        members = {process.worker for process in last.processes}
+        members = Workers.of(process.worker for process in last.processes)
         return [
             peer
             for peer in self._reachable()
@@ -133,7 +149,7 @@ class Membership:
             and peer.is_ready
             and peer.process.worker not in members
             and peer.process not in last.evicted
-            and members <= set(peer.reaches)
+            and members & peer.reaches == members
         ]
 
     @property
@@ -150,7 +166,8 @@ class Membership:
         return sorted(one.process.worker for one in (self.status, *peers))
 
     def _update(self, **fields: Any) -> None:
-        self.status = dataclasses.replace(self.status, **fields)
+        if (status := dataclasses.replace(self.status, **fields)) != self.status:
+            self.status = dataclasses.replace(status, version=status.version + 1)
 
     def _renew(self) -> None:
         self._ready_since = None
@@ -165,7 +182,7 @@ class Membership:
     def _note_running(self, peer: Status) -> None:
         """Drops this process's state and vote if a later generation runs without it."""
         own, running = self.status, peer.last
-        if peer.phase is not Phase.RUNNING or running is None or own.process in running.processes:
+        if peer.phase is not Phase.RUNNING or running is None or own.process in running.seniority:
             return
         if own.last is None or own.last.key < running.key:
             later = tuple(attempt for attempt in own.attempts if attempt.key > running.key)
@@ -189,7 +206,6 @@ class Membership:
         return False
 
     def _propose(self, now: float, stopped: Collection[int], new_job: int) -> Generation | None:
-        self.obstacle = None
         peers, waited = self._reachable(), now - self._waiting_since
         if now < self._quiet_until or any(peer.accepted for peer in peers):
             self._ready_since = None
@@ -211,12 +227,17 @@ class Membership:
         turn = sum(peer.process.worker < self.status.process.worker for peer in waiting)
         # A connection that is missing between two voters is probably about to come up.
         turn += len(voters) <= len(waiting)
-        return proposal if now - self._ready_since >= turn * TURN_SECONDS else None
+        return proposal if now - self._ready_since >= turn * self.pace * TURN_SECONDS else None
 
     def _mutually_reachable(self, waiting: list[Status]) -> list[Status]:
-        voters = [self.status]
+        voters, included, reached_by_all = (
+            [self.status],
+            1 << self.status.process.worker,
+            int(self.status.reaches),
+        )
         for peer in sorted(waiting, key=lambda one: (one.last is None, one.process.worker)):
-            worker = peer.process.worker
-            if all(worker in one.reaches and one.process.worker in peer.reaches for one in voters):
+            bit = 1 << peer.process.worker
+            if bit & reached_by_all and included & peer.reaches == included:
                 voters.append(peer)
+                included, reached_by_all = included | bit, reached_by_all & peer.reaches
         return voters

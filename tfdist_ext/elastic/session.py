@@ -24,6 +24,7 @@ from tfdist_ext.collectives.subgroup import Subgroup
 from tfdist_ext.elastic.active_group import ActiveGroup, Log
 from tfdist_ext.elastic.generation import Generation, Process
 from tfdist_ext.elastic.waiting import Following, JobFinished, Waiting
+from tfdist_ext.transport import topology
 
 _T = TypeVar("_T")
 RECOVERABLE = (errors.PeerLostError, errors.CollectiveTimeoutError)
@@ -304,15 +305,13 @@ class Session:
         if set(before) == set(now):
             return
         names = self.waiting.names
+        earlier, current = set(before), set(now)
+        members = {process.worker for process in self.generation.processes}
         change = _Change(
             members=[names[worker] for worker in self.active_workers],
-            lost=[names[one.worker] for one in before if one not in now],
-            joined=[names[one.worker] for one in now if before and one not in before],
-            spares=[
-                names[w]
-                for w, _ in self.generation.offers
-                if w not in {p.worker for p in self.generation.processes}
-            ],
+            lost=[names[one.worker] for one in before if one not in current],
+            joined=[names[one.worker] for one in now if before and one not in earlier],
+            spares=[names[worker] for worker, _ in self.generation.offers if worker not in members],
         )
         events.emit(
             "membership_changed",
@@ -338,11 +337,11 @@ class _Change:
 
     def describe(self, seconds: float) -> str:
         causes = [
-            f"{', '.join(names)} {verb}"
+            f"{topology.listed(names)} {verb}"
             for names, verb in ((self.lost, "left"), (self.joined, "joined"))
             if names
         ]
-        training = f"on {len(self.members)} of the workers ({', '.join(self.members)})"
+        training = f"on {len(self.members)} of the workers ({topology.listed(self.members)})"
         if not causes:
             return f"Elastic training runs {training}. Others can join at any time."
         return (

@@ -17,11 +17,14 @@ from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.collectives.future import Future
 from tfdist_ext.elastic.generation import Generation, Limits, Phase, Process
 from tfdist_ext.elastic.rendezvous import Rendezvous
+from tfdist_ext.transport import topology
 
 _POLL_SECONDS = 0.2
 _NOTICE_SECONDS = 20.0
 # After a collective has timed out, the members that still run are the ones that caused it.
 _PATIENCE_AFTER_TIMEOUT_SECONDS = 5.0
+# Each doubt costs every worker a connection.
+_MOST_DOUBTED = 4
 
 
 class JobFinished(SystemExit):
@@ -142,6 +145,8 @@ class Waiting:
         patience = _PATIENCE_AFTER_TIMEOUT_SECONDS if timed_out else self._timeout_seconds / 2
         membership, since = self.rendezvous.membership, time.monotonic()
         has_offered = False
+        if isinstance(cause, errors.PeerLostError):
+            self._doubt([cause.task])
         try:
             while True:
                 with self.rendezvous.changed:
@@ -166,6 +171,7 @@ class Waiting:
                         "Generation %d could not connect, so regrouping again: %s", generation.number, error
                     )
                     self._connection_error = error if isinstance(error, errors.StartupTimeoutError) else None
+                    self._doubt([one.partition(" at ")[0] for one in getattr(error, "missing", ())])
                     continue
                 with self.rendezvous.changed:
                     membership.establish(generation)
@@ -176,6 +182,11 @@ class Waiting:
                 if membership.status.phase is Phase.WAITING:
                     membership.withdraw()
             self.rendezvous.publish()
+
+    def _doubt(self, names: Sequence[str]) -> None:
+        for name in names[:_MOST_DOUBTED]:
+            if name in self.names:
+                self.rendezvous.doubt(self.names.index(name))
 
     def _free_address(self) -> str:
         reserved = ReservedPorts(1)
@@ -238,7 +249,7 @@ class Waiting:
 
     def _situation(self) -> str:
         membership = self.rendezvous.membership
-        present = ", ".join(self.names[worker] for worker in membership.waiting_workers)
+        present = topology.listed([self.names[worker] for worker in membership.waiting_workers])
         if membership.obstacle is not None:
             reason = membership.obstacle.value.replace(
                 "`min_workers`", f"min_workers={self.limits.min_workers}"
@@ -247,7 +258,7 @@ class Waiting:
             reason = "they cannot connect to each other's additional ports, which a firewall may block"
         else:
             reason = "another worker is running but does not take part"
-        missing = ", ".join(self._missing())
+        missing = topology.listed(self._missing())
         return f"{present} cannot train, because {reason}." + (f" Missing: {missing}." if missing else "")
 
     def _timeout_error(self, seconds: float, cause: errors.CollectiveError | None) -> errors.TfdistError:

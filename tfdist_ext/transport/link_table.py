@@ -15,6 +15,7 @@ from tfdist_ext.transport.links import Link, LinkEvent, open_listener
 
 # A link, the two ends of its monitor, and a link for large messages.
 _SOCKETS_PER_PEER = 4
+_DEFAULT_SOCKETS = 1023
 
 
 class LinkTable:
@@ -57,7 +58,7 @@ class LinkTable:
         self.up: set[int] = set()
         self.context = zmq.Context()
         # Closed sockets count until ZeroMQ's reaper has freed them.
-        self.context.max_sockets += 2 * _SOCKETS_PER_PEER * len(addresses)
+        self.context.set(zmq.MAX_SOCKETS, _DEFAULT_SOCKETS + 2 * _SOCKETS_PER_PEER * len(addresses))
         try:
             if self._curve is not None:
                 gatekeeper = security.Gatekeeper(self.context, self._curve)

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tfdist_ext.elastic import wire
 from tfdist_ext.elastic.generation import Generation, Limits, Member, Obstacle, Phase, Process, Status, plan
 from tfdist_ext.elastic.membership import Membership
 
@@ -332,4 +333,16 @@ def test_a_status_survives_json():
     world.deliver(1, 0), world.deliver(2, 0)
     status = world.machines[0].status
     assert status.accepted and status.attempts and status.last and status.evicts
-    assert Status.from_json(json.loads(json.dumps(dataclasses.asdict(status)))) == status
+    statuses = [status, *world.machines[0].peers.values()]
+    fields = json.loads(json.dumps(wire.pack(statuses)))
+    assert wire.unpack(fields, {}) == statuses
+    assert len(fields["generations"]) == 2
+
+
+def test_an_overtaken_status_is_ignored():
+    world = started(3, 2)
+    earlier = world.machines[1].status
+    world.stop(1)
+    world.deliver(1, 0)
+    world.machines[0].receive(earlier)
+    assert world.machines[0].peers[1].phase is Phase.WAITING
