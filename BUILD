@@ -186,6 +186,7 @@ py_library(
     srcs = glob(["tfdist_ext/collectives/**/*.py"]),
     deps = [
         ":base",
+        ":cluster",
         ":compat",
         ":transport",
     ],

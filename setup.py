@@ -23,6 +23,8 @@ REPORT = ["rich>=13.0", "tensorboard>=2.18"]
 S3 = ["fsspec>=2024.10", "s3fs>=2024.10"]
 CLOUD = [*S3, "gcsfs>=2024.10"]
 PARQUET = ["pyarrow>=14.0"]
+# The MPI library is the cluster's own, or the `mpich` wheel.
+MPI = ["mpi4py>=4.1"]
 RAY = ["ray[train]>=2.40"]
 # TensorFlow Datasets imports importlib_resources for MovieLens without asking for it.
 EXAMPLES = ["importlib_resources>=6.0", "matplotlib>=3.8"]
@@ -43,6 +45,8 @@ TEST_TOOLS = [
     *S3,
     *RAY,
     *PARQUET,
+    *MPI,
+    "mpich>=4.3",
     # What the tests hold against what this package writes: Kubernetes' schemas, a server of S3, Perfetto.
     "kubernetes-validate>=1.30",
     "moto[server]>=5.0",
@@ -80,6 +84,7 @@ setuptools.setup(
         "placement": PLACEMENT,
         "report": REPORT,
         "cloud": CLOUD,
+        "mpi": MPI,
         "ray": RAY,
         "parquet": PARQUET,
         "examples": EXAMPLES,

@@ -11,7 +11,7 @@ import tensorflow as tf
 
 import tfdist_ext
 from tests.unit.cluster.processes import environment_of_a_task
-from tfdist_ext.synchronous import gpu_memory, tensorflow_collectives
+from tfdist_ext.synchronous import gpu_memory
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
@@ -102,14 +102,3 @@ def test_memory_growth_can_be_turned_off(gpus, monkeypatch):
     monkeypatch.setenv("TF_FORCE_GPU_ALLOW_GROWTH", "false")
     assert gpu_memory.let_memory_grow() == 0
     assert gpus == []
-
-
-@pytest.mark.parametrize(
-    ("visible", "asked", "uses_tensorflow"),
-    [(["a GPU"], None, True), (["a GPU"], "ring", False), ([], None, False), ([], "tensorflow", True)],
-)
-def test_tensorflow_collectives_sum_where_gpus_are_visible(monkeypatch, visible, asked, uses_tensorflow):
-    # They use NCCL between GPUs; asking beats what is there.
-    monkeypatch.setattr(tf.config, "get_visible_devices", lambda kind: visible)
-    options = tf.distribute.experimental.CommunicationOptions()
-    assert tensorflow_collectives.are_wanted(asked, options) is uses_tensorflow

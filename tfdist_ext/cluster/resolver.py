@@ -7,8 +7,10 @@ import socket
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from absl import logging
+
 from tfdist_ext.cluster import environment as environment_lib
-from tfdist_ext.cluster import slurm
+from tfdist_ext.cluster import mpirun, slurm
 from tfdist_ext.cluster.addresses import is_loopback
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.cluster.specification import ClusterSpecification
@@ -22,7 +24,9 @@ if TYPE_CHECKING:
 def resolve(
     cluster_resolver: Any = None, *, environ: Mapping[str, str] | None = None
 ) -> ClusterSpecification:
-    """Finds the cluster: the argument, else TF_CONFIG, else the tasks that Slurm has started, else one task.
+    """Finds the cluster: the argument, else TF_CONFIG, else the tasks of `mpirun` or `srun`, else one task.
+
+    Under `mpirun` without TF_CONFIG, the first call waits for all ranks to make it, and sets TF_CONFIG.
 
     Args:
         cluster_resolver: A `tf.distribute.cluster_resolver.ClusterResolver`, a
@@ -45,6 +49,31 @@ def resolve(
     if cluster_resolver is not None:
         return _from_tf_resolver(cluster_resolver)
     return from_environment(environ)[0] or ClusterSpecification()
+
+
+def resolve_workers(cluster_resolver: Any, uses_mpi: bool, timeout_seconds: float) -> ClusterSpecification:
+    """Like `resolve`, but the ranks of an MPI job never each train alone without a warning.
+
+    Args:
+        cluster_resolver: See `resolve`.
+        uses_mpi: Whether to ask MPI for its ranks even if no known launcher has set its variables.
+        timeout_seconds: How long to wait for the ranks.
+    """
+    is_of_mpirun = mpirun.num_ranks() > 1
+    asks_mpi = environment_lib.tf_config() is None and (
+        is_of_mpirun or (uses_mpi and not slurm.is_several_tasks())
+    )
+    cluster = ClusterSpecification() if asks_mpi and cluster_resolver is None else resolve(cluster_resolver)
+    # Without TF_CONFIG, TensorFlow's default resolver lists no tasks.
+    if asks_mpi and not cluster.members and not isinstance(cluster_resolver, ClusterSpecification):
+        return mpirun.join(timeout_seconds)
+    if is_of_mpirun and cluster.world_size == 1 and cluster.task.type != "evaluator":
+        logging.warning(
+            "mpirun has started %d ranks, but TF_CONFIG or `cluster_resolver` specifies one task: each rank trains a "
+            "separate model. Remove it to train one model.",
+            mpirun.num_ranks(),
+        )
+    return cluster
 
 
 def resolve_for_parameter_servers(cluster_resolver: Any) -> ClusterSpecification:
@@ -70,14 +99,17 @@ def from_environment(environ: Mapping[str, str] | None = None) -> tuple[ClusterS
         environ: Variables to read instead of the process's.
 
     Returns:
-        The validated specification, and `"TF_CONFIG"` or `"Slurm"`; (None, "") if there is none.
+        The validated specification, and `"TF_CONFIG"`, `"MPI"` or `"Slurm"`; (None, "") if there is none.
 
     Raises:
         ClusterSpecError: It describes no usable cluster.
     """
     text = environment_lib.tf_config(environ)
     if text is not None:
-        return from_tf_config(text), environment_lib.TF_CONFIG
+        cluster = from_tf_config(text)
+        return cluster, "MPI" if mpirun.job_of(cluster) else environment_lib.TF_CONFIG
+    if mpirun.num_ranks(environ) > 1:
+        return mpirun.join(), "MPI"
     return (slurm.from_slurm(environ=environ), "Slurm") if slurm.is_several_tasks(environ) else (None, "")
 
 

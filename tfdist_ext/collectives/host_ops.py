@@ -22,6 +22,7 @@ from tfdist_ext import compat
 from tfdist_ext.collectives import buckets, bundles
 from tfdist_ext.collectives.buffer_pool import BufferPool
 from tfdist_ext.collectives.future import Future
+from tfdist_ext.collectives.mpi.group import MpiGroup
 from tfdist_ext.collectives.subgroup import Subgroup
 
 _HOST = "/device:CPU:0"
@@ -78,7 +79,10 @@ class HostCollectives:
         if len(ranks) == self.num_workers:
             return self
         host = copy.copy(self)
-        host.group, host.num_workers, host.on_devices = Subgroup(self.group, ranks), len(ranks), None
+        host.group = (
+            self.group.among(ranks) if isinstance(self.group, MpiGroup) else Subgroup(self.group, ranks)
+        )
+        host.num_workers, host.on_devices = len(ranks), None
         return host
 
     def take_times(self) -> tuple[list[tuple[float, float]], list[tuple[float, float]]]:

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
+from typing import Literal
 
 import tensorflow as tf
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat
-from tfdist_ext.cluster import elastic_launch, environment
+from tfdist_ext.cluster import elastic_launch, environment, mpi_session, mpirun
 from tfdist_ext.cluster.gpus import take_own_gpus
+from tfdist_ext.cluster.resolver import resolve_workers
 from tfdist_ext.collectives import TopK
 from tfdist_ext.elastic.options import Elastic
 from tfdist_ext.sharding.worker_layout import Layout
-from tfdist_ext.synchronous import process_groups, tensorflow_collectives
+from tfdist_ext.synchronous import backends, process_groups, tensorflow_collectives
 from tfdist_ext.synchronous.elastic import setup as elastic_setup
 from tfdist_ext.synchronous.elastic.extended import ElasticExtended
 from tfdist_ext.synchronous.elastic.hooks import ElasticHooks
@@ -33,16 +36,17 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
 
     Args:
         cluster_resolver: A `tf.distribute.cluster_resolver.ClusterResolver` or `tfdist_ext.cluster.
-            ClusterSpecification`. By default TF_CONFIG, and without it one task.
+            ClusterSpecification`. By default TF_CONFIG, else the tasks of `mpirun` or `srun`, else one task.
         communication_options: `tf.distribute.experimental.CommunicationOptions`. `bytes_per_pack` is the size of a
             message (4 MiB by default), `timeout_seconds` the deadline of a collective (600 by default);
             `implementation=NCCL` chooses `all_reduce="tensorflow"`, where `AUTO` means NCCL on physical GPUs.
-        all_reduce: The all-reduce implementation: "ring" (this package's) or "tensorflow" (TensorFlow's collectives,
-            configured by `communication_options`). None selects "tensorflow" on GPUs and "ring" otherwise.
+        all_reduce: The all-reduce implementation: "ring" (this package's), "tensorflow" (TensorFlow's collectives,
+            configured by `communication_options`) or "mpi" (through mpi4py). None selects TFDIST_EXT_ALL_REDUCE, else
+            "tensorflow" on GPUs, else "mpi" under `mpirun` without TF_CONFIG, else "ring".
         compression: `tfdist_ext.TopK` sends the largest entries of each gradient and carries the rest over to later
-            steps, which changes the results. Requires the ring, and has no effect with one task. None disables it.
+            steps, which changes the results. Requires the ring or MPI, and has no effect with one task.
         transfer_dtype: "bfloat16" or "float16" rounds gradients for transfer and adds them in float32, which changes
-            the results. Must be the same on all tasks. Requires the ring, and has no effect with one task.
+            the results. Must be the same on all tasks. Requires the ring or MPI, and has no effect with one task.
         shard_optimizer: Whether each data-parallel worker holds and updates only its part of the optimizer's state
             (ZeRO stage 1). Results are unchanged.
         layout: A `tfdist_ext.Layout` that splits the model over workers. By default, each worker holds all of it.
@@ -61,12 +65,13 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
     Raises:
         ValueError: An argument is invalid, or more than one of `compression`, `transfer_dtype` and TensorFlow's
             collectives is requested.
-        ClusterSpecError: TF_CONFIG describes no usable cluster.
+        ClusterSpecError: TF_CONFIG describes no usable cluster, or MPI does not have one rank for each worker.
+        ImportError: MPI is required, and mpi4py or the MPI library is missing.
         StartupTimeoutError: A task did not start in time.
         ConfigurationMismatchError: Two tasks differ in a setting that affects the result.
-        AuthenticationError: The cluster spans hosts and has no secret or uses TensorFlow's collectives, and
+        AuthenticationError: The cluster spans hosts and has no secret or uses TensorFlow's collectives or MPI, and
             `insecure` is not set.
-        RuntimeError: A visible GPU cannot be used, or TensorFlow's collectives cannot start in this process.
+        RuntimeError: A visible GPU cannot be used, or TensorFlow's collectives or MPI cannot start in this process.
 
     Example:
         >>> strategy = MultiWorkerMirroredStrategy()      # Without TF_CONFIG: one task.
@@ -90,78 +95,57 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         elastic: Elastic | None = None,
         cluster_secret: str | None = None,
         insecure: bool = False,
-        on_mismatch: str = "error",
+        on_mismatch: Literal["error", "warn"] = "error",
         start_timeout_seconds: float | None = None,
         peer_timeout_seconds: float = 5.0,
     ):
         compat.check_versions()
         self.train_keras_models()
         communication_options = _checked_options(communication_options)
-        cluster = cluster_lib.resolve(cluster_resolver)
+        self.transfer_dtype = _checked_transfer_dtype(transfer_dtype, compression)
+        request = _request(all_reduce, communication_options, compression, transfer_dtype)
+        if start_timeout_seconds is None:
+            start_timeout_seconds = environment.start_timeout_seconds(default=120.0)
+        cluster = resolve_workers(cluster_resolver, request.named == backends.MPI, start_timeout_seconds)
         layout = _checked_layout(layout, shard_optimizer, cluster.world_size, compression)
         take_own_gpus()
         let_memory_grow()
-        if start_timeout_seconds is None:
-            start_timeout_seconds = environment.start_timeout_seconds(default=120.0)
-        _check_compression(compression, all_reduce, communication_options)
-        self.transfer_dtype = _checked_transfer_dtype(
-            transfer_dtype, compression, all_reduce, communication_options
+        is_of_mpirun, has_gpus = (
+            mpirun.job_of(cluster) is not None,
+            bool(tf.config.get_visible_devices("GPU")),
         )
-        if compression is not None or transfer_dtype is not None:
-            all_reduce = "ring"
-        uses_tensorflow = (
-            tensorflow_collectives.are_wanted(all_reduce, communication_options) and cluster.world_size > 1
+        backend = request.choose(num_workers=cluster.world_size, has_gpus=has_gpus, is_of_mpirun=is_of_mpirun)
+        secret, insecure = backends.protection(backend, cluster, cluster_secret, insecure)
+        options = process_groups.Options(
+            secret=secret,
+            insecure=insecure,
+            on_mismatch=on_mismatch,
+            start_timeout_seconds=start_timeout_seconds,
+            peer_timeout_seconds=peer_timeout_seconds,
+            timeout_seconds=communication_options.timeout_seconds or process_groups.DEFAULT_TIMEOUT_SECONDS,
         )
-        is_trusted = insecure or environment.trusts_network()
-        if uses_tensorflow:
-            tensorflow_collectives.check_open(cluster, cluster_secret, is_trusted)
-        if uses_tensorflow or not insecure:
-            # What our own links carry keeps the secret.
-            insecure = is_trusted and not cluster_secret
-        timeout_seconds = communication_options.timeout_seconds or process_groups.DEFAULT_TIMEOUT_SECONDS
         may_resize = elastic is not None or elastic_launch.requested() is not None
         elastic = elastic_setup.options_to_regroup(
             elastic,
             cluster.world_size,
             {
-                "TensorFlow's collectives": uses_tensorflow,
+                "TensorFlow's collectives": backend == backends.TENSORFLOW,
+                "MPI": backend == backends.MPI or is_of_mpirun,
                 "`shard_optimizer`": shard_optimizer,
                 "`layout`": layout.workers_per_copy > 1,
                 "`compression`": compression,
                 "`transfer_dtype`": transfer_dtype,
             },
         )
-
-        def join(cluster):
-            membership = process_groups.join(
-                cluster,
-                all_reduce="tensorflow" if uses_tensorflow else "ring",
-                secret=cluster_secret,
-                insecure=insecure,
-                on_mismatch=on_mismatch,
-                start_timeout_seconds=start_timeout_seconds,
-                peer_timeout_seconds=peer_timeout_seconds,
-                timeout_seconds=timeout_seconds,
-            )
-            membership.require_equal(layout=str(layout), shard_optimizer=bool(shard_optimizer))
-            return membership
-
+        join = functools.partial(_join, backend, options, layout, shard_optimizer)
         self._collective_key_base = next_collective_key_base()
         extended: MultiWorkerExtended
         if elastic is not None:
-            settings = elastic_setup.Settings(
-                elastic=elastic,
-                secret=cluster_secret,
-                insecure=insecure,
-                on_mismatch=on_mismatch,
-                start_timeout_seconds=start_timeout_seconds,
-                peer_timeout_seconds=peer_timeout_seconds,
-                timeout_seconds=timeout_seconds,
-            )
+            settings = elastic_setup.Settings(elastic=elastic, **dataclasses.asdict(options))
             self.elastic_job = job = elastic_setup.join(cluster, settings)
             self.keras_hooks = ElasticHooks(self, job)
             extended = ElasticExtended(self, cluster, communication_options, job)
-        elif uses_tensorflow:
+        elif backend == backends.TENSORFLOW:
             extended = tensorflow_collectives.TensorFlowCollectivesExtended(
                 self, cluster, communication_options, join, layout, shard_optimizer
             )
@@ -213,24 +197,41 @@ def _checked_layout(
     return dataclasses.replace(layout, data=layout.num_copies(num_workers))
 
 
-def _check_compression(compression, all_reduce, options) -> None:
-    if compression is None:
-        return
-    if not isinstance(compression, TopK):
+def _join(
+    backend: str,
+    options: process_groups.Options,
+    layout: Layout,
+    shard_optimizer: bool,
+    cluster: cluster_lib.ClusterSpecification,
+) -> process_groups.GroupMembership:
+    if uses_mpi := backend == backends.MPI:
+        mpi_session.check_usable()
+    membership = process_groups.join(cluster, backend, options)
+    membership.require_equal(layout=str(layout), shard_optimizer=bool(shard_optimizer), mpi=uses_mpi)
+    return membership.over_mpi(options) if uses_mpi else membership
+
+
+def _request(
+    all_reduce: str | None,
+    options: compat.CommunicationOptions,
+    compression: TopK | None,
+    transfer_dtype: str | None,
+) -> backends.Request:
+    if not isinstance(compression, TopK | None):
         raise ValueError(
             f"Argument `compression` must be a `tfdist_ext.TopK` or None; received {compression!r}. Try "
             "`tfdist_ext.TopK(fraction=0.01)`."
         )
-    if all_reduce == "tensorflow" or (all_reduce is None and tensorflow_collectives.asks_for_nccl(options)):
-        raise ValueError(
-            "Argument `compression` needs the ring: TensorFlow's collectives sum whole tensors. Try "
-            '`all_reduce="ring"`.'
-        )
+    return backends.Request(
+        all_reduce=all_reduce,
+        default=environment.variable(mpirun.ALL_REDUCE) or None,
+        asks_for_nccl=options.implementation == tf.distribute.experimental.CommunicationImplementation.NCCL,
+        compresses=compression is not None,
+        rounds=transfer_dtype is not None,
+    )
 
 
-def _checked_transfer_dtype(
-    name: str | None, compression: TopK | None, all_reduce: str | None, options: compat.CommunicationOptions
-) -> tf.DType | None:
+def _checked_transfer_dtype(name: str | None, compression: TopK | None) -> tf.DType | None:
     if name is None:
         return None
     if name not in ("bfloat16", "float16"):
@@ -239,13 +240,6 @@ def _checked_transfer_dtype(
         )
     if compression is not None:
         raise ValueError("Arguments `transfer_dtype` and `compression` cannot be combined. Pass one of them.")
-    if all_reduce not in (None, "ring") or (
-        all_reduce is None and tensorflow_collectives.asks_for_nccl(options)
-    ):
-        raise ValueError(
-            "Argument `transfer_dtype` requires the ring all-reduce, which adds 16-bit values in float32. Pass "
-            '`all_reduce="ring"`.'
-        )
     return tf.as_dtype(name)
 
 

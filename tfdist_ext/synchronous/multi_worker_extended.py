@@ -16,6 +16,7 @@ from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat, errors
 from tfdist_ext.collectives.cross_device import RingAllReduce
 from tfdist_ext.collectives.host_ops import HostCollectives
+from tfdist_ext.collectives.mpi.group import MpiGroup
 from tfdist_ext.collectives.rounded_sums import RoundedSums
 from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.synchronous import local_devices, texts
@@ -84,7 +85,7 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         self._cluster_resolver = cluster_lib.as_tf_resolver(cluster, num_gpus=num_gpus)
         self._is_chief = cluster.is_chief
         if group is not None:
-            self.backend = "tfdist_ext ring"
+            self.backend = "MPI" if isinstance(group, MpiGroup) else "tfdist_ext ring"
             bytes_per_pack = communication_options.bytes_per_pack or _DEFAULT_BYTES_PER_PACK
             world = HostCollectives(group, bytes_per_pack, container_strategy.note_failure)
             self.groups = WorkerGroups.of(world, layout or Layout())

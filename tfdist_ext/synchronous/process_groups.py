@@ -6,15 +6,20 @@ that lost a peer is left, and the next strategy forms it anew.
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import itertools
 import json
 import threading
+from typing import Literal
 
 from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat, errors
+from tfdist_ext.cluster import mpi_session, mpirun
 from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.collectives.mpi.group import MpiGroup
 from tfdist_ext.contracts import ElasticJob
 
 DEFAULT_TIMEOUT_SECONDS = 600.0
@@ -28,6 +33,27 @@ _groups: dict[tuple, GroupMembership] = {}
 elastic_jobs: list[ElasticJob] = []
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Options:
+    """How a task connects to the others.
+
+    Attributes:
+        secret: The cluster secret, if any.
+        insecure: Whether to connect beyond loopback without a secret.
+        on_mismatch: What to do about tasks that were started with different settings.
+        start_timeout_seconds: How long to wait for all tasks.
+        peer_timeout_seconds: Silence after which a task counts as lost.
+        timeout_seconds: Deadline of each collective.
+    """
+
+    secret: str | None = dataclasses.field(repr=False)
+    insecure: bool
+    on_mismatch: Literal["error", "warn"]
+    start_timeout_seconds: float
+    peer_timeout_seconds: float
+    timeout_seconds: float
+
+
 class GroupMembership:
     """A process group and the counters that its members advance together.
 
@@ -39,6 +65,23 @@ class GroupMembership:
         self.group = group
         self._settings = settings
         self._inputs = itertools.count()
+        self._over_mpi: GroupMembership | None = None
+
+    def over_mpi(self, options: Options) -> GroupMembership:
+        """Returns the membership with the same connections and counters whose steps communicate through MPI."""
+        session = mpi_session.start(options.start_timeout_seconds)
+        if self._over_mpi is None:
+            mpirun.check_size(session, self.group.size)
+            session.watch(self.group, options.timeout_seconds)
+            membership = copy.copy(self)
+            membership.group = MpiGroup.over(self.group, session, options.start_timeout_seconds)
+            self._over_mpi = membership
+        return self._over_mpi
+
+    @property
+    def last_failure(self) -> errors.CollectiveError | None:
+        """The latest error of the group, with either backend."""
+        return (self._over_mpi or self).group.last_failure
 
     def check_settings(self, settings: dict) -> None:
         """Refuses a strategy that wants its links otherwise than those that are there, which it would share.
@@ -68,33 +111,15 @@ class GroupMembership:
         return next(self._inputs)
 
 
-def join(
-    cluster,
-    *,
-    all_reduce,
-    secret,
-    insecure,
-    on_mismatch,
-    start_timeout_seconds,
-    peer_timeout_seconds,
-    timeout_seconds,
-):
+def join(cluster: cluster_lib.ClusterSpecification, all_reduce: str, options: Options) -> GroupMembership:
     """Forms the group of the cluster's training tasks, or returns the one that this process is in.
 
     Runs on: every training task.
 
     Args:
-        cluster: `ClusterSpecification`.
-        all_reduce: "ring" or "tensorflow"; compared between the tasks when the group is formed.
-        secret: Cluster secret, or None for that of the environment.
-        insecure: True to talk beyond loopback without a secret. A secret of the environment is used all the same.
-        on_mismatch: "error" or "warn", for tasks that were started with different settings.
-        start_timeout_seconds: How long to wait for all tasks.
-        peer_timeout_seconds: Silence after which a task counts as lost.
-        timeout_seconds: Deadline of each collective.
-
-    Returns:
-        A `GroupMembership`.
+        cluster: The tasks.
+        all_reduce: The backend; compared between the tasks when the group is formed.
+        options: How to connect.
 
     Raises:
         StartupTimeoutError: A task did not answer.
@@ -103,15 +128,11 @@ def join(
         ValueError: This process is in the group already, with other settings of its links; or both `secret` and
             `insecure` are given.
     """
-    if not secret:
-        secret = cluster_lib.environment.cluster_secret()
-        # A launcher may have set it, of which the script knows nothing.
-        insecure = insecure and not secret
     settings = {
-        "cluster_secret": secret,
-        "insecure": insecure,
-        "peer_timeout_seconds": peer_timeout_seconds,
-        "communication_options.timeout_seconds": timeout_seconds,
+        "cluster_secret": options.secret,
+        "insecure": options.insecure,
+        "peer_timeout_seconds": options.peer_timeout_seconds,
+        "communication_options.timeout_seconds": options.timeout_seconds,
     }
     tasks = cluster.training_tasks
     key = (tuple((str(task), cluster.address_of(task)) for task in tasks), cluster.rank)
@@ -132,21 +153,23 @@ def join(
                 **cluster_lib.describe_this_task(cluster, seed=compat.global_seed()),
                 "all_reduce": all_reduce,
             },
-            secret=secret,
-            insecure=insecure,
-            start_timeout_seconds=start_timeout_seconds,
-            peer_timeout_seconds=peer_timeout_seconds,
-            collective_timeout_seconds=timeout_seconds,
+            secret=options.secret,
+            insecure=options.insecure,
+            start_timeout_seconds=options.start_timeout_seconds,
+            peer_timeout_seconds=options.peer_timeout_seconds,
+            collective_timeout_seconds=options.timeout_seconds,
             ring_chunk_bytes=RING_CHUNK_BYTES,
         )
-        cluster_lib.check_records(group.hellos, on_mismatch=on_mismatch)
+        cluster_lib.check_records(group.hellos, on_mismatch=options.on_mismatch)
+        if mpi_session.current is not None:
+            mpi_session.current.watch(group, options.timeout_seconds)
         _groups[key] = GroupMembership(group, settings)
         return _groups[key]
 
 
 def is_in_a_group() -> bool:
     """Returns True where this process trains together with others that are still there."""
-    return bool(elastic_jobs) or any(membership.group.last_failure is None for membership in _groups.values())
+    return bool(elastic_jobs) or any(membership.last_failure is None for membership in _groups.values())
 
 
 def has_joined_a_group() -> bool:

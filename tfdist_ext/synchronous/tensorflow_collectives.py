@@ -1,4 +1,4 @@
-"""Selects and starts TensorFlow's collectives (NCCL on GPUs) as the all-reduce of a multi-worker strategy."""
+"""Starts TensorFlow's collectives (NCCL on GPUs) as the all-reduce of a multi-worker strategy."""
 
 from __future__ import annotations
 
@@ -8,12 +8,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
 import tensorflow as tf
-from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat, errors
 from tfdist_ext.cluster import ClusterSpecification, listeners
-from tfdist_ext.cluster.addresses import is_loopback
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.collectives.device_sums import Value
@@ -178,43 +176,3 @@ def _agree_on_servers(cluster: ClusterSpecification, group: ProcessGroup) -> Clu
     return ClusterSpecification.from_jobs(
         jobs, task=cluster.task, environment=cluster.environment, rpc_layer=cluster.rpc_layer
     )
-
-
-def check_open(cluster, secret, insecure: bool) -> None:
-    """Refuses to send gradients in clear beyond this machine, unless that was asked for."""
-    exposed = [
-        address for task in cluster.training_tasks if not is_loopback(address := cluster.address_of(task))
-    ]
-    if exposed and not insecure:
-        raise errors.AuthenticationError(
-            "TensorFlow's collectives, which sum gradients here, neither encrypt nor authenticate traffic with "
-            f"{exposed[0]}, and a cluster secret does not protect them. On a network that you trust, set "
-            f"{cluster_lib.environment.TRUSTED_NETWORK}=1 or pass `insecure=True`. Otherwise pass "
-            '`all_reduce="ring"`, which uses the secret.'
-        )
-    if secret or cluster_lib.environment.cluster_secret():
-        logging.warning(
-            "The cluster secret does not protect gradients: TensorFlow's collectives send them unencrypted. "
-            'Results are not affected. Use `all_reduce="ring"` to encrypt them.'
-        )
-
-
-def are_wanted(all_reduce, options) -> bool:
-    """Returns True where TensorFlow's collectives sum the gradients.
-
-    Args:
-        all_reduce: "ring", "tensorflow" or None, as the user gave it.
-        options: Communication options.
-    """
-    if all_reduce not in (None, "ring", "tensorflow"):
-        raise ValueError(
-            f'Argument `all_reduce` must be "ring", "tensorflow" or None; received {all_reduce!r}.'
-        )
-    if all_reduce is not None:
-        return all_reduce == "tensorflow"
-    return asks_for_nccl(options) or bool(tf.config.get_visible_devices("GPU"))
-
-
-def asks_for_nccl(options) -> bool:
-    """Returns True where the communication options name NCCL."""
-    return options.implementation == _Implementation.NCCL

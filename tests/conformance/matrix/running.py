@@ -24,12 +24,20 @@ def over_tensorflow_collectives():
     return strategy
 
 
+def over_mpi():
+    strategy = tfdist_ext.MultiWorkerMirroredStrategy(all_reduce="mpi")
+    assert strategy.extended.backend == "MPI"
+    return strategy
+
+
+MPI = "mpi 3"
 LAYOUTS = {
     **places.PLACES,
     "workers 3": dataclasses.replace(places.PLACES["workers"], num_workers=3),
     "workers 2x2": dataclasses.replace(places.PLACES["workers"], devices=2),
     elastic.LAYOUT: dataclasses.replace(places.PLACES["workers"], num_workers=4, make=elastic.strategy),
     COLLECTIVES: dataclasses.replace(places.PLACES["workers"], devices=2, make=over_tensorflow_collectives),
+    MPI: dataclasses.replace(places.PLACES["workers"], num_workers=3, make=over_mpi),
 }
 
 

@@ -10,7 +10,8 @@ import pytest
 
 from tests.conformance.matrix import elastic
 from tests.conformance.matrix.cases import CASES, COLLECTIVES, GROUPS, WORKERS
-from tests.conformance.matrix.running import LAYOUTS, run_case
+from tests.conformance.matrix.running import LAYOUTS, MPI, run_case
+from tests.processes.mpi.ranks import MpiPool
 from tests.processes.multi_worker.agreement import assert_identical
 from tests.single_host import oracle
 from tfdist_ext.testing import WorkerJobError, WorkerPool
@@ -41,13 +42,14 @@ def run():
         WorkerPool() as servers,
         WorkerPool() as collectives,
         WorkerPool() as regrouping,
+        MpiPool() as ranks,
     ):
 
         @functools.cache
         def results(name, layout):
             place = LAYOUTS[layout]
             pool = servers if "ParameterServer" in place.title else replicas
-            return {COLLECTIVES: collectives, elastic.LAYOUT: regrouping}.get(layout, pool).run(
+            return {COLLECTIVES: collectives, elastic.LAYOUT: regrouping, MPI: ranks}.get(layout, pool).run(
                 run_case,
                 num_workers=place.num_workers,
                 devices=place.devices,
@@ -66,6 +68,16 @@ def test_equals_one_device(run, name, layout):
     assert_identical(results)
     oracle.assert_same_run(results[0], expected, CASES[name].tolerance)
     assert bool(results[0]["serial"]) == (layout in CASES[name].serial), results[0]["serial"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", CASES)
+def test_equals_one_device_over_mpi(run, name):
+    (expected,) = run(name, "one device")
+    results = run(name, MPI)
+    assert_identical(results)
+    oracle.assert_same_run(results[0], expected, CASES[name].tolerance)
+    assert bool(results[0]["serial"]) == (WORKERS in CASES[name].serial), results[0]["serial"]
 
 
 ELASTIC_IN_CI = ("Adam with global_clipnorm", "GAN")

@@ -19,7 +19,7 @@ from tests.processes.multi_worker.agreement import (
     pairs,
 )
 from tfdist_ext.cluster.reachability import open_sockets
-from tfdist_ext.synchronous import process_groups, tensorflow_collectives
+from tfdist_ext.synchronous import backends, process_groups
 
 
 def embedding_step(strategy):
@@ -154,14 +154,15 @@ def test_a_trusted_network_needs_no_argument_and_keeps_the_secret(monkeypatch, a
     monkeypatch.setattr(process_groups, "join", join := mock.Mock(side_effect=InterruptedError))
     with pytest.raises(InterruptedError):
         tfdist_ext.strategy_from_environment(all_reduce=all_reduce, cluster_secret=secret)
-    assert (join.call_args.kwargs["secret"], join.call_args.kwargs["insecure"]) == (secret, not secret)
+    *_, options = join.call_args.args
+    assert (options.secret, options.insecure) == (secret, not secret)
 
 
 def test_g6_on_this_machine_the_secret_is_said_to_protect_links_alone(caplog):
     addresses = ["127.0.0.1:2222", "127.0.0.1:2223"]
     task = tfdist_ext.cluster.Task("worker", 0)
     cluster = tfdist_ext.cluster.ClusterSpecification.from_jobs({"worker": addresses}, task=task)
-    tensorflow_collectives.check_open(cluster, "correct horse battery", insecure=False)
+    backends.protection("tensorflow", cluster, "correct horse battery", insecure=False)
     assert "The cluster secret does not protect gradients" in caplog.text
 
 
