@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 _IDLE_SECONDS = 0.2
 _SPIN_SECONDS = 1e-3
+_TRANSFER_SLEEP_SECONDS = 2e-4
 _SHORTEST_SLEEP_SECONDS, _LONGEST_SLEEP_SECONDS = 5e-5, 2e-3
 
 _Result = TypeVar("_Result")
@@ -171,8 +172,15 @@ class Session:
         """Runs a function that raises nothing on MPI's thread, after those submitted before."""
         self._jobs.put(job)
 
-    def wait(self, request: MPI.Request, *buffers: object) -> None:
-        """Waits for a request on MPI's thread. It sleeps between polls, unless a caller has just begun to wait.
+    def wait(self, request: MPI.Request, *buffers: object, all_have_joined: bool = False) -> None:
+        """Waits for a request on MPI's thread, and sleeps between polls while the core may have other work.
+
+        Some transfers advance by one small piece per poll, so there is no sleep while a caller is blocked on one.
+
+        Args:
+            request: A nonblocking operation.
+            *buffers: The memory that it uses.
+            all_have_joined: Whether the request only transfers data, rather than waiting for a late rank.
 
         Raises:
             InterruptedError: The session has failed.
@@ -183,8 +191,10 @@ class Session:
                 self._interrupted.append((request, buffers))
                 raise InterruptedError
             waited = time.monotonic() - begin
-            if self.awaited and waited < _SPIN_SECONDS:
+            if self.awaited and (all_have_joined or waited < _SPIN_SECONDS):
                 os.sched_yield()
+            elif all_have_joined:
+                time.sleep(_TRANSFER_SLEEP_SECONDS)
             else:
                 time.sleep(min(max(waited / 200, _SHORTEST_SLEEP_SECONDS), _LONGEST_SLEEP_SECONDS))
 

@@ -41,10 +41,9 @@ class Communicator:
 
     def are_equal(self, number: int) -> bool:
         """Returns whether all ranks passed the same 63-bit number."""
-        extremes = np.array([number, -number], np.int64)
-        self._wait(
-            self._ranks.Iallreduce(self._session.mpi.IN_PLACE, extremes, self._session.mpi.MAX), extremes
-        )
+        extremes, mpi = np.array([number, -number], np.int64), self._session.mpi
+        self._session.wait(self._ranks.Iallreduce(mpi.IN_PLACE, extremes, mpi.MAX), extremes)
+        self.num_completed += 1
         return extremes[0] == -extremes[1]
 
     def all_reduce(self, buffer: np.ndarray, divisor: int = 1) -> np.ndarray:
@@ -85,7 +84,9 @@ class Communicator:
 
     def gather_segments(self, buffer: np.ndarray, bounds: Sequence[int]) -> np.ndarray:
         """Copies `buffer[bounds[r]:bounds[r + 1]]` from rank r to all others."""
-        for window, counts, starts in _segments(_bytes(buffer), [bound * buffer.itemsize for bound in bounds]):
+        for window, counts, starts in _segments(
+            _bytes(buffer), [bound * buffer.itemsize for bound in bounds]
+        ):
             if max(counts) <= 2 * min(counts) + _UNEVEN_BYTES:
                 requests = [self._ranks.Iallgatherv(self._session.mpi.IN_PLACE, [window, (counts, starts)])]
             else:
@@ -135,7 +136,7 @@ class Communicator:
         return array
 
     def _wait(self, request: MPI.Request, *buffers: object) -> None:
-        self._session.wait(request, *buffers)
+        self._session.wait(request, *buffers, all_have_joined=True)
         self.num_completed += 1
 
 
