@@ -1,12 +1,17 @@
 """Every collective gives the result of NumPy, with the same bits on all ranks."""
 
+import os
+import signal
 from unittest import mock
 
 import numpy as np
 import pytest
 
 import tfdist_ext
-from tests.processes.multi_worker.agreement import facts_of
+from tests.processes.multi_worker.agreement import facts_of, linear_model, pairs
+from tests.unit.checkpoint import jobs
+from tfdist_ext.checkpoint import EverySteps
+from tfdist_ext.checkpoint.policies.pace import Pace
 from tfdist_ext.collectives.arithmetic import BFLOAT16
 from tfdist_ext.collectives.mpi import communicator
 
@@ -82,6 +87,34 @@ def test_all_collectives_of_all_dtypes(mpi_pool):
         np.testing.assert_allclose(actual, sum(terms), rtol=0, atol=5 * 2.0**-21)
         for other in others:
             assert_equal(other[index], actual)
+
+
+def preempt_one_rank(directory):
+    strategy = tfdist_ext.MultiWorkerMirroredStrategy()
+    group, model = strategy.process_group, linear_model(strategy)
+    checkpoints = jobs.manager(directory, model, pairs([1] * 600, 3), EverySteps(1000))
+
+    class Preempt(jobs.Seen):
+        def on_train_batch_end(self, batch, logs=None):
+            if (group.rank, batch) == (1, 49):
+                os.kill(os.getpid(), signal.SIGTERM)
+
+    # The ranks would not ask each other again before the end, so only the flag can stop them.
+    rarely = lambda pace: 1 if pace.seconds_per_step is None else 1000  # noqa: E731
+    with mock.patch.object(Pace, "steps_between_checks", rarely), pytest.raises(SystemExit) as caught:
+        jobs.fit(checkpoints, Preempt(), epochs=1)
+    return [
+        strategy.extended.backend,
+        caught.value.code,
+        int(model.optimizer.iterations),
+        checkpoints.steps(),
+    ]
+
+
+def test_sigterm_at_one_rank_stops_all_at_one_checkpoint(mpi_pool, tmp_path):
+    results = mpi_pool.run(preempt_one_rank, num_workers=3, directory=str(tmp_path))
+    step = results[0][2]
+    assert results == [["MPI", 143, step, [step]]] * 3 and 50 <= step <= 52
 
 
 def disagree(kind):

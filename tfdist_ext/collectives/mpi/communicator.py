@@ -39,12 +39,12 @@ class Communicator:
         """Returns the communicator of some ranks, which must all call this."""
         return Communicator(self._session, self._ranks.Create_group(self._ranks.group.Incl(ranks)))
 
-    def are_equal(self, number: int) -> bool:
-        """Returns whether all ranks passed the same 63-bit number."""
-        extremes, mpi = np.array([number, -number], np.int64), self._session.mpi
+    def compare(self, number: int, flag: bool) -> tuple[bool, bool]:
+        """Returns whether all ranks passed the same 63-bit number, and the OR of their flags."""
+        extremes, mpi = np.array([number, -number, flag], np.int64), self._session.mpi
         self._session.wait(self._ranks.Iallreduce(mpi.IN_PLACE, extremes, mpi.MAX), extremes)
         self.num_completed += 1
-        return extremes[0] == -extremes[1]
+        return extremes[0] == -extremes[1], bool(extremes[2])
 
     def all_reduce(self, buffer: np.ndarray, divisor: int = 1) -> np.ndarray:
         """Sums a vector in place.

@@ -42,7 +42,7 @@ class MpiGroup(Subgroup):
         """Returns the view of a group that has one task for each rank of MPI_COMM_WORLD, in any order."""
         world = session.mpi.COMM_WORLD
         ranks = session.set_up(lambda: Communicator(session, world.Split(0, group.rank)), timeout_seconds)
-        return cls(group, range(group.size), Channel(session, ranks))
+        return cls(group, range(group.size), Channel(session, ranks, group.step_flag))
 
     def among(self, ranks: Sequence[int]) -> MpiGroup:
         """Returns the group of some tasks, after all of them have called this."""

@@ -11,6 +11,7 @@ from typing import Any
 
 from tfdist_ext import errors
 from tfdist_ext.cluster.mpi_session import Session, lost_peer
+from tfdist_ext.collectives.flags import StepFlag
 from tfdist_ext.collectives.future import Future
 from tfdist_ext.collectives.mpi.communicator import Communicator
 from tfdist_ext.collectives.process_group import ProcessGroup
@@ -26,11 +27,12 @@ class Channel:
     Attributes:
         session: MPI in this process.
         communicator: The group's ranks.
+        step_flag: The flag that their all-reduces carry; None in a subgroup.
         mismatch: The error of the first operation that differed between ranks. It fails all later ones.
     """
 
-    def __init__(self, session: Session, communicator: Communicator):
-        self.session, self.communicator = session, communicator
+    def __init__(self, session: Session, communicator: Communicator, step_flag: StepFlag | None = None):
+        self.session, self.communicator, self.step_flag = session, communicator, step_flag
         self.mismatch: errors.SignatureMismatchError | None = None
 
 
@@ -48,7 +50,14 @@ class Operation(Future):
         details: What else must be equal on all ranks.
         transfer: Computes the result on MPI's thread.
         timeout_seconds: The deadline.
+
+    Attributes:
+        flag: This rank's step flag, and then the OR of all; it travels with the hash. See `flags.py`.
+        on_result: Called before the result is handed out.
     """
+
+    flag = False
+    on_result: Callable[[Operation], None] | None = None
 
     def __init__(
         self,
@@ -68,7 +77,14 @@ class Operation(Future):
         self._finishing = threading.Lock()
         # When the communicator last made progress after a member had left, and its count of requests then.
         self._progress: tuple[float, int] | None = None
+        if kind == "all_reduce" and channel.step_flag is not None:
+            channel.step_flag.carry(self)  # type: ignore[arg-type]
         self._session.submit(lambda: self._run(transfer))
+
+    @property
+    def future(self) -> Future:
+        """This operation, for `StepFlag`."""
+        return self
 
     def result(self, timeout_seconds: float | None = None) -> Any:
         """See `Future.result`."""
@@ -92,7 +108,8 @@ class Operation(Future):
             if earlier := self._session.failure or self._channel.mismatch:
                 raise earlier
             digest = hashlib.blake2b(self._signature.encode(), digest_size=7).digest()
-            if not communicator.are_equal(int.from_bytes(digest)):
+            are_equal, self.flag = communicator.compare(int.from_bytes(digest), self.flag)
+            if not are_equal:
                 self._channel.mismatch = self._mismatch_error(
                     communicator.all_gather_bytes(self._signature.encode())
                 )
@@ -104,6 +121,8 @@ class Operation(Future):
             self._fail(error)
         else:
             if self._finishing.acquire(blocking=False):
+                if self.on_result is not None:
+                    self.on_result(self)
                 self.set_result(value)
 
     def _fail(self, error: Exception) -> None:
