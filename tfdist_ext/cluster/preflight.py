@@ -16,6 +16,7 @@ from typing import Any, Literal
 
 from absl import logging
 
+from tfdist_ext.cluster import environment
 from tfdist_ext.cluster.specification import ClusterSpecification
 from tfdist_ext.errors import ConfigurationMismatchError
 
@@ -73,7 +74,7 @@ def describe_this_task(
     }
     record = {name: value for name, value in facts.items() if value is not None}
     # That no seed was set is a fact of its own: one task seeded and another not is a mistake.
-    return {**record, "seed": seed}
+    return {**record, "seed": seed, environment.BUCKET_BYTES: environment.bucket_bytes()}
 
 
 def check_records(

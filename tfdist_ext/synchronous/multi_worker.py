@@ -38,8 +38,9 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         cluster_resolver: A `tf.distribute.cluster_resolver.ClusterResolver` or `tfdist_ext.cluster.
             ClusterSpecification`. By default TF_CONFIG, else the tasks of `mpirun` or `srun`, else one task.
         communication_options: `tf.distribute.experimental.CommunicationOptions`. `bytes_per_pack` is the size of a
-            message (4 MiB by default), `timeout_seconds` the deadline of a collective (600 by default);
-            `implementation=NCCL` chooses `all_reduce="tensorflow"`, where `AUTO` means NCCL on physical GPUs.
+            message (by default TFDIST_EXT_BUCKET_BYTES, else 4 MiB), `timeout_seconds` the deadline of a collective
+            (600 by default); `implementation=NCCL` chooses `all_reduce="tensorflow"`, where `AUTO` means NCCL on
+            physical GPUs.
         all_reduce: The all-reduce implementation: "ring" (this package's), "tensorflow" (TensorFlow's collectives,
             configured by `communication_options`) or "mpi" (through mpi4py). None selects TFDIST_EXT_ALL_REDUCE, else
             "tensorflow" on GPUs, else "mpi" under `mpirun` without TF_CONFIG, else "ring".

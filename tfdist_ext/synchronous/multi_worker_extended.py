@@ -14,6 +14,7 @@ from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat, errors
+from tfdist_ext.cluster import environment
 from tfdist_ext.collectives.cross_device import RingAllReduce
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.mpi.group import MpiGroup
@@ -86,7 +87,9 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         self._is_chief = cluster.is_chief
         if group is not None:
             self.backend = "MPI" if isinstance(group, MpiGroup) else "tfdist_ext ring"
-            bytes_per_pack = communication_options.bytes_per_pack or _DEFAULT_BYTES_PER_PACK
+            bytes_per_pack = (
+                communication_options.bytes_per_pack or environment.bucket_bytes() or _DEFAULT_BYTES_PER_PACK
+            )
             world = HostCollectives(group, bytes_per_pack, container_strategy.note_failure)
             self.groups = WorkerGroups.of(world, layout or Layout())
         if self.groups.model is not None and len(self.worker_devices) > 1:
