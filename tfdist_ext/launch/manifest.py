@@ -89,6 +89,8 @@ def _with_settings(request: Request, arguments: argparse.Namespace) -> tuple[Req
             f"The worker count of the settings ({tuned.settings.num_workers}) is for one host, and is not used. "
             f"This job has {request.shape.num_trainers}; pass --workers to choose."
         )
+    if settings.mpi:
+        notes.append("The setting `mpi` is for `tfdist-ext run` on one host, and is not used.")
     runtime = worker_runtime(settings, 0, host=Host(num_cpus=cpus), inherited={})
     return dataclasses.replace(request, cpus=cpus, variables=runtime.variables), notes
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import importlib.util
 import pathlib
 import shutil
 import subprocess
@@ -111,11 +112,20 @@ class LocalMpi(contextlib.AbstractContextManager["LocalMpi"]):
             time.sleep(0.02)
 
 
+def is_installed() -> bool:
+    """Returns whether mpi4py and `mpiexec` exist, without loading MPI."""
+    return importlib.util.find_spec("mpi4py") is not None and default_mpiexec() is not None
+
+
+def default_mpiexec() -> str | None:
+    """Returns the `mpiexec` on the PATH or beside Python, if there is one."""
+    return shutil.which("mpiexec") or shutil.which("mpiexec", path=pathlib.Path(sys.executable).parent)
+
+
 def _find_mpiexec() -> str:
-    found = shutil.which("mpiexec") or shutil.which("mpiexec", path=pathlib.Path(sys.executable).parent)
-    if found is None:
+    if (found := default_mpiexec()) is None:
         raise ValueError(
-            "--mpi requires `mpiexec` on the PATH. Load your cluster's MPI, or run `pip install mpich`"
+            "an MPI job requires `mpiexec` on the PATH. Load your cluster's MPI, or run `pip install mpich`"
         )
     # MPICH's launcher for one host opens no port, unlike its default one. Debian keeps several MPIs in one directory.
     real = pathlib.Path(found).resolve()

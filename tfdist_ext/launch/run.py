@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import functools
 import pathlib
 import secrets
@@ -10,12 +11,13 @@ import shutil
 import tempfile
 from collections.abc import Sequence
 
-from tfdist_ext.cluster import elastic_launch
+from tfdist_ext.cluster import elastic_launch, mpirun
 from tfdist_ext.cluster import environment as environment_lib
 from tfdist_ext.launch import machine, report
 from tfdist_ext.launch.defaults import Default, given
 from tfdist_ext.launch.local_hosts import LocalHosts
 from tfdist_ext.launch.local_job import LocalJob
+from tfdist_ext.launch.mpi import LocalMpi
 from tfdist_ext.launch.plan import PROTECTION_NEEDS_PS, SETTINGS_EXCLUDE_PS, JobShape, job_shape
 from tfdist_ext.launch.supervision.decisions import Rules
 from tfdist_ext.launch.supervision.elastic_decisions import WorkerRange
@@ -50,6 +52,7 @@ a group without the lost ones, but with at least MIN.
   tfdist-ext run --workers 2 -- python train.py --epochs 3
   tfdist-ext run --workers 2 --max-restarts 5 -- python train.py
   tfdist-ext run --elastic 2:4 -- python train.py
+  tfdist-ext run --mpi --workers 4 -- python train.py
   tfdist-ext run --settings tuned.json -- python train.py
   tfdist-ext run --chief --workers 2 --ps 1 --log-dir logs -- python train.py
 """
@@ -77,16 +80,23 @@ def main(argv: Sequence[str]) -> int:
     if problem := problem_with(command):
         parser.error(problem)
     job = LocalJob(inherited, secret_of_job(), num_threads=arguments.threads, settings=settings, announce=say)
+    uses_mpi = arguments.mpi or _has_tuned_mpi(settings, bounds)
     try:
-        if bounds is None:
-            code = Supervisor(
-                command, functools.partial(job.plan, shape), rules=rules, restart_rules=restart_rules,
-                log_dir=log_dir, cpus_of=job.cpus_of,
-            ).run()  # fmt: skip
-        else:
-            with tempfile.TemporaryDirectory(prefix="tfdist_ext-") as folder:
+        mpi = LocalMpi(command, job.plan, shape) if uses_mpi else None
+    except ValueError as error:
+        parser.error(str(error))
+    started, plan = (mpi.command, mpi.plan) if mpi else (command, job.plan)
+    try:
+        with mpi or contextlib.nullcontext(), contextlib.ExitStack() as stack:
+            if bounds is None:
+                code = Supervisor(
+                    started, functools.partial(plan, shape), rules=rules, restart_rules=restart_rules,
+                    log_dir=log_dir, cpus_of=job.cpus_of,
+                ).run()  # fmt: skip
+            else:
+                folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="tfdist_ext-"))
                 code = ElasticSupervisor(
-                    command, LocalHosts(job.plan, pathlib.Path(folder)), shape=shape, bounds=bounds, rules=rules,
+                    started, LocalHosts(plan, pathlib.Path(folder)), shape=shape, bounds=bounds, rules=rules,
                     restart_rules=restart_rules, log_dir=log_dir, cpus_of=job.cpus_of,
                 ).run()  # fmt: skip
     except OSError as error:
@@ -140,6 +150,16 @@ def _shape_and_settings(
     for warning in warnings:
         say(warning)
     return shape, settings
+
+
+def _has_tuned_mpi(settings: Settings | None, bounds: WorkerRange | None) -> bool:
+    if settings is None or not settings.uses_mpi or environment_lib.variable(mpirun.ALL_REDUCE):
+        return False
+    if bounds is not None:
+        say(
+            "ignoring the setting `mpi`, with which elastic workers cannot regroup in place; pass --mpi to use it"
+        )
+    return bounds is None
 
 
 def _rules(arguments: argparse.Namespace, bounds: WorkerRange | None) -> tuple[Rules, RestartRules]:
@@ -238,6 +258,7 @@ def _parser() -> argparse.ArgumentParser:
         help="tasks of type worker (default 2, or MAX with --elastic)",
     )
     add("--elastic", metavar="MIN:MAX", help="continue with MIN to MAX workers while failed ones restart")
+    add("--mpi", action="store_true", help='start the training tasks as MPI ranks, with all_reduce="mpi"')
     add("--chief", action="store_true", help="add a chief, which trains (or, with ps, coordinates)")
     add("--ps", type=int, default=0, metavar="N", help="parameter server tasks (default 0)")
     add("--evaluator", action="store_true", help="add an evaluator, which runs alone outside the cluster")

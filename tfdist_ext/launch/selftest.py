@@ -23,7 +23,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--directory", help="directory or bucket URL for test checkpoints (default: the temporary directory)")
     add(
         "--all-reduce",
-        choices=["ring", "tensorflow"],
+        choices=["ring", "tensorflow", "mpi"],
         help="backend of synchronous workers (default: automatic)",
     )
     add("--megabytes", type=int, default=32, help="size of the transferred tensor (default 32)")

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from types import FrameType
 
 from tfdist_ext.cluster import environment
-from tfdist_ext.launch import machine
+from tfdist_ext.launch import machine, mpi
 from tfdist_ext.launch.run import parse_with_command, positive, problem_with
 from tfdist_ext.launch.supervision.output import say
 from tfdist_ext.launch.tuning import settings_file, table
@@ -55,7 +55,7 @@ def main(argv: Sequence[str]) -> int:
     host = this_host()
     search = Search(
         trials.run, time.monotonic, host, max_seconds=arguments.max_seconds, num_workers=arguments.workers,
-        set_by_user=set_by_user(environment.inherited()),
+        set_by_user=set_by_user(environment.inherited()), has_mpi=mpi.is_installed(),
     )  # fmt: skip
     say(
         f"tuning on {host.num_cpus} CPUs for at most {arguments.max_seconds:g} s; keep the host otherwise idle"

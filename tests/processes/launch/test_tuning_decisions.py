@@ -49,6 +49,17 @@ def test_gains_accumulate_and_a_failure_is_a_row():
     assert "One process" not in text
 
 
+def test_mpi_can_win_where_the_ring_loses_to_one_process():
+    def result_of(one):
+        return measured(100 if one.num_workers == 1 else 150 if one.mpi else 80)
+
+    search, text, _ = searched(result_of, has_mpi=True)
+    assert search.best.settings == Settings(num_workers=2, pin_cores=True, mpi=True)
+    assert "> 2 pinned workers, MPI 150" in text
+    for options in ({}, {"has_mpi": True, "set_by_user": {"mpi"}}, {"has_mpi": True, "num_workers": 1}):
+        assert not any(one.mpi for one in searched(result_of, **options)[2])
+
+
 @pytest.mark.parametrize("rates", [[102] * 8, [80, 90, 95, 110, 110, 120, 130, 140]])
 def test_noise_does_not_win(rates):
     search, text, _ = searched(lambda one: measured(100, rates=rates) if one.onednn else measured(100))

@@ -82,6 +82,7 @@ class Search:
         max_seconds: The limit for all trials together.
         num_workers: The required number of workers, or None to search for it.
         set_by_user: The settings that the environment decides.
+        has_mpi: Whether MPI is installed.
 
     Attributes:
         rows: The candidates so far, beginning with the baseline.
@@ -99,10 +100,11 @@ class Search:
         max_seconds: float,
         num_workers: int | None = None,
         set_by_user: Collection[str] = (),
+        has_mpi: bool = False,
     ):
         self._trial, self._clock, self._host, self._num_workers = trial, clock, host, num_workers
         self._deadline, self._max_seconds = clock() + max_seconds, max_seconds
-        self._baseline_seconds = 0.0
+        self._baseline_seconds, self._has_mpi = 0.0, has_mpi
         self.best = Row(Settings(num_workers=num_workers or 1), verdict="baseline")
         self.rows = [self.best]
         self.fixed = set(set_by_user)
@@ -124,6 +126,7 @@ class Search:
             if result.has_strategy:
                 self._try(xla=True)
                 self._try_workers()
+                self._try_mpi()
             self._try_threads()
             if self.best.settings.num_workers > 1:
                 self._try_buckets(result.gradient_bytes)
@@ -143,6 +146,13 @@ class Search:
             self._try(may_win=False, num_workers=1)
             if can_pin and self._num_workers <= self._host.num_cpus:
                 self._try(pin_cores=True)
+
+    def _try_mpi(self) -> None:
+        """Tries the fastest workers with MPI, which can beat one process even where the ring does not."""
+        several = [row for row in self.rows if row.settings.num_workers > 1 and not row.failure]
+        if self._has_mpi and several:
+            row = self.best if self.best in several else max(several, key=lambda row: row.rate)
+            self._try(mpi=True, num_workers=row.settings.num_workers, pin_cores=row.settings.pin_cores)
 
     def _try_threads(self) -> None:
         share = self._host.num_cpus // self.best.settings.num_workers

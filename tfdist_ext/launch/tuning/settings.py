@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Mapping
 
-from tfdist_ext.cluster import environment
+from tfdist_ext.cluster import environment, mpirun
 from tfdist_ext.launch.plan import INTER_OP, INTRA_OP, MIN_INTER_OP_THREADS, OPEN_MP
 from tfdist_ext.launch.tuning.host import Host, this_host
 
@@ -24,6 +24,7 @@ VARIABLES = {
     "inter_op_threads": (INTER_OP,),
     "xla": (environment.XLA,),
     "bucket_bytes": (environment.BUCKET_BYTES,),
+    "mpi": (mpirun.ALL_REDUCE,),
 }
 
 
@@ -40,6 +41,7 @@ class Settings:
         inter_op_threads: Operations that run at once, at least 2; None for a worker's share of the CPUs.
         xla: Whether `jit_compile="auto"` means True under a synchronous strategy. Changes rounding.
         bucket_bytes: The size of a gradient bucket, unless the script sets `bytes_per_pack`; None for the default.
+        mpi: Whether several workers are MPI ranks, as with `tfdist-ext run --mpi`.
 
     Raises:
         ValueError: A value has the wrong type or is too small.
@@ -53,17 +55,23 @@ class Settings:
     inter_op_threads: int | None = None
     xla: bool = False
     bucket_bytes: int | None = None
+    mpi: bool = False
 
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
             if value is None and field.default is None:
                 continue
-            if field.name in ("pin_cores", "onednn", "keep_memory", "xla"):
+            if field.name in ("pin_cores", "onednn", "keep_memory", "xla", "mpi"):
                 if type(value) is not bool:
                     raise ValueError(f"`{field.name}` must be true or false; received {value!r}")
             elif type(value) is not int or not 1 <= value < 2**31:
                 raise ValueError(f"`{field.name}` must be a positive 32-bit integer; received {value!r}")
+
+    @property
+    def uses_mpi(self) -> bool:
+        """Whether `mpi` is set and has an effect."""
+        return self.mpi and self.num_workers > 1
 
 
 @dataclasses.dataclass(frozen=True)

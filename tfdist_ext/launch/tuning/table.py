@@ -23,6 +23,7 @@ def label(settings: Settings) -> str:
     workers = f"{settings.num_workers} {'pinned ' if settings.pin_cores else ''}workers"
     parts = [
         workers if settings.num_workers > 1 else "1 process",
+        settings.uses_mpi and "MPI",
         settings.onednn is not None and f"oneDNN {'on' if settings.onednn else 'off'}*",
         settings.keep_memory and "keep memory",
         settings.xla and "XLA*",

@@ -17,7 +17,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.cluster import environment, resolve
+from tfdist_ext.cluster import environment, mpirun, resolve
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.keras_seams import fused_updates, hooks
 from tfdist_ext.launch.tuning.measurement import MIN_WINDOWS, Failure, Measurement, RateWindows, ResultFile
@@ -85,6 +85,12 @@ def _problem_with(model: keras.Model) -> str | None:
     is_distributed = hooks.is_synchronous(strategy) and strategy.process_group is not None
     if resolve().world_size > 1 and not is_distributed:
         return "each worker would train alone; several workers need `tfdist_ext.MultiWorkerMirroredStrategy`"
+    if (
+        is_distributed
+        and environment.variable(mpirun.ALL_REDUCE) == "mpi"
+        and strategy.extended.backend != "MPI"
+    ):
+        return "the script selects another `all_reduce` than MPI"
     if environment.prefers_xla() and _leaves_xla_open(model):
         return "Keras cannot use XLA for this model"
     return None

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 
 from tfdist_ext.cluster import environment
 from tfdist_ext.launch.local_job import LocalJob
+from tfdist_ext.launch.mpi import LocalMpi
 from tfdist_ext.launch.plan import JobShape
 from tfdist_ext.launch.run import secret_of_job
 from tfdist_ext.launch.supervision.children import Child, Guard
@@ -94,11 +95,17 @@ def run_trial(
     with contextlib.ExitStack() as stack:
         folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tfdist_ext-tune-")))
         guard = stack.enter_context(contextlib.closing(Guard()))
-        workers = []
-        for task, variables in job.plan(JobShape(num_workers=settings.num_workers), 0).items():
+        shape, workers = JobShape(num_workers=settings.num_workers), []
+        mpi = stack.enter_context(LocalMpi([], job.plan, shape)) if settings.uses_mpi else None
+        try:
+            environments = (mpi or job).plan(shape, 0)
+        except OSError as error:
+            return Failure(" ".join(str(error).split()))
+        start = [*(mpi.command if mpi else []), *command.interpreter, "-m", _PROBE]
+        for task, variables in environments.items():
             own = folder / f"worker-{task.index}"
             own.mkdir()
-            probed = [*command.interpreter, "-m", _PROBE, str(own), str(seconds), *command.program]
+            probed = [*start, str(own), str(seconds), *command.program]
             workers.append(_Worker(probed, variables, job.cpus_of(task), guard, ResultFile(own)))
             stack.callback(workers[-1].kill)
         while time.monotonic() < deadline:
