@@ -14,6 +14,7 @@ from tests.conformance.matrix.running import LAYOUTS, MPI, run_case
 from tests.processes.mpi.ranks import MpiPool
 from tests.processes.multi_worker.agreement import assert_identical
 from tests.single_host import oracle
+from tfdist_ext.launch import mpi
 from tfdist_ext.testing import WorkerJobError, WorkerPool
 
 KINDS = ("mirrored 2", "workers", "rounds", "one at a time")
@@ -71,6 +72,7 @@ def test_equals_one_device(run, name, layout):
 
 
 @pytest.mark.full
+@pytest.mark.skipif(not mpi.is_installed(), reason="needs mpi4py and mpiexec")
 @pytest.mark.parametrize("name", CASES)
 def test_equals_one_device_over_mpi(run, name):
     (expected,) = run(name, "one device")

@@ -3,6 +3,13 @@
 import pytest
 
 from tests.processes.mpi.ranks import MpiPool
+from tfdist_ext.launch import mpi
+
+
+@pytest.fixture(scope="module", autouse=True)
+def requires_mpi():
+    if not mpi.is_installed():
+        pytest.skip("needs mpi4py and mpiexec")
 
 
 @pytest.fixture(scope="module")

@@ -13,6 +13,7 @@ import tfdist_ext
 from tests.processes.mpi import ranks
 from tests.processes.multi_worker.agreement import facts_of, linear_model, pairs
 from tests.processes.multi_worker.test_survivors import endless_epoch, lost
+from tfdist_ext.transport import topology
 
 pytestmark = pytest.mark.full
 
@@ -28,14 +29,16 @@ def train_until_lost():
     return error, str(strategy.last_failure)
 
 
-@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGSTOP])
-def test_survivors_name_the_lost_rank_and_exit(signum):
-    with ranks.started(3) as group:
+@pytest.mark.parametrize(
+    ("signum", "size"), [(signal.SIGKILL, 3), (signal.SIGSTOP, 3), (signal.SIGKILL, topology.LARGE_GROUP)]
+)
+def test_survivors_name_the_lost_rank_and_exit(signum, size):
+    with ranks.started(size) as group:
         group.begin(train_until_lost)
         group.wait_for("in mid-epoch")
         group.processes[1].send_signal(signum)
         outcomes = group.outcomes(timeout_seconds=20, grace_seconds=20)
-        for rank in (0, 2):
+        for rank in (0, *range(2, size)):
             error, kept = outcomes[rank].result
             assert error["task"] == "worker:1" and "worker:1" in error["message"]
             assert error["step"] >= 4 and kept == error["message"]

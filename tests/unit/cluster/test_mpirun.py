@@ -7,6 +7,7 @@ import pytest
 from tfdist_ext import cluster
 from tfdist_ext.cluster import mpirun, resolver
 
+pytestmark = pytest.mark.ci
 SLURM = {"SLURM_STEP_NUM_TASKS": "2", "SLURM_PROCID": "0"}
 
 

@@ -6,7 +6,10 @@ from tfdist_ext import errors
 from tfdist_ext.cluster import mpirun
 from tfdist_ext.synchronous import backends
 
+pytestmark = pytest.mark.ci
 
+
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("request_", "facts", "expected"),
     [

@@ -1,0 +1,49 @@
+"""Sharded and compressed training works over MPI as in the table of feature combinations."""
+
+import dataclasses
+
+import pytest
+
+from tests.combinations import cells
+from tests.combinations.features import Job
+
+JOBS = [
+    Job(shard_optimizer=True, saving="checkpoint"),
+    Job(sharded_table=True, saving="checkpoint"),
+    Job(tensor=2),
+    Job(pipeline=2),
+    Job(compression=True),
+    Job(transfer_dtype="float16"),
+    Job(transfer_dtype="bfloat16", shard_optimizer=True),
+    Job(elastic=True),
+    Job(tensor=2, shard_optimizer=True),
+    Job(pipeline=2, shard_optimizer=True),
+    Job(shard_optimizer=True, sharded_table=True),
+]
+
+
+@dataclasses.dataclass
+class Pools:
+    """Runs the job on MPI ranks, and the single-device reference in an ordinary process."""
+
+    ranks: object
+    plain: object
+
+    def run(self, function, *, num_workers, fresh=False, **arguments):
+        return (self.plain if num_workers == 1 else self.ranks).run(
+            function, num_workers=num_workers, **arguments
+        )
+
+
+def name_of(job):
+    return " ".join(f"{name}={value}" for name, value in vars(job).items() if value != vars(Job())[name])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("job", JOBS, ids=name_of)
+def test_feature(mpi_pool, worker_pool, job):
+    with cells.Cells(Pools(mpi_pool, worker_pool)) as table:
+        result = table.result(dataclasses.replace(job, all_reduce="mpi"))
+    assert result == (cells.RESTART if job.elastic else cells.EQUAL if job.is_exact else cells.RUNS), (
+        table.errors
+    )
