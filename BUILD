@@ -157,6 +157,7 @@ py_library(
         ":data",
         ":loop",
         ":sharding",
+        ":transport",
     ],
 )
 
