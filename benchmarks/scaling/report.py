@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import textwrap
 from collections.abc import Sequence
 from typing import Any
 
 from benchmarks.scaling.workloads import WORKLOADS
+from tfdist_ext.transport import topology
 
 TITLES = {
     "plain": "Keras, 1 core",
@@ -39,9 +41,10 @@ def line(row: dict[str, Any]) -> str:
 
 
 def projected_speedup(row: dict[str, Any], num_workers: int) -> float:
-    """Adds the cost of a ring on a network, without overlap, to the measured step of two workers."""
+    """Adds the traffic that `benchmarks.many_workers` counts, without overlap, to the measured step of two workers."""
     transfer = row["bytes"] * 2 * (num_workers - 1) / num_workers / _BYTES_PER_SECOND
-    latency = row["messages"] * (num_workers - 1) * _LATENCY_SECONDS
+    growth = 2 * math.ceil(math.log2(num_workers)) if topology.is_large(num_workers) else num_workers - 1
+    latency = row["messages"] * growth * _LATENCY_SECONDS
     return row["speedup"] * num_workers / 2 * row["seconds"] / (row["seconds"] + transfer + latency)
 
 

@@ -187,7 +187,7 @@ class HostCollectives:
         return self.call(gather_now, [tensor], [shaped] * self.group.size)
 
     def gather_rows(self, gradients: Sequence[tf.IndexedSlices], name: str) -> list[tf.IndexedSlices]:
-        """Concatenates the rows of sparse gradients over all workers, with one message per peer."""
+        """Concatenates the rows of sparse gradients over all workers, in one all-gather."""
         if not gradients:
             return []
         inputs = [tensor for gradient in gradients for tensor in (gradient.values, gradient.indices)]

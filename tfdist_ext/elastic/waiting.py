@@ -15,7 +15,7 @@ from tfdist_ext.cluster import completion
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.collectives.future import Future
-from tfdist_ext.elastic.generation import Generation, Limits, Phase, Process
+from tfdist_ext.elastic.generation import Generation, Limits, Obstacle, Phase, Process
 from tfdist_ext.elastic.rendezvous import Rendezvous
 from tfdist_ext.transport import topology
 
@@ -250,7 +250,12 @@ class Waiting:
     def _situation(self) -> str:
         membership = self.rendezvous.membership
         present = topology.listed([self.names[worker] for worker in membership.waiting_workers])
-        if membership.obstacle is not None:
+        if (
+            membership.obstacle is Obstacle.TOO_FEW
+            and len(membership.waiting_workers) >= self.limits.min_workers
+        ):
+            reason = "not all of them reach each other"
+        elif membership.obstacle is not None:
             reason = membership.obstacle.value.replace(
                 "`min_workers`", f"min_workers={self.limits.min_workers}"
             )
