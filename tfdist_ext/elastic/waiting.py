@@ -171,7 +171,8 @@ class Waiting:
                         "Generation %d could not connect, so regrouping again: %s", generation.number, error
                     )
                     self._connection_error = error if isinstance(error, errors.StartupTimeoutError) else None
-                    self._doubt([one.partition(" at ")[0] for one in getattr(error, "missing", ())])
+                    if self._connection_error is not None:
+                        self._doubt([one.partition(" at ")[0] for one in self._connection_error.missing])
                     continue
                 with self.rendezvous.changed:
                     membership.establish(generation)
