@@ -6,6 +6,7 @@ polls nonblocking requests.
 
 from __future__ import annotations
 
+import array
 import concurrent.futures
 import contextlib
 import ctypes
@@ -18,7 +19,6 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-import numpy as np
 from absl import logging
 
 from tfdist_ext import errors
@@ -121,7 +121,7 @@ class Session:
         self._interrupted: list[object] = []
         self._roll: MPI.Intracomm
         self._roll_call: MPI.Request | None = None
-        self._num_running = np.zeros(1, np.int64)
+        self._num_running = array.array("q", [0])
         threading.Thread(target=self._serve, name="tfdist_ext MPI", daemon=True).start()
 
     def initialize(self, timeout_seconds: float) -> None:
