@@ -10,8 +10,6 @@ import socket
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import numpy as np
-
 from tfdist_ext.cluster import environment, gpus, mpi_session, slurm
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.cluster.specification import ClusterSpecification, Task
@@ -121,7 +119,8 @@ def _exchange_records(session: mpi_session.Session) -> tuple[int, list[dict[str,
         "gpus": environment.variable(gpus.VISIBLE_DEVICES),
         "secret": secrets.token_hex(32),
     }
-    records = np.empty((world.size, _RECORD_BYTES), np.uint8)
+    records = bytearray(world.size * _RECORD_BYTES)
     world.Allgather(json.dumps(record).encode().ljust(_RECORD_BYTES), records)
     reserved.release()
-    return world.rank, [json.loads(row.tobytes()) for row in records]
+    starts = range(0, len(records), _RECORD_BYTES)
+    return world.rank, [json.loads(records[start : start + _RECORD_BYTES]) for start in starts]
