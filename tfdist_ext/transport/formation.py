@@ -55,7 +55,7 @@ class Formation:
             missing = [f"{self._names[rank]} at {self._addresses[rank]}" for rank in self.handshake.missing]
             if waited >= timeout_seconds:
                 remark = words_if_elsewhere(str(self._addresses[self._rank]))
-                raise self.handshake.mismatch or incomplete(missing, name, waited, remark)
+                raise self.handshake.mismatch or incomplete(missing, name, timeout_seconds, remark)
             if waited >= notice_seconds:
                 logging.warning("%s has waited %.0f s for %s.", name, waited, topology.listed(missing))
                 notice_seconds = waited + 10.0
