@@ -46,7 +46,7 @@ def count_collectives():
 
 
 def test_messages_do_not_grow_with_the_number_of_tables(worker_pool):
-    expected = [{"all_to_all": count, "all_reduce": 1} for count in (3, 3, 1)]
+    expected = [{"all_to_all": 3, "all_reduce": 1}] * 2 + [{"all_gather": 1, "all_reduce": 1}]
     assert worker_pool.run(count_collectives, timeout_seconds=240) == [expected] * 2
 
 
