@@ -52,10 +52,10 @@ def collectives_of_a_step(**arguments):
 @pytest.mark.ci
 def test_each_pair_costs_one_all_reduce_in_each_pass(worker_pool):
     assert worker_pool.run(collectives_of_a_step, tensor=2)[0] == {
-        ("all_to_all", "batch (2 arrays)"): 1,
+        ("all_gather", "batch (2 arrays)"): 1,
         ("all_reduce", "tensor parallel/forward"): 2,
         ("all_reduce", "tensor parallel/backward"): 2,
-        ("all_to_all", "tensor parallel/replicated gradients (4 arrays)"): 1,
+        ("all_gather", "tensor parallel/replicated gradients (4 arrays)"): 1,
     }
 
 
