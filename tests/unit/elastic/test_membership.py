@@ -339,6 +339,17 @@ def test_a_status_survives_json():
     assert len(fields["generations"]) == 2
 
 
+def test_a_vote_that_has_timed_out_gets_longer_the_next_time():
+    world = started(2, 2)
+    world.stop(1), world.stop(0), world.deliver(1, 0)
+    machine, voting = world.machines[0], []
+    for seconds in (0, 6, 2, 6, 5):
+        world.now += seconds
+        world.advance(0)
+        voting.append(machine.status.accepted is not None)
+    assert voting == [True, False, True, True, False]
+
+
 def test_an_overtaken_status_is_ignored():
     world = started(3, 2)
     earlier = world.machines[1].status
