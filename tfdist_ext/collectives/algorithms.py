@@ -54,7 +54,7 @@ class Algorithms:
         return Barrier(self.rank, self.size)
 
     def _is_small(self, buffer: np.ndarray) -> bool:
-        # An empty buffer sends nothing around a ring, so nobody would notice that a task did not join.
+        # A ring sends no messages for an empty buffer, so it would not detect a missing task.
         return buffer.nbytes * (self.size - 1) <= self.direct_threshold_bytes or buffer.size == 0
 
 
