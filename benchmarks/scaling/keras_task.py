@@ -16,6 +16,7 @@ from keras import layers, ops
 import tfdist_ext
 from benchmarks import fit_programs
 from benchmarks.scaling.workloads import NUM_DENSE, NUM_TABLES, TABLE_WIDTH, WORKLOADS, Pacer, clicks
+from tfdist_ext.cluster import environment
 
 _Job = tuple[keras.Model, tf.data.Dataset]
 _random = np.random.default_rng(0)
@@ -162,7 +163,7 @@ def _images(from_records: bool, batch_size: int, folder: str) -> _Job:
 
 def _ranking(table_rows: int, kind: str, batch_size: int, folder: str) -> _Job:
     table: Any = layers.Embedding
-    if kind in ("sharded", "servers"):
+    if kind in ("sharded", "mpi", "servers"):
         table = functools.partial(tfdist_ext.layers.ShardedEmbedding, shard_over_workers=True)
     ids, dense = keras.Input((NUM_TABLES,), dtype="int64"), keras.Input((NUM_DENSE,))
     x = layers.Concatenate()([*(table(table_rows, TABLE_WIDTH)(ids[:, i]) for i in range(NUM_TABLES)), dense])
@@ -209,14 +210,21 @@ def main(name: str, kind: str, folder: str, bytes_per_pack: str = "0") -> None:
         _count_traffic(traffic)
         options = tf.distribute.experimental.CommunicationOptions(int(bytes_per_pack))
         strategy = tfdist_ext.MultiWorkerMirroredStrategy(None, options, insecure=kind == "lab")
+    elif kind == "elastic":
+        strategy = tfdist_ext.MultiWorkerMirroredStrategy(elastic=tfdist_ext.Elastic(min_workers=2))
+    elif kind == "mpi":
+        strategy = tfdist_ext.MultiWorkerMirroredStrategy(all_reduce="mpi")
     elif kind == "servers":
         strategy = tfdist_ext.ParameterServerStrategy(update_policy=tfdist_ext.BoundedStaleness(8))
     elif kind == "stock":
         strategy = fit_programs.make_strategy("stock")
     keras.utils.set_random_seed(1)
     job = JOBS.get(name) or functools.partial(_ranking, WORKLOADS[name].table_rows, kind)
+    num_batches = 2 if kind == "both" else strategy.num_replicas_in_sync
     with strategy.scope():
-        model, data = job(WORKLOADS[name].batch_size * strategy.num_replicas_in_sync, folder)
+        model, data = job(WORKLOADS[name].batch_size * num_batches, folder)
+    if kind in ("plain", "both", "limit") and os.environ.get(environment.XLA):
+        model.jit_compile = True  # Only the synchronous strategies read the variable.
     pacer = Pacer(traffic.copy)
     callback = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: pacer.step_ended())
     model.fit(data.prefetch(2), steps_per_epoch=10**6, verbose=0, shuffle=False, callbacks=[callback])

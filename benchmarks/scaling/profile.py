@@ -11,7 +11,7 @@ import tempfile
 import time
 from collections.abc import Iterable, Mapping, Sequence
 
-from benchmarks.scaling.__main__ import _start, _steps
+from benchmarks.scaling.runs import RUNS, start, steps_per_round
 from benchmarks.scaling.tasks import Task, run_round
 from benchmarks.scaling.workloads import WARMUP_STEPS, WORKLOADS
 
@@ -32,8 +32,8 @@ def part_of(thread_name: str) -> str:
 
 def _cpu_seconds(tasks: Iterable[Task]) -> dict[tuple[str, str], float]:
     seconds = {}
-    for task in tasks:
-        for path in pathlib.Path(f"/proc/{task.pid}/task").glob("*/stat"):
+    for pid in (pid for task in tasks for pid in task.pids):
+        for path in pathlib.Path(f"/proc/{pid}/task").glob("*/stat"):
             with contextlib.suppress(OSError):  # The thread has ended.
                 name, _, rest = path.read_text().partition("(")[2].rpartition(")")
                 ticks = sum(map(int, rest.split()[11:13]))
@@ -45,19 +45,19 @@ def profile(name: str, kind: str, num_rounds: int) -> Mapping[str, float]:
     """Returns the seconds of each part of a step, per core."""
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
-        tasks = _start(stack, name, "plain", folder)
+        tasks = start(stack, name, "plain", folder, True)
         tasks[0].result()
         if kind != "plain":
-            started = _start(stack, name, kind, folder)
+            started = start(stack, name, kind, folder, True)
             for task in started[-1:] if kind == "servers" else started:
                 task.result()
             tasks = [*tasks, *started] if kind == "limit" else started
-        paced, steps = tasks[-1:] if kind == "servers" else tasks, num_rounds * _steps(name, kind)
+        paced, steps = tasks[-1:] if kind == "servers" else tasks, num_rounds * steps_per_round(name, kind)
         run_round(paced, 2)
         before, began = _cpu_seconds(tasks), time.perf_counter()
         run_round(paced, steps)
         elapsed, after = time.perf_counter() - began, _cpu_seconds(tasks)
-    cores = min(len(tasks), 2)
+    cores = RUNS[kind].num_cores
     steps_per_core = (steps + min(steps, WARMUP_STEPS)) / (cores if kind == "servers" else 1)
     parts: dict[str, float] = collections.defaultdict(float)
     for key, seconds in after.items():
@@ -74,7 +74,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument(
         "--runs",
         nargs="+",
-        choices=["plain", "limit", "synchronous", "servers"],
+        choices=["plain", "limit", "synchronous", "mpi", "sharded", "servers"],
         default=["limit", "synchronous"],
     )
     parser.add_argument("--rounds", type=int, default=3, help="length of the measurement (%(default)s)")

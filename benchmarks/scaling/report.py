@@ -7,20 +7,10 @@ import textwrap
 from collections.abc import Sequence
 from typing import Any
 
+from benchmarks.scaling.runs import RUNS
 from benchmarks.scaling.workloads import WORKLOADS
 from tfdist_ext.transport import topology
 
-TITLES = {
-    "plain": "Keras, 1 core",
-    "synchronous": "tfdist_ext, synchronous",
-    "sharded": "tfdist_ext, sharded over workers",
-    "servers": "tfdist_ext, parameter servers",
-    "stock": "Stock TensorFlow",
-    "torch": "PyTorch, 1 core",
-    "ddp": "PyTorch DDP",
-    "torchrec": "TorchRec",
-    "limit": "2 independent Keras runs",
-}
 HEADER = (
     "| workload | run | examples/s | speed-up | range | efficiency | first step, s | peak MB |\n"
     + "|---" * 8
@@ -34,7 +24,7 @@ _BYTES_PER_SECOND, _LATENCY_SECONDS = 10e9 / 8, 100e-6
 def line(row: dict[str, Any]) -> str:
     """Returns one line of the table. Speed-up is over plain Keras, and efficiency is that per core."""
     return (
-        f"| {WORKLOADS[row['workload']].title} | {TITLES[row['kind']]} | {row['examples_per_second']:,.0f} "
+        f"| {WORKLOADS[row['workload']].title} | {RUNS[row['kind']].title} | {row['examples_per_second']:,.0f} "
         f"| {row['speedup']:.2f} | {min(row['speedups']):.2f}-{max(row['speedups']):.2f} "
         f"| {row['speedup'] / row['cores']:.0%} | {row['first_step_seconds']:.1f} | {row['peak_megabytes']:,.0f} |"
     )
@@ -78,7 +68,7 @@ def plot(rows: Sequence[dict[str, Any]], path: str) -> None:
     for index, (kind, color) in enumerate(_SERIES.items()):
         series = [row for row in rows if row["kind"] == kind]
         places = [names.index(row["workload"]) + 0.26 * (index - 1) for row in series]
-        bars = axes.bar(places, [row["speedup"] for row in series], 0.24, color=color, label=TITLES[kind])
+        bars = axes.bar(places, [row["speedup"] for row in series], 0.24, color=color, label=RUNS[kind].title)
         for bar, place, row in zip(bars, places, series, strict=True):
             low, high = min(row["speedups"]), max(row["speedups"])
             axes.plot([place, place], [low, high], color="#222222", linewidth=1, marker="_")

@@ -24,6 +24,7 @@ class Workload:
     steps: int
     has_torch: bool = False
     table_rows: int = 0
+    gains_from_xla: bool = False
 
 
 WORKLOADS = {
@@ -34,7 +35,7 @@ WORKLOADS = {
     "mixup": Workload("Mixup", 32, 12),
     "conv": Workload("Convolutional network", 32, 12, has_torch=True),
     "mlp": Workload("34 MB MLP", 128, 12, has_torch=True),
-    "transformer": Workload("Transformer", 8, 10, has_torch=True),
+    "transformer": Workload("Transformer", 8, 10, has_torch=True, gains_from_xla=True),
     "ranking": Workload("Ranking, 100k rows", 1024, 20, has_torch=True, table_rows=100_000),
     "ranking-large": Workload("Ranking, 1M rows", 1024, 20, has_torch=True, table_rows=1_000_000),
 }
@@ -74,6 +75,6 @@ class Pacer:
             self._start = self._read()
         if self._remaining == 0:
             result = {name: (value - self._start[name]) / self._steps for name, value in self._read().items()}
-            print(PREFIX + json.dumps(result), flush=True)
+            print(f"{PREFIX}{json.dumps(result)}\n", end="", flush=True)  # MPI ranks share their output.
             self._steps = int(sys.stdin.readline() or sys.exit())
             self._remaining = self._steps + min(self._steps, WARMUP_STEPS)

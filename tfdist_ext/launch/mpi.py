@@ -27,7 +27,7 @@ Plan = Callable[[JobShape, int], dict[Task, dict[str, str]]]
 _HELPER = (sys.executable, "-m", mpi_rank.__name__)
 _END_SECONDS = 5.0
 # Defaults for one host: shared memory instead of TCP ports, and any number of ranks (Open MPI 4 and 5).
-_LOCAL = {
+LOCAL = {
     "UCX_TLS": "self,sm",
     "HYDRA_LAUNCHER": "fork",
     "OMPI_MCA_pml": "ob1",
@@ -56,7 +56,7 @@ class LocalMpi(contextlib.AbstractContextManager["LocalMpi"]):
         if shape.num_ps:
             raise ValueError("--mpi applies only to synchronous jobs; remove it or --ps")
         self.command = [*_HELPER, "take", *command]
-        self._plan, self._mpiexec = plan, _find_mpiexec()
+        self._plan, self._mpiexec = plan, find_mpiexec()
         self._attempt = contextlib.ExitStack()
 
     def __exit__(self, *exception: object) -> None:
@@ -81,7 +81,7 @@ class LocalMpi(contextlib.AbstractContextManager["LocalMpi"]):
             for name, value in environment.inherited().items()
             if all(own.get(name) == value for own in environments.values())
         }
-        self._start(sockets, folder, _LOCAL | inherited)
+        self._start(sockets, folder, LOCAL | inherited)
         return environments
 
     def _start(
@@ -122,7 +122,8 @@ def default_mpiexec() -> str | None:
     return shutil.which("mpiexec") or shutil.which("mpiexec", path=pathlib.Path(sys.executable).parent)
 
 
-def _find_mpiexec() -> str:
+def find_mpiexec() -> str:
+    """Returns the launcher for ranks on this host, or raises `ValueError`."""
     if (found := default_mpiexec()) is None:
         raise ValueError(
             "an MPI job requires `mpiexec` on the PATH. Load your cluster's MPI, or run `pip install mpich`"
