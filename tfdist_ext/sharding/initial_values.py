@@ -79,7 +79,7 @@ class InitialValue:
     def shard(self, layout: RowLayout, index: int, axis: int = 0) -> tf.Tensor | None:
         """Returns a shard on the current device, or None if the whole value must be created and split. Eager only."""
         shape = resized(self.shape, axis, layout.shard_sizes[index])
-        if self.is_constant and (self.is_large or self.partitioned):
+        if self.is_constant and (self.is_large or self.partitioned or self.table is None):
             return tf.fill(shape, self._initializer((), self.dtype.name))
         if not self.is_large or (self.partitioned and len(self.shape) != 2) or self._rows is None:
             return None
