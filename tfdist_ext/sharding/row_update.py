@@ -186,7 +186,7 @@ def _update_rows(
     rate: tf.Tensor,
 ) -> None:
     rows = gradient.indices
-    is_distinct |= tf.is_symbolic_tensor(rows) and rows.op.type == "Unique" and rows.value_index == 0
+    is_distinct |= sparse_gradients.is_distinct(rows)
     scope = _RowScope(variable, index, rows, is_distinct)
     with scope:
         _stand_in(optimizer, scope).update_step(gradient.values, variable, rate)

@@ -21,6 +21,7 @@ _COSTLY_ROWS = 300_000
 # Comparing Keras variables compares their values, so they cannot be members of a set.
 _lazy: weakref.WeakValueDictionary[int, keras.Variable] = weakref.WeakValueDictionary()
 _summed: weakref.WeakValueDictionary[int, keras.Variable] = weakref.WeakValueDictionary()
+_distinct: weakref.WeakValueDictionary[int, tf.Tensor] = weakref.WeakValueDictionary()
 _reported: weakref.WeakSet[keras.Optimizer] = weakref.WeakSet()
 
 
@@ -65,6 +66,19 @@ def with_values(gradient: Any, values: tf.Tensor) -> Any:
 def summed(gradient: Any) -> Any:
     """Returns a gradient in which no row is repeated."""
     return local.sum_duplicate_rows(gradient) if isinstance(gradient, tf.IndexedSlices) else gradient
+
+
+def distinct(rows: tf.Tensor) -> tf.Tensor:
+    """Marks the indices of a gradient as free of repetitions, which allows faster updates."""
+    if tf.is_symbolic_tensor(rows):
+        _distinct[id(rows)] = rows
+    return rows
+
+
+def is_distinct(rows: tf.Tensor) -> bool:
+    """Returns whether the indices of a gradient are known to be free of repetitions."""
+    is_unique = tf.is_symbolic_tensor(rows) and rows.op.type == "Unique" and rows.value_index == 0
+    return is_unique or id(rows) in _distinct
 
 
 def clipped(

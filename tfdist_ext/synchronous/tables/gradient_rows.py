@@ -9,6 +9,7 @@ import tensorflow as tf
 
 from tfdist_ext.collectives import local
 from tfdist_ext.sharding import sparse_gradients
+from tfdist_ext.sharding.table_stack import TableStack, grouped, stack_of
 from tfdist_ext.synchronous.gradients.routes import Route, Step, Term
 from tfdist_ext.synchronous.tables import routing
 from tfdist_ext.synchronous.tables.variable import table_over_workers
@@ -24,15 +25,43 @@ class ByRows(Route):
     def sum(self, terms: Sequence[Term], step: Step) -> Sequence[tf.IndexedSlices]:
         """See `Route`."""
         tables = [table for term in terms if (table := table_over_workers(term.variable)) is not None]
+        gradients = [_as_rows(local.sum_replicas(term.parts)) for term in terms]
+        kinds = grouped((table.shape[1], one.dtype) for table, one in zip(tables, gradients, strict=True))
+        stacks = [stack_of(*(tables[index].layout for index in same)) for same in kinds]
         inputs, specs, host = [], [], tables[0].host
-        for table, term in zip(tables, terms, strict=True):
-            gradient = sparse_gradients.summed(local.sum_replicas(term.parts))
-            ids = gradient.indices if isinstance(gradient, tf.IndexedSlices) else tf.range(table.shape[0])
-            inputs += [sparse_gradients.values_of(gradient), ids]
-            specs += [tf.TensorSpec([None, table.shape[1]], gradient.dtype), tf.TensorSpec([None], tf.int64)]
-        send = functools.partial(routing.send_gradients, host.group, [table.layout for table in tables])
-        received = host.call(send, inputs, specs)
-        shapes = [tf.constant(table.shard.shape.as_list(), tf.int64) for table in tables]
-        return list(
-            map(sparse_gradients.summed, map(tf.IndexedSlices, received[::2], received[1::2], shapes))
-        )
+        for same, stack in zip(kinds, stacks, strict=True):
+            total = _stacked([gradients[index] for index in same], stack)
+            inputs += [total.values, total.indices]
+            specs.append(tf.TensorSpec([None, tables[same[0]].shape[1]], total.dtype))
+            specs += [tf.TensorSpec([None], tf.int64)] * 3
+        received = host.call(functools.partial(routing.send_gradients, host.group, stacks), inputs, specs)
+        results = {}
+        for number, same in enumerate(kinds):
+            shards = [tables[index].shard for index in same]
+            results.update(zip(same, _unstacked(shards, *received[4 * number : 4 * number + 4]), strict=True))
+        return [results[index] for index in range(len(terms))]
+
+
+def _as_rows(gradient: tf.Tensor | tf.IndexedSlices) -> tf.IndexedSlices:
+    if isinstance(gradient, tf.IndexedSlices):
+        return gradient
+    return tf.IndexedSlices(gradient, tf.range(tf.shape(gradient, tf.int64)[0]))
+
+
+def _stacked(gradients: Sequence[tf.IndexedSlices], stack: TableStack) -> tf.IndexedSlices:
+    """Returns the gradient of a stack, in which no row is repeated."""
+    ids = [tf.cast(one.indices, tf.int64) + start for one, start in zip(gradients, stack.starts, strict=True)]
+    values = tf.concat([one.values for one in gradients], 0)
+    return local.sum_duplicate_rows(tf.IndexedSlices(values, tf.concat(ids, 0)))
+
+
+def _unstacked(
+    shards: Sequence[tf.Variable], values: tf.Tensor, rows: tf.Tensor, counts: tf.Tensor, positions: tf.Tensor
+) -> list[tf.IndexedSlices]:
+    """Returns the gradient of each shard from a result of `routing.send_gradients`."""
+    sums = tf.math.unsorted_segment_sum(values, positions, tf.size(rows))
+    parts = (tf.split(whole, counts, num=len(shards)) for whole in (sums, rows))
+    return [
+        tf.IndexedSlices(part, sparse_gradients.distinct(own), tf.constant(shard.shape.as_list(), tf.int64))
+        for shard, part, own in zip(shards, *parts, strict=True)
+    ]

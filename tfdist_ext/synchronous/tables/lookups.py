@@ -18,6 +18,7 @@ from tfdist_ext.collectives.host_ops import HostCall, HostCollectives
 from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding import fusion
 from tfdist_ext.sharding import ids as ids_lib
+from tfdist_ext.sharding.table_stack import grouped, stack_of
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
 from tfdist_ext.step_analysis import trace as trace_lib
@@ -35,31 +36,54 @@ class _Lookup:
     ids: tf.Tensor
 
 
+class _Stack:
+    """The lookups in tables of one width and dtype."""
+
+    def __init__(self, lookups: Sequence[_Lookup]):
+        self._by_table = [[lookups[i] for i in same] for same in grouped(id(one.table) for one in lookups)]
+        self._firsts = [same[0] for same in self._by_table]
+        self.lookups = [lookup for same in self._by_table for lookup in same]
+        self.tables = stack_of(*(first.table.layout for first in self._firsts))
+        self.messages = [ids_lib.out_of_range_message(first.variable) for first in self._firsts]
+        self._sizes = tf.concat(tf.shape_n([one.ids for one in self.lookups], tf.int64), 0)
+
+    def request(self) -> list[tf.Tensor]:
+        """Returns the arguments of `routing.request_rows`."""
+        tables = [index for index, same in enumerate(self._by_table) for _ in same]
+        counts = tf.math.unsorted_segment_sum(self._sizes, tables, len(self._by_table))
+        return [tf.concat([one.ids for one in self.lookups], 0), counts]
+
+    def serve(self, rows: tf.Tensor, counts: tf.Tensor, positions: tf.Tensor) -> tf.Tensor:
+        """Returns the rows of this worker's shards that a result of `TableStack.unstack` describes."""
+        wanted = zip(self._firsts, tf.split(rows, counts, num=len(self._firsts)), strict=True)
+        return tf.gather(tf.concat([tf.gather(first.shard, own) for first, own in wanted], 0), positions)
+
+    def results(self, rows: tf.Tensor, positions: tf.Tensor) -> list[tf.Tensor]:
+        """Returns the rows of each lookup."""
+        return [tf.gather(rows, own) for own in tf.split(positions, self._sizes, num=len(self.lookups))]
+
+
 def _exchange(call: HostCall, lookups: Sequence[_Lookup], is_checked: tf.Tensor) -> list[tf.Tensor]:
     """Returns the rows of each lookup."""
-    by_table: dict[int, list[_Lookup]] = {}
-    for lookup in lookups:
-        by_table.setdefault(id(lookup.table), []).append(lookup)
-    firsts = [same[0] for same in by_table.values()]
-    group, layouts = firsts[0].table.host.group, [first.table.layout for first in firsts]
-    messages = [ids_lib.out_of_range_message(first.variable) for first in firsts]
+    kinds = grouped((one.table.shape[1], one.table.dtype) for one in lookups)
+    stacks, group = [_Stack([lookups[i] for i in same]) for same in kinds], lookups[0].table.host.group
+    tables, messages = [stack.tables for stack in stacks], [stack.messages for stack in stacks]
 
-    def request(checks: np.ndarray, *ids: np.ndarray) -> list[np.ndarray]:
-        counts, wanted, positions = routing.request_rows(group, layouts, ids, messages if checks else None)
-        return [counts, *wanted, *positions]
+    def request(checks: np.ndarray, *arrays: np.ndarray) -> list[np.ndarray]:
+        return routing.request_rows(group, tables, messages if checks else None, *arrays)
 
-    ids = [tf.concat([lookup.ids for lookup in same], 0) for same in by_table.values()]
-    specs = [tf.TensorSpec([None, None], tf.int64), *[tf.TensorSpec([None], tf.int64)] * (2 * len(ids))]
+    specs = [tf.TensorSpec([None, None], tf.int64), *[tf.TensorSpec([None], tf.int64)] * (4 * len(stacks))]
     try:
-        counts, *vectors = call(request, [is_checked, *ids], specs)
+        counts, *vectors = call(
+            request, [is_checked, *(t for stack in stacks for t in stack.request())], specs
+        )
     except routing.InvalidIdError as error:  # In a graph, TensorFlow makes the same conversion.
         raise tf.errors.InvalidArgumentError(None, None, str(error)) from None
-    served = [tf.gather(first.shard, wanted) for first, wanted in zip(firsts, vectors, strict=False)]
+    served = [stack.serve(*vectors[4 * index : 4 * index + 3]) for index, stack in enumerate(stacks)]
     distinct = call(functools.partial(routing.return_rows, group), [counts, *served], served)
     results = {}
-    for same, rows, positions in zip(by_table.values(), distinct, vectors[len(ids) :], strict=True):
-        parts = tf.split(positions, [tf.size(one.ids) for one in same]) if len(same) > 1 else [positions]
-        results.update({id(one): tf.gather(rows, part) for one, part in zip(same, parts, strict=True)})
+    for stack, rows, positions in zip(stacks, distinct, vectors[3::4], strict=True):
+        results.update(zip(map(id, stack.lookups), stack.results(rows, positions), strict=True))
     return [results[id(lookup)] for lookup in lookups]
 
 
