@@ -89,7 +89,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             row["speedup"] = row["examples_per_second"] / plain["examples_per_second"]
             row["speedups"] = [rate / base for rate, base in zip(row["rates"], plain["rates"], strict=True)]
             print(report.line(row), flush=True)
-    print("\n" + report.projection(rows))
+    print(f"\n{report.comparison(rows)}\n\n{report.projection(rows)}")
     if options.json:
         write_results(options.json, rows)
     report.plot(rows, options.plot)

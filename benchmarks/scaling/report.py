@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+import statistics
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from benchmarks.scaling.runs import RUNS
@@ -16,7 +17,9 @@ HEADER = (
     + "|---" * 8
     + "|"
 )
-_SERIES = {"synchronous": "#0b5cad", "servers": "#79b4ec", "stock": "#e8923a"}
+_ALTERNATIVES = ("both", "limit", "ddp", "torchrec")
+_SERIES = {"both": "#b5b5b5", "synchronous": "#0b5cad", "mpi": "#79b4ec", "ddp": "#e8923a"}
+_RANKING_SERIES = {"sharded": "#0b5cad", "torchrec": "#e8923a"}
 _PROJECTED_WORKERS = (8, 32, 256)
 _BYTES_PER_SECOND, _LATENCY_SECONDS = 10e9 / 8, 100e-6
 
@@ -54,31 +57,59 @@ def projection(rows: Sequence[dict[str, Any]]) -> str:
     return "\n".join(lines)
 
 
-def plot(rows: Sequence[dict[str, Any]], path: str) -> None:
-    """Draws the speed-up of two workers over plain Keras, with the range of the rounds.
+def comparison(rows: Sequence[dict[str, Any]]) -> str:
+    """Returns the throughput of our synchronous runs relative to each alternative."""
+    rates = {(row["workload"], row["kind"]): row["examples_per_second"] for row in rows}
+    lines = [
+        "| workload | run |" + "".join(f" over {RUNS[kind].title} |" for kind in _ALTERNATIVES),
+        "|---" * (2 + len(_ALTERNATIVES)) + "|",
+    ]
+    for (name, kind), rate in rates.items():
+        if kind in ("synchronous", "mpi", "sharded"):
+            others = (rates.get((name, other)) for other in _ALTERNATIVES)
+            cells = "".join(" |" if other is None else f" {rate / other:.2f} |" for other in others)
+            lines.append(f"| {WORKLOADS[name].title} | {RUNS[kind].title} |{cells}")
+    return "\n".join(lines)
 
-    Ranking workloads are omitted: there plain Keras copies whole tables, so the ratio does not measure scaling.
+
+def plot(rows: Sequence[dict[str, Any]], path: str) -> None:
+    """Draws the throughput on two cores, with the range of the rounds.
+
+    Ranking has its own panel: there plain Keras copies whole tables, so a speed-up over it does not measure scaling.
     """
     from matplotlib.figure import Figure
 
-    rows = [row for row in rows if not WORKLOADS[row["workload"]].table_rows]
-    names = list(dict.fromkeys(row["workload"] for row in rows))
-    figure = Figure(figsize=(10, 4), layout="constrained")
-    axes = figure.subplots()
-    for index, (kind, color) in enumerate(_SERIES.items()):
-        series = [row for row in rows if row["kind"] == kind]
-        places = [names.index(row["workload"]) + 0.26 * (index - 1) for row in series]
-        bars = axes.bar(places, [row["speedup"] for row in series], 0.24, color=color, label=RUNS[kind].title)
-        for bar, place, row in zip(bars, places, series, strict=True):
-            low, high = min(row["speedups"]), max(row["speedups"])
-            axes.plot([place, place], [low, high], color="#222222", linewidth=1, marker="_")
-            ink = "white" if kind == "synchronous" else "black"
-            axes.text(place, 0.05, f"{bar.get_height():.1f}", color=ink, ha="center")
-    axes.axhline(2, color="#666666", linestyle="--", linewidth=1, zorder=0, label="Linear scaling")
-    axes.axhline(1, color="#cccccc", linewidth=1, zorder=0)
-    axes.set_xticks(range(len(names)), [textwrap.fill(WORKLOADS[name].title, 14) for name in names])
-    axes.set_xlabel("Bars: medians. Whiskers: lowest and highest round.")
-    axes.set_ylabel("Throughput of 2 workers / Keras on 1 core")
-    axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(loc="outside upper center", ncols=4, frameon=False)
+    dense = [row for row in rows if not WORKLOADS[row["workload"]].table_rows]
+    ranking = [
+        row for row in rows if WORKLOADS[row["workload"]].table_rows and row["kind"] in _RANKING_SERIES
+    ]
+    figure = Figure(figsize=(11, 4), layout="constrained")
+    if ranking:
+        left, right = figure.subplots(1, 2, width_ratios=(3, 1))
+        _bars(right, ranking, _RANKING_SERIES, lambda row: [rate / 1000 for rate in row["rates"]])
+        right.set_ylabel("Thousands of examples per second")
+    else:
+        left = figure.subplots()
+    left.axhline(2, color="#666666", linestyle="--", linewidth=1, zorder=0, label="Linear scaling")
+    _bars(left, dense, _SERIES, lambda row: row["speedups"])
+    left.set_ylabel("Throughput on 2 cores / Keras on 1 core")
+    left.set_xlabel("Bars: medians. Whiskers: lowest and highest round.")
     figure.savefig(path, dpi=100)
+
+
+def _bars(
+    axes: Any,
+    rows: Sequence[dict[str, Any]],
+    colors: Mapping[str, str],
+    values_of: Callable[[dict[str, Any]], list[float]],
+) -> None:
+    names, width = list(dict.fromkeys(row["workload"] for row in rows)), 0.8 / len(colors)
+    for index, (kind, color) in enumerate(colors.items()):
+        for number, row in enumerate(row for row in rows if row["kind"] == kind):
+            place, values = names.index(row["workload"]) + width * (index + 0.5) - 0.4, values_of(row)
+            label = None if number else RUNS[kind].title
+            axes.bar(place, statistics.median(values), 0.92 * width, color=color, label=label)
+            axes.plot([place, place], [min(values), max(values)], color="#222222", linewidth=1, marker="_")
+    axes.set_xticks(range(len(names)), [textwrap.fill(WORKLOADS[name].title, 14) for name in names])
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1), ncols=len(colors) - 1, frameon=False)

@@ -19,6 +19,14 @@ def test_one_workload(tmp_path):
     assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
 
 
+def test_comparison():
+    rates = {"plain": 100, "limit": 200, "synchronous": 180, "ddp": 150}
+    rows = [{"workload": "mlp", "kind": kind, "examples_per_second": rate} for kind, rate in rates.items()]
+    assert report.comparison(rows).splitlines()[2:] == [
+        "| 34 MB MLP | tfdist_ext, synchronous | | 0.90 | 1.20 | |"
+    ]
+
+
 def test_projection():
     # Of 4 workers each sends 1.5 x 125 MB in 0.15 s, and waits 3 x 100 times for 0.1 ms.
     row = {"bytes": 125e6, "messages": 100, "seconds": 0.18, "speedup": 2.0}
