@@ -2,10 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any, Protocol
+
 from tfdist_ext.collectives.future import Future
-from tfdist_ext.collectives.operation import Operation
 
 STREAM = "step"
+
+
+class Carrier(Protocol):
+    """An all-reduce that replaces `flag` with the OR of all tasks' flags, and then calls `on_result` with itself."""
+
+    flag: bool
+    on_result: Callable[[Any], None] | None
+
+    @property
+    def future(self) -> Future:
+        """Its result."""
 
 
 class StepFlag:
@@ -29,12 +42,12 @@ class StepFlag:
             future.result()
         return self._num_carried, self._num_raised
 
-    def carry(self, operation: Operation) -> None:
+    def carry(self, operation: Carrier) -> None:
         """Attaches the flag to an operation before it is submitted."""
         operation.flag, operation.on_result = bool(self._raised_by), self._note
         self._unfinished.add(operation.future)
 
-    def _note(self, operation: Operation) -> None:
+    def _note(self, operation: Carrier) -> None:
         self._num_carried += 1
         self._num_raised += operation.flag
         self._unfinished.remove(operation.future)

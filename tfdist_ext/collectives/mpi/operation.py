@@ -78,7 +78,7 @@ class Operation(Future):
         # When the communicator last made progress after a member had left, and its count of requests then.
         self._progress: tuple[float, int] | None = None
         if kind == "all_reduce" and channel.step_flag is not None:
-            channel.step_flag.carry(self)  # type: ignore[arg-type]
+            channel.step_flag.carry(self)
         self._session.submit(lambda: self._run(transfer))
 
     @property

@@ -35,7 +35,7 @@ class ByRows(Route):
             specs.append(tf.TensorSpec([None, tables[same[0]].shape[1]], total.dtype))
             specs += [tf.TensorSpec([None], tf.int64)] * 3
         received = host.call(functools.partial(routing.send_gradients, host.group, stacks), inputs, specs)
-        results = {}
+        results: dict[int, tf.IndexedSlices] = {}
         for number, same in enumerate(kinds):
             shards = [tables[index].shard for index in same]
             results.update(zip(same, _unstacked(shards, *received[4 * number : 4 * number + 4]), strict=True))

@@ -81,7 +81,7 @@ def _exchange(call: HostCall, lookups: Sequence[_Lookup], is_checked: tf.Tensor)
         raise tf.errors.InvalidArgumentError(None, None, str(error)) from None
     served = [stack.serve(*vectors[4 * index : 4 * index + 3]) for index, stack in enumerate(stacks)]
     distinct = call(functools.partial(routing.return_rows, group), [counts, *served], served)
-    results = {}
+    results: dict[int, tf.Tensor] = {}
     for stack, rows, positions in zip(stacks, distinct, vectors[3::4], strict=True):
         results.update(zip(map(id, stack.lookups), stack.results(rows, positions), strict=True))
     return [results[id(lookup)] for lookup in lookups]
