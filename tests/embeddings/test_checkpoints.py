@@ -18,6 +18,7 @@ JOBS = {
     "1 worker": {"num_workers": 1},
     "2 workers": {},
     "3 workers": {"num_workers": 3},
+    "9 workers": {"num_workers": 9},
     "2 workers of 2 devices": {"devices": 2},
     "1 shard": {"where": "ps", "num_shards": 1},
     "3 shards": {"where": "ps", "num_shards": 3},

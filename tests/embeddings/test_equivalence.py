@@ -16,6 +16,7 @@ CASES = {
     "three workers": ({}, {"num_workers": 3}),
     "two devices each": ({"optimizer": "scaled"}, {"devices": 2}),
     "tensorflow collectives": ({}, {"all_reduce": "tensorflow", "fresh": True}),
+    "nine workers": ({"optimizer": "global_clipnorm"}, {"num_workers": 9}),
     "eager": ({}, {"run_eagerly": True}),
     "steps_per_execution": ({}, {"steps_per_execution": 2}),
     "xla": ({}, {"jit_compile": True}),

@@ -18,6 +18,7 @@ CASES = {
     **{f"zero {name}": (ZERO, {"optimizer": name}, {}) for name in programs.OPTIMIZERS},
     **{f"zero {name}": (ZERO, {}, mode) for name, mode in MODES.items()},
     "zero three workers": (ZERO, {"model": "convolutions", "optimizer": "sgd"}, {"num_workers": 3}),
+    "zero nine workers": (ZERO, {"optimizer": "everything", "swaps": True}, {"num_workers": 9}),
     "zero two devices": (ZERO, {"optimizer": "everything", "swaps": True}, {"devices": 2}),
     "zero tensorflow": (
         ZERO | TENSORFLOW,
@@ -30,6 +31,7 @@ CASES = {
     "tensor tensorflow": (TENSOR | TENSORFLOW, {}, {"fresh": True}),
     "data x tensor": (TENSOR, {"model": "gated"}, FOUR),
     "data x tensor x zero": (TENSOR | ZERO, {"optimizer": "everything", "swaps": True}, FOUR),
+    "data x tensor x zero eight workers": (TENSOR | ZERO, {}, {"num_workers": 8}),
     "data x tensor x zero tensorflow": (TENSOR | ZERO | TENSORFLOW, {}, {"fresh": True, **FOUR}),
 }
 reference = functools.cache(functools.partial(programs.run, None))
