@@ -75,7 +75,7 @@ def comparison(rows: Sequence[dict[str, Any]]) -> str:
 def plot(rows: Sequence[dict[str, Any]], path: str) -> None:
     """Draws the throughput on two cores, with the range of the rounds.
 
-    Ranking has its own panel: there plain Keras copies whole tables, so a speed-up over it does not measure scaling.
+    Ranking has its own panel: there plain Keras copies whole tables, so a ratio to it does not measure scaling.
     """
     from matplotlib.figure import Figure
 
@@ -90,9 +90,11 @@ def plot(rows: Sequence[dict[str, Any]], path: str) -> None:
         right.set_ylabel("Thousands of examples per second")
     else:
         left = figure.subplots()
-    left.axhline(2, color="#666666", linestyle="--", linewidth=1, zorder=0, label="Linear scaling")
-    _bars(left, dense, _SERIES, lambda row: row["speedups"])
-    left.set_ylabel("Throughput on 2 cores / Keras on 1 core")
+    limits = {row["workload"]: 2 * row["examples_per_second"] for row in dense if row["kind"] == "plain"}
+    limits |= {row["workload"]: row["examples_per_second"] for row in dense if row["kind"] == "limit"}
+    left.axhline(1, color="#666666", linestyle="--", linewidth=1, zorder=0, label="No communication")
+    _bars(left, dense, _SERIES, lambda row: [rate / limits[row["workload"]] for rate in row["rates"]])
+    left.set_ylabel("Throughput / two Keras runs on one core each")
     left.set_xlabel("Bars: medians. Whiskers: lowest and highest round.")
     figure.savefig(path, dpi=100)
 
