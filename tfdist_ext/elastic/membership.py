@@ -44,6 +44,7 @@ class Membership:
         self._limits, self._vote_seconds = limits, self.pace * _VOTE_SECONDS
         self._waiting_since = self._patience_seconds = self._accepted_at = self._quiet_until = 0.0
         self._ready_since: float | None = None
+        self._is_connecting = False
 
     # Events of this process.
 
@@ -60,11 +61,18 @@ class Membership:
             patience_seconds: How long to wait for members that are reachable but have not stopped.
         """
         self._waiting_since, self._patience_seconds = now, patience_seconds
-        self._vote_seconds = self.pace * _VOTE_SECONDS
+        self._vote_seconds, self._is_connecting = self.pace * _VOTE_SECONDS, False
         self._update(phase=Phase.WAITING, address=address, count=count, is_ready=is_ready)
         self._renew()
         for peer in self._reachable():
             self._note_running(peer)
+
+    def begin_connecting(self) -> None:
+        """Suspends voting until the next offer, while this process connects to the decided generation.
+
+        Otherwise two members could each accept the other's next generation while waiting in their own, forever.
+        """
+        self._is_connecting = True
 
     def withdraw(self) -> None:
         """Stops waiting."""
@@ -115,6 +123,8 @@ class Membership:
             self._renew()
             # The next proposal must not rest on the offers that the other voters are withdrawing now.
             self._quiet_until = now + self.pace * TURN_SECONDS
+        if self._is_connecting:
+            return
         own = self.status.process.worker, self.status.offer
         proposals = dict.fromkeys(peer.accepted for peer in self._reachable() if peer.accepted)
         proposal = next((one for one in proposals if own in one.offers and not self._has_failed(one)), None)

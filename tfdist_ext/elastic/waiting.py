@@ -210,6 +210,7 @@ class Waiting:
                     self.rendezvous.changed.wait(_POLL_SECONDS)
                 status, now = membership.status, time.monotonic()
                 if generation := membership.decided:
+                    membership.begin_connecting()
                     return generation, since
                 self._check_peers(status.count)
                 if count is not None and status.count is None:

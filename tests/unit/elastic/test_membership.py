@@ -357,3 +357,33 @@ def test_an_overtaken_status_is_ignored():
     world.deliver(1, 0)
     world.machines[0].receive(earlier)
     assert world.machines[0].peers[1].phase is Phase.WAITING
+
+
+def test_a_member_that_is_connecting_accepts_no_other_generation():
+    limits = next(iter(started(2, 2).machines.values()))._limits
+    first, second = (Membership(Process(worker, 1000 * (worker + 1)), limits) for worker in range(2))
+    clock = iter(range(1000))
+
+    def offer(machine):
+        address = f"127.0.0.1:{1 + machine.status.process.worker}"
+        machine.offer(address=address, count=0, is_ready=False, now=next(clock), patience_seconds=1)
+
+    def exchange():
+        for _ in range(12):
+            now = next(clock)
+            for machine, other in ((first, second), (second, first)):
+                machine.connect([other.status.process.worker])
+                machine.receive(other.status)
+                machine.advance(now)
+
+    offer(first)
+    offer(second)
+    exchange()
+    assert first.decided == second.decided is not None
+    second.begin_connecting()
+    offer(first)  # Its attempt to connect has timed out.
+    exchange()
+    assert first.decided is None
+    offer(second)
+    exchange()
+    assert first.decided == second.decided is not None
