@@ -80,6 +80,11 @@ class Generation:
         """The members' processes."""
         return list(self.seniority)
 
+    @property
+    def sources(self) -> set[Process]:
+        """The processes of the members that came with state."""
+        return {member.process for member in self.members if member.committed is not None}
+
     @functools.cached_property
     def seniority(self) -> dict[Process, int]:
         """The position of each member's process."""
@@ -255,7 +260,7 @@ def _never_ran(attempt: Generation, voters: Sequence[Status]) -> bool:
 
 def _counts_in(last: Generation, voters: Sequence[Status]) -> dict[Process, int]:
     """Returns the counts of the voters whose state belongs to the latest generation."""
-    came_with_state = {member.process for member in last.members if member.committed is not None}
+    came_with_state = last.sources
     return {
         one.process: one.count
         for one in _holders(last, voters).values()

@@ -196,7 +196,12 @@ class Membership:
             return
         if own.last is None or own.last.key < running.key:
             later = tuple(attempt for attempt in own.attempts if attempt.key > running.key)
-            if own.accepted is not None and own.accepted not in later:
+            if own.accepted is None:
+                # Others may already be proposing a generation that starts from the offered state.
+                is_void = own.count is not None
+            else:
+                is_void = own.accepted not in later or own.process in own.accepted.sources
+            if is_void:
                 self._renew()
             self._update(last=None, count=None, attempts=later, horizon=max(own.horizon, running.key))
 

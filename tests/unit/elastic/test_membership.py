@@ -248,6 +248,24 @@ def test_many_histories(history):
     check_history(history)
 
 
+def test_a_worker_that_drops_its_state_rejects_a_proposal_for_its_earlier_offer():
+    world = started(2, 1)
+    world.partition({0})
+    assert world.members() == [[0]]
+    world.step(None)
+    delayed = world.machines[0].status
+    world.crash(0)
+    world.partition(())
+    world.start(0)
+    world.notice(1)
+    world.deliver(1, 0)
+    assert world.machines[0].status.accepted.sources == {world.machines[1].status.process}
+    world.machines[1].receive(delayed)
+    assert world.members() == [[0, 1]]
+    assert world.running()[0].sources == {world.machines[0].status.process}
+    world.step(None)
+
+
 @pytest.mark.parametrize(
     ("side", "members"), [({0}, [1, 2, 3]), ({3}, [0, 1, 2]), ({1, 2}, [0, 3]), ({0, 1}, [0, 1])]
 )
