@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import itertools
+import time
 
 import keras
 import numpy as np
@@ -88,6 +89,29 @@ def shard_different_sources():
 
 def test_workers_with_different_sources_cannot_shard_them(worker_pool):
     worker_pool.run(shard_different_sources)
+
+
+def count_exchanges_after_reading_ahead():
+    strategy = make_strategy()
+    dataset = text.EXACT["padded_then_mapped"](text.tokenizer([]))
+    exchange, counts = strategy.extended.exchange_input, collections.Counter()
+
+    def counting(stream, record):
+        counts[stream] += 1
+        return exchange(stream, record)
+
+    strategy.extended.exchange_input = counting
+    distributed, lengths, kept = strategy.experimental_distribute_dataset(dataset), [], []
+    for taken in (3, 5, 7):
+        kept.append(iter(distributed))
+        list(itertools.islice(kept[-1], taken))
+        time.sleep(0.2)
+        lengths.append(taken + len(list(kept[-1])))
+    assert list(counts.values()) == lengths == [int(dataset.cardinality())] * 3
+
+
+def test_reading_ahead_starts_no_exchange_after_a_known_end(worker_pool):
+    worker_pool.run(count_exchanges_after_reading_ahead)
 
 
 def resume(name):

@@ -124,6 +124,10 @@ class ExchangingPipeline:
         # A scan is sequential: exchanges are matched across workers by their order.
         # The counter moves on where an element fails, and the count of exchanges does not.
         numbered = tf.data.Dataset.zip(tf.data.Dataset.counter(), elements)
+        if self._padding is not None:
+            # Keras does not read past a known end, so a cache must be complete without another exchange. Behind the
+            # exchange, this limit would let a worker that reads ahead start one that the others never join.
+            numbered = numbered.take(self._padding.length)
         exchanges = numbered.scan((tf.constant(-1, tf.int64), tf.constant(0, tf.int64)), exchanged)
         one_round = exchanges.take_while(anyone_has_data).map(without_flag)
         if self._padding is not None:

@@ -45,8 +45,7 @@ class JointPadding:
             padded = [_pad(*arguments) for arguments in zip(leaves, targets, values, strict=True)]
             return tf.nest.pack_sequence_as(batch, padded), context
 
-        # Keras does not read past a known end, so a cache must be complete without another exchange.
-        return self.complete(exchanged.take(self.length).map(on_element(pad, exchanged)))
+        return self.complete(exchanged.map(on_element(pad, exchanged)))
 
 
 def _pad(leaf: tf.Tensor, extents: tf.Tensor, value: tf.Tensor) -> tf.Tensor:
