@@ -117,6 +117,19 @@ def test_other_scripts_are_measured(source, settings, expected):
     assert {name: vars(result)[name] for name in expected} == expected and list(files()) == ["train.py"]
 
 
+@full
+@pytest.mark.parametrize("num_workers", [1, 2])
+def test_an_endless_generator_is_measured(num_workers):
+    write(
+        MODEL
+        + "with tfdist_ext.MultiWorkerMirroredStrategy().scope(): model = build()\n"
+        + "model.fit((batch for batch in data().repeat()), steps_per_epoch=3, epochs=2)"
+    )
+    measurement = trial(num_workers=num_workers)
+    assert isinstance(measurement, Measurement), measurement
+    assert min(measurement.rates) > 0
+
+
 @pytest.mark.parametrize(
     ("source", "num_workers", "reason"),
     [

@@ -59,9 +59,12 @@ def run(
         if sizes:
             length = len(sizes) if len(sizes) < limit else None
             meter = _Meter(result, seconds, sizes, length, _set_by_script(model, launch_variables))
+            # Later epochs over a generator would repeat the batches that Keras has inspected.
+            is_read_once = inspect.isgenerator(arguments.get("x"))
             fit(
                 **arguments
-                | {"callbacks": [meter], "verbose": 0, "initial_epoch": 0, "epochs": _ENDLESS_EPOCHS}
+                | {"callbacks": [meter], "verbose": 0, "initial_epoch": 0}
+                | ({"epochs": 1, "steps_per_epoch": None} if is_read_once else {"epochs": _ENDLESS_EPOCHS})
                 | {"validation_data": None, "validation_freq": _ENDLESS_EPOCHS}
             )
         result.end_with(Failure(_INPUT_ENDED))
@@ -118,7 +121,8 @@ def _batch_sizes(model: keras.Model, arguments: dict[str, Any]) -> Iterator[int]
     strategy = model.distribute_strategy
     given = {name: arguments.get(name) for name in ("x", "y", "batch_size", "steps_per_epoch")}
     if inspect.isgenerator(given["x"]):
-        given["x"], arguments["x"] = itertools.tee(given["x"])
+        # Keras takes generators, but no other iterators.
+        given["x"], arguments["x"] = ((batch for batch in copy) for copy in itertools.tee(given["x"]))
     for batch in compat.EpochIterator(strategy, **given).dataset:
         if (rows := replica_values.rows_of(batch)) is not None:
             yield int(tf.reduce_sum(rows))
@@ -165,9 +169,12 @@ class _Meter(keras.callbacks.Callback):
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         # One empty epoch is normal where `steps_per_epoch` meets the end of the data.
         if self._num_epochs_without_steps > 2:
-            has_enough = len(self._windows.rates) >= MIN_WINDOWS
-            self._result.end_with(self._measurement() if has_enough else Failure(_INPUT_ENDED))
+            self.on_train_end()
         self._num_epochs_without_steps += 1
+
+    def on_train_end(self, logs: Any = None) -> None:
+        has_enough = len(self._windows.rates) >= MIN_WINDOWS
+        self._result.end_with(self._measurement() if has_enough else Failure(_INPUT_ENDED))
 
     def _measurement(self) -> Measurement:
         variables = self.model.trainable_variables
