@@ -7,6 +7,7 @@ import pathlib
 import random
 import socket
 import sys
+from collections.abc import Container
 
 _EPHEMERAL_RANGE = pathlib.Path("/proc/sys/net/ipv4/ip_local_port_range")
 _FIRST_PORT = 10_000
@@ -24,12 +25,20 @@ class ReservedPorts:
     listening, let the task bind at once after the release. Two launchers on one machine do not draw the same
     port, even after the release: a process keeps the last 200 it drew (on Linux).
 
+    Args:
+        num_ports: How many.
+        chooser: Draws the candidates.
+        excluded: Ports that look free but belong to tasks that may not have started yet.
+
     Attributes:
         ports: The port numbers.
     """
 
-    def __init__(self, num_ports: int, *, chooser: random.Random | None = None):
+    def __init__(
+        self, num_ports: int, *, chooser: random.Random | None = None, excluded: Container[int] = ()
+    ):
         chooser = chooser or random.SystemRandom()
+        self._excluded = excluded
         self.ports: list[int] = []
         self._sockets: list[socket.socket] = []
         for _ in range(_MAX_TRIES):
@@ -45,7 +54,7 @@ class ReservedPorts:
             self._sockets.pop().close()
 
     def _try(self, port: int) -> None:
-        if port in self.ports:
+        if port in self.ports or port in self._excluded:
             return
         # All interfaces, where TensorFlow's servers bind: a port that is free only on loopback will not do.
         holder = socket_of_both_families()

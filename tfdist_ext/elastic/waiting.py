@@ -18,6 +18,7 @@ from tfdist_ext.collectives.future import Future
 from tfdist_ext.elastic.generation import Generation, Limits, Obstacle, Phase, Process
 from tfdist_ext.elastic.rendezvous import Rendezvous
 from tfdist_ext.transport import topology
+from tfdist_ext.transport.addresses import Address
 
 _POLL_SECONDS = 0.2
 _NOTICE_SECONDS = 20.0
@@ -190,7 +191,7 @@ class Waiting:
                 self.rendezvous.doubt(self.names.index(name))
 
     def _free_address(self) -> str:
-        reserved = ReservedPorts(1)
+        reserved = ReservedPorts(1, excluded={Address.parse(address).port for address in self.addresses})
         reserved.release()
         return f"{self.addresses[self.worker].rpartition(':')[0]}:{reserved.ports[0]}"
 
