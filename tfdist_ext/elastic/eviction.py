@@ -27,8 +27,14 @@ def find_straggler(rule: EvictStragglers, records: Iterable[Record], *, has_spar
         The slowest worker that has been slow throughout the window and still is. Its `factor` is the slowdown of a
         whole batch, and its `phase` is the one with the largest delay.
     """
-    run = _without_departed(Run.of(records), rule.window_seconds)
-    found = stragglers.current_stragglers(run, slowdown=rule.slowdown, window_seconds=rule.window_seconds)
+    run = Run.of(records)
+    current = _current_workers(run, rule.window_seconds)
+    if run.kind == "steps":
+        # Synchronous workers are never idle, so the others have left.
+        run = dataclasses.replace(run, windows={task: run.windows[task] for task in sorted(current)})
+    found = stragglers.current_stragglers(
+        run, current, slowdown=rule.slowdown, window_seconds=rule.window_seconds
+    )
     if not found:
         return None
     num_workers = len(run.windows)
@@ -37,12 +43,11 @@ def find_straggler(rule: EvictStragglers, records: Iterable[Record], *, has_spar
     return found[0]
 
 
-def _without_departed(run: Run, window_seconds: float) -> Run:
-    """Drops the workers that have reported nothing for a whole window, or for two of their own batches."""
+def _current_workers(run: Run, window_seconds: float) -> set[str]:
+    """Returns the workers that have reported within a window, or within two of their own batches."""
     end = run.ended
 
     def is_current(last: Record) -> bool:
         return bool(end - last["ended"] <= max(window_seconds, 2 * (last["ended"] - last["began"])))
 
-    windows = {task: records for task, records in run.windows.items() if is_current(records[-1])}
-    return dataclasses.replace(run, windows=windows)
+    return {task for task, records in run.windows.items() if is_current(records[-1])}

@@ -95,3 +95,11 @@ def test_the_slowest_pusher_is_found_even_if_a_batch_exceeds_the_window(seconds)
 def test_a_worker_that_left_is_ignored():
     records = [*pushes("worker:0", 0.1), *pushes("worker:1", 0.1), *pushes("worker:2", 0.5, end=10)]
     assert find_straggler(RULE, records, has_spare=True) is None
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(0.5, "worker:2"), (0.1, None)])
+def test_a_pusher_is_compared_with_workers_that_have_finished_their_share(seconds, expected):
+    records = [*pushes("worker:0", 0.1, end=0.4), *pushes("worker:1", 0.1, end=0.4)]
+    found = find_straggler(RULE, records + pushes("worker:2", seconds, end=7), has_spare=True)
+    assert (found and found.task) == expected
+    assert find_straggler(RULE, records + pushes("worker:2", seconds, end=4), has_spare=True) is None

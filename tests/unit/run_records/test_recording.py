@@ -2,6 +2,7 @@
 
 import json
 import threading
+import types
 
 import pytest
 import tensorflow as tf
@@ -36,6 +37,23 @@ def test_every_step_is_in_exactly_one_record():
 def test_a_step_longer_than_a_window_is_a_record_of_its_own():
     records = Windows(every_seconds=0.1).heard("steps_timed", steps(range(3), 1.0))
     assert [record["count"] for record in records] == [1, 1, 1]
+
+
+def test_the_last_record_of_an_idle_worker_is_finished_by_the_pushes_of_others():
+    windows = Windows(every_seconds=0.1)
+
+    def push(number, task, began, ended):
+        times = {"began": began, "ended": ended}
+        fields = {"push_id": number, "task": task, "rows": 8, "outcome": "applied", "seconds": {}}
+        windows.heard("push_computed", fields | times)
+        applied = [types.SimpleNamespace(push_id=number, staleness=0)]
+        return [
+            one["task"]
+            for one in windows.heard("step_applied", {"pushes": applied, "version": number} | times)
+        ]
+
+    assert push(0, "worker:0", 0.0, 0.01) == push(1, "worker:1", 0.0, 0.05) == []
+    assert sorted(push(2, "worker:1", 0.05, 0.5)) == ["worker:0", "worker:1"]
 
 
 class Slow:

@@ -11,7 +11,7 @@ import dataclasses
 import itertools
 import math
 import statistics
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 
 from tfdist_ext.run_records.analysis import slow_links
 from tfdist_ext.run_records.analysis.run import OWN_PHASES, Run
@@ -45,13 +45,17 @@ def stragglers(run: Run) -> list[Straggler]:
     return sorted(found, key=lambda one: -one.lost_seconds)
 
 
-def current_stragglers(run: Run, *, slowdown: float, window_seconds: float) -> list[Straggler]:
+def current_stragglers(
+    run: Run, current: Set[str], *, slowdown: float, window_seconds: float
+) -> list[Straggler]:
     """Returns the workers that have been slow throughout the last `window_seconds` of training, slowest first.
 
-    Pauses such as validation do not count toward the window.
+    Pauses such as validation do not count toward the window. Under parameter servers, a worker that has finished its
+    share of an epoch is idle, and the others are compared with its latest time.
 
     Args:
         run: The recent records of the workers that train.
+        current: The workers that still report. Only these can be stragglers.
         slowdown: How many times as long as the median of the others a worker must take per batch.
         window_seconds: For how long.
 
@@ -60,15 +64,15 @@ def current_stragglers(run: Run, *, slowdown: float, window_seconds: float) -> l
     """
     if len(run.windows) < 2 or run.of_kind("pipeline_timed"):
         return []
-    stretches = _last_stretches(run, window_seconds / _STRETCHES_PER_WINDOW)
-    found = (_current_straggler(run, task, stretches, slowdown) for task in run.windows)
+    stretches = _last_stretches(run, current, window_seconds / _STRETCHES_PER_WINDOW)
+    found = (_current_straggler(run, task, stretches, slowdown) for task in sorted(current))
     return sorted((one for one in found if one is not None), key=lambda one: -one.factor)
 
 
-def _last_stretches(run: Run, length_seconds: float) -> list[_Stretch]:
-    """Returns the last stretches in which at least two workers trained, in chronological order."""
+def _last_stretches(run: Run, current: Set[str], length_seconds: float) -> list[_Stretch]:
+    """Returns the last stretches in which a worker trained and can be compared, in chronological order."""
     # Workers report at different times, and a slow one reports last.
-    end = min(max(record["ended"] for record in some) for some in run.windows.values())
+    end = min(max(record["ended"] for record in run.windows[task]) for task in current)
     by_age: dict[int, dict[str, list[Record]]] = {}
     for task, records in run.windows.items():
         for record in records:
@@ -77,17 +81,27 @@ def _last_stretches(run: Run, length_seconds: float) -> list[_Stretch]:
             oldest = math.ceil((end - record["began"]) / length_seconds)
             for age in range(newest, min(oldest, newest + _STRETCHES_PER_WINDOW + 1)):
                 by_age.setdefault(age, {}).setdefault(task, []).append(record)
-    # One more than the window holds, because a worker may have become slow late in the oldest one.
-    ages = sorted(age for age, records in by_age.items() if len(records) > 1)[: _STRETCHES_PER_WINDOW + 1]
-    return [
+    stretches = (
         _Stretch(
             began=end - (age + 1) * length_seconds,
             ended=end - age * length_seconds,
             seconds={task: _means(run.kind, some) for task, some in by_age[age].items()},
             counts={task: sum(record["count"] for record in some) for task, some in by_age[age].items()},
+            idle=_latest_times(run, run.windows.keys() - by_age[age].keys(), end - age * length_seconds),
         )
-        for age in reversed(ages)
-    ]
+        for age in sorted(by_age)
+    )
+    comparable = (one for one in stretches if len(one.seconds) + len(one.idle) > 1)
+    # One more than the window holds, because a worker may have become slow late in the oldest one.
+    return list(itertools.islice(comparable, _STRETCHES_PER_WINDOW + 1))[::-1]
+
+
+def _latest_times(run: Run, tasks: Set[str], until: float) -> list[dict[str, float]]:
+    """Returns the seconds per phase of each worker's last pushes before a time."""
+    if run.kind != "pushes":
+        return []
+    earlier = ([record for record in run.windows[task] if record["ended"] <= until] for task in tasks)
+    return [_means(run.kind, records[-_FEWEST_RECORDS:]) for records in earlier if records]
 
 
 def _current_straggler(
@@ -148,17 +162,14 @@ class _Stretch:
     ended: float
     seconds: dict[str, dict[str, float]]
     counts: dict[str, int]
+    idle: Sequence[dict[str, float]] = ()
 
     def busy(self, task: str) -> float:
         return sum(self.seconds[task].values())
 
     def others(self, task: str, phase: str | None = None) -> float:
-        values = [
-            self.busy(other) if phase is None else phases[phase]
-            for other, phases in self.seconds.items()
-            if other != task
-        ]
-        return statistics.median(values)
+        others = [*(phases for other, phases in self.seconds.items() if other != task), *self.idle]
+        return statistics.median(sum(one.values()) if phase is None else one[phase] for one in others)
 
 
 def _stretches(run: Run) -> list[_Stretch]:

@@ -7,6 +7,7 @@ full. A run with thousands of steps a second so costs no more to write down than
 from __future__ import annotations
 
 import collections
+import itertools
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -157,6 +158,10 @@ class Windows:
         if record is not None and computed["ended"] - record["began"] > self._every_seconds:
             finished.append(self._open.pop(task))
             record = None
+        # A worker that has become idle sends no push that would finish its record.
+        horizon = computed["ended"] - self._every_seconds
+        stale = list(itertools.takewhile(lambda one: one["began"] < horizon, self._open.values()))
+        finished += [self._open.pop(one["task"]) for one in stale]
         if record is None:
             record = self._open[task] = {
                 "kind": "pushes", "task": task, "first": number, "last": number, "began": computed["began"],
