@@ -29,6 +29,8 @@ from tfdist_ext.transport.links import LinkEvent, receive
 
 _HEAD = b"tfdist_ext elastic 2"
 _REPEAT_SECONDS = 0.25
+# The rate of repeated statuses at a hub falls by up to this factor as the job grows, since a busy hub queues them.
+_MOST_BACKOFF = 4.0
 _PROBE_SECONDS = 1.0
 # The interval between two digests, which limits a hub to 1,000 messages a second.
 _DIGEST_SECONDS_PER_CLIENT = 0.001
@@ -175,7 +177,8 @@ class Rendezvous:
         """Sends the status where it is due, and returns the seconds until the next tick."""
         route, up = self._routing, self._links.up
         self._send(self._reported_to & up - route.recipients, is_client=False)
-        is_waiting, interval = status.phase is Phase.WAITING, self.membership.pace * _REPEAT_SECONDS
+        is_waiting, pace = status.phase is Phase.WAITING, self.membership.pace
+        interval = pace * min(pace, _MOST_BACKOFF) * _REPEAT_SECONDS
         source = self._source_of_progress(status)
         if source is not None:
             route.keep_link(source)
@@ -186,7 +189,9 @@ class Rendezvous:
             self._send(up.intersection([source]) - due)
         self._send(due, is_client=True, needs_digest=route.needs_digest)
         self._reported_to = set(route.recipients)
-        return interval / 2 if is_waiting or route.is_searching else 60.0
+        if route.is_searching:
+            return min(interval, pace * _REPEAT_SECONDS) / 2
+        return interval / 2 if is_waiting else 60.0
 
     def _source_of_progress(self, status: Status) -> int | None:
         """Returns a running worker that a worker without a generation can ask for the job's progress."""
@@ -232,7 +237,9 @@ class Rendezvous:
         self._owed_digest.add(worker)
 
     def _receive(self) -> None:
-        messages = [(bytes(head), rest) for head, *rest in receive(self._links.listener, 64)]
+        # All clients may answer a digest, so a hub that read fewer messages before the next one would never catch up.
+        limit = 64 + 4 * len(self._routing.clients)
+        messages = [(bytes(head), rest) for head, *rest in receive(self._links.listener, limit)]
         latest = dict(messages)
         for head, frames in messages:
             try:

@@ -208,7 +208,7 @@ class Waiting:
         while True:
             with self.rendezvous.changed:
                 if membership.decided is None:
-                    self.rendezvous.changed.wait(_POLL_SECONDS)
+                    self.rendezvous.changed.wait(membership.pace * _POLL_SECONDS)
                 status, now = membership.status, time.monotonic()
                 if generation := membership.decided:
                     membership.begin_connecting()
