@@ -16,6 +16,7 @@ import tensorflow as tf
 
 import tfdist_ext
 from tests.processes.parameter_server.counting import (
+    DEADLINE_SECONDS,
     At,
     counting_model,
     counts,
@@ -84,8 +85,29 @@ def lose_workers(
         return facts(model, strategy, applied_before=seen_before, events=sorted(set(kept.seen[:-1])))
 
 
+def stop_a_worker_within_a_push(pids, victim=1, num_rows=120):
+    """Stops a worker when its second push begins. A worker that is stopped while idle may have no push to lose."""
+    strategy = strategy_of_all(update_policy=POLICIES["BoundedStaleness"], worker_timeout_seconds=1.0)
+    model = counting_model(strategy, num_rows)
+    _models.append(model)
+    num_pushes, stopped = itertools.count(1), threading.Event()
+
+    def stop_and_run(job, worker, run=PushJob.run):
+        if worker.index != victim:
+            # Otherwise this worker could take all the batches first.
+            assert stopped.wait(DEADLINE_SECONDS)
+        elif next(num_pushes) == 2:
+            send(pids, signal.SIGSTOP, victim)
+            stopped.set()
+        run(job, worker)
+
+    with mock.patch.object(PushJob, "run", stop_and_run):
+        model.fit(rows(num_rows, 0.005), verbose=0)
+    return facts(model, strategy)
+
+
 def count_when_all_are_back(pids):
-    """Counts again with the model of `lose_workers`."""
+    """Counts again with the last model that lost a worker."""
     strategy_of_all()
     return counts(_models[-1])
 

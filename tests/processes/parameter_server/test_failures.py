@@ -15,6 +15,15 @@ NUM_BATCHES = 60
 STEPS = {"Asynchronous": 60, "BoundedStaleness": range(1, 61), "Synchronous": 30}
 
 
+@pytest.fixture(autouse=True)
+def _resume_stopped_tasks(request):
+    """Keeps a test that fails while a task is stopped from failing the later tests on the same cluster."""
+    shared = request.getfixturevalue("cluster") if "cluster" in request.fixturenames else None
+    yield
+    for process in shared.processes.values() if shared else ():
+        process.send_signal(signal.SIGCONT)
+
+
 def check_joined(cluster, facts, expected):
     """Each call that is tried again, since its worker still listens, leaves and joins once more if time is left."""
     tried_again = sum("trying again" in line for line in cluster.chief_lines())
@@ -136,8 +145,7 @@ def test_nothing_is_applied_while_callbacks_run(cluster, policy, rows_a_step):
 
 
 def test_a_stopped_worker_is_cut_off_its_batch_goes_to_another_and_what_it_sends_later_is_not_used(cluster):
-    arguments = {"signum": int(signal.SIGSTOP), "worker_timeout_seconds": 1.0}
-    facts = cluster.run("lose_workers", policy="BoundedStaleness", victims=[1], returns=[], **arguments)
+    facts = cluster.run("stop_a_worker_within_a_push")
     check_each_row_once(facts, "BoundedStaleness")
     assert facts["total"]["lost"] >= 1
     cluster.signal("worker", 1, signal.SIGCONT)
