@@ -49,8 +49,8 @@ def _features_of(groups: WorkerGroups) -> Sequence[StepFeature]:
     features: list[StepFeature] = [BatchedLookups()]
     if groups.model is not None:
         features.append(SharedBatch(groups.model))
-        if groups.layout.tensor > 1:
-            features.append(TensorParallelism(groups.model))
+    if groups.tensor is not None:
+        features.append(TensorParallelism(groups.tensor))
     return features
 
 
@@ -71,6 +71,7 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         transfer_dtype=None,
         layout: Layout | None = None,
         shard_optimizer: bool = False,
+        shard_weights: bool = False,
     ):
         # Not CollectiveAllReduceExtended.__init__: it would start TensorFlow's server.
         tf.distribute.StrategyExtended.__init__(self, container_strategy)

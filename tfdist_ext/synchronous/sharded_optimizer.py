@@ -23,7 +23,7 @@ from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding import exchange, optimizer_plan, row_update, sparse_gradients
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.partition import Partition, PartitionedInitializer
-from tfdist_ext.synchronous.tables.variable import over_workers, table_over_workers
+from tfdist_ext.synchronous.tables.variable import full_partition, over_workers, table_over_workers
 from tfdist_ext.synchronous.worker_groups import WorkerGroups
 
 
@@ -59,7 +59,7 @@ def plan_of(optimizer: keras.Optimizer | None) -> dict[int, Assignment]:
 def partitions_of(optimizer: keras.Optimizer | None, variables: Sequence[Any]) -> list[Partition | None]:
     """Returns, for each variable, which workers need which part of its gradient; None if all need all of it."""
     plan = plan_of(optimizer)
-    return [plan[id(variable)].local if id(variable) in plan else None for variable in variables]
+    return [plan[id(v)].local if id(v) in plan else full_partition(v) for v in variables]
 
 
 def is_elementwise(optimizer: keras.Optimizer) -> bool:
@@ -71,6 +71,8 @@ def is_elementwise(optimizer: keras.Optimizer) -> bool:
 def is_shardable(variable: object) -> bool:
     """Returns whether a variable's update is divided. Gathering a lazy table would cost more than updating it."""
     if not isinstance(variable, keras.Variable) or variable.overwrite_with_gradient:
+        return False
+    if full_partition(variable) is not None:  # Its slots are sharded with it.
         return False
     is_table = sparse_gradients.is_summed(variable) or table_over_workers(variable) is not None
     return (

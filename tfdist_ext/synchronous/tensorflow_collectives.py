@@ -54,6 +54,7 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
         join: Callable[[ClusterSpecification], process_groups.GroupMembership],
         layout: Layout | None = None,
         shard_optimizer: bool = False,
+        shard_weights: bool = False,
     ):
         runtime = self.shared_runtime
         if runtime is not None and (runtime.cluster != cluster or runtime.watchdog.failure):
@@ -64,10 +65,10 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
         self._timeout_seconds = options.timeout_seconds or process_groups.DEFAULT_TIMEOUT_SECONDS
         options = compat.CommunicationOptions(options.bytes_per_pack, None, select_implementation(options))
         super().__init__(
-            container_strategy, cluster, options, join, layout=layout, shard_optimizer=shard_optimizer
+            container_strategy, cluster, options, join, None, None, layout, shard_optimizer, shard_weights
         )
         for number, host in enumerate((self.groups.data, self.groups.model)):
-            if host is not None and (self.groups.model or shard_optimizer):
+            if host is not None and (self.groups.model or shard_optimizer or shard_weights):
                 operations = self._operations_among(host, number)
                 host.on_devices = FirstDeviceCollectives(
                     host, self.worker_devices[0], operations, self._watchdog, options

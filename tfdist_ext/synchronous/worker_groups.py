@@ -25,12 +25,18 @@ class WorkerGroups:
         world: All workers. The rank is `data rank * workers per copy + model rank`.
         data: The workers that hold the same part of the model and compute different examples.
         model: The workers that hold one copy of the model and compute the same examples.
+        tensor: The workers of `model` over which the tensor-parallel layers are split.
     """
 
     layout: Layout = Layout()
     world: HostCollectives | None = None
     data: HostCollectives | None = None
     model: HostCollectives | None = None
+
+    @property
+    def tensor(self) -> HostCollectives | None:
+        """See the class."""
+        return self.model if self.layout.tensor > 1 else None
 
     @classmethod
     def of(cls, world: HostCollectives, layout: Layout) -> WorkerGroups:

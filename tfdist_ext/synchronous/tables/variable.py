@@ -28,11 +28,13 @@ class WorkerShardedVariable(RowShardedVariable):
         partition: How the variable is divided.
         host: The collectives of the workers that it is divided over.
         is_table: Whether workers with different examples look up rows on each other.
+        is_fully_sharded: Whether workers with different examples gather it for each use (`shard_weights`).
         assigned: Fingerprint of the last whole value that was assigned, which workers compare.
     """
 
     spans_workers = True
     is_table = False
+    is_fully_sharded = False
 
     def __init__(self, shard: tf.Variable, partition: Partition, name: str):
         super().__init__([shard], partition.layout, name, [partition.rank], partition.axis)
@@ -94,6 +96,12 @@ def table_over_workers(variable: object) -> WorkerShardedVariable | None:
     """Like `over_workers`, for the tables of `ShardedEmbedding` only."""
     value = over_workers(variable)
     return value if value is not None and value.is_table else None
+
+
+def full_partition(variable: object) -> Partition | None:
+    """Returns how `shard_weights` has divided a weight over the data-parallel workers, or None."""
+    value = over_workers(variable)
+    return value.partition if value is not None and value.is_fully_sharded else None
 
 
 def local_part(value: Any) -> Any:
