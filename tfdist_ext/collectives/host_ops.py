@@ -12,7 +12,7 @@ import copy
 import itertools
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
 import numpy as np
@@ -63,7 +63,7 @@ class HostCollectives:
     def __init__(self, group, bytes_per_pack: int, note_failure):
         self.num_workers = group.size
         self.group = group
-        self._bytes_per_pack = bytes_per_pack
+        self.bytes_per_pack = bytes_per_pack
         self._note_failure = note_failure
         # The name of the last collective of each graph being traced: the operation itself would keep its graph.
         self._last: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
@@ -139,23 +139,32 @@ class HostCollectives:
     def plan(self, tensors: Sequence[tf.Tensor]) -> list[list[int]]:
         """Returns the indices of the tensors in each bucket, last tensors first."""
         sizes = [(t.shape.num_elements() or 0) * t.dtype.size for t in tensors]
-        return buckets.plan_buckets([t.dtype.name for t in tensors], sizes, self._bytes_per_pack)
+        return buckets.plan_buckets([t.dtype.name for t in tensors], sizes, self.bytes_per_pack)
 
     def begin_sum(self, tensors: Sequence[tf.Tensor], name: str, begins_step: bool) -> tf.Tensor:
         """Starts the sum of one bucket ahead of the `sum` that counts the step, and returns its handle."""
         return self.begin(self._submit_sum(name, counts_step=False), tensors, begins_step)
 
     def begin(
-        self, submit: Callable[..., Started], tensors: Sequence[tf.Tensor], begins_step: bool = False
+        self,
+        submit: Callable[..., Started],
+        tensors: Sequence[tf.Tensor],
+        begins_step: bool = False,
+        is_prefetch: bool = False,
     ) -> tf.Tensor:
-        """Starts an operation on the values of tensors, and returns a handle for `finish_sum`."""
+        """Starts an operation on the values of tensors, and returns a handle for `finish_sum`.
+
+        A prefetch may be in flight when a step begins its sums. What a failed run leaves of it, the next one replaces.
+        """
+        own_number = -1 - next(self._numbers) if is_prefetch else None
 
         def begin(*arrays: np.ndarray) -> tuple[np.int64]:
             if begins_step:
-                self._waiting.clear()  # Left by a step that failed.
+                for stale in [number for number in self._waiting if number >= 0]:  # Left by a failed step.
+                    del self._waiting[stale]
                 self._count_step()
                 self._is_step_counted = True
-            number = next(self._numbers)
+            number = next(self._numbers) if own_number is None else own_number
             self._waiting[number] = (*submit(*arrays), time.time())
             return (np.int64(number),)
 
@@ -260,6 +269,16 @@ class HostCollectives:
         if not tf.executing_eagerly():
             with self.after_earlier_collectives():
                 self._last[tensor.graph] = tf.identity(tensor).op.name
+
+    @contextlib.contextmanager
+    def in_separate_order(self) -> Iterator[None]:
+        """Orders the collectives of the block among themselves only. The caller orders them with all others."""
+        graph = tf.compat.v1.get_default_graph()
+        last = self._last.pop(graph)
+        try:
+            yield
+        finally:
+            self._last[graph] = last
 
     def reserve(self) -> tuple[HostCall, tf.Operation]:
         """Reserves the next place among the graph's collectives for some whose inputs do not exist yet.

@@ -118,6 +118,7 @@ from tfdist_ext.compat.graphs import (
     collected_graphs,
     concrete_graphs,
     constant_value,
+    copy_operation,
     custom_gradient_of,
     devices_of_new_operations,
     flatten_with_path,
@@ -219,6 +220,7 @@ from tfdist_ext.compat.keras_state import (
 from tfdist_ext.compat.loop_classes import EpochIterator, use_epoch_iterator, wrap_callback_lists
 from tfdist_ext.compat.model_parallel import (
     collective_gather,
+    constrained_by,
     factored_slots,
     has_stock_attention,
     innermost_optimizers,
@@ -228,7 +230,6 @@ from tfdist_ext.compat.model_parallel import (
     record_gradient,
     temporary_variable,
     variable_key,
-    without_constraint,
     wrap_initializer,
     wrapping_attention_dropout,
 )

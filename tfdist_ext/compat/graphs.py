@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from types import ModuleType
 from typing import Any
 
@@ -53,6 +53,15 @@ def constant_value(tensor: tf.Tensor) -> np.ndarray | None:
 def replace_input(op: tf.Operation, index: int, tensor: tf.Tensor) -> None:
     """Connects an input of an existing operation to another tensor."""
     op._update_input(index, tensor)
+
+
+def copy_operation(op: tf.Operation, inputs: Sequence[tf.Tensor]) -> tf.Operation:
+    """Adds an operation like another one of the current graph, with other inputs."""
+    with op.graph.device(op.device), op.graph.control_dependencies(op.control_inputs):
+        copy = op.graph._create_op_internal(op.type, list(inputs), attrs=dict(op.node_def.attr), name=op.name)
+    for output, original in zip(copy.outputs, op.outputs, strict=True):
+        output.set_shape(original.shape)
+    return copy
 
 
 def run_after(op: tf.Operation, earlier: tf.Operation) -> None:

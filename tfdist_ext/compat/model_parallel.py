@@ -54,9 +54,9 @@ def reading_as(variable: keras.Variable, value: tf.Tensor) -> Iterator[None]:
         yield
 
 
-def without_constraint(variable: keras.Variable) -> _Context:
-    """Returns a context in which a variable has no constraint."""
-    return replaced(variable, _constraint=None)
+def constrained_by(variable: keras.Variable, constraint: Callable[[Any], tf.Tensor] | None) -> _Context:
+    """Returns a context in which a variable has another constraint, or none."""
+    return replaced(variable, _constraint=constraint)
 
 
 def record_gradient(output: tf.Tensor, source: tf.Tensor, backward: Callable[[tf.Tensor], tf.Tensor]) -> None:

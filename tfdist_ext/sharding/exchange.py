@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist_ext.collectives import buckets
+from tfdist_ext.collectives.buffer_pool import ALIGNMENT_BYTES
 from tfdist_ext.collectives.host_ops import Started
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.variable import along, resized
@@ -32,7 +33,12 @@ class Bucket:
         count, rank, size = len(specs), self._host.group.rank, self._host.num_workers
         pairs = list(zip(specs, partitions, strict=True))
         self._shapes = [p.shape_of(spec.shape, worker) for worker in range(size) for spec, p in pairs]
-        starts, total = buckets.segment_starts(list(map(math.prod, self._shapes)), self._dtype.size)
+        # Without padding, the buffer of a single tensor that is divided along its first axis is that tensor.
+        self._whole = (
+            specs[0] if count == 1 and partitions[0].axis == 0 and _is_by_rank(partitions[0]) else None
+        )
+        unit = self._dtype.size if self._whole is None else ALIGNMENT_BYTES
+        starts, total = buckets.segment_starts(list(map(math.prod, self._shapes)), unit)
         self._starts = [*starts, total]
         self._bounds = self._starts[::count]
         self._own = slice(rank * count, (rank + 1) * count)
@@ -51,8 +57,10 @@ class Bucket:
         return self._host.begin(submit, tensors, begins_step)
 
     def finish_scatter(self, handle: tf.Tensor) -> list[tf.Tensor]:
-        """Returns this worker's parts of the sums."""
-        return self._host.finish_sum(handle, self._specs[self._own])
+        """Returns this worker's parts of the sums. They are copies, so that the buffer is free again."""
+        parts = self._host.finish_sum(handle, self._specs[self._own])
+        with tf.device(parts[0].device):
+            return [tf.raw_ops.DeepCopy(x=part) for part in parts]
 
     def begin_gather(self, own: Sequence[tf.Tensor], name: str) -> tf.Tensor:
         """Starts to send this worker's parts to all others, and returns a handle."""
@@ -61,20 +69,35 @@ class Bucket:
             buffer, parts = self._allocate()
             for part, array in zip(parts[self._own], arrays, strict=True):
                 part[...] = array
-            return self._host.group.submit_gather_segments(buffer, self._bounds, name=name), parts
+            results = parts if self._whole is None else [buffer.reshape(self._whole.shape)]
+            return self._host.group.submit_gather_segments(buffer, self._bounds, name=name), results
 
-        return self._host.begin(submit, own)
+        return self._host.begin(submit, own, is_prefetch=True)
 
     def finish_gather(self, handle: tf.Tensor) -> list[tf.Tensor]:
         """Returns the whole tensors."""
+        if self._whole is not None:
+            return self._host.finish_sum(handle, [self._whole])
         return self._joined(self._host.finish_sum(handle, self._specs))
 
     def gather_on_devices(self, own: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         """Returns the whole tensors through TensorFlow's collectives."""
         assert self._host.on_devices is not None
-        flat = self._host.on_devices.gather(tf.concat([tf.reshape(part, [-1]) for part in own], 0))
+        flat = tf.concat([tf.reshape(part, [-1]) for part in own], 0)
+        # TensorFlow's collectives lack 8-bit integers, which float16 represents exactly.
+        flat = tf.cast(flat, tf.float16) if self._dtype in (tf.int8, tf.uint8) else flat
+        flat = tf.cast(self._host.on_devices.gather(flat), self._dtype)
         parts = tf.split(flat, list(map(math.prod, self._shapes)))
         return self._joined(list(map(tf.reshape, parts, self._shapes)))
+
+    def scatter_on_devices(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        """Returns this worker's parts of the sums through TensorFlow's all-reduce."""
+        assert self._host.on_devices is not None
+        total = self._host.on_devices.sum(tf.concat([tf.reshape(tensor, [-1]) for tensor in tensors], 0))
+        sums = tf.split(total, [tensor.shape.num_elements() for tensor in tensors])
+        return [
+            p.take(tf.reshape(s, t.shape)) for s, t, p in zip(sums, tensors, self._partitions, strict=True)
+        ]
 
     def _joined(self, parts: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         count = len(self._partitions)
@@ -88,35 +111,43 @@ class Bucket:
         return buffer, parts
 
 
+def _is_by_rank(partition: Partition) -> bool:
+    shards = [block.shard for block in partition.layout.blocks]
+    return shards == sorted(shards)
+
+
 def reduce_scatter(
     tensors: Sequence[tf.Tensor], partitions: Sequence[Partition], name: str
 ) -> list[tf.Tensor]:
     """Returns this worker's part of the sum of each tensor."""
-    plan, results = _plan(list(map(tf.TensorSpec.from_tensor, tensors)), partitions), list(tensors)
-    handles = [bucket.begin_scatter([tensors[i] for i in indices], name) for indices, bucket in plan]
-    for (indices, bucket), handle in zip(plan, handles, strict=True):
-        for index, part in zip(indices, bucket.finish_scatter(handle), strict=True):
-            results[index] = part
-    return results
+    plan = _plan(list(map(tf.TensorSpec.from_tensor, tensors)), partitions)
+    if _is_on_devices(partitions):
+        return _in_order(plan, [bucket.scatter_on_devices([tensors[i] for i in ids]) for ids, bucket in plan])
+    started = [(bucket, bucket.begin_scatter([tensors[i] for i in ids], name)) for ids, bucket in plan]
+    return _in_order(plan, [bucket.finish_scatter(handle) for bucket, handle in started])
+
+
+def begin_all_gather(
+    parts: Sequence[tf.Tensor], partitions: Sequence[Partition], name: str
+) -> Callable[[], list[tf.Tensor]]:
+    """Starts to gather the tensors of which this worker has the given parts. The result waits for them."""
+    shapes = [resized(t.shape, p.axis, p.layout.num_rows) for t, p in zip(parts, partitions, strict=True)]
+    plan = _plan(list(map(tf.TensorSpec, shapes, [part.dtype for part in parts])), partitions)
+    if _is_on_devices(partitions):
+        wholes = [bucket.gather_on_devices([parts[i] for i in indices]) for indices, bucket in plan]
+        return lambda: _in_order(plan, wholes)
+    started = [(bucket, bucket.begin_gather([parts[i] for i in indices], name)) for indices, bucket in plan]
+    return lambda: _in_order(plan, [bucket.finish_gather(handle) for bucket, handle in started])
 
 
 def all_gather(parts: Sequence[tf.Tensor], partitions: Sequence[Partition], name: str) -> list[tf.Tensor]:
     """Returns the whole tensors of which this worker has the given parts."""
-    shapes = [resized(t.shape, p.axis, p.layout.num_rows) for t, p in zip(parts, partitions, strict=True)]
-    plan = _plan(list(map(tf.TensorSpec, shapes, [part.dtype for part in parts])), partitions)
-    if plan and partitions[0].host.on_devices is not None and not tf.executing_eagerly():
-        wholes = [bucket.gather_on_devices([parts[i] for i in indices]) for indices, bucket in plan]
-    else:
-        handles = [bucket.begin_gather([parts[i] for i in indices], name) for indices, bucket in plan]
-        wholes = [bucket.finish_gather(handle) for (_, bucket), handle in zip(plan, handles, strict=True)]
-    found = dict(
-        zip((index for indices, _ in plan for index in indices), tf.nest.flatten(wholes), strict=True)
-    )
-    num_bytes = sum(math.prod(shape) * part.dtype.size for shape, part in zip(shapes, parts, strict=True))
+    wholes = begin_all_gather(parts, partitions, name)()
+    num_bytes = sum(math.prod(whole.shape) * whole.dtype.size for whole in wholes)
     if num_bytes >= _MIN_RELEASE_BYTES and partitions[0].host.on_devices is None:
-        with tf.control_dependencies(list(found.values())):
+        with tf.control_dependencies(wholes):
             partitions[0].host.call(_release_freed_memory, [], [tf.TensorSpec([], tf.bool)])
-    return [found[index] for index in range(len(parts))]
+    return wholes
 
 
 def _release_freed_memory() -> list[np.bool_]:
@@ -124,6 +155,15 @@ def _release_freed_memory() -> list[np.bool_]:
     with contextlib.suppress(AttributeError):  # Neither macOS nor musl has it.
         ctypes.CDLL(None).malloc_trim(0)
     return [np.True_]
+
+
+def _is_on_devices(partitions: Sequence[Partition]) -> bool:
+    return bool(partitions) and partitions[0].host.on_devices is not None and not tf.executing_eagerly()
+
+
+def _in_order(plan: Sequence[tuple[list[int], Bucket]], by_bucket: list[list[tf.Tensor]]) -> list[tf.Tensor]:
+    found = dict(zip((i for indices, _ in plan for i in indices), tf.nest.flatten(by_bucket), strict=True))
+    return [found[index] for index in range(len(found))]
 
 
 def _plan(specs: Sequence[tf.TensorSpec], partitions: Sequence[Partition]) -> list[tuple[list[int], Bucket]]:

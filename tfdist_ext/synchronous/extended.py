@@ -57,6 +57,7 @@ class SynchronousExtended(_Extended):
     # What takes part in each step, outermost first.
     features: Sequence[StepFeature] = ()
     shards_optimizer = False
+    shards_weights = False
     # Whether workers can be absent, and a step that loses one is repeated.
     regroups = False
     # Whether the job may continue on another number of workers.

@@ -50,6 +50,9 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             the results. Must be the same on all tasks. Requires the ring or MPI, and has no effect with one task.
         shard_optimizer: Whether each data-parallel worker holds and updates only its part of the optimizer's state
             (ZeRO stage 1). Results are unchanged.
+        shard_weights: Whether each worker holds only its part of the weights, gradients and optimizer state of any
+            model, and gathers each weight while it is in use (ZeRO stage 3). Results are unchanged. Requires one
+            device per worker, and cannot be combined with `layout`, `compression` or `elastic`.
         layout: A `tfdist_ext.Layout` that splits the model over workers. By default, each worker holds all of it.
         elastic: A `tfdist_ext.Elastic` that lets training continue while workers fail and return. By default, the
             limits of `tfdist-ext run --elastic`, if any.
@@ -92,6 +95,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         compression: TopK | None = None,
         transfer_dtype: str | None = None,
         shard_optimizer: bool = False,
+        shard_weights: bool = False,
         layout: Layout | None = None,
         elastic: Elastic | None = None,
         cluster_secret: str | None = None,
@@ -108,7 +112,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         if start_timeout_seconds is None:
             start_timeout_seconds = environment.start_timeout_seconds(default=120.0)
         cluster = resolve_workers(cluster_resolver, request.named == backends.MPI, start_timeout_seconds)
-        layout = _checked_layout(layout, shard_optimizer, cluster.world_size, compression)
+        layout = _checked_layout(layout, shard_optimizer, shard_weights, cluster.world_size, compression)
         take_own_gpus()
         let_memory_grow()
         is_of_mpirun, has_gpus = (
@@ -133,12 +137,13 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
                 "TensorFlow's collectives": backend == backends.TENSORFLOW,
                 "MPI": backend == backends.MPI or is_of_mpirun,
                 "`shard_optimizer`": shard_optimizer,
+                "`shard_weights`": shard_weights,
                 "`layout`": layout.workers_per_copy > 1,
                 "`compression`": compression,
                 "`transfer_dtype`": transfer_dtype,
             },
         )
-        join = functools.partial(_join, backend, options, layout, shard_optimizer)
+        join = functools.partial(_join, backend, options, layout, shard_optimizer, shard_weights)
         self._collective_key_base = next_collective_key_base()
         extended: MultiWorkerExtended
         if elastic is not None:
@@ -148,7 +153,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             extended = ElasticExtended(self, cluster, communication_options, job)
         elif backend == backends.TENSORFLOW:
             extended = tensorflow_collectives.TensorFlowCollectivesExtended(
-                self, cluster, communication_options, join, layout, shard_optimizer
+                self, cluster, communication_options, join, layout, shard_optimizer, shard_weights
             )
         else:
             extended = MultiWorkerExtended(
@@ -160,6 +165,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
                 self.transfer_dtype,
                 layout,
                 shard_optimizer,
+                shard_weights,
             )
         extended.may_resize = may_resize
         tf.distribute.Strategy.__init__(self, extended)
@@ -185,15 +191,24 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
 
 
 def _checked_layout(
-    layout: Layout | None, shard_optimizer: bool, num_workers: int, compression: TopK | None
+    layout: Layout | None,
+    shard_optimizer: bool,
+    shard_weights: bool,
+    num_workers: int,
+    compression: TopK | None,
 ) -> Layout:
     if not isinstance(layout, Layout | None):
         raise ValueError(f"Argument `layout` must be a `tfdist_ext.Layout` or None; received {layout!r}.")
     layout = layout or Layout()
-    if compression and (shard_optimizer or layout.workers_per_copy > 1):
+    if compression and (shard_optimizer or shard_weights or layout.workers_per_copy > 1):
         raise ValueError(
-            "Argument `compression` is unsupported with `shard_optimizer` and with tensor or pipeline parallelism. "
-            'Remove it, or pass `transfer_dtype="bfloat16"` instead.'
+            "Argument `compression` is unsupported with `shard_optimizer`, `shard_weights` and tensor or pipeline "
+            'parallelism. Remove it, or pass `transfer_dtype="bfloat16"` instead.'
+        )
+    if shard_weights and layout.workers_per_copy > 1:
+        raise ValueError(
+            f"Argument `shard_weights` is unsupported with {layout}, which divides the weights in another way. Remove "
+            "`layout`, or pass `shard_optimizer=True` instead of `shard_weights`."
         )
     return dataclasses.replace(layout, data=layout.num_copies(num_workers))
 
@@ -203,12 +218,18 @@ def _join(
     options: process_groups.Options,
     layout: Layout,
     shard_optimizer: bool,
+    shard_weights: bool,
     cluster: cluster_lib.ClusterSpecification,
 ) -> process_groups.GroupMembership:
     if uses_mpi := backend == backends.MPI:
         mpi_session.check_usable()
     membership = process_groups.join(cluster, backend, options)
-    membership.require_equal(layout=str(layout), shard_optimizer=bool(shard_optimizer), mpi=uses_mpi)
+    membership.require_equal(
+        layout=str(layout),
+        shard_optimizer=bool(shard_optimizer),
+        shard_weights=bool(shard_weights),
+        mpi=uses_mpi,
+    )
     return membership.over_mpi(options) if uses_mpi else membership
 
 

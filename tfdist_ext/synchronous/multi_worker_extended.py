@@ -24,8 +24,17 @@ from tfdist_ext.synchronous import local_devices, texts
 from tfdist_ext.synchronous.consistency import values as variable_values
 from tfdist_ext.synchronous.extended import SynchronousExtended
 from tfdist_ext.synchronous.features import StepFeature
+from tfdist_ext.synchronous.fully_sharded.feature import WeightSharding
+from tfdist_ext.synchronous.fully_sharded.variable import request_sharding
 from tfdist_ext.synchronous.gradients.compressed_sums import CompressedSums
-from tfdist_ext.synchronous.gradients.routes import Compressed, Exact, Rounded, Route, Scattered
+from tfdist_ext.synchronous.gradients.routes import (
+    Compressed,
+    Exact,
+    Rounded,
+    Route,
+    Scattered,
+    ScatteredOnDevices,
+)
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
 from tfdist_ext.synchronous.tables import variable as tables
 from tfdist_ext.synchronous.tables.gradient_rows import ByRows
@@ -93,13 +102,15 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
             )
             world = HostCollectives(group, bytes_per_pack, container_strategy.note_failure)
             self.groups = WorkerGroups.of(world, layout or Layout())
-        if self.groups.model is not None and len(self.worker_devices) > 1:
+        if (self.groups.model is not None or shard_weights) and len(self.worker_devices) > 1:
             raise ValueError(
-                f"{layout} requires one device per worker; {self.task_name} has {len(self.worker_devices)}. Start a "
-                "worker for each GPU, as `tfdist-ext run` does."
+                f"{'`shard_weights`' if shard_weights else layout} requires one device per worker; {self.task_name} "
+                f"has {len(self.worker_devices)}. Start a worker for each GPU, as `tfdist-ext run` does."
             )
         self.features = _features_of(self.groups)
         self._host = self.groups.data
+        if shard_weights and self._host is not None:
+            self.shards_weights, self.features = True, [WeightSharding(self._host), *self.features]
         self._num_workers, self._id_in_cluster = self.num_workers, self.worker_index
         self.shards_optimizer = shard_optimizer and self._host is not None
         self._ring = RingAllReduce(self._host, num_local=len(self.worker_devices))
@@ -144,6 +155,8 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
     def _create_variable(self, next_creator: Callable[..., tf.Variable], **kwargs: Any) -> tf.Variable:
         initial, beside = kwargs.get("initial_value"), kwargs.get("colocate_with")
         create = super()._create_variable
+        if self.shards_weights and self._host is not None:
+            request_sharding(kwargs, self._host)
         kwargs["colocate_with"] = tables.local_part(beside)
         if self.groups.world is not None and tables.is_requested(initial, beside):
             del kwargs["initial_value"], kwargs["shape"]
@@ -246,7 +259,7 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
     @property
     def gradient_routes(self) -> Sequence[Route]:
         """See `SynchronousExtended.gradient_routes`."""
-        return [ByRows(), Scattered(self._rounded), self._default_route()]
+        return [ByRows(), Scattered(self._rounded), ScatteredOnDevices(), self._default_route()]
 
     def _default_route(self) -> Route:
         if self._rounded is not None:

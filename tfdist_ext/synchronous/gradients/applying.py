@@ -36,13 +36,17 @@ def apply_in_place(replica: replica_state.ReplicaState, call: Application) -> No
     own, count = list(call.gradients), len(call.gradients)
     if call.condition is not None:
         own.append(tf.cast(~call.condition, tf.float32))
+    path, values = GradientPath(replica.strategy.extended, call.optimizer), list(map(replica.mask, own))
+    graph = tf.compat.v1.get_default_graph()
+    if all(value.graph is graph for value in values if tf.is_symbolic_tensor(value)):
+        values = path.start(call.variables, values, only_parts=True)
 
     def merge(strategy: tf.distribute.Strategy, *distributed: Gradient) -> None:
         extended = strategy.extended
         is_single = len(extended.worker_devices) == 1
         per_replica = [[value] if is_single else list(value.values) for value in distributed]
         build_if_needed(call.optimizer, call.all_variables)
-        sums = GradientPath(extended, call.optimizer).finish(call.variables, per_replica, "gradients")
+        sums = path.finish(call.variables, per_replica, "gradients")
         extended.update_each_local_replica(
             lambda local: update.apply_if(
                 None if call.condition is None else sums[count][local] == 0,
@@ -52,7 +56,7 @@ def apply_in_place(replica: replica_state.ReplicaState, call: Application) -> No
         )
 
     try:
-        replica_collectives.merge(merge, *map(replica.mask, own))
+        replica_collectives.merge(merge, *values)
     except Exception as error:
         if not compat.lacks_merge_call(error):
             raise

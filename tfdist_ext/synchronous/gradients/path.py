@@ -19,6 +19,8 @@ from tfdist_ext.synchronous import local_devices, sharded_optimizer
 from tfdist_ext.synchronous.gradients.routes import Finish, Route, Step, Term
 
 _EXPENSIVE = ("MatMul", "BatchMatMul", "Einsum", "Conv", "DepthwiseConv")
+# The buckets of a reduce-scatter that may be unfinished while the next one is computed. Each holds whole gradients.
+_MAX_IN_FLIGHT = 2
 
 
 class GradientPath:
@@ -36,10 +38,14 @@ class GradientPath:
         self._optimizer, self._devices = optimizer, extended.worker_devices
         self._routes: Sequence[Route] = extended.gradient_routes
         is_one_cpu = len(self._devices) == 1 and not local_devices.num_gpus_among(self._devices)
-        can_start = is_one_cpu and self._routes[-1].can_start and not tf.executing_eagerly()
-        self._ring: HostCollectives | None = extended.groups.data if can_start else None
+        can_start = (is_one_cpu and self._routes[-1].can_start) or extended.shards_weights
+        self._ring: HostCollectives | None = (
+            None if tf.executing_eagerly() or not can_start else extended.groups.data
+        )
         # The positions of the values in each bucket that has started, and what waits for it.
         self._started: list[tuple[list[int], Finish]] = []
+        # The positions whose values `start` has replaced with this worker's parts of the sums.
+        self._finished: set[int] = set()
 
     def _terms(self, variables: Sequence[keras.Variable], values: Iterable[Sequence[Value]]) -> list[Term]:
         partitions = sharded_optimizer.partitions_of(self._optimizer, variables)
@@ -61,14 +67,17 @@ class GradientPath:
         with self._ring.after_earlier_collectives():
             return tf.identity(predicate)
 
-    def start(self, variables: Sequence[keras.Variable], values: Sequence[Value]) -> list[Value]:
-        """Starts the early buckets. Returns their handles, followed by the values that they do not hold.
+    def start(
+        self, variables: Sequence[keras.Variable], values: Sequence[Value], only_parts: bool = False
+    ) -> list[Value]:
+        """Starts the early buckets. Returns the handles of unfinished ones, followed by the values outside of those.
 
         Args:
             variables: The variable of each gradient.
             values: The replica's gradients, followed by its other values.
+            only_parts: Whether to start only buckets of which this worker keeps a part.
         """
-        self._started = []
+        self._started, self._finished = [], set()
         if self._ring is None:
             return list(values)
         terms = self._terms(variables, ([value] for value in values[: len(variables)]))
@@ -78,13 +87,21 @@ class GradientPath:
         buckets = [
             [positions[i] for i in bucket] for bucket in self._ring.plan([values[i] for i in positions])
         ]
-        if route is None or len(buckets) < 2:
+        if route is None or len(buckets) < 2 or (only_parts and not route.keeps_parts):
             return list(values)
         # TensorFlow runs stateful operations in the order of their creation, so their inputs cannot wait for a bucket.
         scheduled: set[tf.Operation] = set()
         operations = values[positions[0]].graph.get_operations()
         _add_ancestors(scheduled, [op for op in operations if op.op_def.is_stateful])
         handles: list[tf.Tensor] = []
+        values = list(values)
+
+        def finish_oldest() -> None:
+            bucket, finish = self._started.pop(0)
+            for index, part in zip(bucket, finish(handles.pop(0)), strict=True):
+                values[index] = part
+            self._finished.update(bucket)
+
         for number, bucket in enumerate(buckets):
             # Left to itself, the executor computes all input gradients before any weight gradient.
             for op in _add_ancestors(scheduled, [values[index].op for index in bucket]):
@@ -96,7 +113,11 @@ class GradientPath:
                 )
                 handles.append(handle)
                 self._started.append((bucket, finish))
-        sent = {index for bucket in buckets[:-1] for index in bucket}
+                if route.keeps_parts and len(handles) > _MAX_IN_FLIGHT:
+                    finish_oldest()
+        while route.keeps_parts and handles:
+            finish_oldest()
+        sent = {index for bucket, _ in self._started for index in bucket}
         return [*handles, *(value for index, value in enumerate(values) if index not in sent)]
 
     # In cross-replica context.
@@ -116,10 +137,11 @@ class GradientPath:
         rest = per_replica[len(handles) :]
         positions = [index for index in range(len(sent) + len(rest)) if index not in sent]
         terms = self._terms([variables[index] for index in positions if index < len(variables)], rest)
+        left = dict(zip(positions, terms, strict=True))
         step = Step(name, bool(variables), functools.partial(optimizers.loss_scale_of, self._optimizer))
-        totals: dict[int, Value | list[Value]] = {}
+        totals: dict[int, Value | list[Value]] = {index: left.pop(index).parts[0] for index in self._finished}
         with tf.control_dependencies(handles):
-            for route, taken in self._by_route(dict(zip(positions, terms, strict=True))):
+            for route, taken in self._by_route(left):
                 totals.update(zip(taken, route.sum(list(taken.values()), step), strict=True))
         for handle, (bucket, finish) in zip(handles, self._started, strict=True):
             totals.update(zip(bucket, finish(handle), strict=True))

@@ -17,7 +17,7 @@ from tfdist_ext.collectives.rounded_sums import Encoded, RoundedSums
 from tfdist_ext.sharding import exchange
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.synchronous.gradients.compressed_sums import CompressedSums
-from tfdist_ext.synchronous.tables.variable import local_part
+from tfdist_ext.synchronous.tables.variable import full_partition, local_part
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -57,9 +57,11 @@ class Route(abc.ABC):
 
     Attributes:
         can_start: Whether `start` is available.
+        keeps_parts: Whether a worker needs only a part of each sum, so that finishing it early frees memory.
     """
 
     can_start = False
+    keeps_parts = False
 
     def takes(self, term: Term) -> bool:
         """Returns whether this route sums a term."""
@@ -132,6 +134,8 @@ class Scattered(Route):
         rounding: Rounds the gradients for transfer, or None.
     """
 
+    keeps_parts = True
+
     def __init__(self, rounding: RoundedSums | None):
         self._rounding, self.can_start = rounding, rounding is None or rounding.can_overlap
 
@@ -151,6 +155,30 @@ class Scattered(Route):
         bucket = exchange.Bucket(list(map(tf.type_spec_from_value, sent.values)), _partitions(terms))
         handle = bucket.begin_scatter(sent.values, sent.name, begins_step)
         return handle, lambda started: sent.restored(bucket.finish_scatter(started))
+
+
+class ScatteredOnDevices(Route):
+    """Sums dense gradients of fully sharded weights with TensorFlow's collectives, and keeps this worker's parts."""
+
+    can_start = keeps_parts = True
+
+    def takes(self, term: Term) -> bool:
+        """See `Route`."""
+        return full_partition(term.variable) is not None and isinstance(term.parts[0], tf.Tensor)
+
+    def sum(self, terms: Sequence[Term], step: Step) -> Sequence[Value]:
+        """See `Route`."""
+        return self._parts(terms, step.name)
+
+    def start(self, terms: Sequence[Term], name: str, begins_step: bool) -> tuple[tf.Tensor, Finish]:
+        """See `Route`."""
+        parts = self._parts(terms, name)
+        with tf.control_dependencies(parts):
+            _partitions(terms)[0].host.continue_after(handle := tf.constant(0))
+        return handle, lambda _: parts
+
+    def _parts(self, terms: Sequence[Term], name: str) -> list[tf.Tensor]:
+        return exchange.reduce_scatter([term.parts[0] for term in terms], _partitions(terms), name)
 
 
 def _encode(rounding: RoundedSums | None, terms: Sequence[Term], name: str) -> Encoded:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any
 
 import keras
@@ -27,7 +27,7 @@ from tfdist_ext.synchronous.tables.variable import over_workers, table_over_work
 
 def own_part(variable: keras.Variable, gradient: Any) -> Any:
     """Returns this worker's part of a gradient that is the same on all workers."""
-    if (table := over_workers(variable)) is None:
+    if (table := over_workers(variable)) is None or table.is_fully_sharded:
         return sparse_gradients.summed(gradient) if sparse_gradients.is_summed(variable) else gradient
     return sparse_gradients.summed(table.partition.take(gradient))
 
@@ -43,6 +43,7 @@ def apply(
         return optimizers.apply(optimizer, _final(gradients, variables), variables, method)
     partitions = {key: stored.partition for key, (_, stored) in sharded.items()}
     partitions |= {key: assignment.slots for key, assignment in plan.items()}
+    gathered = {key for key, (_, stored) in sharded.items() if stored.is_fully_sharded}
     world = tf.distribute.get_strategy().extended.groups.world
     updated = {inner: _updated_by(inner, variables) for inner in inners}
     for inner in inners:
@@ -57,7 +58,7 @@ def apply(
             stack.enter_context(compat.stored_in(variable, stored.shard))
         stack.enter_context(sharded_optimizer.updating_parts([plan[key] for key in keys]))
         for inner in inners:
-            _adapt(stack, inner, updated[inner], partitions)
+            _adapt(stack, inner, updated[inner], partitions, gathered)
         if isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
             check = functools.partial(_is_finite_everywhere, world, optimizer.check_finite)
             stack.enter_context(compat.replaced(optimizer, check_finite=check))
@@ -97,14 +98,18 @@ def _adapt(
     optimizer: keras.Optimizer,
     variables: Sequence[Any],
     partitions: Mapping[int, Partition],
+    gathered: Container[int],
 ) -> None:
-    """Makes an optimizer clip by whole norms, and skip the variables of which this worker has nothing."""
+    """Makes an optimizer clip and constrain whole variables, and skip those of which this worker has nothing."""
     hosts = {index: partitions[id(v)].host for index, v in enumerate(variables) if id(v) in partitions}
     if hosts and (optimizer.clipnorm or optimizer.global_clipnorm):
         stack.enter_context(compat.clipping_by(optimizer, functools.partial(_clip_by_norm, hosts)))
-    for index in hosts:
-        if not all(variables[index].shape):
-            stack.enter_context(compat.without_constraint(variables[index]))
+    for variable in (variables[index] for index in hosts if variables[index].constraint is not None):
+        if id(variable) in gathered:
+            whole = functools.partial(_constrain_whole, variable.constraint, partitions[id(variable)])
+            stack.enter_context(compat.constrained_by(variable, whole))
+        elif not all(variable.shape):
+            stack.enter_context(compat.constrained_by(variable, None))
     if not sharded_optimizer.is_elementwise(optimizer):
         rule = optimizer.update_step
         stack.enter_context(
@@ -112,6 +117,11 @@ def _adapt(
                 optimizer, update_step=lambda g, v, rate: rule(g, v, rate) if all(v.shape) else None
             )
         )
+
+
+def _constrain_whole(constraint: Callable[[Any], tf.Tensor], partition: Partition, part: Any) -> tf.Tensor:
+    (whole,) = exchange.all_gather([tf.convert_to_tensor(part)], [partition], "optimizer/constraint")
+    return partition.take(constraint(whole))
 
 
 def _share_factored_slots(

@@ -81,7 +81,8 @@ class Planner:
         )
         if asks and verdict.needs_static_shapes:
             raise NeedsStaticBatches
-        if offered is not None and is_plain and not is_elastic:
+        # The trials of the check run on each worker alone, so they need the whole model.
+        if offered is not None and is_plain and not (is_elastic or strategy.extended.shards_weights):
             self._reject_fixed_replica_size(verdict, batch.specs, total)
             found = self._difference or check.difference(model, method, verdict, lambda: examples)
             self._difference = next(filter(None, self._of_all_workers(found)), "")

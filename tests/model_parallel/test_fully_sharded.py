@@ -1,0 +1,54 @@
+"""Fully sharded weights equal one device in float64, wherever a model uses them."""
+
+import functools
+
+import numpy as np
+import pytest
+
+from tests.model_parallel import fully_sharded
+from tests.single_host import oracle
+from tests.tiers import short
+
+pytestmark = pytest.mark.usefixtures("float64")
+
+TENSORFLOW, FRESH = {"all_reduce": "tensorflow"}, {"fresh": True}
+MODES = {"eager": {"run_eagerly": True}, "xla": {"jit_compile": True}, "loop": {"steps_per_execution": 2}}
+EVERYTHING = {"model": "tied", "optimizer": "everything", "swaps": True}
+# By name: the arguments of the strategy, the options of the program, and those that only the workers get.
+CASES = {
+    **{name: ({}, {"model": name}, {}) for name in fully_sharded.MODELS},
+    **{name: ({}, {}, mode) for name, mode in MODES.items()},
+    "convolutions": ({}, {"model": "convolutions", "optimizer": "sgd"}, {"num_workers": 3}),
+    "clipnorm": ({}, {"optimizer": "clipnorm"}, {}),
+    "everything": ({}, EVERYTHING, {}),
+    "empty shards": ({}, EVERYTHING | {"model": "lora"}, {"num_workers": 9}),
+    "with shard_optimizer": ({"shard_optimizer": True}, EVERYTHING, {"num_workers": 3}),
+    "tensorflow": (TENSORFLOW, EVERYTHING, FRESH | MODES["loop"]),
+    "tensorflow quantized": (TENSORFLOW, {"model": "quantized"}, FRESH),
+    "tensorflow recurrent": (TENSORFLOW, {"model": "recurrent"}, FRESH | {"num_workers": 3}),
+}
+reference = functools.cache(functools.partial(fully_sharded.run, None))
+
+
+def assert_all_close(results, expected):
+    for result in results:
+        for found, right in zip(result, expected, strict=True):
+            np.testing.assert_allclose(found, right, rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize("name", short(["everything"], CASES))
+def test_fit_evaluate_predict_and_call(name, worker_pool):
+    strategy, options, of_workers = CASES[name]
+    results = worker_pool.run(
+        fully_sharded.on_workers, timeout_seconds=400, strategy=strategy, **options, **of_workers
+    )
+    for result in results:
+        oracle.assert_same_run(result, reference(**options), 1e-12)
+    assert min(result["held"] for result in results) <= 0.5
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("program", ["phases", "custom_loop"])
+def test_other_programs(program, worker_pool):
+    results = worker_pool.run(fully_sharded.on_workers, program=program)
+    assert_all_close(results, vars(fully_sharded)[program](None))

@@ -1,0 +1,175 @@
+"""Gives each use of a sharded weight in a traced step its own gather, in the forward and the backward pass.
+
+A gradient tape would keep a gathered weight until the backward pass. So the step is traced with stand-ins, and the
+gathers are inserted afterwards. A worker then holds the weights that are in use, and those that are being prefetched.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import math
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple, NoReturn
+
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext import compat
+from tfdist_ext.collectives.host_ops import HostCollectives
+from tfdist_ext.graph_walk import producers, reachable
+from tfdist_ext.synchronous.fully_sharded import gathers
+from tfdist_ext.synchronous.fully_sharded.plan import Gather, Read, plan_gathers
+from tfdist_ext.synchronous.fully_sharded.step_graph import StepGraph, has_effects
+
+_WARNING_BYTES = 64 << 20
+
+
+class _StandIn(NamedTuple):
+    weight: gathers.Weight
+    part: tf.Tensor
+    value: tf.Tensor
+
+
+class StepGathers:
+    """The reads of sharded weights in one trace of a step. Create it in the step's graph, before the step.
+
+    Args:
+        host: The collectives of the workers that the weights are divided over.
+        arguments: The arguments of the step.
+    """
+
+    def __init__(self, host: HostCollectives, arguments: Any):
+        self._host, self.graph = host, tf.compat.v1.get_default_graph()
+        self._stand_ins: list[_StandIn] = []
+        # The input may end, and then nothing must be sent.
+        with tf.control_dependencies(_tensors(arguments)):
+            self._waits = [gathers.take_turn(host)]
+        self._first = len(self.graph.get_operations())
+        self._gate: tf.Operation | None = None
+
+    def stand_in(self, weight: gathers.Weight) -> tf.Tensor:
+        """Returns the value of a weight. Branches, loops and functions capture it, so workers may differ in those."""
+        with self.graph.as_default(), tf.control_dependencies(None), compat.no_recording():
+            part = weight.read_part()
+            with tf.device("/device:CPU:0"):
+                value = tf.numpy_function(_used_elsewhere, [part], weight.dtype, stateful=False)
+            value.set_shape(weight.shape)
+            self._stand_ins.append(_StandIn(weight, part, value))
+            return tf.identity(value)
+
+    def insert(self, results: Any) -> None:
+        """Replaces the stand-ins with gathers."""
+        roots = [tensor.op for tensor in _tensors(results)]
+        roots += [op for op in tf.nest.flatten(results) if isinstance(op, tf.Operation)]
+        keys = {one.value.op: key for key, one in enumerate(self._stand_ins)}
+        step = StepGraph(self.graph.get_operations()[self._first :], roots, keys)
+        self._check(step)
+        plan = plan_gathers(step.uses, self._reads(step), self._host.bytes_per_pack)
+        unstarted, unfinished = collections.deque(plan), collections.deque[tuple[Gather, Callable[[], Any]]]()
+        values: dict[tf.Operation, Sequence[tf.Tensor]] = {}
+        for position, op in enumerate(step.order):
+            while True:
+                if unfinished and unfinished[0][0].uses[0] == position:
+                    gather, finish = unfinished.popleft()
+                    with self._inserting(gather):
+                        wholes = zip(gather.reads, finish(), strict=True)
+                    values = {self._stand_ins[key].value.op: [whole] for key, whole in wholes}
+                elif unstarted and unstarted[0].begin == position:
+                    gather = unstarted.popleft()
+                    ones = [self._stand_ins[key] for key in gather.reads]
+                    with self._inserting(gather):
+                        finish = gathers.begin([one.weight for one in ones], [one.part for one in ones])
+                    unfinished.append((gather, finish))
+                else:
+                    break
+            if position in step.uses:
+                _connect(op, step, values)
+                self._waits.append(op)
+            if has_effects(op) and op not in step.expressions:
+                self._waits.append(op)
+                if self._gate is not None:
+                    compat.run_after(op, self._gate)
+        with tf.control_dependencies([] if self._gate is None else [self._gate]):
+            gathers.take_turn(self._host)
+
+    @contextlib.contextmanager
+    def _inserting(self, gather: Gather) -> Iterator[None]:
+        """Places new collectives after the uses and effects so far, and before those that follow."""
+        first = len(self.graph.get_operations())
+        with compat.no_recording(), self._host.in_separate_order(), tf.control_dependencies(self._waits):
+            with tf.device(self._stand_ins[gather.reads[0]].part.device):
+                yield
+            stateful = [op for op in self.graph.get_operations()[first:] if op.op_def.is_stateful]
+            with tf.device("/device:CPU:0"), tf.control_dependencies(stateful):
+                self._gate = tf.no_op()
+        for op in stateful:
+            compat.run_independently(op)
+        self._waits = [self._gate]
+
+    def _reads(self, step: StepGraph) -> dict[int, Read]:
+        """Returns the size of each read, and the position after the last assignment before it."""
+        keys = {one.part.op: key for key, one in enumerate(self._stand_ins)}
+        reads, assigned = {}, dict[tf.Operation, int]()
+        for position, op in enumerate(step.order):
+            if op in keys:
+                size = _num_bytes(self._stand_ins[keys[op]].weight)
+                reads[keys[op]] = Read(size, assigned.get(op.inputs[0].op, 0))
+            elif has_effects(op):
+                assigned.update((t.op, position + 1) for t in op.inputs if t.dtype == tf.resource)
+        return reads
+
+    def _check(self, step: StepGraph) -> None:
+        """Checks the branches, loops and nested functions, whose weights are gathered before they start."""
+        total = sum(map(_num_bytes, {one.weight.number: one.weight for one in self._stand_ins}.values()))
+        for position, keys in step.uses.items():
+            op = step.order[position]
+            if not any(attr.HasField("func") or attr.list.func for attr in op.node_def.attr.values()):
+                continue
+            ones = [self._stand_ins[key] for key in sorted(keys)]
+            if trained := [one for one in ones if one.part.op.inputs[0].op in producers(op)]:
+                raise NotImplementedError(
+                    f"`{trained[0].weight.name}` is both used and updated inside a `tf.cond`, a loop or a nested "
+                    "`tf.function` of the step, which is unsupported with `shard_weights`. Apply the gradients in "
+                    "the step function itself."
+                )
+            if (size := sum(_num_bytes(one.weight) for one in ones)) > max(_WARNING_BYTES, total / 2):
+                logging.log_first_n(
+                    logging.WARNING,
+                    "`%s` is a `tf.cond`, a loop or a nested `tf.function`, so `shard_weights` gathers all of its "
+                    "weights (%d MiB) at once. Only memory is affected. Call its layers directly to save it.",
+                    *(1, op.name, size >> 20),
+                )
+
+
+def _connect(use: tf.Operation, step: StepGraph, values: dict[tf.Operation, Sequence[tf.Tensor]]) -> None:
+    """Connects a use to gathered weights, through copies of the weight expressions, which `values` collects."""
+
+    def value_of(tensor: tf.Tensor) -> tf.Tensor:
+        return values[tensor.op][tensor.value_index] if tensor.op in values else tensor
+
+    def expressions_in(op: tf.Operation) -> list[tf.Operation]:
+        return [producer for producer in producers(op) if producer in step.expressions]
+
+    missing = reachable(expressions_in(use), expressions_in, excluded=values)
+    for op in sorted(missing, key=step.positions.__getitem__):
+        values[op] = compat.copy_operation(op, list(map(value_of, op.inputs))).outputs
+    for index, tensor in enumerate(list(use.inputs)):
+        if tensor.op in step.expressions:
+            compat.replace_input(use, index, value_of(tensor))
+
+
+def _num_bytes(weight: gathers.Weight) -> int:
+    return math.prod(weight.shape) * weight.dtype.size
+
+
+def _tensors(structure: Any) -> list[tf.Tensor]:
+    leaves = [leaf for leaf in tf.nest.flatten(structure) if not isinstance(leaf, compat.ShardedVariable)]
+    return [leaf for leaf in tf.nest.flatten(leaves, expand_composites=True) if tf.is_symbolic_tensor(leaf)]
+
+
+def _used_elsewhere(_: object) -> NoReturn:
+    raise NotImplementedError(
+        "With `shard_weights`, a value that a step computes from weights can leave the step only as a result. Return "
+        "it from the function that `strategy.run` runs, and compute gradients inside that function."
+    )
