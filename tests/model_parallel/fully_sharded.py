@@ -103,11 +103,15 @@ MODELS = {
 }
 
 
-def compiled(model="transformer", optimizer="adam", **options):
+# Adam on one device would square the gradient of each repeated ID on its own.
+OPTIMIZERS = {**programs.OPTIMIZERS, "momentum": lambda: keras.optimizers.SGD(0.1, momentum=0.5)}
+
+
+def compiled(model="transformer", optimizer="momentum", **options):
     built = MODELS[model]()
     loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
     metrics = None if model == "penalty" else ["accuracy"]
-    built.compile(programs.OPTIMIZERS[optimizer](), loss, metrics=metrics, **options)
+    built.compile(OPTIMIZERS[optimizer](), loss, metrics=metrics, **options)
     return built
 
 
@@ -134,7 +138,7 @@ def phases(strategy):
         model = around(layers.Dense(6, "tanh", trainable=False))
     for _ in range(2):
         with oracle.scope_of(strategy):
-            model.compile(programs.OPTIMIZERS["adam"](), keras.losses.SparseCategoricalCrossentropy(True))
+            model.compile(OPTIMIZERS["momentum"](), keras.losses.SparseCategoricalCrossentropy(True))
         model.fit(programs.dataset(), verbose=0, shuffle=False)
         model.trainable = True
     return model.get_weights()
@@ -145,7 +149,7 @@ def custom_loop(strategy, nests=False):
     keras.utils.set_random_seed(1)
     strategy = strategy or tf.distribute.get_strategy()
     with strategy.scope():
-        model, optimizer = around(layers.Dense(40, "tanh"), layers.Dense(9)), programs.OPTIMIZERS["adam"]()
+        model, optimizer = around(layers.Dense(40, "tanh"), layers.Dense(9)), OPTIMIZERS["momentum"]()
         optimizer.build(model.trainable_weights)
     loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
 

@@ -18,10 +18,11 @@ EVERYTHING = {"model": "tied", "optimizer": "everything", "swaps": True}
 CASES = {
     **{name: ({}, {"model": name}, {}) for name in fully_sharded.MODELS},
     **{name: ({}, {}, mode) for name, mode in MODES.items()},
-    "convolutions": ({}, {"model": "convolutions", "optimizer": "sgd"}, {"num_workers": 3}),
+    "convolutions": ({}, {"model": "convolutions"}, {"num_workers": 3}),
+    "sparse empty shards": ({}, {"model": "convolutions", "optimizer": "sgd"}, {"num_workers": 9}),
     "clipnorm": ({}, {"optimizer": "clipnorm"}, {}),
     "everything": ({}, EVERYTHING, {}),
-    "empty shards": ({}, EVERYTHING | {"model": "lora"}, {"num_workers": 9}),
+    "empty shards": ({}, EVERYTHING, {"num_workers": 9}),
     "with shard_optimizer": ({"shard_optimizer": True}, EVERYTHING, {"num_workers": 3}),
     "tensorflow": (TENSORFLOW, EVERYTHING, FRESH | MODES["loop"]),
     "tensorflow quantized": (TENSORFLOW, {"model": "quantized"}, FRESH),
@@ -42,8 +43,10 @@ def test_fit_evaluate_predict_and_call(name, worker_pool):
     results = worker_pool.run(
         fully_sharded.on_workers, timeout_seconds=400, strategy=strategy, **options, **of_workers
     )
+    # Keras creates LoRA weights in float32 under any policy.
+    tolerance = 1e-7 if options.get("model") in ("lora", "quantized") else 1e-12
     for result in results:
-        oracle.assert_same_run(result, reference(**options), 1e-12)
+        oracle.assert_same_run(result, reference(**options), tolerance)
     assert min(result["held"] for result in results) <= 0.5
 
 

@@ -53,6 +53,8 @@ class CustomShardedVariable(ShardedVariable):
     """A `ShardedVariable` whose subclass decides which part of the whole `shape` is in which of `variables`."""
 
     spans_workers = False
+    # Whether it is read, like a `tf.Variable`, where a branch or a function returns it or a loop carries it.
+    converts_to_tensor = False
 
     def __init__(self, variables: list[tf.Variable], shape: tuple[int, ...], name: str):
         super().__init__(variables, name=name)
@@ -97,6 +99,9 @@ class CustomShardedVariable(ShardedVariable):
     assign = functools.partialmethod(_update, "assign")
     assign_add = functools.partialmethod(_update, "assign_add")
     assign_sub = functools.partialmethod(_update, "assign_sub")
+
+    def _convert_variables_to_tensors(self) -> Any:
+        return self.read_value() if self.converts_to_tensor else self
 
     def _decompose_indices(self, indices: tf.Tensor) -> tuple[list[tf.Tensor], tf.Tensor]:
         return self.route(tf.convert_to_tensor(indices))

@@ -23,6 +23,8 @@ from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable
 class GatheredVariable(WorkerShardedVariable):
     """A weight that each read gathers. Its gradient is whole, and that of this worker's examples."""
 
+    converts_to_tensor = True
+
     def __init__(self, shard: tf.Variable, partition: Partition, name: str):
         super().__init__(shard, partition, name)
         self.number = gathers.next_number(partition.host)
