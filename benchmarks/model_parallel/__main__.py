@@ -10,6 +10,7 @@ import argparse
 import dataclasses
 import functools
 import statistics
+import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -100,8 +101,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     names, steps = list(dict.fromkeys(["keras", *options.runs])), {}
     sizes = options.width, options.blocks, options.batch_size, options.micro_batches
+    task = [sys.executable, "-m", "benchmarks.model_parallel.task"]
     for group in [[name] for name in names] if options.one_at_a_time else [names]:
-        steps.update(measure(group, sizes, options.steps))
+        runs = {name: (RUNS[name].num_workers, [*task, name, *map(str, sizes)]) for name in group}
+        steps.update(measure(runs, options.steps))
     rows = [summarize(name, steps[name], steps["keras"], options) for name in names]
     print_report(rows)
     if options.json:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from benchmarks.scaling.tasks import Task
@@ -34,11 +33,10 @@ RUNS = {
 }
 
 
-def _start(stack: contextlib.ExitStack, name: str, sizes: Sequence[int]) -> list[Task]:
-    cores, reserved = sorted(os.sched_getaffinity(0)), ReservedPorts(RUNS[name].num_workers)
+def _start(stack: contextlib.ExitStack, num_workers: int, program: Sequence[str]) -> list[Task]:
+    cores, reserved = sorted(os.sched_getaffinity(0)), ReservedPorts(num_workers)
     workers = [f"127.0.0.1:{port}" for port in reserved.ports]
     reserved.release()
-    program = [sys.executable, "-m", "benchmarks.model_parallel.task", name, *map(str, sizes)]
     return [
         Task(
             stack,
@@ -49,14 +47,19 @@ def _start(stack: contextlib.ExitStack, name: str, sizes: Sequence[int]) -> list
     ]
 
 
-def measure(names: Sequence[str], sizes: Sequence[int], num_steps: int) -> dict[str, list[Step]]:
-    """Returns the first step of each run, which includes tracing, and `num_steps` more."""
+def measure(runs: Mapping[str, tuple[int, Sequence[str]]], num_steps: int) -> dict[str, list[Step]]:
+    """Returns the first step of each run, which includes tracing, and `num_steps` more.
+
+    Args:
+        runs: The number of workers and the command of each run.
+        num_steps: The number of timed steps.
+    """
     with contextlib.ExitStack() as stack:
         workers, steps = {}, {}
-        for name in names:
-            workers[name] = _start(stack, name, sizes)
+        for name, run in runs.items():
+            workers[name] = _start(stack, *run)
             steps[name] = [[task.result() for task in workers[name]]]
-        for name in list(names) * num_steps:
+        for name in list(runs) * num_steps:
             for task in workers[name]:
                 task.request(1)
             steps[name].append([task.result() for task in workers[name]])

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import json
-import pathlib
 import sys
-import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -14,7 +11,7 @@ import tensorflow as tf
 
 import tfdist_ext
 from benchmarks.model_parallel.runs import RUNS
-from benchmarks.scaling.workloads import PREFIX
+from benchmarks.model_parallel.turns import Turns
 from examples.large_model.model import build_model, load_text
 from tfdist_ext import compat
 from tfdist_ext.synchronous.tables.variable import local_part
@@ -26,16 +23,12 @@ def held_bytes(variables: Iterable[keras.Variable]) -> int:
     return sum(part.shape.num_elements() * part.dtype.size for part in parts)
 
 
-def _resident_bytes(field: str) -> int:
-    return 1024 * int(pathlib.Path("/proc/self/status").read_text().split(f"{field}:")[1].split()[0])
-
-
 class Reporter(keras.callbacks.Callback):
     """Reports each step, and pauses until the benchmark requests the next one."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._idle_bytes, self._started = _resident_bytes("VmRSS"), time.perf_counter()
+        self._turns = Turns()
         self._stage: dict[str, float] = {}
         tfdist_ext.events.subscribe(self._record_stage)
 
@@ -48,16 +41,11 @@ class Reporter(keras.callbacks.Callback):
     def on_train_batch_end(self, batch: int, logs: Mapping[str, float]) -> None:
         """See `keras.callbacks.Callback`."""
         result = {
-            "seconds": time.perf_counter() - self._started,
             "loss": float(logs["loss"]),
             "weight_bytes": held_bytes(self.model.weights),
             "optimizer_bytes": held_bytes(self.model.optimizer.variables),
-            "peak_bytes": _resident_bytes("VmHWM") - self._idle_bytes,
         }
-        print(PREFIX + json.dumps(result | self._stage), flush=True)
-        if not sys.stdin.readline():
-            sys.exit()
-        self._started = time.perf_counter()
+        self._turns.report(result | self._stage)
 
 
 def main(name: str, width: int, num_blocks: int, batch_size: int, num_micro_batches: int) -> None:

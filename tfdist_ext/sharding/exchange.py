@@ -11,13 +11,13 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext.collectives import buckets
-from tfdist_ext.collectives.buffer_pool import ALIGNMENT_BYTES
-from tfdist_ext.collectives.host_ops import Started
+from tfdist_ext.collectives.buffer_pool import ALIGNMENT_BYTES, BufferPool
+from tfdist_ext.collectives.host_ops import HostCollectives, Started
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.variable import along, resized
 
-# Smaller gathers leave too little unused memory to be worth releasing.
-_MIN_RELEASE_BYTES = 64 << 20
+# From this size, memory is returned to the system after use, although it is slower to map it again.
+LARGE_BYTES = 64 << 20
 
 
 class Bucket:
@@ -104,7 +104,9 @@ class Bucket:
         return [tf.concat(parts[index::count], p.axis) for index, p in enumerate(self._partitions)]
 
     def _allocate(self) -> tuple[np.ndarray, list[np.ndarray]]:
-        buffer, parts = self._host.buffers.take(self._starts[-1], np.dtype(self._dtype.as_numpy_dtype)), []
+        is_large = self._starts[-1] * self._dtype.size >= LARGE_BYTES
+        pool = BufferPool(max_bytes=0) if is_large else self._host.buffers
+        buffer, parts = pool.take(self._starts[-1], np.dtype(self._dtype.as_numpy_dtype)), []
         for shape, start, following in zip(self._shapes, self._starts, self._starts[1:], strict=False):
             parts.append(buffer[start : start + math.prod(shape)].reshape(shape))
             buffer[start + parts[-1].size : following] = 0
@@ -144,14 +146,19 @@ def all_gather(parts: Sequence[tf.Tensor], partitions: Sequence[Partition], name
     """Returns the whole tensors of which this worker has the given parts."""
     wholes = begin_all_gather(parts, partitions, name)()
     num_bytes = sum(math.prod(whole.shape) * whole.dtype.size for whole in wholes)
-    if num_bytes >= _MIN_RELEASE_BYTES and partitions[0].host.on_devices is None:
+    if num_bytes >= LARGE_BYTES:
         with tf.control_dependencies(wholes):
-            partitions[0].host.call(_release_freed_memory, [], [tf.TensorSpec([], tf.bool)])
+            release_freed_memory(partitions[0].host)
     return wholes
 
 
-def _release_freed_memory() -> list[np.bool_]:
-    """Gathered weights move in every step. The gaps that they leave in glibc's heaps would undo the memory saving."""
+def release_freed_memory(host: HostCollectives) -> None:
+    """Returns the gaps in glibc's heaps to the system. Gathered weights leave so many that they undo the saving."""
+    if host.on_devices is None:
+        host.call(_trim, [], [tf.TensorSpec([], tf.bool)])
+
+
+def _trim() -> list[np.bool_]:
     with contextlib.suppress(AttributeError):  # Neither macOS nor musl has it.
         ctypes.CDLL(None).malloc_trim(0)
     return [np.True_]

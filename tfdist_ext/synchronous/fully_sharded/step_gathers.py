@@ -9,7 +9,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import tensorflow as tf
@@ -18,11 +18,10 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.graph_walk import producers, reachable
+from tfdist_ext.sharding.exchange import LARGE_BYTES, release_freed_memory
 from tfdist_ext.synchronous.fully_sharded import gathers
 from tfdist_ext.synchronous.fully_sharded.plan import Gather, Read, plan_gathers
 from tfdist_ext.synchronous.fully_sharded.step_graph import StepGraph, has_effects
-
-_WARNING_BYTES = 64 << 20
 
 
 class _StandIn(NamedTuple):
@@ -46,7 +45,11 @@ class StepGathers:
         with tf.control_dependencies(_tensors(arguments)):
             self._waits = [gathers.take_turn(host)]
         self._first = len(self.graph.get_operations())
-        self._gate: tf.Operation | None = None
+        self._gate: tf.Operation | None = None  # Follows the latest inserted operations.
+        self._unstarted: collections.deque[Gather] = collections.deque()
+        self._unfinished: collections.deque[tuple[Gather, Callable[[], Any]]] = collections.deque()
+        # What replaces the stand-ins and weight expressions of the latest finished gather.
+        self._values: dict[tf.Operation, Sequence[tf.Tensor]] = {}
 
     def stand_in(self, weight: gathers.Weight) -> tf.Tensor:
         """Returns the value of a weight. Branches, loops and functions capture it, so workers may differ in those."""
@@ -65,40 +68,52 @@ class StepGathers:
         keys = {one.value.op: key for key, one in enumerate(self._stand_ins)}
         step = StepGraph(self.graph.get_operations()[self._first :], roots, keys)
         self._check(step)
-        plan = plan_gathers(step.uses, self._reads(step), self._host.bytes_per_pack)
-        unstarted, unfinished = collections.deque(plan), collections.deque[tuple[Gather, Callable[[], Any]]]()
-        values: dict[tf.Operation, Sequence[tf.Tensor]] = {}
+        self._unstarted.extend(plan_gathers(step.uses, self._reads(step), self._host.bytes_per_pack))
+        weights = [one.weight for one in self._stand_ins]
+        large = {weight.shape.num_elements() for weight in weights if _num_bytes(weight) >= LARGE_BYTES}
+        if _total_bytes(weights) >= LARGE_BYTES:
+            with self._inserting():
+                release_freed_memory(self._host)
         for position, op in enumerate(step.order):
-            while True:
-                if unfinished and unfinished[0][0].uses[0] == position:
-                    gather, finish = unfinished.popleft()
-                    with self._inserting(gather):
-                        wholes = zip(gather.reads, finish(), strict=True)
-                    values = {self._stand_ins[key].value.op: [whole] for key, whole in wholes}
-                elif unstarted and unstarted[0].begin == position:
-                    gather = unstarted.popleft()
-                    ones = [self._stand_ins[key] for key in gather.reads]
-                    with self._inserting(gather):
-                        finish = gathers.begin([one.weight for one in ones], [one.part for one in ones])
-                    unfinished.append((gather, finish))
-                else:
-                    break
+            self._gather_before(position)
+            if op in step.expressions:
+                continue
             if position in step.uses:
-                _connect(op, step, values)
+                _connect(op, step, self._values)
+            # The gradient of a tied embedding takes several temporaries of its size. In order, only two are alive.
+            if is_large := any(output.shape.num_elements() in large for output in op.outputs):
+                with self._inserting():
+                    release_freed_memory(self._host)
+            if (is_large or has_effects(op)) and self._gate is not None:
+                compat.run_after(op, self._gate)
+            if is_large or has_effects(op) or position in step.uses:
                 self._waits.append(op)
-            if has_effects(op) and op not in step.expressions:
-                self._waits.append(op)
-                if self._gate is not None:
-                    compat.run_after(op, self._gate)
         with tf.control_dependencies([] if self._gate is None else [self._gate]):
             gathers.take_turn(self._host)
 
+    def _gather_before(self, position: int) -> None:
+        """Finishes and starts the gathers that the plan has at a position."""
+        while True:
+            if self._unfinished and self._unfinished[0][0].uses[0] == position:
+                gather, finish = self._unfinished.popleft()
+                with self._inserting():
+                    wholes = zip(gather.reads, finish(), strict=True)
+                self._values = {self._stand_ins[key].value.op: [whole] for key, whole in wholes}
+            elif self._unstarted and self._unstarted[0].begin == position:
+                gather = self._unstarted.popleft()
+                ones = [self._stand_ins[key] for key in gather.reads]
+                with self._inserting():
+                    finish = gathers.begin([one.weight for one in ones], [one.part for one in ones])
+                self._unfinished.append((gather, finish))
+            else:
+                return
+
     @contextlib.contextmanager
-    def _inserting(self, gather: Gather) -> Iterator[None]:
+    def _inserting(self) -> Iterator[None]:
         """Places new collectives after the uses and effects so far, and before those that follow."""
         first = len(self.graph.get_operations())
         with compat.no_recording(), self._host.in_separate_order(), tf.control_dependencies(self._waits):
-            with tf.device(self._stand_ins[gather.reads[0]].part.device):
+            with tf.device(self._stand_ins[0].part.device):
                 yield
             stateful = [op for op in self.graph.get_operations()[first:] if op.op_def.is_stateful]
             with tf.device("/device:CPU:0"), tf.control_dependencies(stateful):
@@ -121,7 +136,7 @@ class StepGathers:
 
     def _check(self, step: StepGraph) -> None:
         """Checks the branches, loops and nested functions, whose weights are gathered before they start."""
-        total = sum(map(_num_bytes, {one.weight.number: one.weight for one in self._stand_ins}.values()))
+        total = _total_bytes(one.weight for one in self._stand_ins)
         for position, keys in step.uses.items():
             op = step.order[position]
             if not any(attr.HasField("func") or attr.list.func for attr in op.node_def.attr.values()):
@@ -133,7 +148,7 @@ class StepGathers:
                     "`tf.function` of the step, which is unsupported with `shard_weights`. Apply the gradients in "
                     "the step function itself."
                 )
-            if (size := sum(_num_bytes(one.weight) for one in ones)) > max(_WARNING_BYTES, total / 2):
+            if (size := sum(_num_bytes(one.weight) for one in ones)) > max(LARGE_BYTES, total / 2):
                 logging.log_first_n(
                     logging.WARNING,
                     "`%s` is a `tf.cond`, a loop or a nested `tf.function`, so `shard_weights` gathers all of its "
@@ -161,6 +176,10 @@ def _connect(use: tf.Operation, step: StepGraph, values: dict[tf.Operation, Sequ
 
 def _num_bytes(weight: gathers.Weight) -> int:
     return math.prod(weight.shape) * weight.dtype.size
+
+
+def _total_bytes(weights: Iterable[gathers.Weight]) -> int:
+    return sum({weight.number: _num_bytes(weight) for weight in weights}.values())
 
 
 def _tensors(structure: Any) -> list[tf.Tensor]:
