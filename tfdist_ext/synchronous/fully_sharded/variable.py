@@ -48,7 +48,7 @@ class GatheredVariable(WorkerShardedVariable):
         else:
             value = feature.read(self)
         if self.dtype.is_floating:
-            compat.record_read(self, value)
+            compat.record_read(compat.current_component(self.shard), value)
         return value
 
     def sparse_read(self, indices: Any, name: str | None = None) -> tf.Tensor:
