@@ -17,7 +17,7 @@ pytestmark = pytest.mark.quick
     ("create", "message"),
     [
         (lambda: Layout(tensor=0), "positive integer"),
-        (lambda: Layout(tensor=2, pipeline=2), "unsupported"),
+        (lambda: Layout(tensor=2, pipeline=3).num_copies(4), "a multiple of 6 workers"),
         (lambda: Layout(tensor=2).num_copies(3), "a multiple of 2 workers; the cluster has 3"),
         (lambda: Layout(data=3, pipeline=2).num_copies(4), "requires 6 workers"),
         (lambda: tfdist_ext.MultiWorkerMirroredStrategy(layout=Layout(tensor=2)), "the cluster has 1"),

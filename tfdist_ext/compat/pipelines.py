@@ -9,7 +9,10 @@ import keras
 import tensorflow as tf
 from tensorflow.python.eager.polymorphic_function import atomic_function
 from tensorflow.python.framework import func_graph, ops
-from tensorflow.python.ops import resource_variable_ops
+from tensorflow.python.ops import control_flow_v2_func_graphs, resource_variable_ops
+
+# Both passes are called in a loop. Collectives must know that, and take their keys from the enclosing function.
+_LoopGraph = control_flow_v2_func_graphs.WhileBodyFuncGraph
 
 
 def unallocated_like(variable: keras.Variable) -> tf.Variable:
@@ -41,22 +44,32 @@ class SplitFunction:
         function: Returns a structure of tensors, and a function that computes gradients from its intermediate tensors.
         specs: The arguments of `function`.
         gradient_specs: The arguments of the function that it returns.
+        enclose: Calls its argument, which traces one of the two graphs, and returns the result.
     """
 
-    def __init__(self, function: Callable[..., Any], specs: Sequence[Any], gradient_specs: Sequence[Any]):
-        forward = func_graph.FuncGraph(f"stage_forward_{ops.uid()}")
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        specs: Sequence[Any],
+        gradient_specs: Sequence[Any],
+        enclose: Callable[[Callable[[], Any]], Any],
+    ):
+        forward = _LoopGraph(f"stage_forward_{ops.uid()}")
 
         def trace(*args: Any) -> tuple[Any, tf.Tensor]:
             results, pullback = function(*args)
             backward = _BackwardGraph(f"stage_backward_{ops.uid()}")
-            self._backward = _traced(backward, pullback, gradient_specs)
+            self._backward = _traced(
+                backward, lambda *seeds: enclose(lambda: pullback(*seeds)), gradient_specs
+            )
             outside = {id(inner): outer for outer, inner in forward.captures}
             self._captures = [outside.get(id(tensor), tensor) for tensor in backward.external_captures]
             self._saved = [t for t in self._captures if tf.is_symbolic_tensor(t) and t.graph is forward]
             self._saved.append(tf.constant(0))  # An optional cannot be empty.
             return results, tf.raw_ops.OptionalFromValue(components=self._saved)
 
-        self._forward, self._forward_captures = _traced(forward, trace, specs), forward.external_captures
+        self._forward = _traced(forward, lambda *args: enclose(lambda: trace(*args)), specs)
+        self._forward_captures = forward.external_captures
 
     def forward(self, *args: Any) -> tuple[Any, tf.Tensor]:
         """Returns the results, and a variant scalar that refers to the activations which `backward` needs."""
@@ -88,7 +101,7 @@ def _traced(
     return call
 
 
-class _BackwardGraph(func_graph.FuncGraph):
+class _BackwardGraph(_LoopGraph):
     """Saves neither constants nor activations of which only the shape is needed."""
 
     def capture(self, tensor: tf.Tensor, name: str | None = None, shape: Any = None) -> tf.Tensor:

@@ -61,12 +61,12 @@ class PartitionedInitializer:
     Attributes:
         initializer: The initializer of the whole variable.
         partition: How the variable is divided.
-        variable_class: The `WorkerShardedVariable` subclass to create, if any.
+        variable_class: The constructor of a `WorkerShardedVariable` subclass, if any.
     """
 
     initializer: Callable[..., Any]
     partition: Partition
-    variable_class: type[Any] | None = None
+    variable_class: Callable[..., Any] | None = None
 
     def __call__(self, shape: tuple[int, ...], dtype: str | None = None) -> Any:
         """Returns the whole initial value."""

@@ -9,20 +9,21 @@ import dataclasses
 class Layout:
     """How a `MultiWorkerMirroredStrategy` divides its workers between data and model parallelism.
 
-    Consecutive workers hold one copy of the model, so list the workers of a host together.
+    Consecutive workers hold one copy of the model, so list the workers of a host together. Within a copy,
+    the tensor-parallel workers of each stage are consecutive.
 
     Attributes:
         data: Number of copies of the model, each of which gets a part of the global batch. By default, as many as
             there are workers for.
-        tensor: Number of workers over which the tensor-parallel layers of a copy are split.
-        pipeline: Number of stages into which a `PipelineModel` is split. Cannot be combined with `tensor`.
+        tensor: Number of workers over which the tensor-parallel layers of a copy, or of each stage, are split.
+        pipeline: Number of stages into which a `PipelineModel` is split.
 
     Raises:
-        ValueError: A size is not a positive integer, or both `tensor` and `pipeline` exceed 1.
+        ValueError: A size is not a positive integer.
 
     Example:
-        >>> Layout(tensor=2).num_copies(num_workers=8)
-        4
+        >>> Layout(tensor=2, pipeline=2).num_copies(num_workers=8)
+        2
     """
 
     data: int | None = None
@@ -33,8 +34,6 @@ class Layout:
         for name, size in vars(self).items():
             if (type(size) is not int or size < 1) and (name, size) != ("data", None):
                 raise ValueError(f"Argument `{name}` must be a positive integer; received {size!r}.")
-        if self.tensor > 1 and self.pipeline > 1:
-            raise ValueError("Combining `tensor` and `pipeline` is unsupported. Set one of them to 1.")
 
     @property
     def workers_per_copy(self) -> int:

@@ -18,6 +18,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.keras_seams import known_code
 from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding import exchange, optimizer_plan, row_update, sparse_gradients
@@ -104,15 +105,27 @@ def _planning(original: Callable[..., None]) -> Callable[..., None]:
 def _assign(
     optimizer: keras.Optimizer, variables: Sequence[keras.Variable], groups: WorkerGroups
 ) -> Iterator[Assignment]:
-    assert groups.data is not None and groups.world is not None
-    size, num_parts = groups.data.num_workers, groups.layout.workers_per_copy
+    assert groups.data is not None
+    size = groups.data.num_workers
     whole = [(v, request_for(optimizer, v, size)) for v in variables if over_workers(v) is None]
     plan = optimizer_plan.divide([request for _, request in whole], size)
     for (variable, request), sizes in zip(whole, plan, strict=True):
         partition = Partition(groups.data, RowLayout.contiguous(sizes), request.axis)
         yield Assignment(variable, partition, partition)
-    # The shard of each model-parallel worker is divided further along the same axis.
     sharded = [(v, stored.partition) for v in variables if (stored := over_workers(v)) is not None]
+    for host in dict.fromkeys(partition.host for _, partition in sharded):
+        same = [(v, partition) for v, partition in sharded if partition.host is host]
+        yield from _assign_shards(optimizer, same, groups.data, groups.in_all_copies(host))
+
+
+def _assign_shards(
+    optimizer: keras.Optimizer,
+    sharded: Sequence[tuple[keras.Variable, Partition]],
+    data: HostCollectives,
+    union: HostCollectives,
+) -> Iterator[Assignment]:
+    """Divides the shards of variables that are split over the same workers further, along the same axis."""
+    size, num_parts = data.num_workers, union.num_workers // data.num_workers
     requests = [(request_for(optimizer, v, size), p) for v, p in sharded]
     plans = [
         optimizer_plan.divide(
@@ -128,8 +141,8 @@ def _assign(
         runs = [(copy * num_parts + i, by_part[i][copy]) for i in range(num_parts) for copy in range(size)]
         yield Assignment(
             variable,
-            Partition(groups.data, RowLayout.contiguous(by_part[partition.rank]), partition.axis),
-            Partition(groups.world, RowLayout(groups.world.num_workers, runs), partition.axis),
+            Partition(data, RowLayout.contiguous(by_part[partition.rank]), partition.axis),
+            Partition(union, RowLayout(union.num_workers, runs), partition.axis),
         )
 
 

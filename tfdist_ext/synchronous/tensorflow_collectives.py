@@ -67,7 +67,7 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
         super().__init__(
             container_strategy, cluster, options, join, None, None, layout, shard_optimizer, shard_weights
         )
-        for number, host in enumerate((self.groups.data, self.groups.model)):
+        for number, host in enumerate((self.groups.data, self.groups.tensor)):
             if host is not None and (self.groups.model or shard_optimizer or shard_weights):
                 operations = self._operations_among(host, number)
                 host.on_devices = FirstDeviceCollectives(

@@ -18,39 +18,63 @@ from tfdist_ext.synchronous.features import StepFeature
 
 @dataclasses.dataclass(frozen=True)
 class WorkerGroups:
-    """The collectives of this worker's groups. A group of one worker is None.
+    """The collectives of this worker's groups. A group of one worker is None, and equal groups are one object.
 
     Attributes:
         layout: The layout.
-        world: All workers. The rank is `data rank * workers per copy + model rank`.
+        world: All workers. The rank is `(data rank * layout.pipeline + stage) * layout.tensor + tensor rank`.
         data: The workers that hold the same part of the model and compute different examples.
         model: The workers that hold one copy of the model and compute the same examples.
-        tensor: The workers of `model` over which the tensor-parallel layers are split.
+        tensor: The workers of `model` in this stage, over which its tensor-parallel layers are split.
+        stages: The workers of `model` with this tensor rank, one for each stage.
+        same_stage: The workers of all copies in this stage.
+        same_tensor_rank: The workers of all copies with this tensor rank.
     """
 
     layout: Layout = Layout()
     world: HostCollectives | None = None
     data: HostCollectives | None = None
     model: HostCollectives | None = None
-
-    @property
-    def tensor(self) -> HostCollectives | None:
-        """See the class."""
-        return self.model if self.layout.tensor > 1 else None
+    tensor: HostCollectives | None = None
+    stages: HostCollectives | None = None
+    same_stage: HostCollectives | None = None
+    same_tensor_rank: HostCollectives | None = None
 
     @classmethod
     def of(cls, world: HostCollectives, layout: Layout) -> WorkerGroups:
         """Divides all workers according to a layout."""
-        size = layout.workers_per_copy
-        copy, part = divmod(world.group.rank, size)
-        ranks = range(part, world.num_workers, size), range(copy * size, (copy + 1) * size)
-        return cls(layout, world, *(world.among(members) if len(members) > 1 else None for members in ranks))
+        grid = np.arange(world.num_workers).reshape(-1, layout.pipeline, layout.tensor)
+        copy, stage, part = np.unravel_index(world.group.rank, grid.shape)
+        among = functools.cache(world.among)
+
+        def group(ranks: np.ndarray) -> HostCollectives | None:
+            return among(tuple(ranks.ravel().tolist())) if ranks.size > 1 else None
+
+        return cls(
+            layout,
+            world,
+            data=group(grid[:, stage, part]),
+            model=group(grid[copy]),
+            tensor=group(grid[copy, stage]),
+            stages=group(grid[copy, :, part]),
+            same_stage=group(grid[:, stage]),
+            same_tensor_rank=group(grid[:, :, part]),
+        )
 
     def holding_same_shard(self, host: HostCollectives) -> HostCollectives | None:
         """Returns the workers that have the same shard of a variable that is divided over `host`."""
-        if host is self.world:
-            return None
-        return self.data if host is self.model else self.model
+        pairs = (
+            (self.world, None),
+            (self.model, self.data),
+            (self.tensor, self.same_tensor_rank),
+            (self.stages, self.same_stage),
+        )
+        return next(second if host is first else first for first, second in pairs if host in (first, second))
+
+    def in_all_copies(self, host: HostCollectives) -> HostCollectives:
+        """Returns the union of `model`, `tensor` or `stages` with the corresponding groups of the other copies."""
+        unions = {self.tensor: self.same_stage, self.stages: self.same_tensor_rank, self.model: self.world}
+        return unions[host] or host
 
 
 class SharedBatch(StepFeature):

@@ -9,12 +9,16 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.data import batches
+from tfdist_ext.sharding.variable import own_gradient
 from tfdist_ext.synchronous.pipeline import schedule
 from tfdist_ext.synchronous.pipeline.links import Links
 from tfdist_ext.synchronous.pipeline.micro_batches import MicroBatches, Sums
 from tfdist_ext.synchronous.pipeline.plan import StagePlan
 from tfdist_ext.synchronous.steps import xla
+from tfdist_ext.synchronous.tables.variable import local_part
+from tfdist_ext.synchronous.tensor_parallel.split_tensors import deferring_gathers
 
 _INDEX = tf.TensorSpec([], tf.int32)
 
@@ -65,7 +69,8 @@ class StageLoop:
         loss_scale: tf.Tensor | float = 1.0,
     ):
         self._batch, self._stage, self._plan, self._links = batch, stage, plan, links
-        self._variables, self._loss_scale = list(map(compat.stored, variables or ())), loss_scale
+        self._weights, self._loss_scale = list(map(compat.stored, variables or ())), loss_scale
+        self._variables = list(map(local_part, self._weights))
         self._differentiates = variables is not None and bool(
             variables or plan.inputs.differentiable or plan.outputs.differentiable
         )
@@ -78,7 +83,7 @@ class StageLoop:
             if not tf.executing_eagerly():
                 specs = _INDEX, tf.TensorSpec([None], tf.float64), plan.inputs.specs
                 self._split = compat.SplitFunction(
-                    self._compute, specs, [plan.outputs.select(plan.outputs.specs)]
+                    self._compute, specs, [plan.outputs.select(plan.outputs.specs)], deferring_gathers
                 )
 
     def run(self, divisors: tf.Tensor) -> State:
@@ -128,11 +133,14 @@ class StageLoop:
         with tf.control_dependencies([token]):
             index = tf.identity(index)
         if self._split is None:
-            (outputs, sums, divisors), pullback = self._compute(index, state.divisors, inputs)
+            (outputs, sums, divisors), pullback = deferring_gathers(
+                lambda: self._compute(index, state.divisors, inputs)
+            )
             if self._differentiates:
                 self._pullbacks[int(index)] = pullback
         else:
-            (outputs, sums, divisors), activations = self._split.forward(index, state.divisors, inputs)
+            with tf.control_dependencies([token]):
+                (outputs, sums, divisors), activations = self._split.forward(index, state.divisors, inputs)
             state = self._store(state, index, activations)
         state = state.replace(sums=tf.nest.map_structure(tf.add, state.sums, sums), divisors=divisors)
         if state.predictions:
@@ -200,12 +208,17 @@ class StageLoop:
                 ],
                 {
                     position: gradient
-                    for position, gradient in enumerate(of_variables)
+                    for position, gradient in enumerate(own_gradients(self._weights, of_variables))
                     if gradient is not None
                 },
             )
 
         return (outputs, computed.sums, computed.divisors), pullback
+
+
+def own_gradients(variables: Sequence[Any], gradients: Sequence[Value | None]) -> list[Value | None]:
+    """Returns the gradient of this worker's shard in place of that of each tensor-parallel weight."""
+    return [None if g is None else own_gradient(v, g) for v, g in zip(variables, gradients, strict=True)]
 
 
 def add(total: tf.Tensor, gradient: tf.Tensor | tf.IndexedSlices | None) -> tf.Tensor:

@@ -44,7 +44,7 @@ class PipelineStep(DistributedStep):
         support.check_model(model)
         self.model, self._method, self._clock = model, method, clock
         self._extended = model.distribute_strategy.extended
-        self._stages, self._copies = self._extended.groups.model, self._extended.groups.data
+        self._stages, self._copies = self._extended.groups.stages, self._extended.groups.data
         self._stage, self._links = self._stages.group.rank, Links(self._stages)
         self._verdicts: dict[str, Verdict] = {}
         self._plans: dict[str, Plan] = {}
@@ -135,10 +135,8 @@ class PipelineStep(DistributedStep):
                         support.total([w.regularizer(w) for w in penalized]) / self._extended.num_workers
                     )
                     scaled = penalty * keras.ops.convert_to_tensor(scale, penalty.dtype.name)
-                loss, gradients = (
-                    loss + penalty,
-                    list(map(loop.add, gradients, tape.gradient(scaled, variables))),
-                )
+                own_parts = loop.own_gradients(variables, tape.gradient(scaled, variables))
+                loss, gradients = loss + penalty, list(map(loop.add, gradients, own_parts))
         return state.replace(sums=Sums(loss, *state.sums[1:]), gradients=gradients)
 
     def _global_counts(self, state: loop.State) -> tf.Tensor:

@@ -18,7 +18,9 @@ from tfdist_ext.synchronous.pipeline import weights
 from tfdist_ext.synchronous.pipeline.model import PipelineModel, build_for
 
 COUPLED = "a layer, loss or metric combines the examples of a batch"
-PER_EXAMPLE = "Use layers, losses and metrics that are computed per example, or use tensor parallelism."
+PER_EXAMPLE = (
+    "Use layers, losses and metrics that are computed per example, or remove `pipeline` from the layout."
+)
 
 
 def reject(model: keras.Model, reason: str, remedy: str = PER_EXAMPLE) -> NoReturn:

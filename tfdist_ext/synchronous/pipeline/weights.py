@@ -5,21 +5,39 @@ from __future__ import annotations
 import collections
 import contextlib
 import functools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
 
 import keras
 import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.partition import Partition, PartitionedInitializer
-from tfdist_ext.synchronous.tables.variable import local_part, over_workers
+from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, over_workers
+from tfdist_ext.synchronous.tensor_parallel.variable import TensorParallelVariable
 from tfdist_ext.synchronous.worker_groups import WorkerGroups
 
 
+class StageVariable(WorkerShardedVariable):
+    """A weight of one stage. The workers of the other stages hold empty shards.
+
+    Attributes:
+        in_stage: The weight as the layers of its stage see it: an ordinary or a tensor-parallel variable.
+    """
+
+    def __init__(
+        self, shard: tf.Variable, partition: Partition, name: str, *, stage: int, split: Partition | None
+    ):
+        in_stage = shard if split is None else TensorParallelVariable(shard, split, name)
+        super().__init__(shard, partition, name)
+        self.stage, self.in_stage, self.is_tensor_parallel = stage, in_stage, split is not None
+
+
 def place(stages: Sequence[Sequence[keras.Layer]], groups: WorkerGroups) -> None:
-    """Assigns weights to their stages. Scalars and weights that several stages share remain on every worker."""
-    assert groups.model is not None and groups.world is not None
+    """Assigns weights to their stages. Scalars and weights that several stages share remain in every stage."""
+    assert groups.world is not None
     by_stage = [{id(weight): weight for block in blocks for weight in block.weights} for blocks in stages]
     num_users = collections.Counter(key for weights in by_stage for key in weights)
     released = []
@@ -33,15 +51,17 @@ def place(stages: Sequence[Sequence[keras.Layer]], groups: WorkerGroups) -> None
             can_move = weight.ndim and all(weight.shape) and tf.as_dtype(weight.dtype).is_numeric
             if num_users[key] > 1 or not can_move or owner_of(weight) == stage:
                 continue
-            partition = Partition.owned_by(groups.model, stage, weight.shape[0])
-            wrap = functools.partial(PartitionedInitializer, partition=partition)
+            wrap = functools.partial(_on_stage, groups, stage, weight.shape[0])
             if compat.stored(weight) is None:
                 compat.wrap_initializer(weight, wrap)
                 continue
             with tf.init_scope():
                 # Pretrained weights may have been loaded on the chief only.
                 value = groups.world.broadcast(compat.stored(weight), "variable/stage")
-                compat.recreate_variable(weight, wrap(lambda shape, dtype, value=value: value))
+                initializer: Callable[..., Any] = lambda shape, dtype, value=value: value  # noqa: E731
+                if (stored := over_workers(weight)) is not None:
+                    initializer = PartitionedInitializer(initializer, stored.partition)
+                compat.recreate_variable(weight, wrap(initializer))
             released.append(weight.path)
     if released:
         logging.warning(
@@ -52,10 +72,25 @@ def place(stages: Sequence[Sequence[keras.Layer]], groups: WorkerGroups) -> None
         )
 
 
+def _on_stage(
+    groups: WorkerGroups, stage: int, length: int, initializer: Callable[..., Any]
+) -> PartitionedInitializer:
+    """Returns the initializer of a stage's weight, which keeps the split of a tensor-parallel one."""
+    assert groups.model is not None and groups.stages is not None
+    partition, split = Partition.owned_by(groups.stages, stage, length), None
+    if isinstance(initializer, PartitionedInitializer):
+        initializer, split = initializer.initializer, initializer.partition
+        runs = enumerate(split.layout.shard_sizes, stage * groups.layout.tensor)
+        partition = Partition(groups.model, RowLayout(groups.model.num_workers, runs), split.axis)
+    return PartitionedInitializer(
+        initializer, partition, functools.partial(StageVariable, stage=stage, split=split)
+    )
+
+
 def owner_of(variable: keras.Variable) -> int | None:
     """Returns the stage that holds a variable, or None if all stages do."""
     stored = over_workers(variable)
-    return None if stored is None else stored.partition.owner
+    return None if stored is None else stored.stage
 
 
 @contextlib.contextmanager
@@ -68,8 +103,8 @@ def stored_in(pairs: Iterable[tuple[keras.Variable, tf.Variable]]) -> Iterator[N
 
 
 def of_stage(model: keras.Model, stage: int) -> contextlib.AbstractContextManager[None]:
-    """Returns a context in which the weights of this worker's stage are ordinary variables."""
-    return stored_in((weight, local_part(weight)) for weight in model.weights if owner_of(weight) == stage)
+    """Returns a context in which the weights of this worker's stage are as they are without a pipeline."""
+    return stored_in((w, compat.stored(w).in_stage) for w in model.weights if owner_of(w) == stage)
 
 
 def unallocated(model: keras.Model) -> contextlib.AbstractContextManager[None]:

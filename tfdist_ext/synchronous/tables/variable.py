@@ -29,12 +29,16 @@ class WorkerShardedVariable(RowShardedVariable):
         host: The collectives of the workers that it is divided over.
         is_table: Whether workers with different examples look up rows on each other.
         is_fully_sharded: Whether workers with different examples gather it for each use (`shard_weights`).
+        is_tensor_parallel: Whether it is a weight that a tensor-parallel layer splits.
+        stage: The pipeline stage that holds this weight, or None.
         assigned: Fingerprint of the last whole value that was assigned, which workers compare.
     """
 
     spans_workers = True
     is_table = False
     is_fully_sharded = False
+    is_tensor_parallel = False
+    stage: int | None = None
 
     def __init__(self, shard: tf.Variable, partition: Partition, name: str):
         super().__init__([shard], partition.layout, name, [partition.rank], partition.axis)
@@ -58,7 +62,7 @@ class WorkerShardedVariable(RowShardedVariable):
                     "Tied weights are unsupported: call the layer with the IDs that you need, or pass "
                     "`shard_over_workers=False`."
                 )
-            elif self.partition.owner is not None:
+            elif self.stage is not None:
                 remedy += " With pipeline stages, use `fit` and `model.export` instead of such a function."
             raise NotImplementedError(
                 f"`{self.name}` is sharded over workers, so a step or `tf.function` cannot read all of it. {remedy}"
@@ -128,7 +132,8 @@ def create(
     create_shard: Callable[[tf.Tensor], tf.Variable],
 ) -> WorkerShardedVariable:
     """Creates a variable for which `is_requested` is true. Runs on every worker."""
-    kind, is_table = WorkerShardedVariable, initial.table is not None and initial.table.over_workers
+    kind: Callable[..., WorkerShardedVariable] = WorkerShardedVariable
+    is_table = initial.table is not None and initial.table.over_workers
     if is_table and groups.model is not None:
         raise ValueError(
             f"`{initial.path}` has `shard_over_workers=True`, which is unsupported with {groups.layout}. Remove the "

@@ -17,11 +17,11 @@ class TensorParallelism(StepFeature):
     """Builds only the gathers that a step needs, and keeps the weights that are not split identical.
 
     Args:
-        model_copy: The workers that hold one copy of the model.
+        host: The workers over which the layers are split.
     """
 
-    def __init__(self, model_copy: HostCollectives):
-        self._model_copy = model_copy
+    def __init__(self, host: HostCollectives):
+        self._host = host
 
     def run(self, call: Callable[[Any], Any], arguments: Any, is_keras_step: bool) -> Any:
         """See `StepFeature`."""
@@ -31,4 +31,4 @@ class TensorParallelism(StepFeature):
         self, gradients: Sequence[Value], variables: Sequence[keras.Variable]
     ) -> Sequence[Value]:
         """See `StepFeature`."""
-        return replicated_gradients.from_first_worker(gradients, variables, self._model_copy)
+        return replicated_gradients.from_first_worker(gradients, variables, self._host)

@@ -1,4 +1,4 @@
-"""Keeps the weights that are not split identical on the workers of one model copy.
+"""Keeps the weights that are not split identical on the tensor-parallel workers.
 
 These workers compute the same gradients only up to rounding errors: `AddN`, for example, starts with whichever input
 buffer it can reuse. All of them therefore apply the gradients of the first.
@@ -16,17 +16,17 @@ import tensorflow as tf
 from tfdist_ext.collectives import ProcessGroup, bundles
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.collectives.host_ops import HostCollectives
-from tfdist_ext.synchronous.tables.variable import over_workers
+from tfdist_ext.synchronous.tensor_parallel.variable import is_split
 
 
 def from_first_worker(gradients: Sequence[Any], variables: Sequence[Any], host: HostCollectives) -> list[Any]:
-    """Replaces the gradients of replicated variables with those of the first worker of a model copy."""
+    """Replaces the gradients of replicated variables with those of the first tensor-parallel worker."""
     results = list(gradients)
     has_device_sums = host.on_devices is not None and not tf.executing_eagerly()
     # By the dtype of their sum on the devices; None for those that pass through the host.
     packs: dict[tf.DType | None, dict[int, Value]] = {}
     for index, (gradient, variable) in enumerate(zip(gradients, variables, strict=True)):
-        if over_workers(variable) is None:
+        if not is_split(variable):
             value = gradient if isinstance(gradient, tf.IndexedSlices) else tf.convert_to_tensor(gradient)
             on_devices = has_device_sums and isinstance(value, tf.Tensor) and value.shape.is_fully_defined()
             if not on_devices or value.shape.num_elements():

@@ -17,7 +17,7 @@ from tfdist_ext.sharding.optimizer_plan import even_sizes
 from tfdist_ext.sharding.partition import Partition, PartitionedInitializer
 from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.step_analysis import trace as trace_lib
-from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable
+from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, over_workers
 from tfdist_ext.synchronous.tensor_parallel import split_tensors
 from tfdist_ext.synchronous.tensor_parallel.split_tensors import Split
 
@@ -25,7 +25,9 @@ SplitAxes = Iterable[tuple[keras.Variable, int]]
 
 
 class TensorParallelVariable(WorkerShardedVariable):
-    """A weight that is split over the workers of one model copy. Steps see its value and its gradient whole."""
+    """A weight that is split over the tensor-parallel workers. Steps see its value and its gradient whole."""
+
+    is_tensor_parallel = True
 
     def split_along(self, axis: int | None = None) -> Split:
         """Returns the split of the variable, or of a tensor whose `axis` corresponds to the variable's."""
@@ -72,7 +74,7 @@ def splitting(layer: keras.Layer, split_axes: Callable[[], SplitAxes]) -> Iterat
     if layer.built or not is_synchronous(strategy) or strategy.extended.groups.layout.tensor == 1:
         yield
         return
-    host = strategy.extended.groups.model
+    host = strategy.extended.groups.tensor
     with keras.StatelessScope():  # Defers the creation of values.
         yield
         for variable, axis in split_axes():
@@ -104,13 +106,17 @@ def check_splittable(variable: keras.Variable, axis: int, num_workers: int) -> N
 
 def check_model(model: keras.Model, layout: Layout) -> None:
     """Raises `ValueError` if the workers of a tensor-parallel layout would all compute the whole model."""
-    if layout.tensor > 1 and not any(
-        isinstance(compat.stored(w), TensorParallelVariable) for w in model.weights
-    ):
+    if layout.tensor > 1 and not any(map(is_split, model.weights)):
         raise ValueError(
             f"Model `{model.name}` has no tensor-parallel weights for {layout} to split. Build it inside "
             "`strategy.scope()` from `tfdist_ext.layers.ColumnParallelDense` and related layers, or remove `tensor`."
         )
+
+
+def is_split(variable: object) -> bool:
+    """Returns whether the tensor-parallel workers hold different parts of a variable."""
+    stored = over_workers(variable)
+    return stored is not None and stored.is_tensor_parallel
 
 
 def split_of(variable: keras.Variable, axis: int | None = None) -> Split | None:
