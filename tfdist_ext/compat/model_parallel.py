@@ -15,6 +15,7 @@ from tensorflow.python.eager import context, record
 from tensorflow.python.ops import resource_variable_ops
 
 from tfdist_ext.compat.keras_optimizers import replaced
+from tfdist_ext.compat.strategies import parts_of
 
 _Context = contextlib.AbstractContextManager[None]
 
@@ -22,6 +23,18 @@ _Context = contextlib.AbstractContextManager[None]
 def wrap_initializer(variable: keras.Variable, wrap: Callable[[Any], Any]) -> None:
     """Changes the initializer of a variable whose creation a `keras.StatelessScope` has deferred."""
     variable._initializer = wrap(variable._initializer)
+
+
+def allow_unfreezing(layer: keras.Layer) -> None:
+    """Lets tapes watch the frozen weights of a layer and its sublayers, as they do if creation is not deferred.
+
+    Keras freezes a weight after it has created a trainable `tf.Variable`. In a `keras.StatelessScope`, the
+    `tf.Variable` is created later, and would never be trainable.
+    """
+    for variable in (v for one in layer._flatten_layers() for v in one._trainable_variables):
+        for part in () if variable._value is None else parts_of(variable._value):
+            for copy in part.values if isinstance(part, values.DistributedVariable) else [part]:
+                copy._trainable = True
 
 
 def temporary_variable(value: tf.Tensor, stands_for: tf.Variable) -> tf.Variable:

@@ -178,7 +178,7 @@ def _sharded_rows(variable: keras.Variable, table: WorkerShardedVariable, ids: t
         flat = tf.reshape(tf.cast(ids, tf.int64), [-1])
         shard = compat.read_without_copy(compat.current_component(table.shard))
         rows = _fetch(_Lookup(variable, table, shard, flat))
-    if table.shard.trainable and not tf.distribute.in_cross_replica_context():
+    if not tf.distribute.in_cross_replica_context():
         shape = tf.constant(table.shape.as_list(), tf.int64)
         compat.record_row_read(
             table, rows, lambda dy: tf.IndexedSlices(tf.convert_to_tensor(dy), flat % table.shape[0], shape)

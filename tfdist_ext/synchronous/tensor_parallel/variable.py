@@ -11,6 +11,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.compat.model_parallel import allow_unfreezing
 from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.optimizer_plan import even_sizes
@@ -39,7 +40,7 @@ class TensorParallelVariable(WorkerShardedVariable):
         with compat.no_recording():
             value = compat.current_component(self.shard).read_value()
             value = tf.raw_ops.PreventGradient(input=value, message=split_tensors.NESTED_MESSAGE)
-        if self.shard.trainable and not tf.distribute.in_cross_replica_context():
+        if not tf.distribute.in_cross_replica_context():
             compat.record_row_read(
                 self, value, lambda dy: split_tensors.joined(tf.convert_to_tensor(dy), self.split_along())
             )
@@ -86,6 +87,7 @@ def splitting(layer: keras.Layer, split_axes: Callable[[], SplitAxes]) -> Iterat
                 variable_class=TensorParallelVariable,
             )
             compat.wrap_initializer(variable, wrap)
+    allow_unfreezing(layer)
 
 
 def check_splittable(variable: keras.Variable, axis: int, num_workers: int) -> None:
