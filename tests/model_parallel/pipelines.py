@@ -203,7 +203,7 @@ def reject(strategy):
         return PipelineModel([first, Apply(lambda _, x: x + first.bias)])
 
     cases = [
-        ("requires a `tfdist_ext.PipelineModel`", lambda: pair(dense(), keras.Sequential), {}),
+        ("PipelineModel`.*shard_weights=True", lambda: pair(dense(), keras.Sequential), {}),
         ("cannot form 2 stages", lambda: PipelineModel([dense()]), {}),
         ("must have 2 entries", lambda: PipelineModel([dense(), dense()], stages=[2]), {}),
         ("overrides `train_step`", lambda: pair(dense(), CustomStep), {}),

@@ -169,7 +169,7 @@ class Counting(programs.Normalized):
 
 def unsupported():
     strategy = programs.strategy_of(tensor=2)
-    with pytest.raises(ValueError, match="no tensor-parallel weights"):
+    with pytest.raises(ValueError, match="no tensor-parallel weights.*shard_weights=True"):
         block(strategy, ORDINARY).fit(X, X, verbose=0)
     with pytest.raises(NotImplementedError, match="`Lamb` may use norms"):
         block(strategy, optimizer=keras.optimizers.Lamb).fit(X, X, verbose=0)

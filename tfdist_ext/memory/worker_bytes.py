@@ -20,7 +20,7 @@ from tfdist_ext.memory.unallocated import Unallocated
 from tfdist_ext.sharding import optimizer_plan
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.variable import resized
-from tfdist_ext.sharding.worker_layout import Layout
+from tfdist_ext.sharding.worker_layout import FOR_ANY_MODEL, Layout
 from tfdist_ext.synchronous import sharded_optimizer
 from tfdist_ext.synchronous.pipeline import schedule, support
 from tfdist_ext.synchronous.pipeline.micro_batches import MICRO_BATCHES_PER_STAGE
@@ -137,7 +137,7 @@ def _tensor_splits(model: keras.Model, layout: Layout) -> dict[int, _Split]:
     if not splits:
         raise ValueError(
             f"Model `{model.name}` has no tensor-parallel weights for {layout} to split. Build it from "
-            "`tfdist_ext.layers.ColumnParallelDense` and related layers."
+            f"`tfdist_ext.layers.ColumnParallelDense` and related layers. {FOR_ANY_MODEL}"
         )
     for optimizer in compat.innermost_optimizers(model.optimizer):
         is_affected = any(id(weight) in splits for weight in compat.variables_of(optimizer))
@@ -152,7 +152,7 @@ def _stages(model: keras.Model, layout: Layout) -> dict[int, int]:
     """Returns the stage of each weight by its `id`, except for those that several stages share."""
     if not isinstance(model, PipelineModel):
         raise ValueError(
-            f"{layout} requires a `tfdist_ext.PipelineModel`; received `{type(model).__name__}`."
+            f"{layout} requires a `tfdist_ext.PipelineModel`; received `{type(model).__name__}`. {FOR_ANY_MODEL}"
         )
     try:
         support.check_model(model)

@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 
+FOR_ANY_MODEL = (
+    "To divide the weights of any model as it is, pass `shard_weights=True` to `MultiWorkerMirroredStrategy` instead "
+    "of `layout`."
+)
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Layout:

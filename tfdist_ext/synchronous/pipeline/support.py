@@ -11,6 +11,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import analyzed_steps, building, known_code, random_ops
 from tfdist_ext.sharding import sparse_gradients
+from tfdist_ext.sharding.worker_layout import FOR_ANY_MODEL
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.capture import Application
 from tfdist_ext.step_analysis.verdict import Verdict
@@ -35,7 +36,8 @@ def check_model(model: keras.Model) -> None:
     if not isinstance(model, PipelineModel):
         raise ValueError(
             f"{model.distribute_strategy.extended.groups.layout} requires a `tfdist_ext.PipelineModel`; model "
-            f"`{model.name}` is a `{type(model).__name__}`. Pass its layers to `PipelineModel`, or remove `pipeline`."
+            f"`{model.name}` is a `{type(model).__name__}`. Pass its layers to `PipelineModel`, or remove `pipeline`. "
+            + FOR_ANY_MODEL
         )
     for method in ("call", "train_step", "test_step", "predict_step", "compute_loss"):
         if not known_code.is_known(getattr(model, method)):

@@ -16,7 +16,7 @@ from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.optimizer_plan import even_sizes
 from tfdist_ext.sharding.partition import Partition, PartitionedInitializer
-from tfdist_ext.sharding.worker_layout import Layout
+from tfdist_ext.sharding.worker_layout import FOR_ANY_MODEL, Layout
 from tfdist_ext.step_analysis import trace as trace_lib
 from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, over_workers
 from tfdist_ext.synchronous.tensor_parallel import split_tensors
@@ -111,7 +111,8 @@ def check_model(model: keras.Model, layout: Layout) -> None:
     if layout.tensor > 1 and not any(map(is_split, model.weights)):
         raise ValueError(
             f"Model `{model.name}` has no tensor-parallel weights for {layout} to split. Build it inside "
-            "`strategy.scope()` from `tfdist_ext.layers.ColumnParallelDense` and related layers, or remove `tensor`."
+            "`strategy.scope()` from `tfdist_ext.layers.ColumnParallelDense` and related layers, or remove `tensor`. "
+            + FOR_ANY_MODEL
         )
 
 
