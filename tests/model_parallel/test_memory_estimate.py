@@ -10,7 +10,7 @@ import tensorflow as tf
 
 import tfdist_ext
 from benchmarks.model_parallel.task import held_bytes
-from tests.model_parallel import programs
+from tests.model_parallel import composed, programs
 from tests.tiers import short
 from tfdist_ext import Layout, layers
 
@@ -33,6 +33,11 @@ def staged(**options):
     return compiled(keras.Input([3]), *stack, kind=tfdist_ext.PipelineModel, **options)
 
 
+def with_tied_table():
+    tokens = keras.Input([3], dtype="int64")
+    return compiled(tokens, *composed.tied(), kind=tfdist_ext.PipelineModel, stages=[3, 2])
+
+
 def table():
     rows = layers.ShardedEmbedding(1001, 4, shard_over_workers=True)
     return compiled(keras.Input([3], dtype="int64"), rows, keras.layers.Dense(2))
@@ -49,6 +54,8 @@ CASES = {
     "pipeline": (staged, 2, {"pipeline": 2}),
     "data x tensor x zero": (programs.compiled, 4, {"tensor": 2, **ZERO}),
     "data x pipeline x zero": (staged, 4, {"pipeline": 2, **ZERO}),
+    "tensor x pipeline": (with_tied_table, 4, {"tensor": 2, "pipeline": 2}),
+    "data x tensor x pipeline x zero": (with_tied_table, 8, {"tensor": 2, "pipeline": 2, **ZERO}),
 }
 
 
@@ -95,6 +102,17 @@ def test_pipeline_keeps_the_micro_batches_in_flight(schedule, examples):
     )
     (first,) = estimate(build, layout=Layout(pipeline=2))
     assert (first.weight_bytes, first.activation_bytes) == (2**38, examples * 5 * 2**17 * 4)
+
+
+def test_tensor_parallelism_divides_each_stage():
+    def build():
+        stack = [layer for _ in range(2) for layer in pair(width).layers]
+        return compiled(keras.Input([width]), *stack, kind=tfdist_ext.PipelineModel, num_micro_batches=8)
+
+    width = 2**17
+    (first,) = estimate(build, num_workers=4, layout=Layout(tensor=2, pipeline=2))
+    # Two examples in flight, each with the input, half of the four widths of hidden units, and the output.
+    assert (first.weight_bytes, first.activation_bytes) == (2**38, 2 * 4 * width * 4)
 
 
 def test_later_models_are_unaffected():

@@ -29,10 +29,11 @@ from tfdist_ext.synchronous.tensor_parallel.variable import check_splittable
 
 
 class _Split(NamedTuple):
-    """The length along an axis of a weight on each worker of a model copy."""
+    """The length along an axis of a weight on each worker of a model copy, and the dimensions that divide it."""
 
     axis: int
     sizes: list[int]
+    over: tuple[str, ...]
 
 
 class WorkerBytes:
@@ -55,12 +56,19 @@ class WorkerBytes:
         if self._tables and self._num_parts > 1:
             raise ValueError(f"`shard_over_workers=True` is unsupported with {layout}.")
         self._stages = _stages(self._model, layout) if layout.pipeline > 1 else {}
-        self._splits = _tensor_splits(self._model, layout) if layout.tensor > 1 else {}
-        for weight in self._model.weights:
-            if id(weight) in self._stages and weight.ndim:
-                is_owner = [stage == self._stages[id(weight)] for stage in range(layout.pipeline)]
-                self._splits[id(weight)] = _Split(0, [weight.shape[0] * one for one in is_owner])
+        self._axes = _tensor_axes(self._model, layout) if layout.tensor > 1 else {}
+        self._splits = {id(w): split for w in self._model.weights if (split := self._split_of(w))}
         self._held = {id(weight): self._held_elements(weight) for weight in self._model.weights}
+
+    def _split_of(self, weight: keras.Variable) -> _Split | None:
+        layout, axis, owner = self._layout, self._axes.get(id(weight)), self._stages.get(id(weight))
+        over = ("pipeline",) * (owner is not None) + ("tensor",) * (axis is not None)
+        if not (over and weight.ndim):
+            return None
+        length = weight.shape[axis or 0]
+        sizes = [length] * layout.tensor if axis is None else optimizer_plan.even_sizes(length, layout.tensor)
+        holds = [owner in (None, stage) for stage in range(layout.pipeline)]
+        return _Split(axis or 0, [size * one for one in holds for size in sizes], over)
 
     def _held_elements(self, weight: keras.Variable) -> np.ndarray:
         if id(weight) in self._tables:
@@ -98,15 +106,12 @@ class WorkerBytes:
         for optimizer in compat.innermost_optimizers(self._model.optimizer):
             weights = list(filter(sharded_optimizer.is_shardable, compat.variables_of(optimizer)))
             whole = {id(w): sharded_optimizer.request_for(optimizer, w, self._num_copies) for w in weights}
-            split = [
-                (w, whole.pop(id(w)), self._splits[id(w)].axis) for w in weights if id(w) in self._splits
-            ]
+            split = [(w, whole.pop(id(w)), self._splits[id(w)]) for w in weights if id(w) in self._splits]
             for part in range(self._num_parts):
-                own = {
-                    id(w): optimizer_plan.Request(self._shape_on(w, part), axis, one.is_whole)
-                    for w, one, axis in split
-                }
-                for requests in (whole, own):
+                own: dict[tuple[str, ...], dict[int, optimizer_plan.Request]] = collections.defaultdict(dict)
+                for w, one, (axis, _, over) in split:
+                    own[over][id(w)] = optimizer_plan.Request(self._shape_on(w, part), axis, one.is_whole)
+                for requests in (whole, *own.values()):
                     plan = optimizer_plan.divide(list(requests.values()), self._num_copies)
                     for (key, one), sizes in zip(requests.items(), plan, strict=True):
                         elements[key][:, part] = np.array(sizes) * math.prod(resized(one.shape, one.axis, 1))
@@ -116,11 +121,14 @@ class WorkerBytes:
         """Returns the bytes that are kept for the backward pass."""
         num_stages, examples = self._layout.pipeline, math.ceil(batch_size / self._num_copies)
         per_example = np.array(traced.bytes_by_stage(self._stages, num_stages)) / batch_size
-        if num_stages > 1:
-            return per_example * _examples_in_flight(self._model, num_stages, examples)
-        kernels = [id(w) for w in self._model.weights if id(w) in self._splits and w.name == "kernel"]
-        split = traced.split_bytes({key: self._splits[key].axis for key in kernels}) / batch_size
-        return (per_example - split * (1 - 1 / self._layout.tensor)) * examples
+        kernels = [id(w) for w in self._model.weights if id(w) in self._axes and w.name == "kernel"]
+        for stage in range(num_stages):
+            own = {
+                key: self._axes[key] for key in kernels if num_stages == 1 or self._stages.get(key) == stage
+            }
+            per_example[stage] -= traced.split_bytes(own) / batch_size * (1 - 1 / self._layout.tensor)
+        in_flight = _examples_in_flight(self._model, num_stages, examples) if num_stages > 1 else examples
+        return np.repeat(per_example * in_flight, self._layout.tensor)
 
 
 def _total(variables: Iterable[keras.Variable], elements: Mapping[int, np.ndarray]) -> np.ndarray:
@@ -128,12 +136,12 @@ def _total(variables: Iterable[keras.Variable], elements: Mapping[int, np.ndarra
     return np.asarray(sum(sizes))
 
 
-def _tensor_splits(model: keras.Model, layout: Layout) -> dict[int, _Split]:
+def _tensor_axes(model: keras.Model, layout: Layout) -> dict[int, int]:
     splits = {}
     for layer in compat.layers_of(model):
         for weight, axis in split_axes(layer):
             check_splittable(weight, axis, layout.tensor)
-            splits[id(weight)] = _Split(axis, optimizer_plan.even_sizes(weight.shape[axis], layout.tensor))
+            splits[id(weight)] = axis
     if not splits:
         raise ValueError(
             f"Model `{model.name}` has no tensor-parallel weights for {layout} to split. Build it from "
