@@ -50,7 +50,7 @@ class Job:
         if self.strategy != "workers":
             return 1
         # An optimizer is sharded over the copies of a model, so there must be two of them.
-        return 4 if self.shard_optimizer and self.tensor * self.pipeline > 1 else 2
+        return max(2, self.tensor * self.pipeline * (2 if self.shard_optimizer else 1))
 
 
 _COLLECTIVES = {"all_reduce": "tensorflow"}

@@ -14,7 +14,6 @@ IN_CI = [
     ("`compression`", "Sharded optimizer"),
     ("`compression`", "16-bit"),
     ("`compression`", "Pipeline"),
-    ("`Layout(tensor=2)`", "Pipeline"),
     ("Sharded table", "Tensor parallel"),
     ("Weight regularizers", "Sharded table"),
     ("`model.save`", "Sharded optimizer"),

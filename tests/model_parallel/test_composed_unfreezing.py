@@ -9,7 +9,6 @@ import tensorflow as tf
 
 from tests.model_parallel import programs
 from tests.model_parallel.programs import LENGTH, VOCABULARY, WIDTH
-from tests.single_host import oracle
 from tests.tiers import short
 from tfdist_ext import PipelineModel, layers
 

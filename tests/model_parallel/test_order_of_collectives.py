@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 import tensorflow as tf
 
-from tests.model_parallel import programs
+from tests.model_parallel import composed, programs
 from tfdist_ext import compat
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.watchdog import Watchdog
@@ -15,6 +15,7 @@ CASES = {
     "data x tensor": {"tensor": 2},
     "data x tensor x zero": {"tensor": 2, "shard_optimizer": True},
     "with branches": {"tensor": 2, "shard_optimizer": True, "optimizer": "everything"},
+    "data x tensor x pipeline x zero": {"tensor": 2, "pipeline": 2, "shard_optimizer": True},
 }
 
 
@@ -60,8 +61,11 @@ def functions_of(graph):
 
 def trace_a_step(optimizer="adam", **layout):
     strategy = programs.strategy_of(all_reduce="tensorflow", floatx="float32", **layout)
+    data, is_staged = programs.dataset(), "pipeline" in layout
+    if is_staged:  # In a loop, only sums of a static shape use TensorFlow's collectives.
+        data = data.unbatch().batch(6, drop_remainder=True)
     with strategy.scope():
-        model = programs.compiled(optimizer=optimizer)
+        model = composed.compiled() if is_staged else programs.compiled(optimizer=optimizer)
         model.make_train_function()
     graphs = []
 
@@ -72,7 +76,7 @@ def trace_a_step(optimizer="adam", **layout):
 
     step, model.train_function = model.train_function, trace
     with pytest.raises(InterruptedError):
-        model.fit(programs.dataset(), verbose=0, shuffle=False)
+        model.fit(data, verbose=0, shuffle=False)
     groups, pairs = unordered_pairs(graphs[0], functions_of(graphs[0]))
     return len(groups), pairs
 
@@ -80,8 +84,9 @@ def trace_a_step(optimizer="adam", **layout):
 @pytest.mark.full
 @pytest.mark.parametrize("name", CASES)
 def test_collectives_of_different_communicators_are_ordered(name, worker_pool):
-    results = worker_pool.run(trace_a_step, num_workers=4, fresh=True, timeout_seconds=300, **CASES[name])
-    assert results == [(2, [])] * 4
+    count = 4 * CASES[name].get("pipeline", 1)
+    results = worker_pool.run(trace_a_step, num_workers=count, fresh=True, timeout_seconds=300, **CASES[name])
+    assert results == [(2, [])] * count
 
 
 def test_independent_launches_follow_each_other_also_across_a_branch():

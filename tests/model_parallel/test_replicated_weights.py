@@ -8,7 +8,7 @@ import tensorflow as tf
 from tests.model_parallel import programs
 from tests.single_host import oracle
 from tests.tiers import short
-from tfdist_ext import layers
+from tfdist_ext import PipelineModel, layers
 
 pytestmark = pytest.mark.usefixtures("float64")
 
@@ -19,6 +19,7 @@ CASES = {
     "data x tensor": {"num_workers": 4},
     "data x tensor x zero": {"num_workers": 4, **ZERO},
     "data x tensor x zero tensorflow": {"num_workers": 4, **ZERO, **TENSORFLOW},
+    "tensor x pipeline": {"num_workers": 4, "pipeline": 2},
 }
 
 
@@ -42,6 +43,8 @@ def compiled(strategy):
         x = keras.layers.Lambda(lambda x: rounding(x), output_shape=x.shape[1:])(x)
         x = layers.RowParallelDense(programs.VOCABULARY)(layers.ColumnParallelDense(8, "tanh")(x))
         model = keras.Model(tokens, x)
+        if strategy and strategy.extended.groups.stages:
+            model = PipelineModel([tokens, *model.layers[1:]], stages=[4, 2])
         optimizer = keras.optimizers.SGD(0.5)
         model.compile(optimizer, keras.losses.SparseCategoricalCrossentropy(from_logits=True))
     return model

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeAlias
 
 import keras
 import tensorflow as tf
@@ -12,7 +12,7 @@ from tensorflow.python.framework import func_graph, ops
 from tensorflow.python.ops import control_flow_v2_func_graphs, resource_variable_ops
 
 # Both passes are called in a loop. Collectives must know that, and take their keys from the enclosing function.
-_LoopGraph = control_flow_v2_func_graphs.WhileBodyFuncGraph
+_LoopGraph: TypeAlias = control_flow_v2_func_graphs.WhileBodyFuncGraph
 
 
 def unallocated_like(variable: keras.Variable) -> tf.Variable:

@@ -84,7 +84,7 @@ class InitialValue:
         if not self.is_large or (self.partitioned and len(self.shape) != 2) or self._rows is None:
             return None
         shard = tf.raw_ops.Empty(shape=shape, dtype=self.dtype)
-        of_rows, own = (RowLayout.contiguous(shape[:1]), 0) if axis else (layout, index)
+        of_rows, own = (RowLayout.contiguous(shape[:1]), 0) if axis and all(shape) else (layout, index)
         for _, start, offset, size in of_rows.blocks_of(own, rows_per_chunk(self.shape, self.dtype)):
             rows = self._rows(start, size)
             rows = rows_of_shard(rows, layout, index, axis) if axis else rows

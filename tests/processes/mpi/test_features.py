@@ -12,6 +12,7 @@ JOBS = [
     Job(sharded_table=True, saving="checkpoint"),
     Job(tensor=2),
     Job(pipeline=2),
+    Job(tensor=2, pipeline=2),
     Job(compression=True),
     Job(transfer_dtype="float16"),
     Job(transfer_dtype="bfloat16", shard_optimizer=True),

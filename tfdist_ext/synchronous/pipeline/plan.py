@@ -15,6 +15,7 @@ from tfdist_ext.step.contribution import Update
 from tfdist_ext.step.plan import MISMATCH
 from tfdist_ext.synchronous.pipeline import support, weights
 from tfdist_ext.synchronous.pipeline.micro_batches import MicroBatches, Sums
+from tfdist_ext.synchronous.tensor_parallel.variable import is_split
 
 
 class Boundary:
@@ -86,6 +87,7 @@ def plan_of(batch: MicroBatches) -> Plan:
     """Returns the plan of a step, or raises the same error on every worker."""
     model, graph = batch.model, compat.FuncGraph("pipeline_plan")
     owners = {id(weight): weights.owner_of(weight) for weight in model.weights}
+    split = [weight for weight in model.weights if is_split(weight)] if batch.trains else []
     variables = model.trainable_weights if batch.trains else []
     stages, crossing, losses, num_losses = [], [], [], 0
     with weights.unallocated(model), graph.as_default():
@@ -97,6 +99,7 @@ def plan_of(batch: MicroBatches) -> Plan:
                 first = len(graph.get_operations())
                 computed = batch.compute(stage, index, boundary.pack(tensors), divisors, sites)
                 _check_reads(model, graph.get_operations()[first:], stage, owners)
+                _check_nesting(model, graph.get_operations()[first:], split)
                 is_sent = stage < batch.num_stages - 1 or batch.predicts
                 inputs, boundary = boundary, Boundary(computed.outputs if is_sent else None)
                 if not all(isinstance(spec, tf.TensorSpec) for spec in boundary.specs):
@@ -133,13 +136,30 @@ def plan_of(batch: MicroBatches) -> Plan:
     return Plan(stages, trained, bool(any(earlier) or last > 1 or (last and (has_terms or not is_compiled))))
 
 
+def _read_by(operations: Sequence[tf.Operation], variables: Sequence[keras.Variable]) -> list[keras.Variable]:
+    used = {id(tensor) for op in operations for tensor in op.inputs}
+    handles = {id(outer) for outer, inner in tf.compat.v1.get_default_graph().captures if id(inner) in used}
+    return [variable for variable in variables if id(compat.stored(variable).handle) in handles]
+
+
+def _check_nesting(
+    model: keras.Model, operations: Sequence[tf.Operation], split: Sequence[keras.Variable]
+) -> None:
+    """Raises on every worker what only the workers of one stage would meet in their backward pass."""
+    calls = [op for op in operations if any("func" in attribute.type for attribute in op.op_def.attr)]
+    for weight in _read_by(calls, split):
+        support.reject(
+            model,
+            f"the tensor-parallel weight `{weight.path}` is used inside `tf.cond`, `tf.while_loop` or a `tf.function`",
+            "Call its layer outside of these, or use the ordinary Keras layer.",
+        )
+
+
 def _check_reads(
     model: keras.Model, operations: Sequence[tf.Operation], stage: int, owners: Mapping[int, int | None]
 ) -> None:
-    used = {id(tensor) for op in operations for tensor in op.inputs}
-    handles = {id(outer) for outer, inner in operations[0].graph.captures if id(inner) in used}
-    for weight in model.weights:
-        if owners[id(weight)] not in (None, stage) and id(compat.stored(weight).handle) in handles:
+    for weight in _read_by(operations, model.weights):
+        if owners[id(weight)] not in (None, stage):
             reason = f"stage {stage} reads `{weight.path}` of stage {owners[id(weight)]}"
             support.reject(
                 model, reason, "To share a layer, make it an attribute of each block that uses it."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import dataclasses
 import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
@@ -33,6 +34,11 @@ class StageVariable(WorkerShardedVariable):
         in_stage = shard if split is None else TensorParallelVariable(shard, split, name)
         super().__init__(shard, partition, name)
         self.stage, self.in_stage, self.is_tensor_parallel = stage, in_stage, split is not None
+
+
+@dataclasses.dataclass
+class _StageInitializer(PartitionedInitializer):
+    split: Partition | None = None
 
 
 def place(stages: Sequence[Sequence[keras.Layer]], groups: WorkerGroups) -> None:
@@ -79,12 +85,14 @@ def _on_stage(
     assert groups.model is not None and groups.stages is not None
     partition, split = Partition.owned_by(groups.stages, stage, length), None
     if isinstance(initializer, PartitionedInitializer):
-        initializer, split = initializer.initializer, initializer.partition
+        # Another model in the same stateless scope may have placed the weight already.
+        split = initializer.split if isinstance(initializer, _StageInitializer) else initializer.partition
+        initializer = initializer.initializer
+    if split is not None:
         runs = enumerate(split.layout.shard_sizes, stage * groups.layout.tensor)
         partition = Partition(groups.model, RowLayout(groups.model.num_workers, runs), split.axis)
-    return PartitionedInitializer(
-        initializer, partition, functools.partial(StageVariable, stage=stage, split=split)
-    )
+    create = functools.partial(StageVariable, stage=stage, split=split)
+    return _StageInitializer(initializer, partition, create, split)
 
 
 def owner_of(variable: keras.Variable) -> int | None:
