@@ -9,9 +9,8 @@ import tensorflow as tf
 
 from tests.model_parallel import composed, programs
 from tests.single_host import oracle
-from tests.tiers import short
 
-pytestmark = pytest.mark.usefixtures("float64")
+pytestmark = [pytest.mark.usefixtures("float64"), pytest.mark.full]
 
 BOTH, EIGHT = {"tensor": 2, "pipeline": 2}, {"num_workers": 8}
 ZERO, TENSORFLOW = {"shard_optimizer": True}, {"all_reduce": "tensorflow"}
@@ -46,7 +45,7 @@ def run(worker_pool):
     )
 
 
-@pytest.mark.parametrize("name", short(["tied"], CASES))
+@pytest.mark.parametrize("name", CASES)
 def test_fit_evaluate_and_predict(name, run):
     strategy, options, of_workers = CASES[name]
     expected = reference(**options)
@@ -54,7 +53,6 @@ def test_fit_evaluate_and_predict(name, run):
         oracle.assert_same_run(result, expected, 1e-12)
 
 
-@pytest.mark.full
 def test_each_worker_holds_its_shard_of_its_stage(worker_pool):
     # The tied table; the kernels and biases of the column, row and ordinary layers; the state of the last block.
     assert worker_pool.run(composed.shard_shapes, num_workers=4, timeout_seconds=240) == [
@@ -65,14 +63,12 @@ def test_each_worker_holds_its_shard_of_its_stage(worker_pool):
     ]
 
 
-@pytest.mark.full
 def test_each_pair_costs_one_all_reduce_in_each_pass_and_no_gather(worker_pool):
     counts = worker_pool.run(composed.collectives_of_a_step, num_workers=4, timeout_seconds=240)
     # Two pairs in each stage, and three micro-batches.
     assert counts == [{"forward": 6, "backward": 6, "replicated": 1}] * 4
 
 
-@pytest.mark.full
 def test_dropout_equals_that_of_the_stages_alone_and_resumes_exactly(run, tmp_path):
     resume = functools.partial(run, program="resume", model="random")
     whole, resumed = (resume(folder=str(tmp_path / "both"), step=step)[-1] for step in (None, 4))
@@ -82,7 +78,6 @@ def test_dropout_equals_that_of_the_stages_alone_and_resumes_exactly(run, tmp_pa
     assert oracle.largest_difference(stages, whole) < 1e-12
 
 
-@pytest.mark.full
 def test_each_epoch_in_another_layout(run, tmp_path):
     options = {"program": "resume", "model": "tied", "folder": str(tmp_path / "moved")}
     composed.run(None, epochs=1, **options)
@@ -95,7 +90,6 @@ def test_each_epoch_in_another_layout(run, tmp_path):
     assert oracle.largest_difference(moved, alone) < 1e-12
 
 
-@pytest.mark.full
 def test_keras_files_and_export(worker_pool, tmp_path):
     assert_close = functools.partial(np.testing.assert_allclose, rtol=0, atol=1e-12)
     (tmp_path / "one").mkdir()
@@ -109,14 +103,12 @@ def test_keras_files_and_export(worker_pool, tmp_path):
     assert_close(exported.serve(x), expected[0])
 
 
-@pytest.mark.full
 def test_deferred_initialization_in_chunks(worker_pool):
     for result in worker_pool.run(composed.deferred, num_workers=4, timeout_seconds=240, **BOTH):
         for actual, expected in zip(result, composed.deferred(), strict=True):
             np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-12)
 
 
-@pytest.mark.full
 def test_mixed_precision(run):
     keras.config.set_floatx("float32")
     options = {"policy": "mixed_float16", "optimizer": "sgd"}
@@ -126,6 +118,5 @@ def test_mixed_precision(run):
         oracle.assert_same_run(result, expected, 2**-9)
 
 
-@pytest.mark.full
 def test_unsupported_models_raise_before_training(worker_pool):
     worker_pool.run(composed.reject, num_workers=4, timeout_seconds=240)

@@ -75,7 +75,7 @@ def fine_tune(case, is_distributed=True):
     return weights
 
 
-@pytest.mark.parametrize("case", short(["tensor"], CASES))
+@pytest.mark.parametrize("case", short(["tensor x pipeline"], CASES))
 def test_freeze_fit_unfreeze_fit(case, worker_pool):
     frozen, unfrozen = fine_tune(case, is_distributed=False)
     assert not any(map(np.array_equal, frozen, unfrozen))
