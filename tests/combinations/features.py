@@ -13,6 +13,7 @@ class Job:
     elastic: bool = False
     restart: bool = False
     shard_optimizer: bool = False
+    shard_weights: bool = False
     tensor: int = 1
     pipeline: int = 1
     compression: bool = False
@@ -34,7 +35,7 @@ class Job:
     @property
     def has_arguments(self):
         """Whether the strategy has all arguments that the job passes."""
-        is_split = self.shard_optimizer or self.tensor * self.pipeline > 1
+        is_split = self.shard_optimizer or self.shard_weights or self.tensor * self.pipeline > 1
         if self.all_reduce or self.compression or is_split:
             return self.strategy == "workers"
         return self.strategy != "mirrored" or not (self.elastic or self.transfer_dtype)
@@ -62,6 +63,7 @@ COLUMNS = {
     "TF collectives": _COLLECTIVES,
     "Elastic": {"elastic": True},
     "Sharded optimizer": {"shard_optimizer": True},
+    "Sharded weights": {"shard_weights": True},
     "Tensor parallel": {"tensor": 2},
     "Pipeline": {"pipeline": 2},
     "Top-k": {"compression": True},
@@ -77,6 +79,7 @@ ROWS = {
     '`all_reduce="tensorflow"`': _COLLECTIVES,
     "`elastic`": COLUMNS["Elastic"],
     "`shard_optimizer`": COLUMNS["Sharded optimizer"],
+    "`shard_weights`": COLUMNS["Sharded weights"],
     "`Layout(tensor=2)`": COLUMNS["Tensor parallel"],
     "`Layout(pipeline=2)`": COLUMNS["Pipeline"],
     "`compression`": COLUMNS["Top-k"],

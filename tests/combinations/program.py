@@ -36,6 +36,7 @@ def make_strategy(job):
         compression=tfdist_ext.TopK(fraction=0.5) if job.compression else None,
         transfer_dtype=job.transfer_dtype,
         shard_optimizer=job.shard_optimizer,
+        shard_weights=job.shard_weights,
         layout=tfdist_ext.Layout(tensor=job.tensor, pipeline=job.pipeline),
         elastic=elastic,
     )

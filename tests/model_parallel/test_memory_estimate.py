@@ -49,6 +49,13 @@ CASES = {
         f"zero {name}": (functools.partial(programs.compiled, optimizer=name), 2, ZERO)
         for name in ("adam", "everything", "lamb", "adafactor", "muon")
     },
+    "weights": (programs.compiled, 2, {"shard_weights": True}),
+    "weights x zero": (
+        functools.partial(programs.compiled, optimizer="everything"),
+        3,
+        {"shard_weights": True, **ZERO},
+    ),
+    "weights table": (table, 2, {"shard_weights": True}),
     "zero table": (table, 2, ZERO),
     "tensor": (programs.compiled, 2, {"tensor": 2}),
     "pipeline": (staged, 2, {"pipeline": 2}),
@@ -78,6 +85,7 @@ def test_weights_and_slots_equal_those_of_the_fullest_worker(case, worker_pool):
         global_batch_size=1,
         layout=layout,
         shard_optimizer="shard_optimizer" in options,
+        shard_weights="shard_weights" in options,
     )
     workers = worker_pool.run(held, num_workers=count, timeout_seconds=240, case=case)
     assert [one.weight_bytes, one.optimizer_bytes] == max(workers, key=sum)
@@ -92,7 +100,7 @@ def test_a_model_of_512_gibibytes():
     assert sharded.total_bytes == data.total_bytes - size
     expected = size // 2, size // 2, size + counters, 8 * 5 * width * 4, 0
     assert tensor == tfdist_ext.MemoryEstimate(Layout(data=1, tensor=2), False, *expected)
-    assert str(estimates).splitlines()[-1].split()[:4] == ["tensor=2", "False", "256.0", "GiB"]
+    assert str(estimates).splitlines()[3].split()[:4] == ["tensor=2", "False", "256.0", "GiB"]
 
 
 @pytest.mark.parametrize("schedule, examples", [("gpipe", 8), ("1f1b", 2)])
@@ -113,6 +121,18 @@ def test_tensor_parallelism_divides_each_stage():
     (first,) = estimate(build, num_workers=4, layout=Layout(tensor=2, pipeline=2))
     # Two examples in flight, each with the input, half of the four widths of hidden units, and the output.
     assert (first.weight_bytes, first.activation_bytes) == (2**38, 2 * 4 * width * 4)
+
+
+def test_the_table_tells_of_sharded_weights_and_of_omitted_methods():
+    def build():
+        return compiled(keras.Input([2**14]), *(keras.layers.Dense(2**14, use_bias=False) for _ in range(16)))
+
+    (one,) = estimate(build, num_workers=8, shard_weights=True)
+    assert (one.weight_bytes, one.gradient_bytes, one.buffer_bytes) == (2**31, 2**31, 6 * 2**30)
+    *_, sharded, tensor, pipeline = str(estimate(build, num_workers=8)).splitlines()
+    assert sharded == "With shard_weights=True, the total is 14.0 GiB."
+    assert "tensor=2" in tensor and "no tensor-parallel weights" in tensor
+    assert "pipeline=2" in pipeline and "PipelineModel" in pipeline
 
 
 def test_later_models_are_unaffected():
@@ -157,6 +177,8 @@ def test_input_spec_builds_a_subclassed_model():
         (pair, {"layout": Layout(tensor=17), "num_workers": 17}, "only 16 units"),
         (staged, {"layout": Layout(tensor=2)}, "no tensor-parallel weights.*shard_weights=True"),
         (lambda: pair(optimizer="lamb"), {"layout": Layout(tensor=2)}, "elementwise"),
+        (lambda: pair(optimizer="lamb"), {"shard_weights": True}, "elementwise"),
+        (pair, {"layout": Layout(tensor=2), "shard_weights": True}, "unsupported with"),
         (lambda: pair()(tf.ones([1, 4])), {}, "read a weight"),
         (lambda: compiled(keras.layers.Dense(1)), {}, "input_spec"),
         (lambda: compiled(keras.Input([None, 2]), keras.layers.Dense(1)), {}, "input_spec"),

@@ -219,6 +219,7 @@ from tfdist_ext.compat.keras_state import (
 )
 from tfdist_ext.compat.loop_classes import EpochIterator, use_epoch_iterator, wrap_callback_lists
 from tfdist_ext.compat.model_parallel import (
+    allow_unfreezing,
     collective_gather,
     constrained_by,
     factored_slots,

@@ -43,7 +43,7 @@ class Elastic:
         evict: An `EvictStragglers` rule, or None to keep slow workers.
         restart: Whether to leave recovery to the launcher, which restarts the remaining workers from the last
             checkpoint. Custom loops, per-worker input and tables sharded over workers require this. It is implied by
-            TensorFlow's collectives (the default on GPUs), `shard_optimizer`, `layout` and lossy gradient transfer.
+            TensorFlow's collectives (the default on GPUs), sharded weights or optimizers, `layout` and lossy transfer.
 
     Example:
         >>> Elastic(min_workers=2).max_workers is None

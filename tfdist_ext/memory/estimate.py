@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import keras
 import numpy as np
 import tensorflow as tf
-from absl import logging
 
 from tfdist_ext.memory import unallocated
 from tfdist_ext.memory.activations import Activations
@@ -29,7 +28,9 @@ class MemoryEstimate:
         optimizer_bytes: Slots and other variables of the optimizer. Exact.
         activation_bytes: Tensors that the backward pass reads, according to the unoptimized graph of `model.call`.
             Those inside loops, such as the states of an RNN, and those of data-dependent shape are not counted.
-        buffer_bytes: Buffers in which data-parallel workers exchange gradients.
+        buffer_bytes: Buffers in which data-parallel workers exchange gradients. With `shard_weights`, these and the
+            whole weights and gradients that are in use at one time.
+        shard_weights: The argument of `MultiWorkerMirroredStrategy`.
 
     Example:
         >>> MemoryEstimate(Layout(data=1), False, 100, 100, 200, 50, 0).total_bytes
@@ -43,22 +44,32 @@ class MemoryEstimate:
     optimizer_bytes: int
     activation_bytes: int
     buffer_bytes: int
+    shard_weights: bool = False
 
     @property
     def total_bytes(self) -> int:
         """The sum of all parts."""
-        return sum(dataclasses.astuple(self)[2:])
+        return sum(dataclasses.astuple(self)[2:7])
 
 
 class _Table(list[MemoryEstimate]):
+    notes: Sequence[str] = ()
+
     def __repr__(self) -> str:
         rows = ["layout shard_optimizer weights gradients optimizer activations buffers total".split()]
         for one in self:
             layout = ", ".join(f"{name}={size}" for name, size in vars(one.layout).items() if size > 1)
-            sizes = map(_format_bytes, (*dataclasses.astuple(one)[2:], one.total_bytes))
-            rows.append([layout or "data=1", str(one.shard_optimizer), *sizes])
+            sizes = map(_format_bytes, (*dataclasses.astuple(one)[2:7], one.total_bytes))
+            rows.append(
+                [
+                    (layout or "data=1") + ", shard_weights" * one.shard_weights,
+                    str(one.shard_optimizer),
+                    *sizes,
+                ]
+            )
         first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-        return "\n".join("  ".join([row[0].ljust(first), *map(str.rjust, row[1:], widths)]) for row in rows)
+        lines = ["  ".join([row[0].ljust(first), *map(str.rjust, row[1:], widths)]) for row in rows]
+        return "\n".join([*lines, *self.notes])
 
 
 def _format_bytes(size: int) -> str:
@@ -73,6 +84,7 @@ def estimate_memory(
     global_batch_size: int,
     layout: Layout | None = None,
     shard_optimizer: bool | None = None,
+    shard_weights: bool = False,
     input_spec: Any = None,
 ) -> list[MemoryEstimate]:
     """Estimates the memory per worker for training under `MultiWorkerMirroredStrategy`, with one device per worker.
@@ -89,11 +101,13 @@ def estimate_memory(
         global_batch_size: Examples per step, over all workers.
         layout: The layout to estimate. By default, all that apply to the model.
         shard_optimizer: Whether the optimizer is sharded. By default, both where there is data parallelism.
+        shard_weights: Whether to estimate fully sharded weights instead of the other methods.
         input_spec: A `tf.TensorSpec` for each input, such as `dataset.element_spec[0]`; the batch dimension is ignored.
             Required if the model has no `keras.Input`, or one of variable length.
 
     Returns:
-        A list with an estimate for each configuration, which prints as a table.
+        A list with an estimate for each configuration, which prints as a table. Notes below the table give the total
+        with `shard_weights`, and the reason for each method that is omitted.
 
     Raises:
         ValueError: An argument is invalid, or `layout` does not apply to the model or the number of workers.
@@ -103,7 +117,7 @@ def estimate_memory(
         ...     model = keras.Sequential([keras.Input([2**16]), keras.layers.Dense(2**18)])
         ...     model.compile("adam", "mse")
         ...     return model
-        >>> estimate_memory(build_model, num_workers=8, global_batch_size=64)
+        >>> estimate_memory(build_model, num_workers=8, global_batch_size=64, layout=Layout())
         layout  shard_optimizer   weights  gradients  optimizer  activations   buffers      total
         data=8            False  64.0 GiB   64.0 GiB  128.0 GiB     18.0 MiB  64.0 GiB  320.0 GiB
         data=8             True  64.0 GiB   64.0 GiB   16.0 GiB     18.0 MiB  64.0 GiB  208.0 GiB
@@ -119,36 +133,58 @@ def estimate_memory(
         raise ValueError(f"Argument `layout` must be a `tfdist_ext.Layout` or None; received {layout!r}.")
     if tf.distribute.has_strategy():
         raise ValueError("Call `estimate_memory` outside of `strategy.scope()`.")
-    layouts = (
-        [dataclasses.replace(layout, data=layout.num_copies(num_workers))]
-        if layout
-        else _layouts(num_workers)
-    )
-    table = _Table()
+    options = (False, True) if shard_optimizer is None and not shard_weights else (bool(shard_optimizer),)
+    if layout is not None or shard_weights:
+        layout = layout or Layout()
+        layout = dataclasses.replace(layout, data=layout.num_copies(num_workers))
     with unallocated.building(build_model, input_spec, global_batch_size) as built:
         traced = Activations(built.model, built.inputs)
-        for one in layouts:
-            try:
-                workers = WorkerBytes(built, one)
-            except ValueError as error:
-                if layout is not None:
-                    raise
-                logging.info("The memory estimate omits %s: %s", one, error)
-                continue
+
+        def estimates(one: Layout, is_fully_sharded: bool) -> Iterator[MemoryEstimate]:
+            workers = WorkerBytes(built, one, is_fully_sharded)
             weights, gradients = workers.weights(), workers.gradients(traced)
-            activations, buffers = workers.activations(traced, global_batch_size), gradients * (one.data != 1)
-            for is_sharded in (False, True)[: one.data] if shard_optimizer is None else (shard_optimizer,):
+            activations, buffers = workers.activations(traced, global_batch_size), workers.buffers(traced)
+            for is_sharded in options[: one.data]:
                 parts = np.broadcast_arrays(
                     weights, gradients, workers.optimizer(is_sharded), activations, buffers
                 )
                 fullest = np.argmax(sum(parts))
-                table.append(MemoryEstimate(one, is_sharded, *(int(part.flat[fullest]) for part in parts)))
+                sizes: list[Any] = [int(part.flat[fullest]) for part in parts]
+                yield MemoryEstimate(one, is_sharded, *[*sizes, is_fully_sharded])
+
+        return (
+            _compare(estimates, num_workers) if layout is None else _Table(estimates(layout, shard_weights))
+        )
+
+
+def _compare(estimates: Callable[[Layout, bool], Iterator[MemoryEstimate]], num_workers: int) -> _Table:
+    """Returns the estimates of all layouts that apply, with a note on `shard_weights` and on each omitted method."""
+    table, notes = _Table(), {}
+    try:
+        if num_workers > 1:
+            total = next(estimates(Layout(data=num_workers), True)).total_bytes
+            notes["shard_weights"] = f"With shard_weights=True, the total is {_format_bytes(total)}."
+    except ValueError as error:
+        notes["shard_weights"] = f"Omitted: {error}"
+    for layout in _layouts(num_workers):
+        try:
+            table.extend(estimates(layout, False))
+        except ValueError as error:
+            method = "tensor" * (layout.tensor > 1) + "pipeline" * (layout.pipeline > 1)
+            # A composed layout fails for the reason of one of its methods.
+            if not any(known in method for known in notes):
+                notes[method] = f"Omitted: {error}"
+    table.notes = list(notes.values())
     return table
 
 
 def _layouts(num_workers: int) -> Iterator[Layout]:
     yield Layout(data=num_workers)
+    sizes = [size for size in range(2, num_workers + 1) if num_workers % size == 0]
     for method in "tensor", "pipeline":
-        for size in range(2, num_workers + 1):
-            if num_workers % size == 0:
-                yield Layout(data=num_workers // size, **{method: size})
+        for size in sizes:
+            yield Layout(data=num_workers // size, **{method: size})
+    for tensor in sizes:
+        for pipeline in sizes:
+            if num_workers % (tensor * pipeline) == 0:
+                yield Layout(data=num_workers // (tensor * pipeline), tensor=tensor, pipeline=pipeline)

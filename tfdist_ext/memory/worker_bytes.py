@@ -5,7 +5,7 @@ from __future__ import annotations
 import collections
 import itertools
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import NamedTuple
 
 import keras
@@ -22,6 +22,7 @@ from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.variable import resized
 from tfdist_ext.sharding.worker_layout import FOR_ANY_MODEL, Layout
 from tfdist_ext.synchronous import sharded_optimizer
+from tfdist_ext.synchronous.fully_sharded.variable import division_of
 from tfdist_ext.synchronous.pipeline import schedule, support
 from tfdist_ext.synchronous.pipeline.micro_batches import MICRO_BATCHES_PER_STAGE
 from tfdist_ext.synchronous.pipeline.model import PipelineModel
@@ -43,7 +44,7 @@ class WorkerBytes:
         ValueError: The layout does not apply to the model.
     """
 
-    def __init__(self, built: Unallocated, layout: Layout):
+    def __init__(self, built: Unallocated, layout: Layout, shard_weights: bool = False):
         assert layout.data is not None
         self._model, self._slots, self._layout = built.model, built.slots, layout
         self._num_copies, self._num_parts = layout.data, layout.workers_per_copy
@@ -55,6 +56,7 @@ class WorkerBytes:
         }
         if self._tables and self._num_parts > 1:
             raise ValueError(f"`shard_over_workers=True` is unsupported with {layout}.")
+        self._divisions = _divisions(self._model, layout) if shard_weights else {}
         self._stages = _stages(self._model, layout) if layout.pipeline > 1 else {}
         self._axes = _tensor_axes(self._model, layout) if layout.tensor > 1 else {}
         self._splits = {id(w): split for w in self._model.weights if (split := self._split_of(w))}
@@ -74,6 +76,9 @@ class WorkerBytes:
         if id(weight) in self._tables:
             rows = RowLayout.interleaved(weight.shape[0], self._num_copies).shard_sizes
             return np.array(rows)[:, None] * math.prod(weight.shape[1:])
+        if id(weight) in self._divisions:
+            axis, sizes = self._divisions[id(weight)]
+            return np.array(sizes)[:, None] * math.prod(resized(weight.shape, axis, 1))
         return np.array([math.prod(self._shape_on(weight, part)) for part in range(self._num_parts)])
 
     def _shape_on(self, weight: keras.Variable, part: int) -> tuple[int, ...]:
@@ -92,6 +97,13 @@ class WorkerBytes:
         )
         return dense + sum(size * (self._held[key] > 0) for key, size in sparse.items())
 
+    def buffers(self, activations: Activations) -> np.ndarray:
+        """Returns the bytes of communication buffers, and of the whole weights and gradients that are in use."""
+        if not self._divisions:
+            return self.gradients(activations) * (self._num_copies != 1)
+        sizes = sorted(int(_total([w], {})) for w in self._model.weights if id(w) in self._divisions)
+        return np.array(2 * sum(sizes[-3:]))
+
     def optimizer(self, is_sharded: bool) -> np.ndarray:
         """Returns the bytes of optimizer state."""
         updated = self._held | (self._sharded_elements() if is_sharded else {})
@@ -105,6 +117,7 @@ class WorkerBytes:
         elements: dict[int, np.ndarray] = collections.defaultdict(lambda: np.zeros(shape, np.int64))
         for optimizer in compat.innermost_optimizers(self._model.optimizer):
             weights = list(filter(sharded_optimizer.is_shardable, compat.variables_of(optimizer)))
+            weights = [weight for weight in weights if id(weight) not in self._divisions]
             whole = {id(w): sharded_optimizer.request_for(optimizer, w, self._num_copies) for w in weights}
             split = [(w, whole.pop(id(w)), self._splits[id(w)]) for w in weights if id(w) in self._splits]
             for part in range(self._num_parts):
@@ -136,6 +149,30 @@ def _total(variables: Iterable[keras.Variable], elements: Mapping[int, np.ndarra
     return np.asarray(sum(sizes))
 
 
+def _divisions(model: keras.Model, layout: Layout) -> dict[int, tuple[int, list[int]]]:
+    """Returns how `shard_weights` divides each weight, by its `id`."""
+    if layout.workers_per_copy > 1:
+        raise ValueError(f"`shard_weights` is unsupported with {layout}.")
+    if layout.data is None or layout.data == 1:
+        return {}
+    tables = {
+        id(w) for one in compat.layers_of(model) if isinstance(one, ShardedEmbedding) for w in one.weights
+    }
+    found = {id(w): division_of(tuple(w.shape), tf.as_dtype(w.dtype), layout.data) for w in model.weights}
+    divisions = {key: division for key, division in found.items() if division and key not in tables}
+    _require_elementwise(model, divisions, "`shard_weights`")
+    return divisions
+
+
+def _require_elementwise(model: keras.Model, divided: Container[int], method: object) -> None:
+    for optimizer in compat.innermost_optimizers(model.optimizer):
+        is_affected = any(id(weight) in divided for weight in compat.variables_of(optimizer))
+        if is_affected and not sharded_optimizer.is_elementwise(optimizer):
+            raise ValueError(
+                f"{method} requires an elementwise optimizer; received `{type(optimizer).__name__}`."
+            )
+
+
 def _tensor_axes(model: keras.Model, layout: Layout) -> dict[int, int]:
     splits = {}
     for layer in compat.layers_of(model):
@@ -147,12 +184,7 @@ def _tensor_axes(model: keras.Model, layout: Layout) -> dict[int, int]:
             f"Model `{model.name}` has no tensor-parallel weights for {layout} to split. Build it from "
             f"`tfdist_ext.layers.ColumnParallelDense` and related layers. {FOR_ANY_MODEL}"
         )
-    for optimizer in compat.innermost_optimizers(model.optimizer):
-        is_affected = any(id(weight) in splits for weight in compat.variables_of(optimizer))
-        if is_affected and not sharded_optimizer.is_elementwise(optimizer):
-            raise ValueError(
-                f"{layout} requires an elementwise optimizer; received `{type(optimizer).__name__}`."
-            )
+    _require_elementwise(model, splits, layout)
     return splits
 
 

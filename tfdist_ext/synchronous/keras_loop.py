@@ -13,7 +13,6 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.cluster import environment
-from tfdist_ext.compat.model_parallel import allow_unfreezing
 from tfdist_ext.contracts import batch_spec_of
 from tfdist_ext.data.replicas import sharding_policy
 from tfdist_ext.keras_seams import batching, building, fused_updates, patches, row_states, trainer
@@ -125,7 +124,7 @@ class SynchronousHooks:
             pipeline.build(model, data_batch)
         else:
             building.build(model, self.strategy, data_batch)
-        allow_unfreezing(model)
+        compat.allow_unfreezing(model)
         tensor_parallel.check_model(model, self.strategy.extended.groups.layout)
 
     def check_compiled(self, model) -> None:

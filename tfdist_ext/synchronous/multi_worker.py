@@ -52,7 +52,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             (ZeRO stage 1). Results are unchanged.
         shard_weights: Whether each worker holds only its part of the weights, gradients and optimizer state of any
             model, and gathers each weight while it is in use (ZeRO stage 3). Results are unchanged. Requires one
-            device per worker, and cannot be combined with `layout`, `compression` or `elastic`.
+            device per worker, and cannot be combined with `layout` or `compression`.
         layout: A `tfdist_ext.Layout` that splits the model over workers. By default, each worker holds all of it.
         elastic: A `tfdist_ext.Elastic` that lets training continue while workers fail and return. By default, the
             limits of `tfdist-ext run --elastic`, if any.

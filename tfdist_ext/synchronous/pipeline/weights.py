@@ -16,13 +16,15 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.partition import Partition, PartitionedInitializer
-from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, over_workers
+from tfdist_ext.step import replica_state
+from tfdist_ext.synchronous.fully_sharded.variable import GatheredVariable
+from tfdist_ext.synchronous.tables.variable import over_workers
 from tfdist_ext.synchronous.tensor_parallel.variable import TensorParallelVariable
 from tfdist_ext.synchronous.worker_groups import WorkerGroups
 
 
-class StageVariable(WorkerShardedVariable):
-    """A weight of one stage. The workers of the other stages hold empty shards.
+class StageVariable(GatheredVariable):
+    """A weight of one stage. The workers of the other stages hold empty shards, and fetch it outside of steps.
 
     Attributes:
         in_stage: The weight as the layers of its stage see it: an ordinary or a tensor-parallel variable.
@@ -34,6 +36,15 @@ class StageVariable(WorkerShardedVariable):
         in_stage = shard if split is None else TensorParallelVariable(shard, split, name)
         super().__init__(shard, partition, name)
         self.stage, self.in_stage, self.is_tensor_parallel = stage, in_stage, split is not None
+
+    def read_value(self) -> tf.Tensor:
+        """Gathers the whole value. Runs on every worker."""
+        if replica_state.current_replica() is not None:
+            raise NotImplementedError(
+                f"`{self.name}` belongs to a pipeline stage, so a step of another model cannot read it. Use `fit`, "
+                "`evaluate` and `predict` of the `PipelineModel`, or call the other model outside of `strategy.run`."
+            )
+        return super().read_value()
 
 
 @dataclasses.dataclass

@@ -62,8 +62,6 @@ class WorkerShardedVariable(RowShardedVariable):
                     "Tied weights are unsupported: call the layer with the IDs that you need, or pass "
                     "`shard_over_workers=False`."
                 )
-            elif self.stage is not None:
-                remedy += " With pipeline stages, use `fit` and `model.export` instead of such a function."
             raise NotImplementedError(
                 f"`{self.name}` is sharded over workers, so a step or `tf.function` cannot read all of it. {remedy}"
             )

@@ -11,7 +11,6 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.compat.model_parallel import allow_unfreezing
 from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.optimizer_plan import even_sizes
@@ -87,7 +86,7 @@ def splitting(layer: keras.Layer, split_axes: Callable[[], SplitAxes]) -> Iterat
                 variable_class=TensorParallelVariable,
             )
             compat.wrap_initializer(variable, wrap)
-    allow_unfreezing(layer)
+    compat.allow_unfreezing(layer)
 
 
 def check_splittable(variable: keras.Variable, axis: int, num_workers: int) -> None:
