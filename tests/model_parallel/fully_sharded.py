@@ -1,5 +1,7 @@
 """Programs whose weights are used in unusual places. They run on one device, or with `shard_weights` on workers."""
 
+from unittest import mock
+
 import keras
 import numpy as np
 import tensorflow as tf
@@ -167,6 +169,44 @@ def custom_loop(strategy, nests=False):
     batches = strategy.experimental_distribute_dataset(programs.dataset())
     outputs = [epoch(batches, tf.ones((2, LENGTH), tf.int64)).numpy() for _ in range(2)]
     return [*outputs, *model.get_weights()]
+
+
+def collectives(strategy):
+    """Returns the gathers (g) and the reduce-scatters (r) of a step, in the order in which they start."""
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((32,)), *(layers.Dense(32, use_bias=False) for _ in range(6))])
+        model.compile("sgd", "mse")
+    x, seen, group = np.ones((4, 32)), [], strategy.process_group
+    model.train_on_batch(x, x)
+    gather, scatter = group.submit_gather_segments, group.submit_reduce_scatter
+    with (
+        mock.patch.object(
+            group, "submit_gather_segments", lambda *a, **k: seen.append("g") or gather(*a, **k)
+        ),
+        mock.patch.object(
+            group, "submit_reduce_scatter", lambda *a, **k: seen.append("r") or scatter(*a, **k)
+        ),
+    ):
+        model.train_on_batch(x, x)
+    return "".join(seen)
+
+
+def misuse(strategy, case):
+    """Returns the error of an unsupported program."""
+    with strategy.scope():
+        model = compiled("shared", "lamb" if case == "lamb" else "sgd")
+    first, second = model.layers[2].first, model.layers[2].second
+    try:
+        if case == "lamb":
+            model.fit(programs.dataset(), verbose=0, shuffle=False)
+        elif case == "nested update":
+            custom_loop(strategy, nests=True)
+        elif case == "xla":
+            tf.function(first, jit_compile=True)(tf.ones((1, 6), tf.float64))
+        else:
+            (first if strategy.extended.worker_index else second)(tf.ones((1, 6), tf.float64))
+    except (NotImplementedError, tfdist_ext.errors.TfdistError) as error:
+        return str(error)
 
 
 def on_workers(strategy=None, program="run", **options):

@@ -5,9 +5,11 @@ import functools
 import numpy as np
 import pytest
 
+import tfdist_ext
 from tests.model_parallel import fully_sharded
 from tests.single_host import oracle
 from tests.tiers import short
+from tfdist_ext.synchronous.fully_sharded.plan import Gather, Read, plan_gathers
 
 pytestmark = pytest.mark.usefixtures("float64")
 
@@ -55,3 +57,37 @@ def test_fit_evaluate_predict_and_call(name, worker_pool):
 def test_other_programs(program, worker_pool):
     results = worker_pool.run(fully_sharded.on_workers, program=program)
     assert_all_close(results, vars(fully_sharded)[program](None))
+
+
+def test_weights_are_gathered_again_in_the_backward_pass(worker_pool):
+    # The last layer's weight is still there, and the input needs no gradient. One gather is always ahead.
+    assert worker_pool.run(fully_sharded.on_workers, program="collectives") == ["g" * 6 + "grrgrgrgrr"] * 2
+
+
+def test_small_weights_are_fused_and_no_gather_starts_before_an_update():
+    reads = {0: Read(1), 1: Read(1), 2: Read(1), 3: Read(1, available=8)}
+    plan = plan_gathers({2: [0], 3: [1], 4: [0], 6: [2], 9: [3]}, reads, bytes_per_pack=2)
+    assert plan == [Gather(2, [2, 3, 4], [0, 1]), Gather(2, [6], [2]), Gather(8, [9], [3])]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("case", "message"),
+    [
+        ("lamb", "Use an elementwise Keras optimizer"),
+        ("nested update", "Apply the gradients in the step function itself"),
+        ("xla", "Pass `jit_compile=False`"),
+        ("different weights", "make the same calls on every worker"),
+    ],
+)
+def test_unsupported_programs(case, message, worker_pool):
+    for error in worker_pool.run(fully_sharded.on_workers, program="misuse", case=case):
+        assert message in error
+
+
+@pytest.mark.parametrize(
+    "arguments", [{"layout": tfdist_ext.Layout(tensor=2)}, {"compression": tfdist_ext.TopK(fraction=0.1)}]
+)
+def test_unsupported_arguments(arguments):
+    with pytest.raises(ValueError, match=r"unsupported.*`shard_weights`"):
+        tfdist_ext.MultiWorkerMirroredStrategy(shard_weights=True, **arguments)

@@ -1,12 +1,14 @@
 """Unchanged keras-hub models with `shard_weights` equal one device, from `from_preset` to `save_to_preset`."""
 
 import functools
+import re
 
 import numpy as np
 import pytest
 
 keras_hub = pytest.importorskip("keras_hub", reason="Needs keras-hub; run `.ci/full models`.")
 
+from examples.large_model.train_test import LAUNCHER, PROGRAM, output_of  # noqa: E402
 from tests.models import pretrained  # noqa: E402
 
 pytestmark = pytest.mark.full
@@ -40,7 +42,6 @@ def test_whole_job(name, worker_pool, tmp_path):
     for count in (3, 2):
         results = run(num_workers=count, checkpoints=str(count))
         for result in results:
-            print(name, count, largest_difference(result["values"], expected["values"]))
             assert largest_difference(result["values"], expected["values"]) <= tolerance
             assert result.get("generated") == expected.get("generated")
             assert result["held"] < 1.2 / count
@@ -62,7 +63,6 @@ def test_mixed_bfloat16_equals_data_parallelism(worker_pool, tmp_path):
     pretrained.save_preset("gpt2", str(tmp_path), "mixed_bfloat16")
     expected, _ = worker_pool.run(pretrained.on_workers, shard_weights=False, checkpoints="data", **options)
     for result in worker_pool.run(pretrained.on_workers, **options):
-        print(largest_difference(result["values"], expected["values"]))
         assert largest_difference(result["values"][:-3], expected["values"][:-3]) <= 1e-6
         assert result["generated"] == expected["generated"]
 
@@ -72,3 +72,18 @@ def test_generate_after_training_in_a_pipeline(worker_pool):
     for result in worker_pool.run(pretrained.staged, num_stages=2, timeout_seconds=600):
         np.testing.assert_array_equal(result[0], tokens)
         np.testing.assert_allclose(result[1], logits, rtol=0, atol=1e-12)
+
+
+def test_the_example_fine_tunes_and_generates(tmp_path):
+    program = [
+        PROGRAM[0],
+        "-m",
+        "examples.large_model.fine_tune",
+        "--text=LICENSE",
+        f"--directory={tmp_path}",
+    ]
+    output = output_of(*LAUNCHER, *program, "--max-length=8")
+    before, _, after, _ = map(float, re.findall(r"test loss at step \d+: (\S+)", output))
+    first, second = re.findall(r"generated: '(You may .*)'", output)
+    assert after < before - 0.1 and first == second
+    assert keras_hub.models.CausalLM.from_preset(str(tmp_path / "preset")).count_params() == 81_912_576

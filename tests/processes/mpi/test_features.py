@@ -10,6 +10,7 @@ from tests.combinations.features import Job
 JOBS = [
     Job(shard_optimizer=True, saving="checkpoint"),
     Job(sharded_table=True, saving="checkpoint"),
+    Job(shard_weights=True, saving="checkpoint"),
     Job(tensor=2),
     Job(pipeline=2),
     Job(tensor=2, pipeline=2),
