@@ -146,8 +146,10 @@ def phases(strategy):
     return model.get_weights()
 
 
-def custom_loop(strategy, nests=False):
+def custom_loop(strategy, nests=False, logs=None):
     """Trains with `strategy.run` in a loop of a `tf.function`, which then calls the model outside of a step."""
+    is_logging = logs and strategy.extended.worker_index == 0
+    writer = tf.summary.create_file_writer(logs) if is_logging else tf.summary.create_noop_writer()
     keras.utils.set_random_seed(1)
     strategy = strategy or tf.distribute.get_strategy()
     with strategy.scope():
@@ -158,7 +160,13 @@ def custom_loop(strategy, nests=False):
     def step(x, y):
         with tf.GradientTape() as tape:
             value = loss(y, model(x))
-        optimizer.apply(tape.gradient(value, model.trainable_weights), model.trainable_weights)
+        sources = [weight.value for weight in model.trainable_weights]
+        gradients = tape.gradient(value, sources, unconnected_gradients="zero")
+        with writer.as_default():
+            tf.summary.write("norm", tf.linalg.global_norm(gradients), step=optimizer.iterations.value)
+        if is_logging:
+            tf.print(tf.linalg.global_norm(gradients))
+        optimizer.apply(gradients, model.trainable_weights)
 
     @tf.function
     def epoch(batches, tokens):
@@ -169,6 +177,17 @@ def custom_loop(strategy, nests=False):
     batches = strategy.experimental_distribute_dataset(programs.dataset())
     outputs = [epoch(batches, tf.ones((2, LENGTH), tf.int64)).numpy() for _ in range(2)]
     return [*outputs, *model.get_weights()]
+
+
+def tensorflow_checkpoint(strategy, folder):
+    """Returns the state of a trained model, and of a new one that has read it with `tf.train.Checkpoint`."""
+    with strategy.scope():
+        models = compiled("shared"), compiled("shared")
+        models[1].optimizer.build(models[1].trainable_weights)
+    models[0].fit(programs.dataset(), verbose=0, shuffle=False)
+    path = tf.train.Checkpoint(model=models[0]).write(f"{folder}/{strategy.extended.worker_index}")
+    tf.train.Checkpoint(model=models[1]).read(path).expect_partial()
+    return [[v.numpy() for v in (*model.weights, *model.optimizer.variables)] for model in models]
 
 
 def collectives(strategy):
@@ -201,11 +220,18 @@ def misuse(strategy, case):
             model.fit(programs.dataset(), verbose=0, shuffle=False)
         elif case == "nested update":
             custom_loop(strategy, nests=True)
+        elif case == "lora outside":
+            model.layers[3].enable_lora(2)
+            with strategy.scope():
+                model.compile("adam", "sparse_categorical_crossentropy")
+            model.fit(programs.dataset(), verbose=0, shuffle=False)
+        elif case == "dataset":
+            programs.dataset().map(lambda x, y: model(x))
         elif case == "xla":
             tf.function(first, jit_compile=True)(tf.ones((1, 6), tf.float64))
         else:
             (first if strategy.extended.worker_index else second)(tf.ones((1, 6), tf.float64))
-    except (NotImplementedError, tfdist_ext.errors.TfdistError) as error:
+    except (NotImplementedError, ValueError, tfdist_ext.errors.TfdistError) as error:
         return str(error)
 
 

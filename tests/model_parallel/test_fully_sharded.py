@@ -4,6 +4,7 @@ import functools
 
 import numpy as np
 import pytest
+import tensorflow as tf
 
 import tfdist_ext
 from tests.model_parallel import fully_sharded
@@ -59,6 +60,22 @@ def test_other_programs(program, worker_pool):
     assert_all_close(results, vars(fully_sharded)[program](None))
 
 
+@pytest.mark.full
+def test_the_chief_alone_logs_the_gradient_norm(worker_pool, tmp_path):
+    results = worker_pool.run(fully_sharded.on_workers, program="custom_loop", logs=str(tmp_path))
+    assert_all_close(results, fully_sharded.custom_loop(None))
+    (events,) = tmp_path.iterdir()
+    assert [event.step for event in tf.compat.v1.train.summary_iterator(str(events))][1:] == list(range(6))
+
+
+@pytest.mark.full
+def test_tensorflow_checkpoint(worker_pool, tmp_path):
+    for saved, read in worker_pool.run(
+        fully_sharded.on_workers, program="tensorflow_checkpoint", folder=str(tmp_path)
+    ):
+        assert_all_close([read], saved)
+
+
 def test_weights_are_gathered_again_in_the_backward_pass(worker_pool):
     # The last layer's weight is still there, and the input needs no gradient. One gather is always ahead.
     assert worker_pool.run(fully_sharded.on_workers, program="collectives") == ["g" * 6 + "grrgrgrgrr"] * 2
@@ -74,8 +91,10 @@ def test_small_weights_are_fused_and_no_gather_starts_before_an_update():
 @pytest.mark.parametrize(
     ("case", "message"),
     [
-        ("lamb", "Use an elementwise Keras optimizer"),
-        ("nested update", "Apply the gradients in the step function itself"),
+        ("lamb", "replace `shard_weights` with `shard_optimizer`"),
+        ("nested update", "assign weights in the step function itself"),
+        ("lora outside", "lora_kernel_a` was created outside the scope"),
+        ("dataset", "Call its layer in the step"),
         ("xla", "Pass `jit_compile=False`"),
         ("different weights", "make the same calls on every worker"),
     ],

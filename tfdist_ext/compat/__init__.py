@@ -123,6 +123,7 @@ from tfdist_ext.compat.graphs import (
     devices_of_new_operations,
     flatten_with_path,
     function_graph,
+    in_dataset_function,
     is_compiled,
     is_compiled_function,
     math_operations,

@@ -90,6 +90,14 @@ def captured_variables(graph: tf.Graph) -> list[tf.Variable]:
     return [by_handle[id(tensor)] for tensor in graph.external_captures if id(tensor) in by_handle]
 
 
+def in_dataset_function() -> bool:
+    """Returns whether the function of a `tf.data` transformation is being traced."""
+    graph = ops.get_default_graph()
+    while graph.building_function and not graph.name.startswith("Dataset_"):
+        graph = graph.outer_graph
+    return graph.building_function
+
+
 @contextlib.contextmanager
 def owning_dataset_functions() -> Iterator[list[Any]]:
     """Lets the datasets that are built meanwhile be freed.

@@ -107,7 +107,7 @@ class CustomShardedVariable(ShardedVariable):
         return self.route(tf.convert_to_tensor(indices))
 
     def _serialize_to_tensors(self) -> dict[str, Any]:
-        return {"VARIABLE_VALUE": tensor_callable.Callable(self.read_value, self.dtype, "/device:CPU:0")}
+        return {"VARIABLE_VALUE": tensor_callable.Callable(self.read_value, self.dtype, _saving_device(self))}
 
     def _restore_from_tensors(self, restored: dict[str, tf.Tensor]) -> None:
         self.assign(restored["VARIABLE_VALUE"])
@@ -285,13 +285,21 @@ def _averaged(original):
     return overwrite_with_average
 
 
+def _saving_device(value: ShardedVariable) -> str:
+    """Returns where a whole value is saved. On a device without a task, it would be gathered in a `tf.function`."""
+    spans_workers = isinstance(value, CustomShardedVariable) and value.spans_workers
+    return value.variables[0].device if spans_workers else "/device:CPU:0"
+
+
 def _serializing(original):
     def serialize_to_tensors(self):
         if not isinstance(self._value, ShardedVariable):
             return original(self)
         whole = self._value
         # Read when it is saved, and not when somebody asks what there is.
-        read = tensor_callable.Callable(lambda: tf.convert_to_tensor(whole), whole.dtype, "/device:CPU:0")
+        read = tensor_callable.Callable(
+            lambda: tf.convert_to_tensor(whole), whole.dtype, _saving_device(whole)
+        )
         return {"VARIABLE_VALUE": read}
 
     return serialize_to_tensors

@@ -69,6 +69,17 @@ def check_compiled(model) -> None:
             )
 
 
+def check_weights(model: keras.Model) -> None:
+    """Raises `ValueError` for a trainable weight that was created outside the scope of the model's strategy."""
+    for weight in model.trainable_weights:
+        is_sharded = isinstance(compat.stored(weight), compat.ShardedVariable)
+        if not is_sharded and None in compat.strategies_of_variables([weight]):
+            raise ValueError(
+                f"`{weight.path}` was created outside the scope of the model's strategy, so the optimizer cannot "
+                "train it. Create layers and call `enable_lora` inside `with strategy.scope():`."
+            )
+
+
 def check_data(model, x=None, validation_data=None, class_weight=None) -> None:
     """Refuses a dataset that another strategy distributed, and weights of classes for one that is distributed.
 

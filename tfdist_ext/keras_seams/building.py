@@ -17,7 +17,7 @@ from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import analyzed_steps, batching, known_code
+from tfdist_ext.keras_seams import analyzed_steps, batching, belonging, known_code
 from tfdist_ext.step import replica_state
 
 
@@ -44,12 +44,15 @@ def build(model, strategy, specs) -> None:
                     raise error.__context__ from None
         if not parts_are_built(model):
             analyzed_steps.build_by_tracing(strategy, model, keras.tree.map_structure(_spec, specs))
+    builds_optimizer = model.optimizer is not None and not model.optimizer.built
     with strategy.scope(), _eager_builds(model):
         try:
             compat.build_symbolically(model, keras.tree.map_structure(batching.symbolic_rows, specs))
         except Exception as error:
             if isinstance(error.__context__, errors.TfdistError):
                 raise error.__context__ from None  # Keras wraps what stops a build.
+            if builds_optimizer and model.optimizer.built:  # It has failed to create its slots.
+                belonging.check_weights(model)
             # Some layers have the shape that Keras was told of only where they train: RandomCrop.
             if not any(_traced(model, specs, mode) for mode in (False, True)) and not parts_are_built(model):
                 raise

@@ -18,6 +18,7 @@ from tfdist_ext.sharding import exchange
 from tfdist_ext.sharding.partition import Partition
 
 _HOST = "/device:CPU:0"
+_OUTSIDE = "outside of steps (make the same calls on every worker, and none in an input pipeline)"
 
 
 class Weight(Protocol):
@@ -75,31 +76,36 @@ def take_turn(host: HostCollectives) -> tf.Operation:
     return turn
 
 
-def begin(weights: Sequence[Weight], parts: Sequence[tf.Tensor]) -> Callable[[], list[tf.Tensor]]:
-    """Starts to gather weights. The result waits for them."""
+def begin(weights: Sequence[Weight], parts: Sequence[tf.Tensor], label: str) -> Callable[[], list[tf.Tensor]]:
+    """Starts to gather weights. The result waits for them, and errors show the label."""
     # Workers that ask for different weights of one shape must get an error, and not a mixture of both.
     key = zlib.crc32(repr([weight.number for weight in weights]).encode())
-    name = f"gather {key:x} of sharded weights (outside of steps, make the same calls on every worker)"
-    return exchange.begin_all_gather(parts, [weight.partition for weight in weights], name)
+    partitions = [weight.partition for weight in weights]
+    return exchange.begin_all_gather(parts, partitions, f"gather {key:x} of sharded weights, {label}")
 
 
 def gather_now(weight: Weight) -> tf.Tensor:
     """Gathers a weight at this point of an eager program, or of a graph that is no step. Runs on every worker."""
     if tf.executing_eagerly():
         with compat.no_recording():
-            return begin([weight], [weight.read_part()])()[0]
+            return begin([weight], [weight.read_part()], _OUTSIDE)()[0]
     if compat.is_compiling():
         raise NotImplementedError(
             f"`{weight.name}` is sharded over workers, and XLA cannot compile its gather. Pass `jit_compile=False` "
             "to `compile` or `tf.function`."
         )
     host, graph = weight.partition.host, tf.compat.v1.get_default_graph()
+    if compat.in_dataset_function():
+        raise NotImplementedError(
+            f"`{weight.name}` is sharded over workers, so a `tf.data` function cannot use it. Call its layer in the "
+            "step, or create it outside of `strategy.scope()`."
+        )
     latest = _order_of(host).latest
     # Unless it waits for the uses of the previous weight, a worker soon holds all of them.
     previous = [graph.get_operation_by_name(latest[graph])] if graph in latest else []
     with compat.no_recording(), tf.control_dependencies(reachable(previous, _consumers)):
         take_turn(host)
-        (whole,) = begin([weight], [weight.read_part()])()
+        (whole,) = begin([weight], [weight.read_part()], _OUTSIDE)()
         take_turn(host)
         whole = tf.raw_ops.PreventGradient(
             input=whole,

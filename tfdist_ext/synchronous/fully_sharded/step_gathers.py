@@ -19,9 +19,12 @@ from tfdist_ext import compat
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.graph_walk import producers, reachable
 from tfdist_ext.sharding.exchange import LARGE_BYTES, release_freed_memory
+from tfdist_ext.step_analysis.source_lines import functions_of
 from tfdist_ext.synchronous.fully_sharded import gathers
 from tfdist_ext.synchronous.fully_sharded.plan import Gather, Read, plan_gathers
-from tfdist_ext.synchronous.fully_sharded.step_graph import StepGraph, has_effects
+from tfdist_ext.synchronous.fully_sharded.step_graph import StepGraph, has_effects, resources_of
+
+_SAME_WEIGHTS = "all workers must use the same weights, also in summaries and prints"
 
 
 class _StandIn(NamedTuple):
@@ -68,6 +71,11 @@ class StepGathers:
         keys = {one.value.op: key for key, one in enumerate(self._stand_ins)}
         step = StepGraph(self.graph.get_operations()[self._first :], roots, keys)
         self._check(step)
+        prints = [op for op in step.logging if not resources_of(op)]
+        for earlier, op in zip([None, *prints], prints, strict=False):
+            compat.run_independently(op)
+            if earlier is not None:
+                compat.run_after(op, earlier)
         self._unstarted.extend(plan_gathers(step.uses, self._reads(step), self._host.bytes_per_pack))
         weights = [one.weight for one in self._stand_ins]
         large = {weight.shape.num_elements() for weight in weights if _num_bytes(weight) >= LARGE_BYTES}
@@ -102,8 +110,9 @@ class StepGathers:
             elif self._unstarted and self._unstarted[0].begin == position:
                 gather = self._unstarted.popleft()
                 ones = [self._stand_ins[key] for key in gather.reads]
+                label = f"{len(self._unstarted)} before the end of a step ({_SAME_WEIGHTS})"
                 with self._inserting():
-                    finish = gathers.begin([one.weight for one in ones], [one.part for one in ones])
+                    finish = gathers.begin([one.weight for one in ones], [one.part for one in ones], label)
                 self._unfinished.append((gather, finish))
             else:
                 return
@@ -131,7 +140,7 @@ class StepGathers:
                 size = _num_bytes(self._stand_ins[keys[op]].weight)
                 reads[keys[op]] = Read(size, assigned.get(op.inputs[0].op, 0))
             elif has_effects(op):
-                assigned.update((t.op, position + 1) for t in op.inputs if t.dtype == tf.resource)
+                assigned.update(dict.fromkeys(resources_of(op), position + 1))
         return reads
 
     def _check(self, step: StepGraph) -> None:
@@ -139,14 +148,14 @@ class StepGathers:
         total = _total_bytes(one.weight for one in self._stand_ins)
         for position, keys in step.uses.items():
             op = step.order[position]
-            if not any(attr.HasField("func") or attr.list.func for attr in op.node_def.attr.values()):
+            if not functions_of(op):
                 continue
             ones = [self._stand_ins[key] for key in sorted(keys)]
             if trained := [one for one in ones if one.part.op.inputs[0].op in producers(op)]:
                 raise NotImplementedError(
                     f"`{trained[0].weight.name}` is both used and updated inside a `tf.cond`, a loop or a nested "
-                    "`tf.function` of the step, which is unsupported with `shard_weights`. Apply the gradients in "
-                    "the step function itself."
+                    "`tf.function` of the step, which is unsupported with `shard_weights`. Apply gradients and assign "
+                    "weights in the step function itself."
                 )
             if (size := sum(_num_bytes(one.weight) for one in ones)) > max(LARGE_BYTES, total / 2):
                 logging.log_first_n(

@@ -8,13 +8,27 @@ from collections.abc import Iterable, Mapping, Sequence
 import tensorflow as tf
 
 from tfdist_ext.graph_walk import producers, reachable
+from tfdist_ext.step_analysis.source_lines import functions_of, with_inner
 
 _READ = "ReadVariableOp"
 
 
+def is_logging(op: tf.Operation) -> bool:
+    """Returns whether the only effects of an operation are prints and summaries, which the chief alone may have."""
+    kinds = {one.type for one in with_inner([op]) if one.op_def.is_stateful and not functions_of(one)} - {
+        _READ
+    }
+    return bool(kinds) and all(kind == "PrintV2" or "Summary" in kind for kind in kinds)
+
+
 def has_effects(op: tf.Operation) -> bool:
     """Returns whether an operation may write a variable or communicate."""
-    return (op.op_def.is_stateful and op.type != _READ) or op.type == "PyFuncStateless"
+    return (op.op_def.is_stateful and op.type != _READ and not is_logging(op)) or op.type == "PyFuncStateless"
+
+
+def resources_of(op: tf.Operation) -> list[tf.Operation]:
+    """Returns the handles of the variables and other resources that an operation takes."""
+    return [tensor.op for tensor in op.inputs if tensor.dtype == tf.resource]
 
 
 class StepGraph:
@@ -31,6 +45,7 @@ class StepGraph:
 
     Attributes:
         order: The operations that are needed, each as late as the stateful ones allow.
+        logging: The prints and summaries, which must not change the order of the others.
         positions: The position of each in `order`.
         expressions: The keys that each stand-in and each weight expression depends on.
         uses: The keys that each use needs, by its position in `order`.
@@ -44,14 +59,20 @@ class StepGraph:
     ):
         self._numbers = {op: number for number, op in enumerate(operations)}
         results = [op for op in results if op in self._numbers]
-        self.order = self._ordered([*(op for op in operations if op.op_def.is_stateful), *results])
+        stateful = [op for op in operations if op.op_def.is_stateful]
+        self.logging = list(filter(is_logging, stateful))
+        # Logging comes last, unless a later operation takes a variable that it uses, such as its step.
+        self._logged = {op: [log for log in self.logging if self._precedes(log, op)] for op in stateful}
+        self.order = self._ordered(
+            [*(op for op in stateful if op not in self.logging), *results, *self.logging]
+        )
         self.positions = {op: position for position, op in enumerate(self.order)}
         self.expressions = {op: frozenset([key]) for op, key in stand_ins.items()}
         self.uses: dict[int, frozenset[int]] = {}
         must_run = {*results, *(earlier for op in self.order for earlier in op.control_inputs)}
         of_variables: set[tf.Operation] = set()  # These do not depend on the batch.
         for position, op in enumerate(self.order):
-            is_pure = not has_effects(op) and op.type != "Placeholder"
+            is_pure = not op.op_def.is_stateful and op.type not in ("Placeholder", "PyFuncStateless")
             if op in stand_ins or op.type == _READ or (is_pure and of_variables.issuperset(producers(op))):
                 of_variables.add(op)
             if not (weights := [tensor for tensor in op.inputs if tensor.op in self.expressions]):
@@ -62,8 +83,12 @@ class StepGraph:
             else:
                 self.uses[position] = keys
 
+    def _precedes(self, log: tf.Operation, op: tf.Operation) -> bool:
+        is_shared = not set(resources_of(log)).isdisjoint(resources_of(op))
+        return is_shared and op.type != _READ and self._numbers[log] < self._numbers[op]
+
     def _earlier(self, op: tf.Operation) -> list[tf.Operation]:
-        found = {one for one in (*producers(op), *op.control_inputs) if one in self._numbers}
+        found = {*producers(op), *op.control_inputs, *self._logged.get(op, ())} & self._numbers.keys()
         return sorted(found, key=self._numbers.__getitem__)
 
     def _ordered(self, roots: Iterable[tf.Operation]) -> list[tf.Operation]:

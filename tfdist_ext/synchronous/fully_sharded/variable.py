@@ -29,6 +29,11 @@ class GatheredVariable(WorkerShardedVariable):
         super().__init__(shard, partition, name)
         self.number = gathers.next_number(partition.host)
 
+    @property
+    def handle(self) -> tf.Tensor:
+        """What identifies the weight as the source of a gradient."""
+        return compat.current_component(self.shard).handle
+
     def read_part(self) -> tf.Tensor:
         """See `gathers.Weight`."""
         component = compat.current_component(self.shard)

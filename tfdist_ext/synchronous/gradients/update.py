@@ -47,7 +47,7 @@ def apply(
     world = tf.distribute.get_strategy().extended.groups.world
     updated = {inner: _updated_by(inner, variables) for inner in inners}
     for inner in inners:
-        _check_optimizer(optimizer, inner, updated[inner], partitions)
+        _check_optimizer(optimizer, inner, updated[inner], partitions, gathered)
     sparse_gradients.report_dense_updates(optimizer, gradients, variables)
     parts = sharded_optimizer.partitions_of(optimizer, variables)
     gradients = _final(list(map(sharded_optimizer.own_gradient, gradients, parts)), variables)
@@ -150,6 +150,7 @@ def _check_optimizer(
     optimizer: keras.Optimizer,
     variables: Sequence[Any],
     partitions: Mapping[int, Partition],
+    gathered: Container[int],
 ) -> None:
     overrides_scaling = isinstance(outer, keras.optimizers.LossScaleOptimizer) and _overrides_apply(
         type(outer)
@@ -169,6 +170,7 @@ def _check_optimizer(
                 f"`{kind.__name__}` may use norms of whole variables, so it cannot update `{variable.path}`, whose "
                 "update is sharded over workers. Use an elementwise Keras optimizer such as Adagrad or Adam."
                 + ("" if table_over_workers(variable) is None else lazy)
+                + (" Or replace `shard_weights` with `shard_optimizer`." if id(variable) in gathered else "")
             )
     if not known_code.is_known(kind.update_step) and any(p.owner is not None for p in partitions.values()):
         paths = [v.path for v in compat.variables_of(optimizer) if isinstance(v, keras.Variable)]
