@@ -1,6 +1,7 @@
 """Measures memory and throughput of fine-tuning the 12-layer GPT-2 with AdamW, beside PyTorch's FSDP2 over Gloo.
 
-Every process is pinned to one core, and the runs of a framework take turns step by step. Requires keras-hub.
+Every process is pinned to one core. Data parallelism and sharded weights on two workers take turns step by step. The
+other runs follow one at a time, since all together would need 30 GB. Requires keras-hub.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ TORCH = {
     "fsdp": ("FSDP2, 2 workers", 2, "shard_weights"),
     "fsdp4": ("FSDP2, 4 workers", 4, "shard_weights"),
 }
+
+IN_TURNS = "data", "weights", "ddp", "fsdp"
 
 
 def print_rows(titles: Sequence[str], runs: Sequence[Sequence[Step]]) -> None:
@@ -73,8 +76,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
             name: (num_workers, [*task, method, str(options.batch_size), options.preset])
             for name, (_, num_workers, method) in runs.items()
         }
-        if steps := measure(commands, options.steps):
-            print_rows([title for title, _, _ in runs.values()], list(steps.values()))
+        steps = measure({name: commands.pop(name) for name in runs if name in IN_TURNS}, options.steps)
+        for name, command in commands.items():
+            steps |= measure({name: command}, options.steps)
+        if runs:
+            print_rows([title for title, _, _ in runs.values()], [steps[name] for name in runs])
         results.update(steps)
     if options.json:
         write_results(options.json, [{"run": name, "steps": steps} for name, steps in results.items()])

@@ -47,7 +47,7 @@ def fine_tune(flags: argparse.Namespace) -> None:
         if flags.lora_rank:
             model.backbone.enable_lora(flags.lora_rank)
         optimizer = keras.optimizers.AdamW(1e-3 if flags.lora_rank else 5e-5, global_clipnorm=1.0)
-        model.compile(optimizer, weighted_metrics=None, sampler=keras_hub.samplers.TopKSampler(5, seed=1))
+        model.compile(optimizer, sampler=keras_hub.samplers.TopKSampler(5, seed=1))
     # The text is tokenized once, here, and not in each epoch.
     preprocessor, model.preprocessor = model.preprocessor, None
     training, test = load_text(flags.text, preprocessor.tokenizer)
@@ -61,10 +61,10 @@ def fine_tune(flags: argparse.Namespace) -> None:
         asynchronous=False,
     )
     checkpoints.restore_or_initialize()
-    print(f"test loss at step {state.step}: {model.evaluate(test, verbose=0):.4f}", flush=True)
+    print(f"test loss at step {state.step}: {model.evaluate(test, verbose=0)[0]:.4f}", flush=True)
     callbacks = [checkpoints.keras_callback()]
     model.fit(state.dataset, epochs=flags.epochs, shuffle=False, verbose=2, callbacks=callbacks)
-    print(f"test loss at step {state.step}: {model.evaluate(test, verbose=0):.4f}", flush=True)
+    print(f"test loss at step {state.step}: {model.evaluate(test, verbose=0)[0]:.4f}", flush=True)
     # These gather the weights one by one, so every worker makes the same calls.
     model.preprocessor = preprocessor
     print("generated:", repr(model.generate(flags.prompt, max_length=flags.max_length)), flush=True)
