@@ -195,9 +195,11 @@ from tfdist_ext.compat.keras_optimizers import (
     clipping_by,
     decays,
     is_updating_by,
+    optimizer_adding_variable,
     optimizer_key,
     replaced,
     scaled_learning_rate,
+    slot_lists,
     slots_of,
     strategies_of_optimizer,
     updating_by,
@@ -279,6 +281,7 @@ from tfdist_ext.compat.sharded_variables import (
     stateless_seed,
     stored_in,
     table_of,
+    whole_shape,
 )
 from tfdist_ext.compat.strategies import (
     CollectiveAllReduceExtended,

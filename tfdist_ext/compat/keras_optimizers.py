@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import keras
 import tensorflow as tf
+from keras.src.backend.common import global_state
 
 from tfdist_ext.compat.keras_models import KerasBaseOptimizer
 from tfdist_ext.compat.strategies import ShardedVariable
@@ -34,6 +35,22 @@ def slots_of(optimizer: keras.Optimizer, variable: tf.Variable) -> list[tf.Varia
     is_sgd = isinstance(optimizer, keras.optimizers.SGD)
     slots = [optimizer.momentums] if is_sgd else [optimizer._momentums, optimizer._velocities]
     return [slot[optimizer._get_variable_index(variable)].value for slot in slots]
+
+
+def slot_lists(optimizer: keras.Optimizer) -> list[Sequence[object]]:
+    """Returns an optimizer's lists that have one item for each of the variables that it was built for."""
+    return [
+        value
+        for name, value in vars(optimizer).items()
+        if isinstance(value, (list, tuple)) and len(value) == len(optimizer._trainable_variables)
+        if name not in ("_variables", "_trainable_variables")
+    ]
+
+
+def optimizer_adding_variable() -> keras.Optimizer | None:
+    """Returns the optimizer whose `add_variable` is running, if any."""
+    scopes = global_state.get_global_attribute("name_scope_stack")
+    return scopes[-1].caller if scopes and isinstance(scopes[-1].caller, KerasBaseOptimizer) else None
 
 
 def warn_of_missing_gradients(optimizer, variables) -> None:

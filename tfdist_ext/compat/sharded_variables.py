@@ -152,7 +152,12 @@ def _safe_lookup(*args: Any, **kwargs: Any) -> tf.Tensor:
 
 def stored_in(variable: keras.Variable, value: tf.Variable) -> contextlib.AbstractContextManager[None]:
     """Returns a context in which a Keras variable has the value and the shape of another `tf.Variable`."""
-    return replaced(variable, _value=value, _shape=tuple(value.shape))
+    return replaced(variable, _value=value, _shape=tuple(value.shape), _whole_shape=whole_shape(variable))
+
+
+def whole_shape(variable: keras.Variable) -> tuple[int, ...]:
+    """Returns the shape that a Keras variable has outside of `stored_in`."""
+    return tuple(vars(variable).get("_whole_shape", variable.shape))
 
 
 def current_component(variable: tf.Variable) -> tf.Variable:
