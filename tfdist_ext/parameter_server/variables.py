@@ -19,6 +19,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.placement import PlacementRow, PlacementTable, largest_first
+from tfdist_ext.sharding import slots
 from tfdist_ext.sharding.initial_values import InitialValue
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.variable import RowShardedVariable, layout_of, rows_of_shard
@@ -116,6 +117,7 @@ class VariablePlacer:
         ):
             beside = None
         initial = kwargs.get("initial_value")
+        beside = slots.colocation_of(initial) if beside is None else beside
         table = initial.table if isinstance(initial, InitialValue) else None
         partitioner = self._partitioner
         if table is not None:
@@ -127,7 +129,7 @@ class VariablePlacer:
         if source.shape.num_elements() == 1 and self._task is None:
             task = 0  # Metrics and counters together: the first ps draws the logs from them.
         if isinstance(beside, compat.ShardedVariable):
-            if source.shape == beside.shape:
+            if source.shape[:1] == beside.shape[:1]:
                 return self._create_shards(next_creator, kwargs, source, layout_of(beside), beside.variables)
             beside = beside.variables[0]
         if beside is not None:

@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from collections.abc import Callable
 
 import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.sharding import sparse_gradients
+from tfdist_ext.sharding import slots, sparse_gradients
 from tfdist_ext.sharding.sparse_gradients import updates_rows_only
 from tfdist_ext.sharding.variable import is_sharded, shards_of
+
+_PartOf = Callable[[keras.Variable], tuple[tf.Variable, bool]]
 
 # They use norms or factors over the whole variable, which a shard does not see.
 NOT_ELEMENTWISE = tuple(
@@ -56,7 +59,7 @@ def updating_shards_and_rows(optimizer, gradients_of, has_distinct_rows: bool = 
                 _update_whole(optimizer, variable, gradient, learning_rate)
                 continue
             for index, part in enumerate(gradients_of(variable, gradient)):
-                with tf.device(_part_of(variable, index, variable)[0].device):
+                with tf.device(_part_of(optimizer, variable, index, variable)[0].device):
                     (update_rows if by_rows else _update_shard)(
                         optimizer, variable, index, part, learning_rate
                     )
@@ -123,10 +126,9 @@ class _RowScope(keras.StatelessScope):
     Writes are scattered at once, so that repeated rows have the effect that they have in Keras.
     """
 
-    def __init__(self, variable: keras.Variable, shard_index: int, rows: tf.Tensor, is_distinct: bool):
+    def __init__(self, part_of: _PartOf, rows: tf.Tensor, is_distinct: bool):
         super().__init__(initialize_variables=False)
-        self._part_of = functools.partial(_part_of, variable, shard_index)
-        self._rows, self._is_distinct = rows, is_distinct
+        self._part_of, self._rows, self._is_distinct = part_of, rows, is_distinct
         self._values: dict[int, tf.Tensor] = {}
         self.accessed: dict[int, tf.Variable] = {}
 
@@ -167,14 +169,14 @@ class _RowScope(keras.StatelessScope):
         self.change(*update)
 
 
-def _part_of(variable: keras.Variable, shard_index: int, kept: keras.Variable) -> tuple[tf.Variable, bool]:
+def _part_of(
+    optimizer: keras.Optimizer, variable: keras.Variable, shard_index: int, kept: keras.Variable
+) -> tuple[tf.Variable, bool]:
     """Returns what holds one shard of `kept`, which is `variable` or optimizer state, and whether it has rows."""
-    if kept.shape != variable.shape:
-        return compat.current_component(
-            compat.stored(kept)
-        ), False  # For example, a product of decay factors.
-    shards = shards_of(kept)
-    return compat.current_component(shards[shard_index if len(shards) > 1 else 0]), True
+    if not slots.has_rows(optimizer, variable, kept):  # For example, a product of decay factors.
+        return compat.current_component(compat.stored(kept)), False
+    slots.check_layout(variable, kept)
+    return compat.current_component(shards_of(kept)[shard_index]), True
 
 
 def _update_rows(
@@ -187,7 +189,7 @@ def _update_rows(
 ) -> None:
     rows = gradient.indices
     is_distinct |= sparse_gradients.is_distinct(rows)
-    scope = _RowScope(variable, index, rows, is_distinct)
+    scope = _RowScope(functools.partial(_part_of, optimizer, variable, index), rows, is_distinct)
     with scope:
         _stand_in(optimizer, scope).update_step(gradient.values, variable, rate)
     if isinstance(compat.stored(variable), compat.DistributedVariable) and not compat.is_compiling():
@@ -199,11 +201,12 @@ def _update_rows(
 def _update_shard(
     optimizer: keras.Optimizer, variable: keras.Variable, index: int, gradient: tf.Tensor, rate: tf.Tensor
 ) -> None:
-    scope = _PartScope(lambda kept: _part_of(variable, index, kept)[0].read_value())
+    part_of = functools.partial(_part_of, optimizer, variable, index)
+    scope = _PartScope(lambda kept: part_of(kept)[0].read_value())
     with scope:
         _stand_in(optimizer, scope).update_step(tf.convert_to_tensor(gradient), variable, rate)
     for key in scope.assigned:
-        _part_of(variable, index, scope.variables[key])[0].assign(scope.parts[key])
+        part_of(scope.variables[key])[0].assign(scope.parts[key])
 
 
 def _update_whole(optimizer, variable, gradient, learning_rate):

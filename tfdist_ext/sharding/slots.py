@@ -28,7 +28,9 @@ def row_slots(optimizer: keras.Optimizer, table: keras.Variable) -> list[keras.V
     """
     found = []
     for inner in compat.innermost_optimizers(optimizer):
-        for state in inner.variables:
+        for state in (
+            v for v in inner.variables if compat.whole_shape(v)[:1] == compat.whole_shape(table)[:1]
+        ):
             owners = _owners(inner, state)
             if _is_among(table, owners) and has_rows(inner, table, state):
                 if len(owners) > 1:
@@ -46,7 +48,7 @@ def has_rows(optimizer: keras.Optimizer, table: keras.Variable, state: keras.Var
     shape, table_shape = compat.whole_shape(state), compat.whole_shape(table)
     if shape == table_shape:
         return True
-    if not _is_among(table, _owners(optimizer, state)) or shape[0] != table_shape[0]:
+    if shape[:1] != table_shape[:1] or not _is_among(table, _owners(optimizer, state)):
         return False
     if factors := compat.factored_slots(optimizer, table):
         return state is factors[0]
@@ -65,10 +67,11 @@ def check_layout(table: keras.Variable, slot: keras.Variable) -> None:
 
 
 def check_layouts(optimizer: keras.Optimizer, table: keras.Variable) -> None:
-    """Calls `check_layout` for each variable of an innermost optimizer that may have the rows of a table."""
+    """Like `check_layout`, for each variable of an innermost optimizer that may have the rows of a table."""
     for state in optimizer.variables:
-        if _is_among(table, _owners(optimizer, state)) and has_rows(optimizer, table, state):
-            check_layout(table, state)
+        if has_rows(optimizer, table, state) and _layout(state) != _layout(table):
+            if _is_among(table, _owners(optimizer, state)):
+                raise _unknown_owner(table, state)
 
 
 def colocation_of(initial: object) -> tf.Variable | compat.ShardedVariable | None:

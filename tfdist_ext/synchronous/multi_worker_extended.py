@@ -19,6 +19,7 @@ from tfdist_ext.collectives.cross_device import RingAllReduce
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.mpi.group import MpiGroup
 from tfdist_ext.collectives.rounded_sums import RoundedSums
+from tfdist_ext.sharding import slots
 from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.synchronous import local_devices, texts
 from tfdist_ext.synchronous.consistency import values as variable_values
@@ -154,6 +155,7 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
 
     def _create_variable(self, next_creator: Callable[..., tf.Variable], **kwargs: Any) -> tf.Variable:
         initial, beside = kwargs.get("initial_value"), kwargs.get("colocate_with")
+        beside = kwargs["colocate_with"] = slots.colocation_of(initial) if beside is None else beside
         create = super()._create_variable
         if self.shards_weights and self._host is not None:
             request_sharding(kwargs, self._host)

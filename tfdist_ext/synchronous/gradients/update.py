@@ -17,7 +17,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.keras_seams import known_code, optimizers
-from tfdist_ext.sharding import exchange, row_update, sparse_gradients
+from tfdist_ext.sharding import exchange, row_update, slots, sparse_gradients
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.sparse_gradients import values_of, with_values
 from tfdist_ext.step.capture import Application
@@ -135,9 +135,9 @@ def _share_factored_slots(
         for slot in compat.factored_slots(optimizer, variable)
     ]
     for host in dict.fromkeys(partition.host for _, partition in owned):
-        slots, parts = zip(*(pair for pair in owned if pair[1].host is host), strict=True)
-        own = list(map(Partition.take, parts, map(tf.convert_to_tensor, slots)))
-        for slot, value in zip(slots, exchange.all_gather(own, parts, "optimizer/factors"), strict=True):
+        factors, parts = zip(*(pair for pair in owned if pair[1].host is host), strict=True)
+        own = list(map(Partition.take, parts, map(tf.convert_to_tensor, factors)))
+        for slot, value in zip(factors, exchange.all_gather(own, parts, "optimizer/factors"), strict=True):
             slot.assign(value)
 
 
@@ -172,6 +172,8 @@ def _check_optimizer(
                 + ("" if table_over_workers(variable) is None else lazy)
                 + (" Or replace `shard_weights` with `shard_optimizer`." if id(variable) in gathered else "")
             )
+        if table_over_workers(variable) is not None:
+            slots.check_layouts(optimizer, variable)
     if not known_code.is_known(kind.update_step) and any(p.owner is not None for p in partitions.values()):
         paths = [v.path for v in compat.variables_of(optimizer) if isinstance(v, keras.Variable)]
         known = ("iteration", "learning_rate", *(f"{path.replace('/', '_')}_" for path in paths))

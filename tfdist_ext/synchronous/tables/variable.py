@@ -113,13 +113,13 @@ def local_part(value: Any) -> Any:
 
 
 def is_requested(initial: object, beside: object) -> TypeGuard[InitialValue]:
-    """Returns whether a new variable is to be sharded, or is a slot of the shape of a sharded one."""
+    """Returns whether a new variable is to be sharded, or is a slot with the shape or the rows of a sharded one."""
     if not isinstance(initial, InitialValue):
         return False
     if initial.partitioned is not None:
         return True
     if isinstance(beside, WorkerShardedVariable):
-        return beside.shape == initial.shape
+        return beside.shape == initial.shape or (not beside.axis and beside.shape[:1] == initial.shape[:1])
     return initial.table is not None and initial.table.over_workers
 
 
