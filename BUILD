@@ -286,6 +286,15 @@ py_library(
 )
 
 py_library(
+    name = "optimizers",
+    srcs = glob(["tfdist_ext/optimizers/**/*.py"]),
+    deps = [
+        ":compat",
+        ":sharding",
+    ],
+)
+
+py_library(
     name = "memory",
     srcs = glob(["tfdist_ext/memory/**/*.py"]),
     deps = [
@@ -339,6 +348,7 @@ py_library(
         ":experimental",
         ":layers",
         ":memory",
+        ":optimizers",
         ":placement",
         ":run_records",
         ":sharding",

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from tfdist_ext import events as events
     from tfdist_ext import experimental as experimental
     from tfdist_ext import layers as layers
+    from tfdist_ext import optimizers as optimizers
     from tfdist_ext import placement as placement
     from tfdist_ext import strategies as strategies
     from tfdist_ext import testing as testing
@@ -91,8 +92,8 @@ _POLICIES = """
 """
 _MODULES = """
     batch cluster_resolver coordinator experimental
-    checkpoint cluster collectives data diagnostics errors events layers placement strategies testing transport
-    update_policies
+    checkpoint cluster collectives data diagnostics errors events layers optimizers placement strategies testing
+    transport update_policies
 """
 _HOMES = {
     **dict.fromkeys(_MODULES.split(), lazy.MODULE),

@@ -36,7 +36,7 @@ def test_the_documentation_builds_without_warnings(tmp_path):
     ]
     folders = {"checkpoint", "cluster", "collectives", "data", "diagnostics", "errors", "events", "layers", "placement",
                "strategies", "testing", "transport", "update_policies", "cluster_resolver", "coordinator",
-               "experimental", "batch"}  # fmt: skip
+               "experimental", "batch", "optimizers"}  # fmt: skip
     assert set(missing) == folders
 
 

@@ -191,9 +191,11 @@ from tfdist_ext.compat.keras_models import (
     weighting_logged_outputs,
 )
 from tfdist_ext.compat.keras_optimizers import (
+    ExtensibleAdagrad,
     apply_loss_scaled,
     clipping_by,
     decays,
+    having_shape,
     is_updating_by,
     optimizer_adding_variable,
     optimizer_key,

@@ -15,6 +15,26 @@ from tfdist_ext.compat.keras_models import KerasBaseOptimizer
 from tfdist_ext.compat.strategies import ShardedVariable
 
 
+class ExtensibleAdagrad(keras.optimizers.Adagrad):
+    """Gives subclasses the accumulators, and the gradients before they are clipped."""
+
+    def accumulator_of(self, variable: keras.Variable | tf.Variable) -> keras.Variable:
+        """Returns the sum of a variable's squared gradients."""
+        return self._accumulators[self._get_variable_index(variable)]
+
+    def clip_with(self, clip: Callable[[list[Any]], list[Any]], gradients: list[Any]) -> list[Any]:
+        """Returns the gradients for the update, given Keras' clipping."""
+        return clip(gradients)
+
+    def _clip_gradients(self, grads: list[Any]) -> list[Any]:
+        return self.clip_with(super()._clip_gradients, grads)
+
+
+def having_shape(variable: keras.Variable, shape: tuple[int, ...]) -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which a Keras variable reports another shape."""
+    return replaced(variable, _shape=shape)
+
+
 def apply_loss_scaled(optimizer: keras.optimizers.LossScaleOptimizer, apply: Callable[[], None]) -> None:
     """Runs a function that applies gradients with a `LossScaleOptimizer` outside a replica context.
 

@@ -107,8 +107,11 @@ class WorkerBytes:
     def optimizer(self, is_sharded: bool) -> np.ndarray:
         """Returns the bytes of optimizer state."""
         updated = self._held | (self._sharded_elements() if is_sharded else {})
+        # A slot may have fewer columns than its weight.
         of_slots = {
-            id(slot): updated[key] for key, slots in self._slots.items() if key in updated for slot in slots
+            id(slot): updated[id(weight)] // max(1, math.prod(weight.shape) // max(1, math.prod(slot.shape)))
+            for weight in self._model.weights
+            for slot in self._slots.get(id(weight), ())
         }
         return _total(self._model.optimizer.variables, of_slots)
 

@@ -25,6 +25,16 @@ _distinct: weakref.WeakValueDictionary[int, tf.Tensor] = weakref.WeakValueDictio
 _reported: weakref.WeakSet[keras.Optimizer] = weakref.WeakSet()
 
 
+class RowWise:
+    """Marks an optimizer that sums repeated IDs, updates only their rows, and needs all columns of a table's row."""
+
+
+def is_row_wise(optimizer: keras.Optimizer, variable: keras.Variable | tf.Variable) -> bool:
+    """Returns whether a variable is a table of a `RowWise` optimizer."""
+    is_table = isinstance(variable, keras.Variable) and variable.ndim == 2 and variable.name == "embeddings"
+    return is_table and isinstance(optimizer, RowWise)
+
+
 def mark_lazy(variable: keras.Variable) -> None:
     """Lets every optimizer update only the touched rows of a table, which changes Adam and momentum."""
     _lazy[id(variable)] = _summed[id(variable)] = variable
@@ -47,7 +57,8 @@ def is_summed(variable: keras.Variable) -> bool:
 
 def updates_rows_only(optimizer: keras.Optimizer, variable: keras.Variable) -> bool:
     """Returns whether the update rule changes only the rows that a sparse gradient has."""
-    is_exact = type(optimizer) in _EXACT_BY_ROWS and not vars(optimizer).get("momentum")
+    kind = type(optimizer)  # A subclass may have another rule.
+    is_exact = RowWise in kind.__bases__ or (kind in _EXACT_BY_ROWS and not vars(optimizer).get("momentum"))
     return isinstance(variable, keras.Variable) and (is_exact or is_lazy(variable))
 
 
@@ -65,7 +76,8 @@ def with_values(gradient: Any, values: tf.Tensor) -> Any:
 
 def summed(gradient: Any) -> Any:
     """Returns a gradient in which no row is repeated."""
-    return local.sum_duplicate_rows(gradient) if isinstance(gradient, tf.IndexedSlices) else gradient
+    may_repeat = isinstance(gradient, tf.IndexedSlices) and not is_distinct(gradient.indices)
+    return local.sum_duplicate_rows(gradient) if may_repeat else gradient
 
 
 def distinct(rows: tf.Tensor) -> tf.Tensor:
@@ -85,6 +97,8 @@ def clipped(
     optimizer: keras.Optimizer, clip: Callable[[list[Any]], list[Any]], gradients: list[Any]
 ) -> list[Any]:
     """Applies Keras' `clip` without making sparse gradients dense, as its `global_clipnorm` would."""
+    if isinstance(optimizer, RowWise):
+        gradients = list(map(summed, gradients))
     if not optimizer.global_clipnorm:
         return clip(gradients)
     # Keras sums repeated rows when it densifies, which is after it has computed the norm.
@@ -95,8 +109,11 @@ def report_dense_updates(
     optimizer: keras.Optimizer, gradients: Sequence[Any], variables: Sequence[Any]
 ) -> None:
     """Warns once per optimizer if its cost grows with the size of large embedding tables."""
-    if isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
-        optimizer = optimizer.inner_optimizer
+    if (inners := compat.innermost_optimizers(optimizer)) != [optimizer]:
+        for inner in inners:
+            known = set(map(id, compat.variables_of(inner)))
+            report_dense_updates(inner, gradients, [v if id(v) in known else None for v in variables])
+        return
     costly = [
         (variable, remedy)
         for gradient, variable in zip(gradients, variables, strict=False)

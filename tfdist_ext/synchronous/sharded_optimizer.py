@@ -87,7 +87,8 @@ def request_for(
     """Returns how a variable that every worker holds may be divided."""
     shape, is_whole = tuple(variable.shape), variable.constraint is not None or not is_elementwise(optimizer)
     # TensorFlow cannot read float16 from a checkpoint if it is sliced along another axis.
-    axis = 0 if is_whole or variable.dtype == "float16" else optimizer_plan.choose_axis(shape, num_workers)
+    is_by_rows = variable.dtype == "float16" or sparse_gradients.is_row_wise(optimizer, variable)
+    axis = 0 if is_whole or is_by_rows else optimizer_plan.choose_axis(shape, num_workers)
     return optimizer_plan.Request(shape, axis, is_whole)
 
 

@@ -9,13 +9,14 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.sharding.sparse_gradients import distinct
 from tfdist_ext.sharding.variable import ids_of_rows, join_shards, layout_of, locate, rows_of_shard, shards_of
 
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices
 
 
 def sharded_whole(variable: keras.Variable, parts: Sequence[Gradient]) -> Gradient:
-    """Returns the gradient of a variable, given one for each shard."""
+    """Returns the gradient of a variable, given one for each shard in which no row is repeated."""
     if len(parts) == 1:
         return parts[0]
     layout = layout_of(compat.stored(variable))
@@ -23,7 +24,9 @@ def sharded_whole(variable: keras.Variable, parts: Sequence[Gradient]) -> Gradie
         return join_shards(parts, layout)
     return tf.IndexedSlices(
         tf.concat([part.values for part in parts], axis=0),
-        tf.concat([ids_of_rows(layout, shard, part.indices) for shard, part in enumerate(parts)], axis=0),
+        distinct(
+            tf.concat([ids_of_rows(layout, shard, part.indices) for shard, part in enumerate(parts)], 0)
+        ),
         tf.constant(variable.shape.as_list(), tf.int64),
     )
 

@@ -172,6 +172,11 @@ def _check_optimizer(
                 + ("" if table_over_workers(variable) is None else lazy)
                 + (" Or replace `shard_weights` with `shard_optimizer`." if id(variable) in gathered else "")
             )
+        if partitions[id(variable)].axis and sparse_gradients.is_row_wise(optimizer, variable):
+            raise NotImplementedError(
+                f"`{kind.__name__}` needs whole rows, but `shard_weights` has divided `{variable.path}` by columns. "
+                "Use `tfdist_ext.layers.ShardedEmbedding`, which `shard_weights` does not divide."
+            )
         if table_over_workers(variable) is not None:
             slots.check_layouts(optimizer, variable)
     if not known_code.is_known(kind.update_step) and any(p.owner is not None for p in partitions.values()):
