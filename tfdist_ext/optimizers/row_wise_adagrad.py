@@ -65,3 +65,8 @@ class RowWiseAdagrad(compat.ExtensibleAdagrad, sparse_gradients.RowWise):
             totals = tf.gather(totals, gradient.indices)
         step = tf.cast(learning_rate, values.dtype) * values / tf.sqrt(totals + self.epsilon)
         self.assign_sub(variable, with_values(gradient, step))
+        if isinstance(gradient, tf.IndexedSlices) and not (
+            tf.distribute.has_strategy() or compat.is_compiling()
+        ):
+            # After a sparse access TensorFlow copies a variable on every read, including that of Keras' next lookup.
+            tf.raw_ops.DisableCopyOnRead(resource=variable.handle)
