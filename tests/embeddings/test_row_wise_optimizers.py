@@ -7,10 +7,15 @@ import tensorflow as tf
 
 import tfdist_ext
 from tests.embeddings import row_wise_programs as programs
+from tests.embeddings.checkpoint_programs import manager_of
+from tests.embeddings.server_programs import Summing
 from tests.embeddings.test_checkpoints import run
+from tests.single_host import oracle
 from tests.tiers import short
+from tfdist_ext.checkpoint import TrainingState
 from tfdist_ext.layers import ShardedEmbedding
 from tfdist_ext.optimizers import RowWiseAdagrad
+from tfdist_ext.sharding.slots import row_slots
 
 __all__ = ["run"]
 
@@ -125,6 +130,27 @@ def test_a_warm_start_keeps_the_accumulators_of_old_rows(run, tmp_path, optimize
             assert_close([after], expected, 0)
 
 
+@pytest.mark.full
+def test_the_slots_of_a_multi_optimizer_follow_their_tables(tmp_path):
+    def restored(names):
+        tables = [ShardedEmbedding(programs.ROWS, 1, name=name) for name in names]
+        model = Summing(*tables)
+        model(programs.IDS)
+        model.compile(programs.OPTIMIZERS["multi"](), "mse")
+        state = TrainingState(model, oracle.batched((programs.IDS, programs.LABELS), 8))
+        state.build()
+        manager = manager_of(state, str(tmp_path))
+        manager.restore_or_initialize()
+        return manager, {t.name: row_slots(model.optimizer, t.embeddings)[0] for t in tables}
+
+    manager, slots = restored("ab")
+    slots["a"].assign(np.ones((programs.ROWS, 1)))
+    manager.save(wait=True)
+    manager.wait()
+    for name, slot in restored("ba")[1].items():
+        np.testing.assert_array_equal(slot, slots[name])
+
+
 def test_other_variables_follow_adagrad():
     gradient, kernels = tf.constant(np.arange(6.0).reshape(3, 2)), []
     for kind in (RowWiseAdagrad, keras.optimizers.Adagrad):
@@ -150,6 +176,13 @@ def test_no_operation_computes_a_table_on_one_device():
     gradient = tf.IndexedSlices(tf.ones([2, 2], tf.float64), tf.constant([5, 5]), tf.constant([1001, 2]))
     graph = tf.function(lambda: optimizer.apply([gradient])).get_concrete_function().graph
     assert [t for op in graph.get_operations() for t in op.outputs if t.shape[:1] == [1001]] == []
+
+
+def test_lookups_on_one_device_do_not_copy_the_table():
+    model = programs.build("one device")
+    programs.fit(model)
+    reads = [model.weights[0].value.read_value() for _ in range(2)]
+    assert np.shares_memory(*(np.asarray(memoryview(read)) for read in reads))
 
 
 @pytest.mark.full

@@ -34,6 +34,7 @@ class GraphEdges:
     OPERATIONS = "_operations"
     OPTIMIZER_VARIABLES = "_variables"
     TRAINED_VARIABLES = "_trainable_variables"
+    INNER_OPTIMIZERS = "_inner_optimizers"
     LEARNING_RATE = "_learning_rate"
     ITERATIONS = "_iterations"
     ATTRIBUTES = "_self_unconditional_dependency_names"

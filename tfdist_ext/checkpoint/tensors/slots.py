@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import collections
-from collections.abc import Mapping
+from collections.abc import Container, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from tfdist_ext.compat import GraphEdges
@@ -25,7 +25,8 @@ class OptimizerKeys(NamedTuple):
 
 def optimizers_of(graph: Any, paths: Mapping[str, str]) -> list[OptimizerKeys]:
     """Returns the Keras optimizers of a `TrackableObjectGraph`, given the paths of its Keras variables by key."""
-    found = []
+    found: list[OptimizerKeys] = []
+    delegated: dict[str, _Value] = {}
     for number, node in enumerate(graph.nodes):
         if any(edge.local_name == GraphEdges.OPTIMIZER_VARIABLES for edge in node.children):
             lists = {edge.local_name: _values_of(graph, edge.node_id) for edge in node.children}
@@ -35,10 +36,28 @@ def optimizers_of(graph: Any, paths: Mapping[str, str]) -> list[OptimizerKeys]:
                 attributes = {name: key for name, (key, _) in _values_of(graph, number).items()}
                 slots = _slots(own, trained, lists, paths)
                 found.append(OptimizerKeys([key for key, _ in own], attributes, slots))
-    return found
+                if GraphEdges.INNER_OPTIMIZERS in lists:
+                    delegated |= {value[0]: value for value in trained.values()}
+    known = {key for one in found for key in one.variables}
+    return [*found, *_inner_optimizers(delegated, known, paths)] if delegated else found
 
 
 _Value = tuple[str, str]  # The key, and the name that TensorFlow gave to the variable.
+
+
+def _inner_optimizers(
+    trained: dict[str, _Value], known: Container[str], paths: Mapping[str, str]
+) -> Iterator[OptimizerKeys]:
+    """Yields the optimizers with slots that a `MultiOptimizer` holds. The graph has only their variables."""
+    by_owner = collections.defaultdict(list)
+    for key in sorted(paths, key=lambda key: (len(key), key)):
+        if key not in known and "/" in paths[key]:
+            by_owner[paths[key].split("/")[-2]].append(key)
+    for keys in by_owner.values():
+        counters = [key for key in keys if paths[key].endswith("/iteration")]
+        if len(counters) == 1 and (slots := _slots([(key, "") for key in keys], trained, {}, paths)):
+            own = [*counters, *(key for key in keys if key not in counters)]
+            yield OptimizerKeys(own, {GraphEdges.ITERATIONS: counters[0]}, slots)
 
 
 def _values_of(graph: Any, number: int) -> dict[str, _Value]:
