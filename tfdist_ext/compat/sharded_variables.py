@@ -77,19 +77,12 @@ class CustomShardedVariable(ShardedVariable):
         """Returns the part of a whole value that belongs to each of `variables`."""
         raise NotImplementedError
 
-    def route(self, ids: tf.Tensor) -> tuple[list[tf.Tensor], tf.Tensor]:
-        """Returns the rows that a vector of IDs selects in each of `variables`, and the shard of each ID."""
-        raise NotImplementedError
-
     def check_exportable(self) -> None:
         """Raises an error if the variable cannot be part of a SavedModel."""
 
     def numpy(self) -> np.ndarray:
         """Returns the whole value."""
         return self.read_value().numpy()
-
-    def __getitem__(self, key: Any) -> tf.Tensor:
-        return self.read_value()[key]
 
     def _update(self, method: str, value: Any, *args: Any, **kwargs: Any) -> CustomShardedVariable:
         for shard, part in zip(self.variables, self.split(value), strict=True):
@@ -102,9 +95,6 @@ class CustomShardedVariable(ShardedVariable):
 
     def _convert_variables_to_tensors(self) -> Any:
         return self.read_value() if self.converts_to_tensor else self
-
-    def _decompose_indices(self, indices: tf.Tensor) -> tuple[list[tf.Tensor], tf.Tensor]:
-        return self.route(tf.convert_to_tensor(indices))
 
     def _serialize_to_tensors(self) -> dict[str, Any]:
         return {"VARIABLE_VALUE": tensor_callable.Callable(self.read_value, self.dtype, _saving_device(self))}

@@ -5,12 +5,15 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import weakref
 from collections.abc import Callable
+from typing import Any
 
 import keras
 import tensorflow as tf
 
 from tfdist_ext.compat import patches
+from tfdist_ext.compat.strategies import ShardedVariable
 
 _Initialize = Callable[[keras.Variable, keras.Initializer], None]
 
@@ -28,6 +31,11 @@ class Initialization:
     context_of: Callable[..., contextlib.AbstractContextManager[None]] | None = None
 
 
+def _gather(reference: Callable[[], Any], indices: Any, name: str | None = None) -> tf.Tensor:
+    """Is what `tf.gather` calls, which would otherwise convert all of a Keras variable to a tensor."""
+    return tf.gather(reference().value, indices, name=name)
+
+
 @functools.cache
 def initialization() -> Initialization:
     """Returns the settings of this process. The first call makes Keras follow them."""
@@ -39,6 +47,8 @@ def initialization() -> Initialization:
             with settings.context_of(*arguments) if settings.context_of else contextlib.nullcontext():
                 if settings.describe and tf.distribute.has_strategy():
                     self._initialize(settings.describe(*arguments))
+                    if isinstance(self._value, ShardedVariable) and type(self._value) is not ShardedVariable:
+                        self.sparse_read = functools.partial(_gather, weakref.ref(self))
                 else:
                     original(self, initializer)
 

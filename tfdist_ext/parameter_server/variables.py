@@ -56,6 +56,14 @@ def task_of_device(device: str) -> int:
     return int(tf.DeviceSpec.from_string(device).task or 0)
 
 
+def _joined(
+    shards: list[tf.Variable], layout: RowLayout, kwargs: dict[str, Any], is_table: bool
+) -> compat.ShardedVariable:
+    """Returns TensorFlow's sharded variable, except for the table of a `ShardedEmbedding` and its slots."""
+    name = kwargs.get("name") or "Variable"
+    return RowShardedVariable(shards, layout, name) if is_table else compat.ShardedVariable(shards, name=name)
+
+
 class _InitialRows:
     """Computes an initial value on the servers: a large one shard by shard, any other at once on ps `task`."""
 
@@ -130,7 +138,9 @@ class VariablePlacer:
             task = 0  # Metrics and counters together: the first ps draws the logs from them.
         if isinstance(beside, compat.ShardedVariable):
             if source.shape[:1] == beside.shape[:1]:
-                return self._create_shards(next_creator, kwargs, source, layout_of(beside), beside.variables)
+                layout = layout_of(beside)
+                shards = self._create_shards(next_creator, kwargs, source, layout, beside.variables)
+                return _joined(shards, layout, kwargs, isinstance(beside, RowShardedVariable))
             beside = beside.variables[0]
         if beside is not None:
             task = task_of_device(beside.device)
@@ -138,7 +148,8 @@ class VariablePlacer:
             layout = RowLayout.contiguous(sizes)
             if table is not None and (source.is_large or _num_bytes(source) >= _INTERLEAVED_BYTES):
                 layout = RowLayout.interleaved(layout.num_rows, len(sizes))
-            return self._create_shards(next_creator, kwargs, source, layout, None)
+            shards = self._create_shards(next_creator, kwargs, source, layout, None)
+            return _joined(shards, layout, kwargs, table is not None)
         if source.is_large and source.shape.rank and (table is not None or beside is not None):
             value = source.shard(RowLayout.contiguous([source.shape[0]]), 0, task)
         else:
@@ -165,7 +176,7 @@ class VariablePlacer:
         source: _InitialRows,
         layout: RowLayout,
         beside: list[tf.Variable] | None,
-    ) -> compat.ShardedVariable:
+    ) -> list[tf.Variable]:
         name, shards = kwargs.get("name") or "Variable", []
         for index in range(len(layout.shard_sizes)):
             owner = None if beside is None else beside[index]
@@ -177,9 +188,7 @@ class VariablePlacer:
             }
             part.pop("shape", None)
             shards.append(self._create_one(next_creator, part, task, owner))
-        if len(layout.blocks) == len(shards):
-            return compat.ShardedVariable(shards, name=name)
-        return RowShardedVariable(shards, layout, name)
+        return shards
 
     def _create_one(self, next_creator, kwargs, task: int, beside=None):
         with tf.device(device_of_task(task)):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import keras
@@ -11,11 +11,12 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.sharding.layout import RowLayout
+from tfdist_ext.sharding.row_access import RowAccess
 
 CHUNK_BYTES = 4 << 20
 
 
-class RowShardedVariable(compat.CustomShardedVariable):
+class RowShardedVariable(RowAccess, compat.CustomShardedVariable):
     """A variable with the shape of the whole table, and the shards that this process can address.
 
     Args:
@@ -47,22 +48,18 @@ class RowShardedVariable(compat.CustomShardedVariable):
         """Returns the whole table."""
         return join_shards([shard.read_value() for shard in self.variables], self.layout)
 
-    def route(self, ids: tf.Tensor) -> tuple[list[tf.Tensor], tf.Tensor]:
-        """See `compat.CustomShardedVariable.route`."""
-        self._check_addressable()
-        owners, rows = locate(self.layout, ids)
-        return tf.dynamic_partition(rows, owners, len(self.variables)), owners
+    def gather_rows(self, ids: tf.Tensor) -> tf.Tensor:
+        """See `RowAccess`."""
+        return read_rows(self, self.checked(ids))
 
-    def sparse_read(self, indices: Any, name: str | None = None) -> tf.Tensor:
-        """Returns the rows with the given IDs, in their order."""
-        self._check_addressable()
-        return read_rows(self, tf.convert_to_tensor(indices))
-
-    def _check_addressable(self) -> None:
-        if len(self.shard_indices) < len(self.layout.shard_sizes):
-            raise NotImplementedError(
-                f"Direct access to rows of `{self.name}` is unsupported. Call its layer instead."
-            )
+    def scatter_rows(self, scatter: Callable[..., object], ids: tf.Tensor, values: tf.Tensor) -> None:
+        """See `RowAccess`."""
+        owners, rows = locate(self.layout, self.checked(ids))
+        parts = [tf.dynamic_partition(x, owners, len(self.layout.shard_sizes)) for x in (rows, values)]
+        for shard, index in zip(self.variables, self.shard_indices, strict=True):
+            for copy in shard.values if isinstance(shard, compat.DistributedVariable) else [shard]:
+                with tf.device(copy.device):
+                    scatter(resource=copy.handle, indices=parts[0][index], updates=parts[1][index])
 
     def split(self, value: Any) -> list[tf.Tensor]:
         """Returns the part of a value of the whole table that belongs to each of `variables`."""

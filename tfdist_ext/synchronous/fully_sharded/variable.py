@@ -56,10 +56,6 @@ class GatheredVariable(WorkerShardedVariable):
             compat.record_read(compat.current_component(self.shard), value)
         return value
 
-    def sparse_read(self, indices: Any, name: str | None = None) -> tf.Tensor:
-        """Returns the rows with the given IDs, in their order."""
-        return tf.gather(self.read_value(), indices, name=name)
-
 
 class FullyShardedVariable(GatheredVariable):
     """A weight that is divided over the data-parallel workers, with its gradient and its slots."""

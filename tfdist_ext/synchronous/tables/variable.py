@@ -31,7 +31,7 @@ class WorkerShardedVariable(RowShardedVariable):
         is_fully_sharded: Whether workers with different examples gather it for each use (`shard_weights`).
         is_tensor_parallel: Whether it is a weight that a tensor-parallel layer splits.
         stage: The pipeline stage that holds this weight, or None.
-        assigned: Fingerprint of the last whole value that was assigned, which workers compare.
+        assigned: Fingerprint of the last whole value that was assigned and of later rows, which workers compare.
     """
 
     spans_workers = True
@@ -55,7 +55,7 @@ class WorkerShardedVariable(RowShardedVariable):
 
     def read_value(self) -> tf.Tensor:
         """Gathers the whole table. Runs on every worker, outside of steps."""
-        if not tf.executing_eagerly() or replica_state.current_replica() is not None:
+        if _is_in_step():
             remedy = "Read it in a callback on every worker."
             if self.is_table:
                 remedy = (
@@ -80,12 +80,46 @@ class WorkerShardedVariable(RowShardedVariable):
                 target[...] = group.broadcast(rows, root=rank, name=name)
         return whole
 
+    @property
+    def reads_by_rows(self) -> bool:
+        """See `RowAccess`. Subclasses record the gradient of their whole value."""
+        return type(self) is WorkerShardedVariable and not self.axis and not _is_in_step()
+
+    def gather_rows(self, ids: tf.Tensor) -> tf.Tensor:
+        """See `RowAccess`. Runs on every worker, each with its own IDs."""
+        group, own = self.host.group, compat.read_without_copy(self.shard.values[0])
+        name = "read of rows of a sharded variable (index it on every worker)"
+        requests = group.all_gather(ids.numpy().reshape(-1).astype(np.int64), name=name)
+        self.checked(tf.constant(np.concatenate(requests)))  # All workers raise the error.
+        located = [self.layout.locate(request) for request in requests]
+        served = [tf.gather(own, rows[owners == group.rank]).numpy().reshape(-1) for owners, rows in located]
+        owners = located[group.rank][0]
+        found = np.empty((len(owners), *self.shape[1:]), self.dtype.as_numpy_dtype)
+        for rank, rows in enumerate(group.all_to_all(served, name=name)):
+            found[owners == rank] = rows.reshape(-1, *self.shape[1:])
+        return tf.constant(found.reshape([*ids.shape, *self.shape[1:]]))
+
+    def scatter_rows(self, scatter: Callable[..., object], ids: tf.Tensor, values: tf.Tensor) -> None:
+        """See `RowAccess`. Runs on every worker with the same arguments, and does not communicate."""
+        if self.axis or _is_in_step():
+            where = "by columns" if self.axis else "over workers, and this is a step or `tf.function`"
+            raise NotImplementedError(f"Cannot assign rows of `{self.name}`: it is sharded {where}.")
+        super().scatter_rows(scatter, ids, values)
+        for copy in self.shard.values:  # Otherwise each later read of the shard would copy it.
+            tf.raw_ops.DisableCopyOnRead(resource=copy.handle)
+        parts = self.assigned, scatter.__name__, *map(fingerprints.of_tensor, (ids, values))
+        self.assigned = fingerprints.of_bytes(" ".join(parts).encode())
+
     def check_exportable(self) -> None:
         """See `compat.CustomShardedVariable.check_exportable`."""
         raise NotImplementedError(
             f"`{self.name}` is sharded over workers and cannot be part of a SavedModel. Call `model.export` on every "
             "worker, or restore a checkpoint in a single process and export there."
         )
+
+
+def _is_in_step() -> bool:
+    return not tf.executing_eagerly() or replica_state.current_replica() is not None
 
 
 def over_workers(variable: object) -> WorkerShardedVariable | None:
