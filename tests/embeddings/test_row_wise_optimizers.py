@@ -52,7 +52,7 @@ def assert_close(results, expected, tolerance=1e-12):
             )
 
 
-@pytest.mark.parametrize("job", short(["one device", "workers"], JOBS | DIVIDED))
+@pytest.mark.parametrize("job", short(["workers"], JOBS | DIVIDED))
 def test_row_wise_adagrad_equals_numpy(run, job):
     assert_close(results(run, programs.trained, **(JOBS | DIVIDED)[job]), programs.in_numpy())
 
@@ -80,7 +80,7 @@ def test_options_and_wrappers_equal_one_device(run, optimizer, job):
 
 
 @pytest.mark.parametrize("job", short(["two replicas"], list(JOBS)[2:]))
-@pytest.mark.parametrize("optimizer", ["custom", "custom vector"])
+@pytest.mark.parametrize("optimizer", short(["custom"], ["custom", "custom vector"]))
 def test_custom_slots_have_rows(run, optimizer, job):
     assert_close(results(run, programs.trained, optimizer=optimizer, **JOBS[job]), programs.in_numpy())
 
@@ -159,6 +159,7 @@ def test_other_variables_follow_adagrad():
     np.testing.assert_array_equal(*kernels)
 
 
+@pytest.mark.full
 def test_a_saved_model_continues_with_its_optimizer(tmp_path):
     model = programs.build("one device", "clipped")
     programs.fit(model)
