@@ -1,99 +1,97 @@
 """Reads and generates click logs in Criteo's format: a label, 13 integers and 26 categories, any feature missing."""
 
+import concurrent.futures
+import functools
+import itertools
+import os
 import pathlib
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 import tensorflow as tf
 
-NUM_COUNTS, NUM_CATEGORIES = 13, 26
+from examples.click_ranking.criteo import parquet, tsv
+from examples.click_ranking.criteo.columns import NAMES, NUM_CATEGORIES, NUM_COUNTS
+from examples.click_ranking.criteo.errors import ClickLogError
+
 Features = dict[str, tf.Tensor]
 
 
-def features_of(counts: tf.Tensor, categories: tf.Tensor, table_rows: int) -> Features:
-    """Returns the model's inputs. Training and the exported model share this function."""
+def features_of(counts: tf.Tensor, categories: tf.Tensor, table_rows: int | None) -> Features:
+    """Returns the model's inputs, as `read` describes them. Training and the exported model share this function."""
     return {
         # NaN, which pandas writes for a missing number, also becomes 0.
         "counts": tf.math.log1p(tf.where(counts > 0, counts, 0.0)),
-        "ids": tf.strings.to_hash_bucket_fast(categories, table_rows),
+        "ids": categories if table_rows is None else tf.strings.to_hash_bucket_fast(categories, table_rows),
     }
 
 
 def find(pattern: str) -> list[str]:
-    """Returns the files that match a pattern, in the same order on every task."""
-    paths = sorted(tf.io.gfile.glob(pattern))
+    """Returns the files that match a pattern or are in a matching directory, in the same order on every task."""
+    paths = list(_data_files(sorted(tf.io.gfile.glob(pattern))))
     if not paths:
         raise FileNotFoundError(f"No file matches {pattern!r}.")
     return paths
 
 
+def _is_marker(path: str) -> bool:
+    name = os.path.basename(path.rstrip("/"))
+    return name.startswith(("_", ".")) or name.endswith((".crc", "_$folder$"))
+
+
+def _data_files(paths: Sequence[str]) -> Iterator[str]:
+    # Markers are kept if nothing else is named, as with `_day_*` or `.`.
+    for path in [path for path in paths if not _is_marker(path)] or paths:
+        if tf.io.gfile.isdir(path):
+            names = sorted(name for name in tf.io.gfile.listdir(path) if not _is_marker(name))
+            yield from _data_files([os.path.join(path, name) for name in names])
+        else:
+            yield path
+
+
+def _inspect(path: str) -> parquet.File | tsv.File | None:
+    with tf.io.gfile.GFile(path, "rb") as file:
+        start = file.read(4)
+    is_parquet = start == b"PAR1" or (start and path.endswith(".parquet"))
+    return parquet.inspect(path) if is_parquet else tsv.inspect(path)
+
+
 def read(
-    paths: Sequence[str], batch_size: int, table_rows: int, shard: tuple[int, int] = (1, 0)
+    paths: Sequence[str], batch_size: int, table_rows: int | None, shard: tuple[int, int] = (1, 0)
 ) -> tf.data.Dataset:
     """Returns batches of features and labels, in file order.
 
     Args:
-        paths: Parquet files, or TSV files without a header, optionally compressed with gzip.
+        paths: Any mix of TSV files, gzip-compressed TSV files, Parquet files and directories of them.
         batch_size: Examples per batch.
-        table_rows: Number of hash buckets.
+        table_rows: Number of hash buckets, or None to keep the categories as strings.
         shard: The number of readers and the index of this one, which divide the lines or row groups.
+
+    Returns:
+        A dataset of `({"counts": [batch, 13], "ids": [batch, 26]}, [batch, 1])`. Counts and labels are float32.
+        IDs are int64, or strings if `table_rows` is None; a missing category is then the empty string.
+        Iteration raises `InvalidArgumentError` at a damaged example; `errors.message_of` extracts the message.
+
+    Raises:
+        ClickLogError: A file has unknown columns or is truncated, or no file has an example.
     """
-    if paths[0].endswith(".parquet"):
-        columns = _row_groups(paths, shard).rebatch(batch_size)
-    else:
-        lines = tf.data.TextLineDataset(paths, "GZIP" if paths[0].endswith(".gz") else None)
-        columns = lines.shard(*shard).batch(batch_size).map(_parse_lines)
-    return columns.map(
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        files = [file for file in pool.map(_inspect, _data_files([*map(os.fspath, paths)])) if file]
+    if not files:
+        location = ", ".join(map(os.fspath, paths[:3])) + (", ..." if paths[3:] else "")
+        raise ClickLogError(
+            location, "there are no examples. Check the pattern and the job that wrote the files."
+        )
+    parts = [
+        (parquet if layout is None else tsv).read(list(group), batch_size, shard)
+        for layout, group in itertools.groupby(files, lambda f: f.layout if isinstance(f, tsv.File) else None)
+    ]
+    batches = functools.reduce(tf.data.Dataset.concatenate, parts)
+    if len(parts) > 1:
+        batches = batches.rebatch(batch_size)
+    return batches.map(
         lambda numbers, words: (features_of(numbers[:, 1:], words, table_rows), numbers[:, :1])
     )
-
-
-def _parse_lines(lines: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
-    defaults = [tf.constant([], tf.float32), *[[0.0]] * NUM_COUNTS, *[[""]] * NUM_CATEGORIES]
-    fields = tf.io.decode_csv(lines, defaults, "\t", use_quote_delim=False)
-    return tf.stack(fields[:-NUM_CATEGORIES], 1), tf.stack(fields[-NUM_CATEGORIES:], 1)
-
-
-def _row_groups(paths: Sequence[str], shard: tuple[int, int]) -> tf.data.Dataset:
-    from pyarrow import compute, parquet, types
-
-    groups = []
-    for path in paths:
-        metadata = parquet.read_metadata(path)
-        if metadata.num_columns != 1 + NUM_COUNTS + NUM_CATEGORIES:
-            raise ValueError(
-                f"{path} has {metadata.num_columns} columns; expected a label, 13 numbers and 26 categories."
-            )
-        groups += [(path, index) for index in range(metadata.num_row_groups)]
-
-    def as_bytes(column: Any) -> np.ndarray:
-        kind = column.type.value_type if types.is_dictionary(column.type) else column.type
-        if types.is_floating(kind):
-            column = compute.if_else(compute.is_nan(column), None, column)
-        # Binary categories need not be UTF-8, so only other types are converted to text.
-        if not (types.is_binary(kind) or types.is_large_binary(kind) or types.is_fixed_size_binary(kind)):
-            column = column.cast("string")
-        return column.cast("binary").fill_null(b"").to_numpy()
-
-    def load(position: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        path, index = groups[int(position)]
-        label, *columns = parquet.ParquetFile(path).read_row_group(index, use_threads=False).columns
-        if compute.any(label.is_null(nan_is_null=True)).as_py():
-            raise ValueError(f"{path} has examples without a label.")
-        numbers = [
-            c.cast("float32", safe=False).fill_null(0).to_numpy() for c in (label, *columns[:NUM_COUNTS])
-        ]
-        words = [as_bytes(column) for column in columns[NUM_COUNTS:]]
-        return np.stack(numbers, 1), np.stack(words, 1)
-
-    def columns_of(position: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
-        numbers, words = tf.numpy_function(load, [position], (tf.float32, tf.string), stateful=False)
-        return tf.ensure_shape(numbers, [None, 1 + NUM_COUNTS]), tf.ensure_shape(
-            words, [None, NUM_CATEGORIES]
-        )
-
-    return tf.data.Dataset.range(len(groups)).shard(*shard).map(columns_of)
 
 
 def generate(path: pathlib.Path, size: int, seed: int) -> None:
@@ -108,12 +106,7 @@ def generate(path: pathlib.Path, size: int, seed: int) -> None:
     if path.suffix == ".parquet":
         import pyarrow.parquet
 
-        names = [
-            "label",
-            *(f"I{i + 1}" for i in range(NUM_COUNTS)),
-            *(f"C{i + 1}" for i in range(NUM_CATEGORIES)),
-        ]
-        pyarrow.parquet.write_table(pyarrow.table(columns, names), path, row_group_size=2048)
+        pyarrow.parquet.write_table(pyarrow.table(columns, list(NAMES)), path, row_group_size=2048)
     else:
         with path.open("w") as file:
             for row in zip(*columns, strict=True):

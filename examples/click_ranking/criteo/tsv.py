@@ -1,0 +1,197 @@
+"""Reads TSV files with TensorFlow operations only, so that workers of parameter servers can run the pipeline."""
+
+import codecs
+import dataclasses
+import functools
+import gzip
+import re
+import zlib
+from collections.abc import Sequence
+
+import tensorflow as tf
+
+from examples.click_ranking.criteo import columns, errors
+from examples.click_ranking.criteo.columns import NAMES, NUM_NUMBERS
+
+_GZIP_MAGIC = b"\x1f\x8b"
+_BLOCK_LINES, _BLOCK_BYTES = 2048, 1 << 20
+_FORMATS = "tab-separated UTF-8 text, optionally compressed with gzip, or Parquet"
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class File:
+    """A TSV file with at least one example.
+
+    Attributes:
+        path: Its path.
+        is_gzip: Whether it is compressed.
+        header: Its header line, or None.
+        layout: The number of fields in a line, and the position of each column of `NAMES`.
+    """
+
+    path: str
+    is_gzip: bool
+    header: bytes | None
+    layout: tuple[int, tuple[int, ...]]
+
+
+def inspect(path: str) -> File | None:
+    """Checks a file's header and compression. Returns None if it has no examples."""
+    header, layout = None, (len(NAMES), tuple(range(len(NAMES))))
+    with tf.io.gfile.GFile(path, "rb") as raw:
+        is_gzip = raw.read(2) == _GZIP_MAGIC
+        raw.seek(0)
+        if is_gzip:
+            _check_gzip(path, tf.io.gfile.stat(path).mtime_nsec)
+        # `GFile.readline` has no size limit, and a file of another format may have no line breaks.
+        start = (gzip.GzipFile(fileobj=raw) if is_gzip else raw).read(_BLOCK_BYTES)
+    for number, line in enumerate(start.removeprefix(codecs.BOM_UTF8).replace(b"\r", b"").split(b"\n"), 1):
+        if not line.strip() or line == header:
+            continue
+        names = line.decode(errors="replace").split("\t")
+        if header is not None or not _is_header(names):
+            return File(path=path, is_gzip=is_gzip, header=header, layout=layout)
+        header, layout = line, (len(names), columns.positions(names, f"{path}, line {number}"))
+    is_whole = len(start) < _BLOCK_BYTES
+    return None if is_whole else File(path=path, is_gzip=is_gzip, header=header, layout=layout)
+
+
+def _is_header(fields: list[str]) -> bool:
+    # pandas numbers the columns of a table without names.
+    if fields[-len(NAMES) :] == [str(position) for position in range(len(NAMES))]:
+        return True
+    values = [field.strip('"') for field in fields[:NUM_NUMBERS]]
+    words = {v for v in values if v not in columns.MISSING and not re.fullmatch(columns.NUMBER_PATTERN, v)}
+    return len(words) > NUM_NUMBERS // 2
+
+
+@functools.cache
+def _check_gzip(path: str, mtime_nsec: int) -> None:
+    """Decompresses each version of a file once, because TensorFlow reads a truncated one without an error."""
+    num_lines = 0
+    try:
+        with tf.io.gfile.GFile(path, "rb") as raw, gzip.GzipFile(fileobj=raw) as file:
+            while block := file.read1(_BLOCK_BYTES):
+                num_lines += block.count(b"\n")
+    except (EOFError, gzip.BadGzipFile, zlib.error) as error:
+        raise errors.ClickLogError(
+            f"{path}, line {num_lines + 1}",
+            f"the gzip data is truncated or corrupt ({error}). Copy or write the file again.",
+        ) from None
+
+
+def read(files: Sequence[File], batch_size: int, shard: tuple[int, int]) -> tf.data.Dataset:
+    """Returns batches of numbers `[batch, 14]` and categories `[batch, 26]` from files with the same layout."""
+    num_shards, shard_index = shard
+    paths = [file.path for file in files]
+    headers = sorted({file.header for file in files if file.header})
+
+    # AutoGraph has nothing to convert here, and would take seconds.
+    @tf.autograph.experimental.do_not_convert
+    def lines_of(file_index: tf.Tensor, file: tuple[tf.Tensor, tf.Tensor]) -> tf.data.Dataset:
+        @tf.autograph.experimental.do_not_convert
+        def examples_of(block_index: tf.Tensor, lines: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+            # Concatenated files have a byte order mark and a header at the start of each part.
+            lines = tf.strings.regex_replace(lines, "^\ufeff", "")
+            is_skipped = tf.strings.regex_full_match(lines, r"\s*") | _is_any_of(lines, headers)
+            kept = tf.where(~is_skipped)[:, 0]
+            numbers = block_index * _BLOCK_LINES + kept + 1
+            return tf.gather(lines, kept), tf.stack([tf.fill(tf.shape(kept), file_index), numbers], 1)
+
+        path, is_gzip = file
+        lines = tf.data.TextLineDataset(path, tf.where(is_gzip, "GZIP", ""))
+        return lines.batch(_BLOCK_LINES).enumerate().map(examples_of)
+
+    @tf.autograph.experimental.do_not_convert
+    def parse_share(lines: tf.Tensor, origins: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+        share = slice(shard_index, None, num_shards)
+        lines, layout = lines[share], files[0].layout
+        return tf.cond(
+            tf.reduce_all(tf.strings.regex_full_match(lines, _plain_line_pattern(*layout))),
+            lambda: _parse_plain(lines, *layout),
+            lambda: _parse(lines, origins[share], paths, *layout),
+        )
+
+    return (
+        tf.data.Dataset.from_tensor_slices((paths, [file.is_gzip for file in files]))
+        .enumerate()
+        .flat_map(lines_of)
+        .rebatch(batch_size * num_shards)
+        .filter(lambda lines, _: tf.size(lines) > shard_index)
+        .map(parse_share, num_parallel_calls=2)
+    )
+
+
+def _is_any_of(strings: tf.Tensor, values: Sequence[str | bytes]) -> tf.Tensor:
+    return functools.reduce(tf.logical_or, [strings == v for v in values], tf.zeros_like(strings, tf.bool))
+
+
+def _plain_line_pattern(num_fields: int, positions: Sequence[int]) -> str:
+    """Returns a pattern for valid lines without quotes or words for missing values."""
+    initials = re.escape("".join(sorted({word[0] for word in columns.MISSING})))
+    fields = [rf'([^\t"{initials}][^\t]*)?'] * num_fields
+    fields[positions[0]] = r"[01](\.0)?"
+    for position in positions[1:NUM_NUMBERS]:
+        fields[position] = r"(-?[0-9]{1,12}(\.[0-9]{1,12})?)?"
+    return r"\t".join(fields)
+
+
+def _parse_plain(lines: tf.Tensor, num_fields: int, positions: Sequence[int]) -> tuple[tf.Tensor, tf.Tensor]:
+    """Converts lines that match `_plain_line_pattern`, about twice as fast as `_parse`."""
+    defaults = [[0.0] if position in positions[:NUM_NUMBERS] else [""] for position in range(num_fields)]
+    fields = tf.io.decode_csv(lines, defaults, "\t", use_quote_delim=False)
+    ordered = [fields[position] for position in positions]
+    return tf.stack(ordered[:NUM_NUMBERS], 1), tf.stack(ordered[NUM_NUMBERS:], 1)
+
+
+def _parse(
+    lines: tf.Tensor, origins: tf.Tensor, paths: Sequence[str], num_fields: int, positions: Sequence[int]
+) -> tuple[tf.Tensor, tf.Tensor]:
+    """Validates and converts lines. `origins` has the index in `paths` and the line number of each."""
+
+    def location(row: tf.Tensor) -> tf.Tensor:
+        return tf.gather(paths, origins[row, 0]) + ", line " + tf.as_string(origins[row, 1])
+
+    # `decode_csv` is not used because its errors do not identify the line.
+    split = tf.strings.split(lines, "\t")
+    lengths = split.row_lengths()
+    row = tf.argmax(lengths != num_fields)
+    problem = (
+        f"expected {num_fields} columns, found "
+        + tf.as_string(lengths[row])
+        + f". Restore or remove the line if it is truncated or damaged. Files must be {_FORMATS}."
+    )
+    with tf.control_dependencies([errors.check(lengths[row] == num_fields, location(row), problem)]):
+        fields = tf.reshape(split.values, [-1, num_fields])
+    # `\C` matches any byte, whereas `.` matches only valid UTF-8.
+    fields = tf.cond(
+        tf.reduce_any(tf.strings.regex_full_match(lines, r'\C*"\C*')),
+        lambda: tf.strings.regex_replace(fields, r'^"(\C*)"$', r"\1"),
+        lambda: fields,
+    )
+    texts = tf.gather(fields, positions[:NUM_NUMBERS], axis=1)
+    labels = tf.strings.regex_replace(
+        tf.strings.regex_replace(texts[:, :1], "(?i)^true$", "1"), "(?i)^false$", "0"
+    )
+    counts = tf.where(_is_any_of(texts[:, 1:], ["", *columns.MISSING]), "0", texts[:, 1:])
+    values = tf.concat([labels, counts], 1)
+    numbers = tf.strings.to_number(
+        tf.where(tf.strings.regex_full_match(values, columns.NUMBER_PATTERN), values, "nan")
+    )
+    is_valid = tf.concat(
+        [(numbers[:, :1] == 0) | (numbers[:, :1] == 1), tf.math.is_finite(numbers[:, 1:])], 1
+    )
+    row = tf.argmin(tf.reduce_all(is_valid, 1))
+    column = tf.argmin(is_valid[row])
+    problem = tf.strings.join(
+        [
+            tf.gather(NAMES, column),
+            " is `",
+            tf.strings.substr(texts[row, column], 0, 40),
+            "`: ",
+            tf.gather(columns.INVALID_NUMBER, column),
+        ]
+    )
+    words = tf.gather(fields, positions[NUM_NUMBERS:], axis=1)
+    with tf.control_dependencies([errors.check(is_valid[row, column], location(row), problem)]):
+        return tf.identity(numbers), tf.where(_is_any_of(words, columns.MISSING), "", words)
