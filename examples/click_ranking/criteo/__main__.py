@@ -7,14 +7,16 @@ import argparse
 import pathlib
 import subprocess
 import sys
+import time
 import warnings
 
 import keras
 
 import tfdist_ext
-from examples.click_ranking.criteo import files, tasks
+from examples.click_ranking.criteo import errors, files, tasks
 
 _LOCAL_TASKS = {"workers": "--workers 2", "servers": "--chief --workers 2 --ps 2"}
+_PEER_EXIT_SECONDS = 15
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -24,7 +26,7 @@ def _parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("--strategy", choices=_LOCAL_TASKS, default="workers", help="the tasks that hold the tables")
     add("--directory", required=True, help="for checkpoints and the export; shared by all tasks")
-    add("--train", metavar="PATTERN", help="TSV, .gz or .parquet files; generated if omitted")
+    add("--train", metavar="PATTERN", help="TSV, gzip or Parquet files, or directories; generated if omitted")
     add("--test", metavar="PATTERN", help="held-out files; required with --train")
     add("--format", choices=["tsv", "parquet"], default="tsv", help="of generated files")
     add("--examples", type=int, default=200_000, help="generated training examples")
@@ -84,10 +86,21 @@ def main() -> None:
         _run(options)
     except FileNotFoundError as error:
         parser.error(str(error))
+    except FloatingPointError as error:
+        parser.exit(1, f"error: {error}\n")
     except ModuleNotFoundError as error:
         if error.name != "pyarrow":
             raise
         parser.error("Parquet files require pyarrow: run `pip install -e '.[parquet]'` in the checkout")
+    except tfdist_ext.errors.PeerInputError as error:
+        # The launcher reports the first task that exits, which should be the one that knows the cause.
+        time.sleep(_PEER_EXIT_SECONDS)
+        parser.exit(1, f"error: The input of {error.task} failed. Its log has the cause.\n")
+    except Exception as error:
+        if (message := errors.message_of(error)) is None:
+            raise
+        # The launcher does not restart a job that exits with code 2.
+        parser.exit(2, f"error: {message}\n")
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 """Both file formats give the same examples, and the whole job resumes and exports under both strategies."""
 
+import argparse
 import gzip
 import pathlib
 import re
@@ -12,7 +13,9 @@ import pytest
 import tensorflow as tf
 
 from examples.click_ranking import quality
-from examples.click_ranking.criteo import files
+from examples.click_ranking.criteo import files, tasks
+from examples.click_ranking.criteo.model import build_model
+from tfdist_ext.checkpoint import TrainingCheckpointManager, TrainingState
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 SERVE = """
@@ -31,6 +34,7 @@ def examples_of(path, shard=(1, 0)):
     )
 
 
+@pytest.mark.full
 def test_all_formats_and_their_shards_hold_the_same_examples(tmp_path):
     for name in ("a.tsv", "a.parquet"):
         files.generate(tmp_path / name, 2500, seed=0)
@@ -77,3 +81,43 @@ def test_the_job_resumes_and_serves_what_the_evaluator_measured(strategy, file_f
     subprocess.run([sys.executable, "-c", SERVE], cwd=tmp_path, check=True, timeout=300)
     # Keras approximates the AUC with 200 thresholds.
     assert quality.area_under_curve(*np.load(tmp_path / "served.npy")) == pytest.approx(float(auc), abs=2e-3)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("strategy", ["workers", "servers"])
+@pytest.mark.parametrize("file_format", ["tsv", "parquet"])
+def test_a_damaged_example_stops_the_job_with_one_error(strategy, file_format, tmp_path):
+    good, bad = tmp_path / f"good.{file_format}", tmp_path / f"bad.{file_format}"
+    files.generate(good, 4096, seed=0)
+    if file_format == "tsv":
+        lines = good.read_text().splitlines(keepends=True)
+        bad.write_text("".join([*lines[:2999], "-1" + lines[2999][1:], *lines[3000:]]))
+    else:
+        table = pyarrow.parquet.read_table(good).set_column(0, "label", [[0] * 2999 + [-1] * 1097])
+        pyarrow.parquet.write_table(table, bad, row_group_size=2048)
+    flags = f"--strategy {strategy} --train {bad} --test {good} --table-rows 100 --directory {tmp_path}"
+    command = [sys.executable, "-m", "examples.click_ranking.criteo", *flags.split()]
+    done = subprocess.run(
+        command, cwd=pathlib.Path(__file__).parents[3], capture_output=True, text=True, timeout=900
+    )
+    output = done.stdout + done.stderr
+    assert done.returncode == 2, output
+    (message,) = set(re.findall("error: (Cannot read .*)", output))
+    unit = "line" if file_format == "tsv" else "row"
+    assert message.startswith(f"Cannot read {bad}, {unit} 3000: label is `-1`")
+    assert "Traceback" not in output and "restarting" not in output, output
+    assert not (tmp_path / "export").exists()
+
+
+@pytest.mark.full
+def test_a_model_with_a_non_finite_weight_is_not_exported(tmp_path):
+    options = argparse.Namespace(table_rows=10, directory=tmp_path, checkpoints=f"{tmp_path}/checkpoints")
+    model = build_model(options.table_rows)
+    (table,) = model.get_layer("C26").weights
+    table.assign(tf.tensor_scatter_nd_update(table, [[9, 0]], [np.nan]))
+    manager = TrainingCheckpointManager(TrainingState(model, allow_missing=["input"]), options.checkpoints)
+    manager.save()
+    manager.wait()
+    with pytest.raises(FloatingPointError, match="C26.* is not finite"):
+        tasks.export(options)
+    assert not (tmp_path / "export").exists()

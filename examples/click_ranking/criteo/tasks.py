@@ -6,6 +6,7 @@ import signal
 import time
 
 import keras
+import numpy as np
 import tensorflow as tf
 
 import tfdist_ext
@@ -82,6 +83,12 @@ def export(options: argparse.Namespace) -> None:
     # tfdist_ext: one device restores the checkpoint of either strategy.
     if TrainingCheckpointManager(TrainingState(model), options.checkpoints).restore_or_initialize() is None:
         raise FileNotFoundError(f"There is no checkpoint to export in {options.checkpoints}.")
+    for weight in model.weights:
+        if not np.isfinite(weight.numpy()).all():
+            raise FloatingPointError(
+                f"Training diverged: {weight.path} is not finite in the latest checkpoint, so it was not exported. "
+                f"Delete {options.checkpoints} and train again with a lower learning rate."
+            )
     archive = keras.export.ExportArchive()
     archive.track(model)
     archive.add_endpoint(
