@@ -281,6 +281,8 @@ py_library(
         ":keras_seams",
         ":sharding",
         ":step",
+        ":step_analysis",
+        ":step_check",
         ":synchronous",
     ],
 )

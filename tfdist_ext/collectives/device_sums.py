@@ -80,7 +80,7 @@ def _without_padding(total: Value, device: str) -> Value:
     if not isinstance(total, tf.IndexedSlices):
         return total
     with tf.device(device):
-        kept = tf.where(total.indices >= 0)[:, 0]
+        kept = tf.where(tf.not_equal(total.indices, -1))[:, 0]
         return tf.IndexedSlices(
             tf.gather(total.values, kept), tf.gather(total.indices, kept), total.dense_shape
         )

@@ -274,6 +274,7 @@ from tfdist_ext.compat.sharded_variables import (
     CustomShardedVariable,
     current_component,
     describe_initial_values,
+    is_inferring_shapes,
     let_keras_variables_be_sharded,
     no_recording,
     reading_iterations_once,
@@ -284,6 +285,7 @@ from tfdist_ext.compat.sharded_variables import (
     stored_in,
     table_of,
     whole_shape,
+    with_row_gradient,
 )
 from tfdist_ext.compat.strategies import (
     CollectiveAllReduceExtended,
@@ -324,6 +326,7 @@ from tfdist_ext.compat.strategies import (
     global_seed,
     in_replica_update_context,
     in_saving_context,
+    is_one_device,
     is_tracing_loop,
     iterate_on_devices,
     let_slurm_have_no_gpus,
@@ -339,6 +342,7 @@ from tfdist_ext.compat.strategies import (
     variable_policy_mapping,
 )
 from tfdist_ext.compat.unallocated_models import UnallocatedVariable, isolated_keras_state
+from tfdist_ext.compat.variable_initialization import constant_of, initial_constant
 from tfdist_ext.compat.versions import KERAS_LOGS_OUTPUTS_BY_ROWS, check_versions
 from tfdist_ext.compat.worker_contexts import close_worker_context, is_context_aborted, reach_workers_through
 from tfdist_ext.compat.xla import (

@@ -13,6 +13,7 @@ from typing import Any
 import keras
 import numpy as np
 import tensorflow as tf
+from keras.src.backend.common import symbolic_scope
 from keras.src.backend.tensorflow import random as keras_random
 from tensorflow.python.checkpoint import tensor_callable
 from tensorflow.python.distribute import sharded_variable
@@ -191,9 +192,29 @@ def record_row_read(variable, rows, to_gradient) -> None:
     )
 
 
+def with_row_gradient(variable: Any, rows: tf.Tensor, to_gradient: Callable[[tf.Tensor], Any]) -> tf.Tensor:
+    """Returns rows with the gradient of `record_row_read`, for tapes outside the function that is being traced."""
+    with no_recording():
+        # The gradient of a function follows its operations, so this one reads no row and receives that of `rows`.
+        none = tf.compat.v1.placeholder_with_default(tf.zeros([0], tf.int32), [None])
+        read = tf.raw_ops.ResourceGather(
+            resource=parts_of(variable)[0].handle, indices=none, dtype=rows.dtype
+        )
+        rows, _ = tf.identity_n([rows, read])
+    read.op._gradient_function = lambda op, dy: (to_gradient(dy), None)
+    rows.op._gradient_function = lambda op, dy, _: (None, dy)
+    return rows
+
+
+def is_inferring_shapes() -> bool:
+    """Returns whether Keras traces a layer only to build it, or for the shapes of its results."""
+    return symbolic_scope.in_symbolic_scope()
+
+
 def run_independently(op: tf.Operation) -> None:
     """Exempts a stateful operation from the program order of the `tf.function` that is being traced."""
-    op.graph.experimental_acd_manager.run_independently(op)
+    if (order := getattr(op.graph, "experimental_acd_manager", None)) is not None:
+        order.run_independently(op)
 
 
 def reading_iterations_once(optimizer: keras.Optimizer) -> contextlib.AbstractContextManager[None]:

@@ -217,3 +217,9 @@ def table_creators(strategy: tf.distribute.Strategy) -> list[contextlib.Abstract
         "RestoredStaticHashTable": ps_values.RestoredDistributedTable,
     }
     return [ops.resource_creator_scope(name, functools.partial(create, kind)) for name, kind in kinds.items()]
+
+
+def is_one_device(strategy: tf.distribute.Strategy) -> bool:
+    """Returns whether a strategy is the default one or a `OneDeviceStrategy`."""
+    is_default = isinstance(strategy.extended, distribute_lib._DefaultDistributionExtended)
+    return is_default or isinstance(strategy.extended, OneDeviceExtended)

@@ -43,6 +43,7 @@ def initialization() -> Initialization:
 
     def wrap(original: _Initialize) -> _Initialize:
         def initialize(self: keras.Variable, initializer: keras.Initializer) -> None:
+            vars(self)["_constant_initializer"] = None if constant_of(initializer) is None else initializer
             arguments = initializer, self._shape, self._dtype, self.path
             with settings.context_of(*arguments) if settings.context_of else contextlib.nullcontext():
                 if settings.describe and tf.distribute.has_strategy():
@@ -56,3 +57,18 @@ def initialization() -> Initialization:
 
     patches.replace(keras.Variable, "_initialize_with_initializer", wrap)
     return settings
+
+
+def initial_constant(variable: keras.Variable) -> float | None:
+    """Returns the scalar that a variable was filled with when it was created after `initialization`, or None."""
+    initializer = vars(variable).get("_constant_initializer")
+    with tf.init_scope():  # Keras rounds the value to float32 on the way.
+        return None if initializer is None else float(initializer((), variable.dtype))
+
+
+def constant_of(initializer: object) -> float | None:
+    """Returns the value of a scalar constant initializer, or None for any other."""
+    kinds = keras.initializers
+    if type(initializer) is kinds.Constant and isinstance(value := vars(initializer)["value"], (int, float)):
+        return value
+    return {kinds.Zeros: 0.0, kinds.Ones: 1.0}.get(type(initializer))

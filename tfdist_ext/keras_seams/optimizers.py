@@ -14,6 +14,8 @@ from tfdist_ext import compat
 from tfdist_ext.keras_seams import fused_updates, optimizer_calls
 from tfdist_ext.keras_seams.hooks import hooks_of, hooks_outside_of_replicas, is_synchronous
 from tfdist_ext.sharding import row_update, sparse_gradients
+from tfdist_ext.sharding.dynamic import table as dynamic_table
+from tfdist_ext.sharding.dynamic import updates as dynamic_updates
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.capture import Application
 
@@ -41,19 +43,29 @@ def apply(optimizer, gradients, variables, method: str = "apply") -> None:
 
 @contextlib.contextmanager
 def _by_rows(optimizer: keras.Optimizer, gradients: Sequence[Any], variables: Any) -> Iterator[Sequence[Any]]:
-    """Has sparse gradients update only their rows under a synchronous strategy; yields the gradients to apply."""
+    """Yields the gradients to apply. Sparse ones update only their rows, if synchronous or beside a dynamic table."""
     strategy = tf.distribute.get_strategy()
-    if not is_synchronous(strategy) or compat.is_updating_by(optimizer):
+    variables = compat.variables_of(optimizer) if variables is None else variables
+    tables = dynamic_table.tables_among(variables)
+    if not (is_synchronous(strategy) or tables) or compat.is_updating_by(optimizer):
         yield gradients
         return
-    variables = compat.variables_of(optimizer) if variables is None else variables
-    if strategy.num_replicas_in_sync == 1 and len(gradients) == len(variables):
-        pairs = zip(gradients, variables, strict=True)
-        gradients = [sparse_gradients.summed(g) if sparse_gradients.is_summed(v) else g for g, v in pairs]
-    if any(isinstance(gradient, tf.IndexedSlices) for gradient in gradients):
-        with row_update.updating_shards_and_rows(optimizer, lambda _, gradient: [gradient]):
-            yield gradients
-    else:
+    if tables:
+        if not (is_synchronous(strategy) or compat.is_one_device(strategy)):
+            raise NotImplementedError(
+                f"Workers cannot apply the gradients of `{tables[0].name}` themselves. Train with `model.fit`, or "
+                "with `tfdist_ext.ClusterCoordinator`."
+            )
+        build_if_needed(optimizer, variables)
+    with contextlib.ExitStack() as stack:
+        gradients = stack.enter_context(dynamic_updates.converting(optimizer, gradients, variables))
+        if strategy.num_replicas_in_sync == 1 and len(gradients) == len(variables):
+            pairs = zip(gradients, variables, strict=True)
+            gradients = [sparse_gradients.summed(g) if sparse_gradients.is_summed(v) else g for g, v in pairs]
+        if any(isinstance(gradient, tf.IndexedSlices) for gradient in gradients):
+            stack.enter_context(
+                row_update.updating_shards_and_rows(optimizer, lambda _, gradient: [gradient])
+            )
         yield gradients
     sparse_gradients.report_dense_updates(optimizer, gradients, variables)
 
@@ -171,7 +183,9 @@ def _intercepting(name: str, bind: Callable[[keras.Optimizer], _Method]) -> _Met
     """Returns the replacement of a method, given a function that binds the original to an optimizer."""
 
     def method(self: keras.Optimizer, /, *args: object, **kwargs: object) -> object:
-        if replica_state.current_replica() is None and hooks_of(tf.distribute.get_strategy()) is None:
+        strategy = tf.distribute.get_strategy()
+        is_foreign = replica_state.current_replica() is None and hooks_of(strategy) is None
+        if is_foreign and not (dynamic_table.exists() and compat.is_one_device(strategy)):
             return bind(self)(*args, **kwargs)
         return _call_under_strategy(self, name, bind(self), args, kwargs)
 

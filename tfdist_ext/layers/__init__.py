@@ -1,5 +1,6 @@
 """Keras layers whose variables are sharded across tasks."""
 
+from tfdist_ext.layers.dynamic_embedding import DynamicEmbedding
 from tfdist_ext.layers.sharded_embedding import ShardedEmbedding
 from tfdist_ext.layers.tensor_parallel import (
     ColumnParallelDense,
@@ -10,6 +11,7 @@ from tfdist_ext.layers.tensor_parallel import (
 
 __all__ = [
     "ColumnParallelDense",
+    "DynamicEmbedding",
     "HeadParallelAttention",
     "RowParallelDense",
     "ShardedEmbedding",

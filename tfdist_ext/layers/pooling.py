@@ -6,9 +6,24 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+import keras
 import tensorflow as tf
 
 Lookup = Callable[[tf.Tensor], tf.Tensor]
+
+
+def check_combiner(combiner: object) -> None:
+    """Raises a `ValueError` unless a layer's `combiner` is valid."""
+    if combiner not in (None, "sum", "mean"):
+        raise ValueError(f'Argument `combiner` must be "sum", "mean" or None; received {combiner!r}.')
+
+
+def check_unweighted(layer: keras.Layer, weights: Any) -> None:
+    """Raises a `ValueError` if a layer without a combiner receives weights."""
+    if weights is not None:
+        raise ValueError(
+            f'Layer `{layer.name}` received `weights`, which require `combiner="sum"` or `"mean"`.'
+        )
 
 
 @tf.autograph.experimental.do_not_convert

@@ -68,8 +68,7 @@ class ShardedEmbedding(keras.layers.Embedding, ids.StrictIds):
     ):
         if num_shards is not None and num_shards < 1:
             raise ValueError(f"Argument `num_shards` must be at least 1, or None; received {num_shards}.")
-        if combiner not in (None, "sum", "mean"):
-            raise ValueError(f'Argument `combiner` must be "sum", "mean" or None; received {combiner!r}.')
+        pooling.check_combiner(combiner)
         # Keras' constructor builds the layer if it gets `weights`.
         weights = kwargs.pop("weights", None)
         super().__init__(input_dim, output_dim, *args, **kwargs)
@@ -113,16 +112,12 @@ class ShardedEmbedding(keras.layers.Embedding, ids.StrictIds):
 
     def _pooled(self, rows_of: pooling.Lookup, inputs: Any, weights: Any) -> tf.Tensor | tf.RaggedTensor:
         # The strategies of this package check IDs themselves, except on an evaluator.
-        strategy = tf.distribute.get_strategy()
-        is_alone = not tf.distribute.has_strategy() or isinstance(strategy.extended, compat.OneDeviceExtended)
+        is_alone = compat.is_one_device(tf.distribute.get_strategy())
         if is_alone and replica_state.current_replica() is None and not is_sharded(self._embeddings):
             inputs = ids.checked(self._embeddings, ids.as_ids(inputs))
         if self.combiner is not None:
             return pooling.pool(rows_of, ids.as_ids(inputs), weights, self.combiner, self.mask_zero)
-        if weights is not None:
-            raise ValueError(
-                f'Layer `{self.name}` received `weights`, which require `combiner="sum"` or `"mean"`.'
-            )
+        pooling.check_unweighted(self, weights)
         return rows_of(inputs)
 
     def compute_mask(self, inputs: Any, mask: Any = None) -> Any:

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+from typing import Any
+
+import keras
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams.optimizers import apply_at_once, build_if_needed
 from tfdist_ext.parameter_server.program import own_apply, shard_gradients
 from tfdist_ext.sharding import row_update, sparse_gradients
+from tfdist_ext.sharding.dynamic import updates
+from tfdist_ext.sharding.dynamic.table import table_of
 
 
 def apply_on_servers(strategy, optimizer, gradients, variables, method: str = "apply") -> None:
@@ -24,10 +29,17 @@ def apply_on_servers(strategy, optimizer, gradients, variables, method: str = "a
     """
     variables = list(compat.variables_of(optimizer) if variables is None else variables)
     build_if_needed(optimizer, variables)
-    gradients = list(gradients)
+    gradients = [_with_rows(optimizer, *pair) for pair in zip(gradients, variables, strict=True)]
     sparse_gradients.report_dense_updates(optimizer, gradients, variables)
     with contextlib.ExitStack() as stack:
         for part in own_apply.parts_of(optimizer):
             stack.enter_context(row_update.updating_shards_and_rows(part, shard_gradients.split_whole))
         stack.enter_context(strategy.extended.applying())
         apply_at_once(optimizer, gradients, variables, method)
+
+
+def _with_rows(optimizer: keras.Optimizer, gradient: Any, variable: keras.Variable) -> Any:
+    if (table := table_of(variable)) is None or gradient is None:
+        return gradient
+    table.check_gradient(gradient)
+    return shard_gradients.sharded_whole(variable, updates.to_rows(optimizer, table, table.split(gradient)))

@@ -20,8 +20,8 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.placement import PlacementRow, PlacementTable, largest_first
 from tfdist_ext.sharding import slots
-from tfdist_ext.sharding.initial_values import InitialValue
-from tfdist_ext.sharding.layout import RowLayout
+from tfdist_ext.sharding.initial_values import InitialValue, TableInitializer
+from tfdist_ext.sharding.layout import Partitions, RowLayout
 from tfdist_ext.sharding.variable import RowShardedVariable, layout_of, rows_of_shard
 
 FULL_PS_BYTES = 4 << 20
@@ -106,6 +106,9 @@ class VariablePlacer:
         self._partitioner = partitioner
         self._placed: dict[str, _Placed] = {}
         self._task: int | None = None
+        self._partitioned: weakref.WeakKeyDictionary[Partitions, list[tf.Variable]] = (
+            weakref.WeakKeyDictionary()
+        )
 
     def create(self, next_creator, kwargs: dict):
         """Creates a variable, or the shards of one.
@@ -136,6 +139,8 @@ class VariablePlacer:
         kwargs.update(dtype=source.dtype)
         if source.shape.num_elements() == 1 and self._task is None:
             task = 0  # Metrics and counters together: the first ps draws the logs from them.
+        if table is not None and table.partitions is not None:
+            return self._create_partitioned(next_creator, kwargs, source, table, task)
         if isinstance(beside, compat.ShardedVariable):
             if source.shape[:1] == beside.shape[:1]:
                 layout = layout_of(beside)
@@ -155,6 +160,29 @@ class VariablePlacer:
         else:
             value = source.whole(task)
         return self._create_one(next_creator, {**kwargs, "initial_value": value}, task, beside)
+
+    def _create_partitioned(
+        self,
+        next_creator: Callable[..., tf.Variable],
+        kwargs: dict[str, Any],
+        source: _InitialRows,
+        table: TableInitializer,
+        task: int,
+    ) -> tf.Variable | compat.ShardedVariable:
+        """Creates a variable on the servers of the first one with the same partitions."""
+        assert table.partitions is not None
+        beside = self._partitioned.get(table.partitions)
+        number = min(table.num_shards or self._num_ps, table.partitions.count)
+        layout = table.partitions.layout(source.shape[0], number)
+        if number > 1:
+            shards = self._create_shards(next_creator, kwargs, source, layout, beside)
+            variable = RowShardedVariable(shards, layout, kwargs["name"])
+        else:
+            task = task if beside is None else task_of_device(beside[0].device)
+            kwargs["initial_value"] = source.shard(layout, 0, task)
+            variable = self._create_one(next_creator, kwargs, task, beside and beside[0])
+        self._partitioned.setdefault(table.partitions, compat.parts_of(variable))
+        return variable
 
     def _shard_sizes(self, partitioner, shape: tf.TensorShape, dtype: tf.DType) -> list[int]:
         if partitioner is None or self._task is not None or not shape.rank:

@@ -106,15 +106,24 @@ def on_disk(variable: object) -> DiskTable | None:
 def lookup_of(layer: keras.layers.Embedding) -> Callable[[Any], Any] | None:
     """Returns a replacement for a layer's lookup if this call can be served from disk, else None."""
     variable = compat.table_of(layer)
+    if (read := reader_of(variable)) is None:
+        return None
+    return functools.partial(
+        ids.look_up, lambda some: tf.cast(read(ids.checked(variable, some)), layer.compute_dtype)
+    )
+
+
+def reader_of(variable: keras.Variable) -> Callable[[tf.Tensor], tf.Tensor] | None:
+    """Returns the function that reads rows of a table if this call can be served from disk, else None."""
     if (table := on_disk(variable)) is None or not compat.can_read_in_python(variable):
         return None
 
-    def rows_of(row_ids: tf.Tensor) -> tf.Tensor:
-        rows = tf.numpy_function(table.rows, [tf.reshape(ids.checked(variable, row_ids), [-1])], table.dtype)
+    def read(row_ids: tf.Tensor) -> tf.Tensor:
+        rows = tf.numpy_function(table.rows, [tf.reshape(row_ids, [-1])], table.dtype)
         rows = tf.reshape(rows, tf.concat([tf.shape(row_ids), [table.shape[1]]], 0))
-        return tf.cast(tf.ensure_shape(rows, row_ids.shape + table.shape[1:]), layer.compute_dtype)
+        return tf.ensure_shape(rows, row_ids.shape + table.shape[1:])
 
-    return functools.partial(ids.look_up, rows_of)
+    return read
 
 
 def expect_table(initial: InitialValue) -> None:

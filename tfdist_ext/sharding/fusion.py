@@ -13,6 +13,8 @@ import tensorflow as tf
 from tfdist_ext import compat
 
 _READS = ("ReadVariableOp", "ResourceGather", "VariableShape")
+# The operations that `dynamic/index.py` exempts from the order.
+_UNORDERED = ("MutableDenseHashTableV2",)
 
 
 def stand_in(spec: tf.TensorSpec) -> tf.Tensor:
@@ -51,7 +53,7 @@ class Dependents:
 
     def _visit(self, op: tf.Operation) -> None:
         resources: list[str | None] = []
-        if op.op_def.is_stateful:
+        if op.op_def.is_stateful and op.type not in _UNORDERED:
             resources += [tensor.name for tensor in op.inputs if tensor.dtype == tf.resource] or [None]
         conflicts = self._written if op.type in _READS else self._accessed
         earlier = (op, *(tensor.op for tensor in op.inputs), *op.control_inputs)

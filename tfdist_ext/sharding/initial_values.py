@@ -19,7 +19,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.sharding.layout import RowLayout
+from tfdist_ext.sharding.layout import Partitions, RowLayout
 from tfdist_ext.sharding.partition import PartitionedInitializer
 from tfdist_ext.sharding.variable import resized, rows_of_shard, rows_per_chunk
 
@@ -38,6 +38,7 @@ class TableInitializer:
     initializer: Callable[..., Any]
     num_shards: int | None
     over_workers: bool
+    partitions: Partitions | None = None
 
     def __call__(self, shape: tuple[int, ...], dtype: str | None = None) -> Any:
         """Returns the whole initial value."""
@@ -95,7 +96,7 @@ class InitialValue:
     def _rows(self) -> _Rows | None:
         initializer, dtype, rest = self._initializer, self.dtype, self.shape[1:]
         if dtype in (tf.float16, tf.float32, tf.float64):
-            if distribution := _distribution(initializer, self.shape):
+            if distribution := distribution_of(initializer, self.shape):
                 seed = compat.stateless_seed(initializer.seed)
                 return functools.partial(_random_rows, *distribution, seed, rest, dtype)
             if type(initializer) is keras.initializers.Constant:
@@ -124,7 +125,7 @@ def _is_scalar_constant(initializer: Any) -> bool:
     return kind in (kinds.Zeros, kinds.Ones) or (kind is kinds.Constant and not np.ndim(initializer.value))
 
 
-def _distribution(initializer: Any, shape: tuple[int, ...]) -> tuple[str, float, float] | None:
+def distribution_of(initializer: Any, shape: tuple[int, ...]) -> tuple[str, float, float] | None:
     """Returns the name of a Keras initializer's distribution, with its bounds or its mean and standard deviation."""
     kinds, call = keras.initializers, type(initializer).__call__
     if call is kinds.RandomUniform.__call__:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
+
+from tfdist_ext.sharding.optimizer_plan import even_sizes
 
 # Blocks of a multiple of this many rows start on 64-byte boundaries, where TensorFlow slices without copying.
 _ALIGNED_ROWS = 32
@@ -84,3 +87,16 @@ class RowLayout:
         for owner, start, offset, size in self.blocks:
             for done in range(0, size if owner == shard else 0, step):
                 yield Block(shard, start + done, offset + done, min(step, size - done))
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Partitions:
+    """Divides the rows of some variables into `count` equal parts each. Corresponding parts are on the same task."""
+
+    count: int
+
+    def layout(self, num_rows: int, num_shards: int) -> RowLayout:
+        """Returns the layout of one of these variables."""
+        return RowLayout.contiguous(
+            [size * num_rows // self.count for size in even_sizes(self.count, num_shards)]
+        )

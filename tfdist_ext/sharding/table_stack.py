@@ -7,6 +7,7 @@ from collections.abc import Hashable, Iterable, Sequence
 
 import numpy as np
 
+from tfdist_ext.sharding.dynamic.keys import partition_of
 from tfdist_ext.sharding.layout import RowLayout
 
 
@@ -37,6 +38,10 @@ class TableStack:
         shard_sizes = np.array([layout.shard_sizes for layout in layouts], np.int64).T
         self._shard_starts = shard_sizes.cumsum(1) - shard_sizes
 
+    def locate(self, ids: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Returns the shard of each row of the stack, and its row in that shard."""
+        return self.layout.locate(ids)
+
     def unstack(self, shard: int, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Maps rows of a shard of the stack to rows of the tables' shards.
 
@@ -49,10 +54,33 @@ class TableStack:
         return distinct - starts.repeat(counts), counts, positions
 
 
+class KeyStack(TableStack):
+    """A stack of dynamic tables, given the layouts of their partitions. A pair of a table and a key is a row."""
+
+    def locate(self, ids: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Returns the shard of each pair, and the pairs."""
+        tables, keys = ids.T
+        return self.layout.locate(partition_of(keys, self.sizes[tables]) + self.starts[tables])[0], ids
+
+    def unstack(self, shard: int, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Like `TableStack.unstack`, with keys in place of the tables' rows."""
+        order = np.argsort(rows[:, 1])
+        if len(self.sizes) > 1:
+            order = order[
+                np.argsort(rows[order, 0].astype(np.min_scalar_type(len(self.sizes))), kind="stable")
+            ]
+        tables, keys = rows.take(order, 0).T
+        is_first = np.ones(len(rows), bool)
+        is_first[1:] = (keys[1:] != keys[:-1]) | (tables[1:] != tables[:-1])
+        positions = np.empty_like(order)
+        positions[order] = is_first.cumsum() - 1
+        return keys[is_first], np.bincount(tables[is_first], minlength=len(self.sizes)), positions
+
+
 @functools.lru_cache(maxsize=64)
-def stack_of(*layouts: RowLayout) -> TableStack:
+def stack_of(*layouts: RowLayout, by_keys: bool = False) -> TableStack:
     """Returns the stack of some tables. Eager steps would otherwise create it again and again."""
-    return TableStack(layouts)
+    return (KeyStack if by_keys else TableStack)(layouts)
 
 
 def grouped(keys: Iterable[Hashable]) -> list[list[int]]:

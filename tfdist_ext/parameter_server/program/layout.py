@@ -7,6 +7,7 @@ variable; small ones are packed. On the ps the pushes of a step become one sum.
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ import tensorflow as tf
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.parameter_server.program.shard_gradients import split_whole
 from tfdist_ext.parameter_server.variables import device_of_task
+from tfdist_ext.sharding.dynamic.table import table_of
 from tfdist_ext.sharding.sparse_gradients import summed
 from tfdist_ext.sharding.variable import is_sharded, shards_of
 from tfdist_ext.step.contribution import Contribution, Update
@@ -178,6 +180,8 @@ class PushLayout:
 
     def _add_gradient(self, gradient, variable):
         shards = shards_of(variable)
+        if (dynamic := table_of(variable)) is not None:
+            dynamic.check_gradient(gradient)
         if isinstance(gradient, tf.IndexedSlices):
             return SparseParts(self._add_rows(gradient, variable, shards))
         gradient = tf.ensure_shape(gradient, variable.shape)
@@ -193,9 +197,10 @@ class PushLayout:
             )
             ids, values = rows.indices, rows.values
         values.set_shape([None, *variable.shape[1:]])
+        split = dynamic.split if (dynamic := table_of(variable)) else functools.partial(split_whole, variable)
         added = [
             (self._add(part.values, shard.device), self._add(part.indices, shard.device))
-            for part, shard in zip(split_whole(variable, tf.IndexedSlices(values, ids)), shards, strict=True)
+            for part, shard in zip(split(tf.IndexedSlices(values, ids)), shards, strict=True)
         ]
         self._varying.update(*added)
         return added

@@ -14,6 +14,7 @@ from tfdist_ext import compat, graph_times
 from tfdist_ext.parameter_server.program.logs import IS_TIMED
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.parameter_server.program.row_exchange import RowExchange
+from tfdist_ext.sharding.dynamic.table import table_of
 from tfdist_ext.sharding.variable import is_sharded, join_shards, layout_of, shards_of
 
 _ROWS_ABOVE_BYTES = 256 << 10
@@ -23,6 +24,7 @@ def is_large(variable) -> bool:
     """Returns True for a variable that travels by itself, and as an embedding table by rows."""
     return (
         is_sharded(variable)
+        or table_of(variable) is not None
         or variable.shape.num_elements() * compat.stored(variable).dtype.size >= _ROWS_ABOVE_BYTES
     )
 
@@ -154,10 +156,7 @@ class Pulled:
         """
         with compat.no_recording():
             unique, positions = tf.unique(tf.reshape(ids, [-1]))
-            if self._exchange is None or self._exchange.dependents.include_any([unique]):
-                self.complete_lookups()
-                self._exchange = RowExchange(self._plan.transfer_dtype, self._here)
-            rows = self._exchange.add(variable, unique)
+            rows = self.fetch(variable, unique)
         if variable.trainable:
             shape = tf.constant(variable.shape.as_list(), unique.dtype)
             compat.record_row_read(
@@ -165,12 +164,19 @@ class Pulled:
                 rows,
                 lambda dy: tf.IndexedSlices(tf.convert_to_tensor(dy), unique, shape),
             )
-        self.touched.append(variable)
         looked_up = tf.gather(rows, positions)
         if ids.shape.rank != 1:
             looked_up = tf.reshape(looked_up, tf.concat([tf.shape(ids), variable.shape[1:]], axis=0))
         looked_up.set_shape(ids.shape.concatenate(variable.shape[1:]))
         return looked_up
+
+    def fetch(self, variable: keras.Variable, ids: tf.Tensor) -> tf.Tensor:
+        """Returns the result of `RowExchange.add`, in an exchange with other lookups if possible."""
+        if self._exchange is None or self._exchange.dependents.include_any([ids]):
+            self.complete_lookups()
+            self._exchange = RowExchange(self._plan.transfer_dtype, self._here)
+        self.touched.append(variable)
+        return self._exchange.add(variable, ids)
 
     def complete_lookups(self) -> None:
         """Builds the exchange for the calls of `rows` so far. Must be called after the step."""

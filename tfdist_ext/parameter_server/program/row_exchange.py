@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import keras
 import tensorflow as tf
@@ -10,21 +12,44 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.sharding import fusion
+from tfdist_ext.sharding.dynamic.table import DynamicTable, table_of
 from tfdist_ext.sharding.variable import layout_of, locate, shards_of
+
+
+class _Shard(NamedTuple):
+    device: str
+    spec: tf.TensorSpec
+    read: Callable[[tf.Tensor], tf.Tensor]
+
+
+def _row_spec(variable: keras.Variable) -> tf.TensorSpec:
+    shape = variable.shape[1:] if table_of(variable) is None else [variable.shape[1] + 1]
+    return tf.TensorSpec([None, *shape], compat.stored(variable).dtype)
+
+
+def _read(shard: tf.Variable, dynamic: DynamicTable | None, position: int, ids: tf.Tensor) -> tf.Tensor:
+    if dynamic is not None:
+        return dynamic.shards[position].read(ids)
+    return tf.raw_ops.ResourceGather(resource=shard.handle, indices=ids, dtype=shard.dtype)
 
 
 class _TableLookups:
     """Routes the distinct IDs of all lookups in one table to its shards, and their rows back."""
 
     def __init__(self, variable: keras.Variable, ids: Sequence[tf.Tensor]):
-        self.shards = shards_of(variable)
+        dynamic = table_of(variable)
+        self.shards = [
+            _Shard(shard.device, _row_spec(variable), functools.partial(_read, shard, dynamic, position))
+            for position, shard in enumerate(shards_of(variable))
+        ]
         distinct, self._positions = ids[0], None
         if len(ids) > 1:
             distinct, positions = tf.unique(tf.concat(ids, 0))
             self._positions = tf.split(positions, [tf.size(some) for some in ids])
         self.wanted, self._order = [distinct], None
         if len(self.shards) > 1:
-            owners, rows = locate(layout_of(compat.stored(variable)), distinct)
+            layout = layout_of(compat.stored(variable))
+            owners, rows = (dynamic.owners_of(distinct), distinct) if dynamic else locate(layout, distinct)
             self.wanted = tf.dynamic_partition(rows, owners, len(self.shards))
             self._order = tf.dynamic_partition(tf.range(tf.size(rows)), owners, len(self.shards))
 
@@ -51,9 +76,9 @@ class RowExchange:
         self._lookups: dict[int, tuple[keras.Variable, list[tf.Tensor], list[tf.Tensor]]] = {}
 
     def add(self, variable: keras.Variable, ids: tf.Tensor) -> tf.Tensor:
-        """Returns the rows of a vector of distinct, valid, non-negative IDs."""
+        """Returns the rows of a vector of distinct, valid, non-negative IDs; see `Shard.read` for keys."""
         with tf.control_dependencies([self._marker]):
-            rows = fusion.stand_in(tf.TensorSpec([None, *variable.shape[1:]], compat.stored(variable).dtype))
+            rows = fusion.stand_in(_row_spec(variable))
         _, all_ids, results = self._lookups.setdefault(id(variable), (variable, [], []))
         all_ids.append(ids)
         results.append(rows)
@@ -72,18 +97,16 @@ class RowExchange:
                 fusion.connect(*pair)
         return num_bytes
 
-    def _fetch(self, shards: list[tf.Variable], wanted: list[tf.Tensor]) -> tuple[list[tf.Tensor], tf.Tensor]:
+    def _fetch(self, shards: list[_Shard], wanted: list[tf.Tensor]) -> tuple[list[tf.Tensor], tf.Tensor]:
         devices, every = [shard.device for shard in shards], range(len(shards))
         requests = Packing([tf.TensorSpec([None], ids.dtype) for ids in wanted], devices, varying=every)
-        specs = [tf.TensorSpec([None, *shard.shape[1:]], shard.dtype) for shard in shards]
+        specs = [shard.spec for shard in shards]
         responses = Packing(specs, devices, [self._transfer_dtype] * len(shards), varying=every)
         sent, received, served = requests.pack(wanted), [], [None] * len(shards)
         for request, asked, answered in zip(sent, requests.groups, responses.groups, strict=True):
             with tf.device(asked.device):
                 for member, ids in zip(asked.members, requests.unpack_group(asked, request), strict=True):
-                    served[member] = tf.raw_ops.ResourceGather(
-                        resource=shards[member].handle, indices=ids, dtype=shards[member].dtype
-                    )
+                    served[member] = shards[member].read(ids)
                 response = responses.pack_group(answered, served)
             received.append(self._receive(response))
         return responses.unpack(received), requests.varying_bytes(sent) + responses.varying_bytes(received)

@@ -30,6 +30,8 @@ from tfdist_ext.parameter_server.program.layout import FIRST_PS, ReceivedPush
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import is_sharded
 from tfdist_ext.sharding import row_update, sparse_gradients
+from tfdist_ext.sharding.dynamic import updates as dynamic_updates
+from tfdist_ext.sharding.dynamic.table import table_of
 
 # A function for one count of pushes runs a little faster than the loop that serves all counts, but its graph grows with
 # the count. Only small rounds get one, and complete rounds up to a larger size.
@@ -243,9 +245,13 @@ class TrainProgram(WorkerComputation):
 
     def _apply_one(self, application, received, shares, factor, kept, is_fresh):
         _, variables = self.layout.applications[application]
-        parts, whole = {}, []
+        parts, whole, call = {}, [], self.layout.calls[application]
         for index in range(len(variables)):
             per_shard = aggregation.sum_gradients(received, shares, application, index)
+            if (dynamic := table_of(variables[index])) is not None:
+                for part in per_shard:
+                    sparse_gradients.distinct(part.indices)
+                per_shard = dynamic_updates.to_rows(call.optimizer, dynamic, per_shard)
             gradient = shard_gradients.sharded_whole(variables[index], per_shard)
             parts[id(gradient)] = per_shard
             whole.append(gradient)
@@ -259,7 +265,6 @@ class TrainProgram(WorkerComputation):
         by_parts = any(
             is_sharded(v) or isinstance(g, tf.IndexedSlices) for g, v in zip(whole, variables, strict=True)
         )
-        call = self.layout.calls[application]
         sparse_gradients.report_dense_updates(call.optimizer, whole, variables)
         is_overridden = own_apply.overrides_apply(call.optimizer)
         scales = [one.scale(application) for one in received]

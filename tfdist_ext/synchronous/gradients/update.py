@@ -18,6 +18,7 @@ from tfdist_ext import compat
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.keras_seams import known_code, optimizers
 from tfdist_ext.sharding import exchange, row_update, slots, sparse_gradients
+from tfdist_ext.sharding.dynamic.table import table_of
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.sparse_gradients import values_of, with_values
 from tfdist_ext.step.capture import Application
@@ -29,7 +30,8 @@ def own_part(variable: keras.Variable, gradient: Any) -> Any:
     """Returns this worker's part of a gradient that is the same on all workers."""
     if (table := over_workers(variable)) is None or table.is_fully_sharded:
         return sparse_gradients.summed(gradient) if sparse_gradients.is_summed(variable) else gradient
-    return sparse_gradients.summed(table.partition.take(gradient))
+    dynamic = table_of(variable)
+    return sparse_gradients.summed(dynamic.split(gradient)[0] if dynamic else table.partition.take(gradient))
 
 
 def apply(

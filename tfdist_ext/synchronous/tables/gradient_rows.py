@@ -9,10 +9,11 @@ import tensorflow as tf
 
 from tfdist_ext.collectives import local
 from tfdist_ext.sharding import sparse_gradients
-from tfdist_ext.sharding.table_stack import TableStack, grouped, stack_of
+from tfdist_ext.sharding.dynamic.table import table_of
+from tfdist_ext.sharding.table_stack import KeyStack, TableStack, grouped
 from tfdist_ext.synchronous.gradients.routes import Route, Step, Term
 from tfdist_ext.synchronous.tables import routing
-from tfdist_ext.synchronous.tables.variable import table_over_workers
+from tfdist_ext.synchronous.tables.variable import stack_of_tables, table_over_workers
 
 
 class ByRows(Route):
@@ -25,9 +26,12 @@ class ByRows(Route):
     def sum(self, terms: Sequence[Term], step: Step) -> Sequence[tf.IndexedSlices]:
         """See `Route`."""
         tables = [table for term in terms if (table := table_over_workers(term.variable)) is not None]
-        gradients = [_as_rows(local.sum_replicas(term.parts)) for term in terms]
-        kinds = grouped((table.shape[1], one.dtype) for table, one in zip(tables, gradients, strict=True))
-        stacks = [stack_of(*(tables[index].layout for index in same)) for same in kinds]
+        gradients = [_as_rows(term.variable, local.sum_replicas(term.parts)) for term in terms]
+        kinds = grouped(
+            (table.shape[1], one.dtype, table_of(term.variable) is None)
+            for table, one, term in zip(tables, gradients, terms, strict=True)
+        )
+        stacks = [stack_of_tables([terms[index].variable for index in same]) for same in kinds]
         inputs, specs, host = [], [], tables[0].host
         for same, stack in zip(kinds, stacks, strict=True):
             total = _stacked([gradients[index] for index in same], stack)
@@ -42,7 +46,9 @@ class ByRows(Route):
         return [results[index] for index in range(len(terms))]
 
 
-def _as_rows(gradient: tf.Tensor | tf.IndexedSlices) -> tf.IndexedSlices:
+def _as_rows(variable: object, gradient: tf.Tensor | tf.IndexedSlices) -> tf.IndexedSlices:
+    if (dynamic := table_of(variable)) is not None:
+        dynamic.check_gradient(gradient)
     if isinstance(gradient, tf.IndexedSlices):
         return gradient
     return tf.IndexedSlices(gradient, tf.range(tf.shape(gradient, tf.int64)[0]))
@@ -50,6 +56,12 @@ def _as_rows(gradient: tf.Tensor | tf.IndexedSlices) -> tf.IndexedSlices:
 
 def _stacked(gradients: Sequence[tf.IndexedSlices], stack: TableStack) -> tf.IndexedSlices:
     """Returns the gradient of a stack, in which no row is repeated."""
+    if isinstance(stack, KeyStack):
+        gradients = list(map(sparse_gradients.summed, gradients))
+        keys = [one.indices for one in gradients]
+        tables = tf.repeat(tf.range(len(keys), dtype=tf.int64), tf.concat(tf.shape_n(keys), 0))
+        values = tf.concat([one.values for one in gradients], 0)
+        return tf.IndexedSlices(values, tf.stack([tables, tf.concat(keys, 0)], 1))
     ids = [tf.cast(one.indices, tf.int64) + start for one, start in zip(gradients, stack.starts, strict=True)]
     values = tf.concat([one.values for one in gradients], 0)
     return local.sum_duplicate_rows(tf.IndexedSlices(values, tf.concat(ids, 0)))

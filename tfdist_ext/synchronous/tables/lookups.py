@@ -18,22 +18,26 @@ from tfdist_ext.collectives.host_ops import HostCall, HostCollectives
 from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding import fusion
 from tfdist_ext.sharding import ids as ids_lib
-from tfdist_ext.sharding.table_stack import grouped, stack_of
+from tfdist_ext.sharding.dynamic.table import DynamicTable
+from tfdist_ext.sharding.table_stack import grouped
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
 from tfdist_ext.step_analysis import trace as trace_lib
 from tfdist_ext.step_check.isolation import trial_rows
 from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.tables import routing
-from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, table_over_workers
+from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, stack_of_tables, table_over_workers
 
 
 @dataclasses.dataclass
 class _Lookup:
     variable: keras.Variable
     table: WorkerShardedVariable
-    shard: tf.Tensor
     ids: tf.Tensor
+    # Returns rows of this worker's shard. The exchange is built later, and sees the shard as `state` does.
+    read: Callable[[tf.Tensor], tf.Tensor]
+    state: Sequence[tf.Tensor]
+    width: int
 
 
 class _Stack:
@@ -43,7 +47,7 @@ class _Stack:
         self._by_table = [[lookups[i] for i in same] for same in grouped(id(one.table) for one in lookups)]
         self._firsts = [same[0] for same in self._by_table]
         self.lookups = [lookup for same in self._by_table for lookup in same]
-        self.tables = stack_of(*(first.table.layout for first in self._firsts))
+        self.tables = stack_of_tables([first.variable for first in self._firsts])
         self.messages = [ids_lib.out_of_range_message(first.variable) for first in self._firsts]
         self._sizes = tf.concat(tf.shape_n([one.ids for one in self.lookups], tf.int64), 0)
 
@@ -56,7 +60,7 @@ class _Stack:
     def serve(self, rows: tf.Tensor, counts: tf.Tensor, positions: tf.Tensor) -> tf.Tensor:
         """Returns the rows of this worker's shards that a result of `TableStack.unstack` describes."""
         wanted = zip(self._firsts, tf.split(rows, counts, num=len(self._firsts)), strict=True)
-        return tf.gather(tf.concat([tf.gather(first.shard, own) for first, own in wanted], 0), positions)
+        return tf.gather(tf.concat([first.read(own) for first, own in wanted], 0), positions)
 
     def results(self, rows: tf.Tensor, positions: tf.Tensor) -> list[tf.Tensor]:
         """Returns the rows of each lookup."""
@@ -65,7 +69,7 @@ class _Stack:
 
 def _exchange(call: HostCall, lookups: Sequence[_Lookup], is_checked: tf.Tensor) -> list[tf.Tensor]:
     """Returns the rows of each lookup."""
-    kinds = grouped((one.table.shape[1], one.table.dtype) for one in lookups)
+    kinds = grouped((one.table.shape[1], one.width, one.table.dtype) for one in lookups)
     stacks, group = [_Stack([lookups[i] for i in same]) for same in kinds], lookups[0].table.host.group
     tables, messages = [stack.tables for stack in stacks], [stack.messages for stack in stacks]
 
@@ -100,9 +104,7 @@ class _Batch:
     def add(self, lookup: _Lookup) -> tf.Tensor:
         self._lookups.append(lookup)
         with tf.control_dependencies([self._done]):
-            self._results.append(
-                fusion.stand_in(tf.TensorSpec([None, lookup.table.shape[1]], lookup.table.dtype))
-            )
+            self._results.append(fusion.stand_in(tf.TensorSpec([None, lookup.width], lookup.table.dtype)))
         return self._results[-1]
 
     def build(self) -> None:
@@ -161,10 +163,19 @@ def _fetch(lookup: _Lookup) -> tf.Tensor:
             f"`{lookup.table.name}` is sharded over workers, which all take part in each lookup. Move the lookup out "
             "of the `tf.cond`, `tf.while_loop` or nested `tf.function`, or pass `shard_over_workers=False`."
         )
-    if _tracing.batch is None or _tracing.batch.dependents.include_any([lookup.ids, lookup.shard]):
+    if _tracing.batch is None or _tracing.batch.dependents.include_any([lookup.ids, *lookup.state]):
         _tracing.flush()
         _tracing.batch = _Batch(host, is_checked)
     return _tracing.batch.add(lookup)
+
+
+def fetch_by_keys(table: DynamicTable, keys: tf.Tensor) -> tf.Tensor:
+    """Returns what the owners of keys read from a dynamic table that is sharded over workers."""
+    stored, (shard,) = compat.stored(table.variable), table.shards
+    # Any later update waits for this exchange, because it needs one of its own.
+    state = shard.mark()
+    read = functools.partial(shard.read, after=state)
+    return _fetch(_Lookup(table.variable, stored, keys, read, state, stored.shape[1] + 1))
 
 
 def _sharded_rows(variable: keras.Variable, table: WorkerShardedVariable, ids: tf.Tensor) -> tf.Tensor:
@@ -177,7 +188,9 @@ def _sharded_rows(variable: keras.Variable, table: WorkerShardedVariable, ids: t
     with compat.no_recording():
         flat = tf.reshape(tf.cast(ids, tf.int64), [-1])
         shard = compat.read_without_copy(compat.current_component(table.shard))
-        rows = _fetch(_Lookup(variable, table, shard, flat))
+        rows = _fetch(
+            _Lookup(variable, table, flat, functools.partial(tf.gather, shard), [shard], table.shape[1])
+        )
     if not tf.distribute.in_cross_replica_context():
         shape = tf.constant(table.shape.as_list(), tf.int64)
         compat.record_row_read(

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from tfdist_ext.collectives import ProcessGroup, bundles
-from tfdist_ext.sharding.table_stack import TableStack
+from tfdist_ext.sharding.table_stack import KeyStack, TableStack
 
 
 class InvalidIdError(ValueError):
@@ -38,14 +38,18 @@ def request_rows(
     """
     problem, positions, parts = "", [], []
     for index, (stack, ids, counts) in enumerate(zip(stacks, arrays[::2], arrays[1::2], strict=True)):
-        limits = stack.sizes.repeat(counts)
-        if ((ids < 0) | (ids >= limits)).any():
-            (invalid,) = np.nonzero((ids < -limits) | (ids >= limits))
-            if invalid.size and messages and not problem:
-                table = np.searchsorted(counts.cumsum(), invalid[0], side="right")
-                problem = f"{messages[index][table]} {ids[invalid[0]]} on {group.task_names[group.rank]}."
-            ids = ids % limits
-        distinct, inverse = np.unique(ids + stack.starts.repeat(counts), return_inverse=True)
+        inverse: np.ndarray | slice
+        if isinstance(stack, KeyStack):  # Any key is valid, and those of a lookup are distinct.
+            distinct, inverse = np.stack([np.arange(len(counts)).repeat(counts), ids], 1), slice(None)
+        else:
+            limits = stack.sizes.repeat(counts)
+            if ((ids < 0) | (ids >= limits)).any():
+                (invalid,) = np.nonzero((ids < -limits) | (ids >= limits))
+                if invalid.size and messages and not problem:
+                    table = np.searchsorted(counts.cumsum(), invalid[0], side="right")
+                    problem = f"{messages[index][table]} {ids[invalid[0]]} on {group.task_names[group.rank]}."
+                ids = ids % limits
+            distinct, inverse = np.unique(ids + stack.starts.repeat(counts), return_inverse=True)
         order, rows, sizes = _by_owner(stack, distinct)
         places = np.empty_like(order)
         places[order] = np.arange(len(order))
@@ -95,10 +99,10 @@ def send_gradients(
 def _by_owner(stack: TableStack, ids: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Returns the order that sorts IDs by owner, their rows on the owners in that order, and each owner's count."""
     num_owners = len(stack.layout.shard_sizes)
-    owners, rows = stack.layout.locate(ids)
+    owners, rows = stack.locate(ids)
     # NumPy sorts integers of up to 16 bits in linear time.
     order = np.argsort(owners.astype(np.min_scalar_type(num_owners)), kind="stable")
-    return order, rows[order], np.bincount(owners, minlength=num_owners)
+    return order, rows.take(order, 0), np.bincount(owners, minlength=num_owners)
 
 
 def _split(array: np.ndarray, sizes: np.ndarray) -> list[np.ndarray]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeGuard
 
 import keras
@@ -12,10 +12,12 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data import fingerprints
+from tfdist_ext.sharding.dynamic.table import tables_among
 from tfdist_ext.sharding.initial_values import InitialValue
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.partition import Partition
-from tfdist_ext.sharding.variable import RowShardedVariable, along, resized, rows_per_chunk
+from tfdist_ext.sharding.table_stack import TableStack, stack_of
+from tfdist_ext.sharding.variable import RowShardedVariable, along, layout_of, resized, rows_per_chunk
 from tfdist_ext.step import replica_state
 from tfdist_ext.synchronous.worker_groups import WorkerGroups
 
@@ -134,6 +136,13 @@ def table_over_workers(variable: object) -> WorkerShardedVariable | None:
     return value if value is not None and value.is_table else None
 
 
+def stack_of_tables(variables: Sequence[keras.Variable]) -> TableStack:
+    """Returns the stack of tables that are sharded over workers, and are all dynamic or all fixed."""
+    dynamic = tables_among(variables)
+    divided = [table.maps[0].totals for table in dynamic] or variables
+    return stack_of(*map(layout_of, divided), by_keys=bool(dynamic))
+
+
 def full_partition(variable: object) -> Partition | None:
     """Returns how `shard_weights` has divided a weight over the data-parallel workers, or None."""
     value = over_workers(variable)
@@ -177,7 +186,9 @@ def create(
         partition = beside.partition
     else:
         assert groups.world is not None
-        partition = Partition(groups.world, RowLayout.interleaved(initial.shape[0], groups.world.num_workers))
+        partitions = initial.table and initial.table.partitions
+        divide = partitions.layout if partitions else RowLayout.interleaved
+        partition = Partition(groups.world, divide(initial.shape[0], groups.world.num_workers))
     duplicates = groups.holding_same_shard(partition.host)
     with tf.init_scope():
         with tf.device("/device:CPU:0"):

@@ -1,0 +1,140 @@
+"""A model whose dynamic tables fill up and evict, and its runs under each strategy."""
+
+from unittest import mock
+
+import keras
+import numpy as np
+import tensorflow as tf
+from keras import layers, ops, optimizers
+
+import tfdist_ext
+from tests.embeddings import programs as fixed
+from tests.processes.in_process_cluster import models
+from tests.single_host import oracle
+from tfdist_ext import events
+from tfdist_ext.layers import DynamicEmbedding, ShardedEmbedding, dynamic_embedding
+
+OPTIMIZERS = {
+    **fixed.OPTIMIZERS,
+    "multi": lambda: optimizers.MultiOptimizer(
+        optimizers.OptimizerMap(optimizers.Adam(0.01), {".*embeddings": optimizers.Adagrad(0.1)})
+    ),
+}
+
+
+def small_partitions(rows=8):
+    return mock.patch.object(dynamic_embedding, "_PARTITION_ROWS", rows)
+
+
+def examples(size=41, seed=0):
+    """Returns examples whose IDs drift."""
+    random = np.random.default_rng(seed)
+    lengths = random.integers(4, size=size)
+    ids = (random.zipf(1.3, (size, 3)) % 30 + np.arange(size)[:, None]) * 2**57 - 2**62
+    words = np.char.mod("w%d", random.integers(30, size=lengths.sum()))
+    features = {
+        "ids": ids,
+        "words": tf.RaggedTensor.from_row_lengths(words, lengths),
+        "weights": tf.RaggedTensor.from_row_lengths(random.random(lengths.sum()), lengths),
+    }
+    return features, random.normal(size=(size, 1))
+
+
+def dataset(batch_size=8, seed=0):
+    return oracle.batched(examples(seed=seed), batch_size)
+
+
+class Ranker(keras.Model):
+    """Has a shared table, one that counts, one that is full, a frozen one, a pooled one and a fixed one."""
+
+    def __init__(self, scale=1, **options):
+        super().__init__(name="ranker")
+        self.items = DynamicEmbedding(24 * scale, 4, name="items", **options)
+        self.counted = DynamicEmbedding(
+            7 * scale, 4, min_count=2, eviction="frequency", name="counted", **options
+        )
+        self.full = DynamicEmbedding(5 * scale, 2, eviction=None, name="full", **options)
+        self.frozen = DynamicEmbedding(9, 1, trainable=False, name="frozen", **options)
+        self.words = DynamicEmbedding(17 * scale, 3, combiner="mean", name="words", **options)
+        self.fixed = ShardedEmbedding(7, 4, name="fixed", **options)
+        self.top = keras.Sequential(
+            [layers.Dense(4, "tanh", name="a"), layers.Dense(1, name="b")], name="top"
+        )
+
+    def features(self, x):
+        ids = x["ids"]
+        return [
+            self.items(ids[:, 0]) * self.items(ids[:, 1]) * 20,
+            self.counted(ids[:, 2] // 2**58),
+            self.full(ids[:, 1]),
+            self.frozen(ids[:, 1]),
+            self.words(x["words"], x["weights"]),
+            self.fixed(ids[:, 0] % 7),
+        ]
+
+    def call(self, x, training=None):
+        return self.top(ops.concatenate(self.features(x), 1))
+
+
+class Chained(Ranker):
+    def features(self, x):
+        first = super().features(x)
+        return [*first, self.items(ops.argmax(first[0], 1))]
+
+
+class InBatchNegatives(Ranker):
+    compute_loss = fixed.InBatchNegatives.compute_loss
+
+
+class CustomStep(Ranker):
+    num_updates = 1
+
+    def train_step(self, data):
+        for _ in range(self.num_updates):
+            with tf.GradientTape() as tape:
+                loss = ops.mean((self(data[0], training=True) - data[1]) ** 2)
+            self.optimizer.apply(tape.gradient(loss, self.trainable_variables), self.trainable_variables)
+        return {"last": loss}
+
+
+class TwoUpdates(CustomStep):
+    num_updates = 2
+
+
+MODELS = {kind.__name__: kind for kind in (Ranker, Chained, InBatchNegatives, CustomStep, TwoUpdates)}
+
+
+@small_partitions()
+def run(strategy, model="Ranker", optimizer="adagrad", sharded=True, batch_size=8, **compile_options):
+    """Returns the results of `fit`, `evaluate` and `predict`."""
+
+    def build():
+        built = MODELS[model](shard_over_workers=sharded, lazy=optimizer == "lazy")
+        built.compile(OPTIMIZERS[optimizer](), "mse", **compile_options)
+        return built
+
+    reasons = []
+    listener = events.subscribe(
+        lambda event, fields: event == "step_planned" and reasons.append(fields["reason"])
+    )
+    try:
+        result = oracle.train(strategy, build, dataset(batch_size))
+        trained = result.pop("model")
+        result["weights"].append(trained.predict(dataset(seed=1), verbose=0))
+        result["weights"].append(trained.items.contains(examples()[0]["ids"]).numpy())
+    finally:
+        events.unsubscribe(listener)
+    statistics = {
+        name: trained.get_layer(name).statistics() for name in ("items", "counted", "full", "frozen")
+    }
+    return {**result, "serial": list(filter(None, reasons)), "statistics": statistics}
+
+
+def on_workers(arguments=(), **options):
+    keras.config.set_floatx("float64")
+    return run(tfdist_ext.MultiWorkerMirroredStrategy(**dict(arguments)), **options)
+
+
+def on_servers(cluster, policy="synchronous", **options):
+    models.in_double_precision()
+    return run(models.strategy(cluster, policy), batch_size=4 if policy == "synchronous" else 8, **options)

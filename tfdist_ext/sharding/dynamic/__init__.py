@@ -1,0 +1,1 @@
+"""Embedding tables that assign rows to raw IDs while they train."""
