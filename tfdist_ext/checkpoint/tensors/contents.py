@@ -5,10 +5,11 @@ from __future__ import annotations
 import dataclasses
 import functools
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from tfdist_ext.checkpoint.tensors import names, object_graph, slots
+from tfdist_ext.checkpoint.tensors.id_maps import MapKeys
 from tfdist_ext.checkpoint.tensors.names import Name
 from tfdist_ext.compat import GraphEdges
 
@@ -26,12 +27,19 @@ class Contents:
         specs: dtype and shape by key; None where they are unknown before reading.
         paths: The `path` of each Keras variable by key.
         names: Names by key, in the order of the layers.
+        maps: The maps of the program's dynamic tables.
     """
 
     graph: Any
     specs: Mapping[str, Spec | None]
     paths: Mapping[str, str]
     names: Mapping[str, Name]
+    maps: Sequence[MapKeys] = ()
+
+    @functools.cached_property
+    def resizable(self) -> set[str]:
+        """The keys of dynamic tables, which can be restored with another number of rows."""
+        return {key for one in self.maps for key in (*one.weights, *one.slots)}
 
     @functools.cached_property
     def optimizers(self) -> list[slots.OptimizerKeys]:

@@ -141,6 +141,7 @@ def match(
         f"{_described(saved, source)}: {change}"
         for key, source in sources.items()
         if (change := spec_change(saved.specs.get(source), here.specs.get(key)))
+        if not (key in here.resizable and _has_grown(saved.specs.get(source), here.specs.get(key)))
     )
     return Matching(sources, notes, _problem(changes, problems))
 
@@ -200,6 +201,12 @@ def spec_change(saved: Spec | None, here: Spec | None) -> str | None:
     if saved is None or here is None or saved == here:
         return None
     return f"{saved[0]}{list(saved[1])} in the checkpoint, {here[0]}{list(here[1])} in the program"
+
+
+def _has_grown(saved: Spec | None, here: Spec | None) -> bool:
+    if saved is None or here is None:
+        return False
+    return saved[0] == here[0] and saved[1][1:] == here[1][1:] and saved[1][:1] < here[1][:1]
 
 
 def _described(side: Contents, key: str) -> str:

@@ -7,10 +7,11 @@ holds it, so that the steps after a snapshot pay for what they overwrite, and no
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import itertools
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import keras
@@ -22,6 +23,7 @@ from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.format.bundle_index import StoredSlice, stored_slices
 from tfdist_ext.checkpoint.tensors import (
     contents,
+    id_maps,
     matching,
     naming,
     object_graph,
@@ -34,6 +36,7 @@ from tfdist_ext.checkpoint.tensors.conversion import converted, remaining_rows
 from tfdist_ext.checkpoint.tensors.early_flush import EarlyFlush
 from tfdist_ext.checkpoint.tensors.entries import JOINABLE_DTYPES, SLICE_BYTES, Entry
 from tfdist_ext.sharding.disk_table import DiskTable, RowFile, on_disk
+from tfdist_ext.sharding.dynamic import table as dynamic_table
 from tfdist_ext.sharding.layout import RowLayout
 
 
@@ -164,7 +167,29 @@ class VariableList:
         found = {key: getattr(trackable, "path", None) for key, (trackable, _) in self._values.items()}
         paths = {key: path for key, path in found.items() if isinstance(path, str)}
         names = naming.names_of_values(self.graph, self._objects, self.layers)
-        return contents.Contents(self.graph, self.specs(), paths, names)
+        described = contents.Contents(self.graph, self.specs(), paths, names)
+        return dataclasses.replace(described, maps=list(self._maps(described)))
+
+    def _maps(self, described: contents.Contents) -> Iterator[id_maps.MapKeys]:
+        key_of = {id(trackable): key for key, (trackable, _) in self._values.items()}
+        for table in dynamic_table.tables_among([trackable for trackable, _ in self._values.values()]):
+            rows, num_rows = key_of.get(id(table.variable)), table.variable.shape[:1]
+            slots = [
+                key
+                for key, (_, variable, _) in described.slots.items()
+                if variable == rows and (spec := described.specs.get(key)) and spec[1][:1] == num_rows
+            ]
+            for number, (entries, totals) in enumerate(table.maps):
+                if id(entries) in key_of:
+                    with_rows = (None, []) if number else (rows, slots)
+                    yield id_maps.MapKeys(table, key_of[id(entries)], key_of[id(totals)], *with_rows)
+
+    def _shards_of(self, key: str) -> list[shards.Shard]:
+        """Returns the addressable shards of a variable; an unsharded one is its own."""
+        if key in self._shards:
+            return self._shards[key]
+        variable = self._stored[key, 0]
+        return [shards.Shard(variable, RowLayout.contiguous(variable.shape[:1]), 0)]
 
     def beside(self, prefix: str, path_of: Mapping[str, str]) -> tuple[contents.Contents, contents.Contents]:
         """Describes a file, which was saved with the given `paths()`, and these variables, for matching."""
@@ -243,9 +268,15 @@ class VariableList:
         targets, sharded, joined, files = [], [], [], []
         slices, specs = stored_slices(prefix), saved_specs(prefix)
         others: dict[int, tuple[Any, dict[str, str]]] = {}
-        for key, matched_key in object_graph.with_parts(sources, self._values).items():
-            if (saved_key := source_of(matched_key)) is None:
-                continue
+        found = {key: source_of(one) for key, one in object_graph.with_parts(sources, self._values).items()}
+        wanted = {key: saved_key for key, saved_key in found.items() if saved_key is not None}
+        for keys in self._contents.maps if dynamic_table.exists() else ():
+            if keys.entries in wanted and specs[wanted[keys.entries]] != self._contents.specs[keys.entries]:
+                saved = {
+                    key: slices[wanted.pop(key)] for key in (*keys.weights, *keys.slots) if key in wanted
+                }
+                id_maps.restore_resized(keys, saved, {key: self._shards_of(key) for key in saved})
+        for key, saved_key in wanted.items():
             trackable, value = self._values[key]
             parts, spec = slices[saved_key], _spec_of(trackable, value) or specs[saved_key]
             if is_converted := spec != specs[saved_key]:
@@ -255,9 +286,7 @@ class VariableList:
             elif (table := on_disk(trackable)) is not None and (file := _local_copy(parts, table)):
                 files.append((table, file))
             elif spec[1] != specs[saved_key][1]:
-                sharded.append(
-                    (shards.Shard(self._stored[key, 0], RowLayout.contiguous(spec[1][:1]), 0), parts)
-                )
+                sharded += [(shard, parts) for shard in self._shards_of(key)]
             elif is_converted or (parts[0].dtype not in JOINABLE_DTYPES and len(parts) > 1):
                 rows = [part.read() for part in parts]
                 joined.append((trackable, {key: tf.concat(rows, 0) if rows[1:] else rows[0]}))

@@ -38,7 +38,8 @@ def warm_start(
 ) -> WarmStartReport:
     """Loads the variables that a changed model shares with a checkpoint, by name.
 
-    A table with more or fewer rows gets the common ones, one slice at a time. Floating-point values are cast. A
+    A table with more or fewer rows gets the common ones, one slice at a time; a `DynamicEmbedding` gets
+    the saved IDs that fit. Floating-point values are cast. A
     variable that is new, or has another shape, keeps its value. Metrics, random state, the input position and the
     learning rate are not loaded.
 

@@ -13,6 +13,7 @@ from tfdist_ext.checkpoint.tensors.slots import OptimizerKeys
 from tfdist_ext.checkpoint.warm import renaming
 from tfdist_ext.checkpoint.warm.report import WarmStartReport
 from tfdist_ext.compat import GraphEdges
+from tfdist_ext.sharding.dynamic.table import MAP_NAMES
 
 _AVERAGE, _ACCUMULATOR = "average", "gradient_accumulator"
 
@@ -79,10 +80,11 @@ class Plan:
                 self._initialized[key] = "not in the checkpoint"
             elif key not in named.sources or key in unsure:
                 self._initialized[key] = "no unique name; pass `rename`"
-            elif self._add(key, named.sources[key], may_resize=_is_table(name, self._here.specs.get(key))):
+            elif self._add(key, named.sources[key], may_resize=self._may_resize(key, name)):
                 if candidates[1:] or any(map(names.is_generated, name[-2:])):
                     old = self._stored[self.sources[key]]
                     in_order.append(f"`{names.text(name[:-1] or name)}` from `{names.text(old[:-1] or old)}`")
+        self._keep_maps_whole()
         optimizers = {key for one in self._here.optimizers for key in one.variables}
         for key, spec in self._here.specs.items():
             if spec is not None and key not in self._here.names and key not in optimizers:
@@ -99,6 +101,26 @@ class Plan:
                 f"{names.listing(map(names.text, self._stored.values()))}. Check the directory, or pass "
                 "`rename={name in the checkpoint: name in the model}`."
             )
+
+    def _may_resize(self, key: str, name: Name) -> bool:
+        return key in self._here.resizable or _is_table(name, self._here.specs.get(key))
+
+    def _keep_maps_whole(self) -> None:
+        """Loads the rows of a dynamic table only with their IDs, and the IDs only with their rows."""
+        dynamic = {name[:-1] for name in self._stored.values() if name[-1] == f"{MAP_NAMES[0]}_totals"}
+        for key, source in list(self.sources.items()):
+            name = self._stored[source]
+            if name[:-1] in dynamic and name[-1] == "embeddings" and key not in self._here.resizable:
+                self._withdraw(key, "the saved rows are those of a `DynamicEmbedding`")
+        for keys in (one.weights for one in self._here.maps):
+            if missing := [key for key in keys if key not in self.sources]:
+                for key in (key for key in keys if key not in missing):
+                    self._withdraw(key, f"`{self._text(missing[0])}` is not loaded")
+
+    def _withdraw(self, key: str, reason: str) -> None:
+        del self.sources[key]
+        self._resized.pop(key, None)
+        self._initialized[key] = reason
 
     def _renamed(self) -> tuple[dict[str, Name], dict[str, Name]]:
         stored = {key: renaming.renamed(name, self._rename) for key, name in self._stored.items()}

@@ -1,0 +1,116 @@
+"""Restores a dynamic table into another capacity. Its IDs get new partitions, and their rows and slots follow."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext.checkpoint.format.bundle_index import StoredSlice
+from tfdist_ext.checkpoint.tensors.shards import Shard
+from tfdist_ext.sharding.dynamic import directory
+from tfdist_ext.sharding.dynamic.directory import KEY, SCORE, Total
+from tfdist_ext.sharding.dynamic.keys import EMPTY, partition_of
+from tfdist_ext.sharding.dynamic.table import DynamicTable
+
+
+class MapKeys(NamedTuple):
+    """The checkpoint keys of the variables that only make sense together.
+
+    Attributes:
+        table: The table.
+        entries: The entries of one of its maps.
+        totals: The totals of that map.
+        rows: The table's rows, or None for the map of candidates.
+        slots: The slots that have those rows.
+    """
+
+    table: DynamicTable
+    entries: str
+    totals: str
+    rows: str | None
+    slots: Sequence[str]
+
+    @property
+    def weights(self) -> list[str]:
+        """The keys other than those of slots."""
+        return [key for key in (self.rows, self.entries, self.totals) if key is not None]
+
+
+class _Move(NamedTuple):
+    """The saved rows that a shard gets, in ascending order, and their new rows in the shard."""
+
+    sources: np.ndarray
+    targets: np.ndarray
+
+
+def restore_resized(
+    keys: MapKeys, saved: Mapping[str, Sequence[StoredSlice]], shards: Mapping[str, Sequence[Shard]]
+) -> None:
+    """Restores one map, one stored slice at a time. Where a partition overflows, its eviction rule applies.
+
+    Args:
+        keys: The variables.
+        saved: The stored slices for each of them; slots may be missing.
+        shards: The addressable shards of each.
+    """
+    old_totals = np.concatenate([stored.read() for stored in saved[keys.totals]])
+    moves = [
+        _restore_map(keys, saved[keys.entries], old_totals, *pair)
+        for pair in zip(shards[keys.entries], shards[keys.totals], strict=True)
+    ]
+    for key in (key for key in (keys.rows, *keys.slots) if key is not None and key in saved):
+        for stored in saved[key]:
+            value = stored.read()
+            for (sources, targets), shard in zip(moves, shards[key], strict=True):
+                some = slice(*np.searchsorted(sources, [stored.start, stored.stop]))
+                rows = tf.cast(tf.gather(value, sources[some] - stored.start), shard.variable.dtype)
+                for copy in shard.copies:
+                    with tf.device(copy.device):
+                        tf.raw_ops.ResourceScatterUpdate(
+                            resource=copy.handle, indices=targets[some], updates=rows
+                        )
+                        tf.raw_ops.DisableCopyOnRead(resource=copy.handle)
+
+
+def _restore_map(
+    keys: MapKeys, saved: Sequence[StoredSlice], old_totals: np.ndarray, entries: Shard, totals: Shard
+) -> _Move:
+    count, num_partitions = totals.variable.shape[0], totals.layout.num_rows
+    first = sum(totals.layout.shard_sizes[: totals.index])
+    size, found = entries.layout.num_rows // num_partitions, []
+    for stored in saved:
+        old = stored.read().numpy()
+        partitions = partition_of(old[:, KEY], num_partitions) - first
+        (own,) = np.nonzero((old[:, KEY] != EMPTY) & (partitions >= 0) & (partitions < count))
+        found.append((own + stored.start, old[own, KEY], old[own, SCORE], partitions[own]))
+    sources, held, scores, partitions = map(np.concatenate, zip(*found, strict=True))
+    ranks = directory.ranks_of(scores, keys.table.rules.eviction if keys.rows else "age").numpy()
+    order, counts = np.lexsort((-ranks, partitions)), np.bincount(partitions, minlength=count)
+    turns = np.empty_like(order)
+    turns[order] = np.arange(len(order)) - (counts.cumsum() - counts).repeat(counts)
+    kept = turns < size
+    targets = (partitions * size + turns)[kept]
+    new = np.zeros(entries.variable.shape, np.int64)
+    new[targets, KEY], new[targets, SCORE] = held[kept], scores[kept]
+
+    new_totals = np.zeros(totals.variable.shape, np.int64)
+    shared, summed = [Total.BASE_COUNT, Total.STEP, Total.SEED], [Total.EVICTIONS, Total.REJECTIONS]
+    new_totals[:, shared] = old_totals[:, shared].max(0)
+    new_totals[: int(first == 0), summed] = old_totals[:, summed].sum(0)
+    new_totals[:, Total.ADMISSIONS] = counts + new_totals[:, Total.EVICTIONS]
+    new_totals[:, Total.OCCUPIED] = np.minimum(counts, size)
+    new_totals[:, Total.EVICTIONS] += counts - new_totals[:, Total.OCCUPIED]
+    new_totals[:, Total.DIGEST] = directory.digests_of(held[kept], turns[kept], partitions[kept], count)
+    entries.assign(tf.constant(new))
+    totals.assign(tf.constant(new_totals))
+    if keys.rows and not kept.all():
+        logging.warning(
+            "%d of the %d saved IDs in this shard of `%s` do not fit their new partitions, and were evicted. To keep "
+            "all IDs, use a `capacity` of at least 1.2 times the saved IDs.",
+            *((~kept).sum(), len(kept), keys.table.name),
+        )
+    return _Move(sources[kept], targets)
