@@ -86,6 +86,7 @@ ROWS = {
     "`transfer_dtype`": COLUMNS["16-bit"],
     "Sharded table": _TABLE,
     "`lazy` table": {"model": "lazy"},
+    "`DynamicEmbedding`": {"model": "dynamic"},
     "Weight regularizers": {"model": "regularizers"},
     "Weight constraints": {"model": "constraints"},
     "Synchronized `BatchNormalization`": {"model": "normalization"},

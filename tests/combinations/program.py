@@ -50,7 +50,15 @@ def make_blocks(job):
             f"{prefix}_constraint": keras.constraints.MaxNorm(1) if job.model == "constraints" else None,
         }
 
-    if job.sharded_table or job.model == "lazy":
+    if job.model == "dynamic":  # The last two steps train the fallback row.
+        table = layers.DynamicEmbedding(
+            NUM_EXAMPLES // 2,
+            4,
+            eviction=None,
+            embeddings_initializer=keras.initializers.RandomNormal(stddev=0.5, seed=1),
+            shard_over_workers=job.sharded_table and not job.on_servers,
+        )
+    elif job.sharded_table or job.model == "lazy":
         options = {
             "shard_over_workers": job.sharded_table and not job.on_servers,
             "lazy": job.model == "lazy",

@@ -16,6 +16,7 @@ import keras
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import belonging, fused_updates, global_seeds
 from tfdist_ext.keras_seams.hooks import hooks_of_model
+from tfdist_ext.keras_seams.table_events import TableEvents
 from tfdist_ext.loop import callbacks, epochs
 from tfdist_ext.loop.epoch_events import EpochEvents
 from tfdist_ext.loop.loop import Loop, current
@@ -75,7 +76,7 @@ def _running(original: _Method) -> _Method:
         hooks = hooks_of_model(self)
         strategy = None if hooks is None else compat.strategy_of(self)
         loop = Loop(kind, self, strategy, given, compat.is_validation(kwargs))
-        loop.add([EpochEvents(loop), *(() if hooks is None else hooks.participants(loop))])
+        loop.add([EpochEvents(loop), TableEvents(self), *(() if hooks is None else hooks.participants(loop))])
         for check in _checks_of_lone_models if hooks is None else ():
             check(self)
 
@@ -97,6 +98,7 @@ def _reporting_custom_epochs(original: _Method) -> _Method:
                 hooks = None if model is None else hooks_of_model(model)
                 for timer in [
                     EpochEvents(Loop("fit", model)),
+                    TableEvents(model),
                     *(() if hooks is None else hooks.timers(model)),
                 ]:
                     stack.enter_context(timer.ending_epoch(epoch, logs))

@@ -13,12 +13,15 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.layers.dynamic_embedding import DynamicEmbedding
 from tfdist_ext.layers.sharded_embedding import ShardedEmbedding
 from tfdist_ext.layers.tensor_parallel import split_axes
 from tfdist_ext.memory.activations import Activations
 from tfdist_ext.memory.unallocated import Unallocated
 from tfdist_ext.sharding import optimizer_plan
-from tfdist_ext.sharding.layout import RowLayout
+from tfdist_ext.sharding.dynamic import index
+from tfdist_ext.sharding.dynamic.table import table_of, tables_among
+from tfdist_ext.sharding.layout import Partitions, RowLayout
 from tfdist_ext.sharding.variable import resized
 from tfdist_ext.sharding.worker_layout import FOR_ANY_MODEL, Layout
 from tfdist_ext.synchronous import sharded_optimizer
@@ -54,6 +57,14 @@ class WorkerBytes:
             if isinstance(layer, ShardedEmbedding) and layer.shard_over_workers
             for weight in layer.weights
         }
+        self._dynamic = {
+            table: layer.shard_over_workers
+            for layer in compat.layers_of(self._model)
+            if isinstance(layer, DynamicEmbedding)
+            for table in tables_among(layer.weights)
+        }
+        if self._dynamic and self._num_parts > 1:
+            raise ValueError(f"`DynamicEmbedding` is unsupported with {layout}.")
         if self._tables and self._num_parts > 1:
             raise ValueError(f"`shard_over_workers=True` is unsupported with {layout}.")
         self._divisions = _divisions(self._model, layout) if shard_weights else {}
@@ -73,6 +84,9 @@ class WorkerBytes:
         return _Split(axis or 0, [size * one for one in holds for size in sizes], over)
 
     def _held_elements(self, weight: keras.Variable) -> np.ndarray:
+        if (table := table_of(weight)) is not None and self._dynamic[table]:
+            rows = Partitions(table.num_partitions).layout(weight.shape[0], self._num_copies).shard_sizes
+            return np.array(rows)[:, None] * weight.shape[1]
         if id(weight) in self._tables:
             rows = RowLayout.interleaved(weight.shape[0], self._num_copies).shard_sizes
             return np.array(rows)[:, None] * math.prod(weight.shape[1:])
@@ -86,8 +100,10 @@ class WorkerBytes:
         return tuple(weight.shape) if split is None else resized(weight.shape, split.axis, split.sizes[part])
 
     def weights(self) -> np.ndarray:
-        """Returns the bytes of weights."""
-        return _total(self._model.weights, self._held)
+        """Returns the bytes of weights, with the hash tables of ID maps."""
+        entries = [one.entries for table in self._dynamic for one in table.maps]
+        hashed = sum(np.vectorize(index.num_bytes)(self._held[id(one)] // one.shape[1]) for one in entries)
+        return _total(self._model.weights, self._held) + hashed
 
     def gradients(self, activations: Activations) -> np.ndarray:
         """Returns the bytes of gradients. A sparse one has the rows of the global batch."""
@@ -161,6 +177,7 @@ def _divisions(model: keras.Model, layout: Layout) -> dict[int, tuple[int, list[
     tables = {
         id(w) for one in compat.layers_of(model) if isinstance(one, ShardedEmbedding) for w in one.weights
     }
+    tables |= {id(w) for w in model.weights if table_of(w) is not None}
     found = {id(w): division_of(tuple(w.shape), tf.as_dtype(w.dtype), layout.data) for w in model.weights}
     divisions = {key: division for key, division in found.items() if division and key not in tables}
     _require_elementwise(model, divisions, "`shard_weights`")

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tfdist_ext import html_page
-from tfdist_ext.diagnostics.report import charts, membership
+from tfdist_ext.diagnostics.report import charts, membership, tables
 from tfdist_ext.html_page import bullets, size, table, text
 
 # In the order in which they are drawn.
@@ -282,6 +282,7 @@ _SECTIONS: Sequence[tuple[str, Any]] = (
     ("Scaling", _scaling),
     ("Cost", _cost),
     ("Epochs", _epochs),
+    ("Embedding tables", tables.section),
     ("Checkpoints", _checkpoints),
     ("Failures and restarts", _failures),
     ("Processes", _processes),
