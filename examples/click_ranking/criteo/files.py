@@ -102,7 +102,12 @@ def generate(path: pathlib.Path, size: int, seed: int) -> None:
     logits = np.sin(categories[:, :4] * [2.0, 3.0, 5.0, 7.0]).sum(1) + 0.5 * np.log1p(counts[:, 0]) - 2
     labels = (random.logistic(size=size) < logits).astype(int)
     features = [*counts.T, *np.char.mod("%08x", categories.T)]
-    columns = [labels.tolist(), *(np.ma.array(c, mask=random.random(size) < 0.05).tolist() for c in features)]
+    write(path, [labels, *(np.ma.array(c, mask=random.random(size) < 0.05) for c in features)])
+
+
+def write(path: pathlib.Path, arrays: Sequence[np.ndarray]) -> None:
+    """Writes 40 columns as Parquet or TSV, depending on the suffix. Masked values are missing."""
+    columns = [array.tolist() for array in arrays]
     if path.suffix == ".parquet":
         import pyarrow.parquet
 

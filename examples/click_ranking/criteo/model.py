@@ -16,8 +16,15 @@ def build_model(table_rows: int) -> keras.Model:
         tfdist_ext.layers.ShardedEmbedding(table_rows, 16, shard_over_workers=True, name=f"C{index + 1}")
         for index in range(NUM_CATEGORIES)
     ]
-    base = x = layers.Concatenate()([counts, *(table(ids[:, index]) for index, table in enumerate(tables))])
-    for _ in range(2):
-        x = x + base * layers.Dense(base.shape[-1])(layers.Dense(32, use_bias=False)(x))
-    x = layers.Dense(64, "relu")(layers.Dense(128, "relu")(x))
-    return keras.Model({"counts": counts, "ids": ids}, layers.Dense(1, "sigmoid")(x))
+    base = layers.Concatenate()([counts, *(table(ids[:, index]) for index, table in enumerate(tables))])
+    return keras.Model({"counts": counts, "ids": ids}, click_probability(base))
+
+
+def click_probability(base: keras.KerasTensor) -> keras.KerasTensor:
+    """Applies the cross and deep layers to `[batch, width]` features. A warm start matches them by name."""
+    x = base
+    for index in range(2):
+        low_rank = layers.Dense(32, use_bias=False, name=f"cross_{index}_down")(x)
+        x = x + base * layers.Dense(base.shape[-1], name=f"cross_{index}_up")(low_rank)
+    x = layers.Dense(64, "relu", name="deep_1")(layers.Dense(128, "relu", name="deep_0")(x))
+    return layers.Dense(1, "sigmoid", name="click")(x)

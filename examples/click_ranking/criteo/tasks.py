@@ -1,9 +1,11 @@
 """Training, evaluation and export. The lines after `# tfdist_ext:` are all that differs from plain Keras."""
 
 import argparse
+import functools
 import os
 import signal
 import time
+from collections.abc import Callable
 
 import keras
 import numpy as np
@@ -17,13 +19,28 @@ from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, Trainin
 _CHECKPOINT_TIMEOUT_SECONDS = 3600
 
 
+def create_strategy(name: str) -> tf.distribute.Strategy:
+    """Returns the strategy for a value of `--strategy`."""
+    # tfdist_ext: parameter servers and their workers serve inside the constructor; only the chief continues.
+    if name == "servers":
+        return tfdist_ext.ParameterServerStrategy(update_policy=tfdist_ext.BoundedStaleness(8))
+    return tfdist_ext.MultiWorkerMirroredStrategy()
+
+
+def kill_callback(manager: TrainingCheckpointManager, step: int) -> keras.callbacks.Callback:
+    """Returns a callback that kills this process after `step`, once the last checkpoint is committed."""
+
+    def kill(batch: int, logs: object) -> None:
+        if manager.state.step >= step:
+            manager.wait()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    return keras.callbacks.LambdaCallback(on_train_batch_end=kill)
+
+
 def train(options: argparse.Namespace) -> None:
     """Trains from the latest checkpoint, if there is one."""
-    # tfdist_ext: parameter servers and their workers serve inside the constructor; only the chief continues.
-    if options.strategy == "servers":
-        strategy = tfdist_ext.ParameterServerStrategy(update_policy=tfdist_ext.BoundedStaleness(8))
-    else:
-        strategy = tfdist_ext.MultiWorkerMirroredStrategy()
+    strategy = create_strategy(options.strategy)
     with strategy.scope():
         model = build_model(options.table_rows)
         # Adagrad updates only the rows of a batch. Its default accumulator of 0.1 would dwarf their gradients.
@@ -41,15 +58,9 @@ def train(options: argparse.Namespace) -> None:
     is_chief = tfdist_ext.cluster.resolve().is_chief
     if restored is not None and is_chief:
         print(f"resumed from step {restored.step}", flush=True)
-
-    def kill(batch: int, logs: object) -> None:
-        if state.step >= options.kill_at_step:
-            manager.wait()
-            os.kill(os.getpid(), signal.SIGKILL)
-
     callbacks = [manager.keras_callback()]
     if options.kill_at_step and restored is None and is_chief:
-        callbacks.append(keras.callbacks.LambdaCallback(on_train_batch_end=kill))
+        callbacks.append(kill_callback(manager, options.kill_at_step))
     model.fit(state.dataset, epochs=options.epochs, shuffle=False, callbacks=callbacks, verbose=2 * is_chief)
 
 
@@ -79,22 +90,34 @@ def evaluate(options: argparse.Namespace) -> None:
 
 def export(options: argparse.Namespace) -> None:
     """Writes the latest checkpoint as a SavedModel that takes raw features."""
-    model = build_model(options.table_rows)
+    features_of = functools.partial(files.features_of, table_rows=options.table_rows)
+    state = TrainingState(build_model(options.table_rows))
+    export_model(state, features_of, options.checkpoints, options.directory)
+
+
+def export_model(
+    state: TrainingState,
+    features_of: Callable[[tf.Tensor, tf.Tensor], files.Features],
+    checkpoints: str,
+    directory: str,
+) -> None:
+    """Restores `state` and writes `directory/export`, which applies `features_of` to raw counts and categories."""
     # tfdist_ext: one device restores the checkpoint of either strategy.
-    if TrainingCheckpointManager(TrainingState(model), options.checkpoints).restore_or_initialize() is None:
-        raise FileNotFoundError(f"There is no checkpoint to export in {options.checkpoints}.")
+    if TrainingCheckpointManager(state, checkpoints).restore_or_initialize() is None:
+        raise FileNotFoundError(f"There is no checkpoint to export in {checkpoints}.")
+    model = state.model
     for weight in model.weights:
         if not np.isfinite(weight.numpy()).all():
             raise FloatingPointError(
                 f"Training diverged: {weight.path} is not finite in the latest checkpoint, so it was not exported. "
-                f"Delete {options.checkpoints} and train again with a lower learning rate."
+                f"Delete {checkpoints} and train again with a lower learning rate."
             )
     archive = keras.export.ExportArchive()
     archive.track(model)
     archive.add_endpoint(
         "serve",
-        lambda counts, categories: model(files.features_of(counts, categories, options.table_rows)),
+        lambda counts, categories: model(features_of(counts, categories)),
         [tf.TensorSpec([None, files.NUM_COUNTS]), tf.TensorSpec([None, files.NUM_CATEGORIES], tf.string)],
     )
-    archive.write_out(f"{options.directory}/export", verbose=False)
-    print(f"exported to {options.directory}/export")
+    archive.write_out(f"{directory}/export", verbose=False)
+    print(f"exported to {directory}/export")
