@@ -59,6 +59,8 @@ def main() -> None:
     add("--batch-size", type=int, default=1024, help="examples per step")
     parser.set_defaults(save_every=10_000, kill_at_step=None)
     options = parser.parse_args()
+    if options.num_days < drift.FIRST_DAY_OF_C26:
+        parser.error(f"--num-days must be at least {drift.FIRST_DAY_OF_C26}, when all columns have a table")
     warnings.filterwarnings("ignore", "Your input ran out of data")
     held_out = range(2, options.num_days + 1)
     lines = [_line("", "rows", "MB", []) + "".join(f"{f'day {day}':>8}" for day in held_out)]

@@ -82,8 +82,8 @@ def test_a_day_starts_from_the_rows_and_slots_of_the_previous_one_also_with_a_ne
 @pytest.mark.full
 @pytest.mark.parametrize(("strategy", "num_steps"), [("workers", 32), ("servers", 64)])
 def test_the_job_resumes_trains_only_new_days_and_serves_what_it_measures(strategy, num_steps, tmp_path):
-    _, first, second = drift.generate(tmp_path, 3, 8192)
-    flags = f"--strategy {strategy} --directory {tmp_path} --capacity 5000 --batch-size 128 --save-every 16"
+    _, first, second = drift.generate(tmp_path, 3, 32768)
+    flags = f"--strategy {strategy} --directory {tmp_path} --capacity 20000 --batch-size 512 --save-every 16"
     output = run(f"{flags} --days {first} --kill-at-step 20")
     assert re.findall(r"day (\d): training on .* from step (\d+)", output) == [("1", "0"), ("1", "16")]
     (tmp_path / "test.tsv").symlink_to(second)
@@ -120,10 +120,10 @@ def test_a_damaged_day_stops_the_job_with_one_error_and_is_not_recorded(strategy
 
 @pytest.mark.full
 def test_the_comparison_gives_hashing_the_same_memory():
-    output = run("--capacities 5000 --num-days 2 --examples 4096 --batch-size 128", "daily.compare")
+    output = run("--capacities 5000 --num-days 3 --examples 4096 --batch-size 128", "daily.compare")
     dynamic, hashing = (
         re.search(rf"{name} +(.*)", output)[1].split() for name in ("DynamicEmbedding", "hashing")
     )
-    best = float(re.search("true probabilities +(.*)", output)[1])
+    best = float(re.search("true probabilities .* (.*)", output)[1])
     assert int(hashing[0]) > int(dynamic[0]) and hashing[1] == dynamic[1]
-    assert 0.55 < float(dynamic[2]) < best and 0.55 < float(hashing[2]) < best
+    assert 0.55 < float(dynamic[-1]) < best and 0.55 < float(hashing[-1]) < best

@@ -13,7 +13,7 @@ _EFFECT_DEVIATION = 0.3
 # Smaller vocabularies, like those of countries or device types, do not change.
 _MIN_DRIFTING_VOCABULARY = 1000
 _LIFETIME_DAYS = 5
-_FIRST_DAY_OF_C26 = 3
+FIRST_DAY_OF_C26 = 3
 
 
 def sample(day: int, size: int) -> tuple[list[np.ndarray], np.ndarray]:
@@ -33,7 +33,7 @@ def sample(day: int, size: int) -> tuple[list[np.ndarray], np.ndarray]:
             )
             logits += effects[ranks] * (generations == generation)
         categories.append(np.char.mod("%08x", generations * vocabulary + ranks))
-    categories[-1] = np.ma.array(categories[-1], mask=day < _FIRST_DAY_OF_C26)
+    categories[-1] = np.ma.array(categories[-1], mask=day < FIRST_DAY_OF_C26)
     return [(random.logistic(size=size) < logits).astype(int), *counts, *categories], logits
 
 

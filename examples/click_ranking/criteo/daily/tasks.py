@@ -59,7 +59,7 @@ def _train_day(
 
     # With the checksum, a day that replaces an unfinished one does not resume from its checkpoints.
     name = f"checkpoints/day-{len(days) + 1}-{zlib.crc32(pattern.encode()):08x}"
-    auc = tf.Variable(0.0, dtype=tf.float64)
+    auc = tf.Variable(0.0)
     # tfdist_ext: a checkpoint has the IDs and their rows, the input position, and here also the AUC.
     state = TrainingState(model, strategy.distribute_datasets_from_function(read_shard), auc=auc)
     manager = TrainingCheckpointManager(
@@ -107,8 +107,9 @@ def export(directory: str) -> None:
     if not (days := journal.read(directory)):
         raise FileNotFoundError(f"There is no finished day to export in {directory}.")
     tables = days[-1].tables
+    keras.utils.set_random_seed(1)
     tasks.export_model(
-        TrainingState(build_model(tables), allow_missing=["auc"]),
+        TrainingState(build_model(tables), auc=tf.Variable(0.0)),
         lambda counts, categories: inputs_of(tables, files.features_of(counts, categories, None)),
         f"{directory}/{days[-1].checkpoints}",
         directory,
