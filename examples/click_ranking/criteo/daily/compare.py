@@ -12,7 +12,7 @@ import tensorflow as tf
 from examples.click_ranking import quality
 from examples.click_ranking.criteo.daily import drift, journal, tasks
 from examples.click_ranking.criteo.daily.model import EMBEDDING_WIDTH, Table
-from tfdist_ext.sharding.dynamic.index import num_buckets
+from tfdist_ext.sharding.dynamic import index
 
 # A float32 row and its Adagrad accumulator.
 _ROW_BYTES = 2 * 4 * EMBEDDING_WIDTH
@@ -23,7 +23,7 @@ def num_bytes(table: Table) -> int:
     if table.min_count is None:
         return table.rows * _ROW_BYTES
     num_maps = 1 + (table.min_count > 1)
-    return table.rows * _ROW_BYTES + num_maps * (24 * table.rows + 12 * num_buckets(table.rows))
+    return table.rows * _ROW_BYTES + num_maps * (24 * table.rows + index.num_bytes(table.rows))
 
 
 def _run(options: argparse.Namespace, label: str, capacity: int, min_count: int | None) -> tuple[str, int]:
