@@ -32,6 +32,7 @@ WITHOUT_WARNINGS = {
     "large-embeddings",
     "large-models",
     "parameter-servers",
+    "raw-ids",
     "synchronous-training",
 }
 
