@@ -6,6 +6,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding import disk_table
 from tfdist_ext.sharding.dynamic import keys as keys_lib
 from tfdist_ext.sharding.dynamic.functions import DUE, KNOWN
@@ -62,22 +63,23 @@ def _watched(table: DynamicTable, values: tf.Tensor, keys: tf.Tensor) -> tf.Tens
     """Returns the rows of some keys, whose gradient becomes that of the table."""
     if not table.variable.trainable or disk_table.reader_of(table.variable) is not None:
         return values
-    source = compat.stored(table.variable)
+    source, shape = compat.stored(table.variable), table.variable.shape
+    if is_synchronous(tf.distribute.get_strategy()) and tf.distribute.in_cross_replica_context():
+        return values  # A tape cannot watch a mirrored variable there.
 
     def gradient_of(dy: tf.Tensor) -> tf.IndexedSlices:
-        # The backward graph of a function must have its own tensors.
-        own = (
-            keys
-            if not tf.is_symbolic_tensor(keys) or keys.graph is tf.compat.v1.get_default_graph()
-            else tf.identity(keys)
-        )
-        return tf.IndexedSlices(tf.convert_to_tensor(dy), own, tf.constant(source.shape.as_list(), tf.int64))
+        own = keys
+        if tf.is_symbolic_tensor(keys) and keys.graph is not tf.compat.v1.get_default_graph():
+            if compat.is_branch(keys.graph):
+                raise NotImplementedError(
+                    f"A lookup in `{table.name}` has no gradient inside `tf.cond`. Move it out of the branch."
+                )
+            own = tf.identity(keys)  # The backward graph of a function must have its own tensors.
+        return tf.IndexedSlices(tf.convert_to_tensor(dy), own, tf.constant(list(shape), tf.int64))
 
     replica = replica_state.current_replica()
-    is_exchanged = table_over_workers(source) is not None or (
-        replica is not None and replica.pulled is not None
-    )
-    if not (is_exchanged or tf.executing_eagerly()):
+    is_pulled = replica is not None and replica.pulled is not None
+    if not (is_pulled or table_over_workers(table.variable) is not None or tf.executing_eagerly()):
         values = compat.with_row_gradient(source, values, gradient_of)
     compat.record_row_read(source, values, gradient_of)
     return values

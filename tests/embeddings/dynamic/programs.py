@@ -122,6 +122,8 @@ def run(strategy, model="Ranker", optimizer="adagrad", sharded=True, batch_size=
         trained = result.pop("model")
         result["weights"].append(trained.predict(dataset(seed=1), verbose=0))
         result["weights"].append(trained.items.contains(examples()[0]["ids"]).numpy())
+        with oracle.scope_of(strategy):
+            result["weights"].append(trained.items(examples()[0]["ids"]).numpy())
     finally:
         events.unsubscribe(listener)
     statistics = {

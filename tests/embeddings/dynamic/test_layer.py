@@ -212,3 +212,26 @@ def test_memory_estimate_counts_the_shard_and_its_map():
         assert found.weight_bytes / rows == pytest.approx(64 + 24 + 24, abs=0.1)
         assert found.optimizer_bytes / rows == pytest.approx(4, abs=0.1)
         assert found.gradient_bytes < 2**16
+
+
+@pytest.mark.full
+def test_a_second_optimizer_is_reported_only_while_the_first_exists(caplog):
+    model = keras.Sequential([keras.Input((), dtype="int64"), DynamicEmbedding(4, 1)])
+    for name in ("adagrad", "adam"):
+        model.compile(name, "mse")
+        model.fit(np.arange(2), np.ones(2), verbose=0)
+    assert "one optimizer" not in caplog.text
+    step(model.layers[0], [1], keras.optimizers.Adagrad())
+    assert caplog.text.count("train the table with one optimizer") == 1
+
+
+@pytest.mark.full
+def test_lookups_in_control_flow_are_not_trained_silently():
+    layer = DynamicEmbedding(4, 2)
+    layer.build()
+
+    def branch(ids, training):
+        return tf.cond(ids[0] > 0, lambda: layer(ids), lambda: tf.zeros([1, 2], tf.float64))
+
+    with pytest.raises(NotImplementedError, match="Move it out of the branch"):
+        step(layer, [1], call=tf.function(branch))

@@ -72,8 +72,8 @@ class DynamicTable:
         """The error for a gradient that is dense, or has row numbers."""
         return (
             f"The gradient of `{self.name}` must be the `tf.IndexedSlices` of its lookups, whose indices stand for "
-            "IDs. Use the table only by calling the layer, and do not make its gradient dense. To clip or accumulate "
-            "gradients, use the arguments of the optimizer."
+            "IDs. Use the table only by calling the layer, outside of `tf.while_loop` and `tf.map_fn`, and do not make "
+            "its gradient dense. To clip or accumulate gradients, use the arguments of the optimizer."
         )
 
     def check_gradient(self, gradient: tf.Tensor | tf.IndexedSlices) -> None:

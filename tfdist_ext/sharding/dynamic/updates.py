@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import gc
+import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import keras
 import tensorflow as tf
+from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.sharding import slots
@@ -16,6 +19,9 @@ from tfdist_ext.sharding.dynamic.table import DynamicTable, table_of
 
 # The tables whose gradients have rows, while an optimizer passes them to another one or to its base class.
 _converted: contextvars.ContextVar[tuple[DynamicTable, ...]] = contextvars.ContextVar("converted", default=())
+_optimizers: weakref.WeakKeyDictionary[DynamicTable, weakref.WeakSet[keras.Optimizer]] = (
+    weakref.WeakKeyDictionary()
+)
 
 
 def to_rows(
@@ -23,6 +29,8 @@ def to_rows(
 ) -> list[tf.IndexedSlices]:
     """Updates the map of each addressable shard with the keys of its gradient, and returns the gradients by rows."""
     initial = [(slot, _initial_value(slot)) for slot in slots.row_slots(optimizer, table.variable)]
+    if initial and table.rules.eviction is not None:
+        _warn_of_other_slots(optimizer, table)
     with compat.no_recording():
         return [
             shard.update(gradient, initial) for shard, gradient in zip(table.shards, gradients, strict=True)
@@ -45,6 +53,21 @@ def converting(
         yield gradients
     finally:
         _converted.reset(token)
+
+
+def _warn_of_other_slots(optimizer: keras.Optimizer, table: DynamicTable) -> None:
+    known = _optimizers.setdefault(table, weakref.WeakSet())
+    if optimizer in known:
+        return
+    if known:
+        gc.collect()  # Frees an optimizer that `compile` has replaced.
+    if known:
+        logging.warning(
+            "`%s` is trained by `%s`, and was by `%s`. An optimizer resets only its own slots when it admits an ID. If "
+            "both remain in use, new IDs inherit the slots of evicted ones: train the table with one optimizer.",
+            *(table.name, optimizer.name, next(iter(known)).name),
+        )
+    known.add(optimizer)
 
 
 def _initial_value(slot: keras.Variable) -> float | None:
