@@ -56,7 +56,9 @@ def _contestant(
 def main() -> None:
     """Prints the step times."""
     strategy = tfdist_ext.strategy_from_environment()
-    workload.take_turns(functools.partial(_contestant, strategy), sys.argv[1:], strategy.is_leader)
+    workload.take_turns(
+        functools.partial(_contestant, strategy), sys.argv[1:], tfdist_ext.cluster.resolve().is_chief
+    )
 
 
 if __name__ == "__main__":

@@ -105,11 +105,19 @@ MODELS = {kind.__name__: kind for kind in (Ranker, Chained, InBatchNegatives, Cu
 
 
 @small_partitions()
-def run(strategy, model="Ranker", optimizer="adagrad", sharded=True, batch_size=8, **compile_options):
+def run(
+    strategy,
+    model="Ranker",
+    optimizer="adagrad",
+    sharded=True,
+    batch_size=8,
+    num_shards=None,
+    **compile_options,
+):
     """Returns the results of `fit`, `evaluate` and `predict`."""
 
     def build():
-        built = MODELS[model](shard_over_workers=sharded, lazy=optimizer == "lazy")
+        built = MODELS[model](shard_over_workers=sharded, lazy=optimizer == "lazy", num_shards=num_shards)
         built.compile(OPTIMIZERS[optimizer](), "mse", **compile_options)
         return built
 
