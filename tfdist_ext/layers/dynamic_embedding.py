@@ -110,12 +110,12 @@ class DynamicEmbedding(keras.Layer):
             return
         strategy = tf.distribute.get_strategy()
         if hooks_of(strategy) is None and not compat.is_one_device(strategy):
-            raise NotImplementedError(
+            raise ValueError(
                 f"`DynamicEmbedding` is unsupported under `{type(strategy).__module__}.{type(strategy).__name__}`. "
                 "Use a mirrored or parameter server strategy of `tfdist_ext`."
             )
         if is_synchronous(strategy) and strategy.extended.groups.model is not None:
-            raise NotImplementedError(
+            raise ValueError(
                 f"`DynamicEmbedding` is unsupported with {strategy.extended.groups.layout}. Remove it, and pass "
                 "`shard_over_workers=True` to the layer or `shard_weights=True` to the strategy."
             )

@@ -174,7 +174,7 @@ def test_errors_name_the_cause():
         keras.optimizers.SGD().apply([by_rows], layer.weights[:1])
     with (
         tf.distribute.MirroredStrategy(["CPU:0"]).scope(),
-        pytest.raises(NotImplementedError, match="tfdist_ext"),
+        pytest.raises(ValueError, match="tfdist_ext"),
     ):
         DynamicEmbedding(4, 2).build()
 

@@ -85,7 +85,7 @@ def copy_of(trained, tmp_path):
     return str(shutil.copytree(trained[0], tmp_path / "copy"))
 
 
-@pytest.mark.parametrize("job", short(["2 workers", "one device"], JOBS))
+@pytest.mark.parametrize("job", short(["2 workers", "servers"], JOBS))
 def test_resuming_on_any_job_equals_the_whole_run(run, trained, tmp_path, job):
     for result in run(train, folder=copy_of(trained, tmp_path), step=12, seed=2, **JOBS[job]):
         for actual, expected in zip(result["values"], trained[1]["values"], strict=True):
@@ -201,7 +201,7 @@ def record(folder, **options):
     return model.layers[0].statistics(), [one for one in warnings if "is full" in one]
 
 
-@pytest.mark.parametrize("job", short(["2 workers"], ["one device", "2 workers", "servers"]))
+@pytest.mark.parametrize("job", short(["one device"], ["one device", "2 workers", "servers"]))
 def test_the_report_has_the_statistics_and_a_full_table_warns_once(run, tmp_path, job):
     results = run(record, folder=str(tmp_path), **JOBS[job])
     assert [len(warnings) for _, warnings in results] == [1] * len(results)

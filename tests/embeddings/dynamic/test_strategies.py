@@ -5,9 +5,8 @@ import pytest
 from tests.embeddings.dynamic import programs
 from tests.processes.in_process_cluster.conftest import chief as chief
 from tests.single_host import oracle
-from tests.tiers import short
 
-pytestmark = pytest.mark.usefixtures("float64")
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("float64")]
 
 # By name: the options of the program, and those that only the distributed run gets.
 COMMON = {
@@ -51,7 +50,7 @@ def assert_same(result, expected):
     assert expected["statistics"]["frozen"]["admissions"] == 0
 
 
-@pytest.mark.parametrize("name", short(["adagrad"], WORKERS))
+@pytest.mark.parametrize("name", WORKERS)
 def test_workers(name, worker_pool):
     options, of_workers = WORKERS[name]
     expected = programs.run(None, **options)
@@ -60,13 +59,12 @@ def test_workers(name, worker_pool):
         assert result["serial"] == []
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("num_replicas", [1, 3])
 def test_local_replicas(num_replicas):
     assert_same(programs.run(oracle.mirrored(num_replicas)), programs.run(None))
 
 
-@pytest.mark.parametrize("name", short(["adagrad"], SERVERS))
+@pytest.mark.parametrize("name", SERVERS)
 def test_servers(name, chief):
     options, of_servers = SERVERS[name]
     expected = programs.run(None, **options)
