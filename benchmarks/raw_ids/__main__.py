@@ -12,7 +12,7 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from benchmarks.raw_ids.workload import SIZES
 from benchmarks.scaling.runs import variables
@@ -26,12 +26,8 @@ _RUNS = {
 _TIMEOUT_SECONDS = 1800
 
 
-def _result(command: Sequence[str]) -> dict[str, float]:
-    environment = {
-        **os.environ,
-        **variables("ranking", num_cores=1, is_tuned=True),
-        "GLOO_SOCKET_IFNAME": "lo",
-    }
+def _result(command: Sequence[str], settings: Mapping[str, str]) -> dict[str, float]:
+    environment = {**os.environ, **settings, "GLOO_SOCKET_IFNAME": "lo"}
     done = subprocess.run(command, capture_output=True, text=True, timeout=_TIMEOUT_SECONDS, env=environment)
     if done.returncode:
         raise RuntimeError(f"`{' '.join(command)}` failed:\n{done.stderr[-3000:]}")
@@ -40,7 +36,7 @@ def _result(command: Sequence[str]) -> dict[str, float]:
 
 def _print_rows(title: str, command: Sequence[str]) -> None:
     sizes = [f"{count}:{rows}" for count, rows in SIZES]
-    seconds = _result([*command, *sizes])
+    seconds = _result([*command, *sizes], variables("ranking", num_cores=1, is_tuned=True))
     for (count, rows), size in zip(SIZES, sizes, strict=True):
         fixed, dynamic = (1e3 * seconds[f"{kind} {size}"] for kind in ("fixed", "dynamic"))
         print(
@@ -68,8 +64,10 @@ def main() -> None:
         _print_rows(
             "TorchRec, one process", [*one_core, options.torch_python, "-m", "benchmarks.raw_ids.torch_task"]
         )
-    for capacity, num_bytes in _result([sys.executable, "-m", "benchmarks.raw_ids.memory_task"]).items():
-        print(f"The map of {int(capacity):,} rows has {num_bytes:.1f} resident bytes per ID.")
+    # The allocator of oneDNN would keep the temporary buffers of a rebuild.
+    memory = _result([sys.executable, "-m", "benchmarks.raw_ids.memory_task"], {"TF_ENABLE_ONEDNN_OPTS": "0"})
+    for capacity, num_bytes in memory.items():
+        print(f"The map of {int(capacity):,} rows has {num_bytes:.1f} allocated bytes per ID.")
 
 
 if __name__ == "__main__":

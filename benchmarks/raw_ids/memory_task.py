@@ -1,12 +1,10 @@
-"""Measures the resident memory that a full map adds to its table, after as many evictions as it has rows."""
+"""Measures the memory that a full map adds to its table, after as many evictions as it has rows."""
 
 from __future__ import annotations
 
 import ctypes
 import gc
 import json
-import os
-import pathlib
 
 import keras
 import tensorflow as tf
@@ -18,10 +16,17 @@ from tfdist_ext.layers import DynamicEmbedding
 _CAPACITIES, _BATCH_SIZE = (1_000_000, 1_480_000), 20_000
 
 
-def _resident_bytes() -> int:
+class _MallocInfo(ctypes.Structure):
+    _fields_ = (("sizes", ctypes.c_size_t * 10),)
+
+
+def _allocated_bytes() -> int:
+    """Returns the bytes in use according to glibc. Resident memory varies by tens of MB with its free lists."""
     gc.collect()
-    ctypes.CDLL(None).malloc_trim(0)
-    return int(pathlib.Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    info = ctypes.CDLL(None).mallinfo2
+    info.restype = _MallocInfo
+    sizes = info().sizes
+    return sizes[4] + sizes[7]  # `hblkhd` and `uordblks`.
 
 
 def _filled(capacity: int) -> DynamicEmbedding:
@@ -37,9 +42,9 @@ def main() -> None:
     """Prints the bytes per admitted ID for each capacity."""
     layers, results = [_filled(2 * _BATCH_SIZE)], {}  # The first one traces the functions.
     for capacity in _CAPACITIES:
-        before = _resident_bytes()
+        before = _allocated_bytes()
         layers.append(_filled(capacity))
-        results[capacity] = (_resident_bytes() - before - 4 * capacity) / layers[-1].statistics()["occupied"]
+        results[capacity] = (_allocated_bytes() - before - 4 * capacity) / layers[-1].statistics()["occupied"]
     print(PREFIX + json.dumps(results))
 
 
