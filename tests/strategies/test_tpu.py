@@ -100,8 +100,8 @@ def test_fit_that_crashed_on_a_tpu_goes_on_bit_for_bit(monkeypatch, tmp_path):
         assert len(copies) == 4 and all((copy == copies[0]).all() for copy in copies)
 
 
-@pytest.mark.parametrize("other", [pytest.param("one_device", marks=pytest.mark.full), "mirrored"])
-@pytest.mark.ci
+@pytest.mark.parametrize("other", ["one_device", "mirrored"])
+@pytest.mark.full
 def test_the_state_of_a_tpu_is_restored_elsewhere(monkeypatch, tmp_path, other):
     trained = train(tpu_stand_in.make_strategy(monkeypatch), tmp_path)
     elsewhere = (

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 
 from tests.processes.launch.test_tune import MODEL
-from tests.tiers import short
 from tfdist_ext.launch.tuning.settings import Settings
 from tfdist_ext.launch.tuning.trial import PythonCommand, run_trial
 
@@ -72,7 +71,8 @@ def launch(*arguments):
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)
 
 
-@pytest.mark.parametrize("fault", short(["SIGKILL"], ["SIGKILL", "SIGSTOP", "SIGTERM"]))
+@pytest.mark.full
+@pytest.mark.parametrize("fault", ["SIGKILL", "SIGSTOP", "SIGTERM"])
 def test_run_restarts_the_job(tmp_path, fault):
     done = launch("--mpi", "--max-restarts", "1", "--", *TRAIN, tmp_path, fault)
     assert done.returncode == 0, done.stderr
