@@ -20,6 +20,7 @@ from tests.unit.checkpoint.test_evaluator import become_evaluator
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState, warm_start
 from tfdist_ext.launch import report
 from tfdist_ext.layers import DynamicEmbedding, ShardedEmbedding
+from tfdist_ext.optimizers import RowWiseAdagrad
 from tfdist_ext.sharding import disk_table
 
 pytestmark = pytest.mark.usefixtures("float64")
@@ -48,7 +49,7 @@ def network(where="one device", capacity=80, seed=1, width=3, kind=DynamicEmbedd
         options = {"min_count": 2, **options} if kind is DynamicEmbedding else options
         table = kind(capacity, width, combiner="sum", shard_over_workers=True, name="table", **options)
         model = keras.Sequential([keras.Input((4,), dtype="int64"), table, keras.layers.Dense(1, name="top")])
-        model.compile(tfdist_ext.optimizers.RowWiseAdagrad(0.1), "mse")
+        model.compile(RowWiseAdagrad(0.1), "mse")
     return model
 
 
