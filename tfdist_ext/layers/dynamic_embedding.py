@@ -40,7 +40,7 @@ class DynamicEmbedding(keras.Layer):
 
     Args:
         capacity: Number of rows. From 4,096, rows form equal partitions to which IDs are hashed, and it is rounded
-            up by less than 0.05%. The first partition is full when about 93% of the rows are occupied.
+            up by less than 0.05%. Partitions fill unevenly, so choose 1.2 times the IDs to evict none.
         output_dim: Width of a row.
         min_count: Number of training steps that must contain an ID for it to be admitted. Up to `capacity` IDs are
             counted at a time.
