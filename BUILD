@@ -395,9 +395,11 @@ py_library(
     srcs = [
         "conftest.py",
         "tests/__init__.py",
+        "tests/durations.py",
         "tests/fake_time.py",
         "tests/four_devices.py",
         "tests/tiers.py",
+        "tests/timeouts.py",
         "tests/unit/__init__.py",
         "tfdist_ext/__init__.py",
         "tfdist_ext/testing/fork_server.py",

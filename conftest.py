@@ -5,9 +5,25 @@ import gc
 import signal
 import sys
 
+import hypothesis
 import pytest
+from hypothesis.internal.conjecture import providers
 
 from tests import preloaded, tiers
+
+pytest_plugins = ["tests.durations", "tests.timeouts"]
+
+# No result depends on speed or chance. `--hypothesis-profile random` searches with new examples.
+hypothesis.settings.register_profile(
+    "random", deadline=None, derandomize=False, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
+hypothesis.settings.register_profile(
+    "seeded", hypothesis.settings.get_profile("random"), derandomize=True, database=None
+)
+hypothesis.settings.load_profile("seeded")
+# Hypothesis also draws constants from the imported source files, so the examples would depend on the tests that
+# ran before. It has no setting for that.
+providers._get_local_constants = lambda: providers._local_constants
 
 
 @pytest.fixture(scope="session")

@@ -25,6 +25,8 @@ CLOUD = [*S3, "gcsfs>=2024.10"]
 PARQUET = ["pyarrow>=14.0"]
 # The MPI library is the cluster's own, or the `mpich` wheel.
 MPI = ["mpi4py>=4.1"]
+# keras-hub 0.32 imports neither with Keras 3.16 nor with tokenizers 1. The last two load `hf://` presets.
+HUB = ["keras-hub>=0.32,<0.33", "keras>=3.15,<3.16", "tokenizers<1", "huggingface_hub", "safetensors"]
 RAY = ["ray[train]>=2.40"]
 # TensorFlow Datasets imports importlib_resources for MovieLens without asking for it.
 EXAMPLES = ["importlib_resources>=6.0", "matplotlib>=3.8"]
@@ -32,11 +34,13 @@ NOTEBOOKS = ["ipykernel>=6.29", "nbclient>=0.10", *EXAMPLES, *PLACEMENT]
 DOCS = ["myst-parser>=4.0", "sphinx>=8.0"]
 # The tools alone, for an environment with a build of TensorFlow of its own.
 TEST_TOOLS = [
-    "hypothesis>=6.100",
+    "hypothesis>=6.135",
     "keras-rs>=0.4",
     "mypy>=1.11",
+    "psutil>=5.9",
     "pytest>=8.0",
-    "pytest-xdist>=3.6",
+    "pytest-timeout>=2.3",
+    "pytest-xdist>=3.8",
     "ruff>=0.8",
     *DOCS,
     *NOTEBOOKS,
@@ -87,6 +91,7 @@ setuptools.setup(
         "mpi": MPI,
         "ray": RAY,
         "parquet": PARQUET,
+        "hub": HUB,
         "examples": EXAMPLES,
         "notebooks": NOTEBOOKS,
         "docs": [*DOCS, *CPU],

@@ -92,7 +92,7 @@ BATCHES = strategies.lists(
 
 
 @pytest.mark.parametrize("settings", short([(5, 3, 3, "frequency"), (64, 1, 1, "age")], SETTINGS), ids=str)
-@hypothesis.settings(max_examples=12, deadline=None, suppress_health_check=list(hypothesis.HealthCheck))
+@hypothesis.settings(max_examples=12, suppress_health_check=list(hypothesis.HealthCheck))
 @hypothesis.given(batches=BATCHES, num_ids=strategies.sampled_from([8, 30, 300]))
 def test_layer_follows_a_dictionary(settings, batches, num_ids):
     size, count, min_count, eviction = settings

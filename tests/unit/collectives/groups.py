@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
-import socket
 
+from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.collectives import ProcessGroup
 
-DEADLINE_SECONDS = 20.0
+DEADLINE_SECONDS = 120.0
 
 
 def free_addresses(count):
-    """Loopback addresses whose ports were free a moment ago."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    addresses = [f"127.0.0.1:{one.getsockname()[1]}" for one in sockets]
-    for one in sockets:
-        one.close()
-    return addresses
+    """Returns loopback addresses whose ports neither the kernel nor another test hands out."""
+    reserved = ReservedPorts(count)
+    reserved.release()
+    return [f"127.0.0.1:{port}" for port in reserved.ports]
 
 
 def names(count):

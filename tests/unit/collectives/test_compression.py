@@ -74,7 +74,7 @@ def test_all_finite_looks_at_floats_and_at_rows():
     assert error_feedback.all_finite([])
 
 
-@hypothesis.settings(deadline=None, max_examples=30)
+@hypothesis.settings(max_examples=30)
 @hypothesis.given(
     st.lists(st.tuples(st.integers(1, 6), st.sampled_from(["float32", "float64"])), min_size=1, max_size=4),
     st.randoms(use_true_random=False),
@@ -93,7 +93,7 @@ def test_a_message_keeps_every_bit(like, random):
         assert one.values.numpy().tobytes() == other.values.numpy().tobytes()
 
 
-@hypothesis.settings(deadline=None, max_examples=30)
+@hypothesis.settings(max_examples=30)
 @hypothesis.given(
     st.integers(1, 12),
     st.floats(0.01, 1.0),

@@ -53,7 +53,7 @@ def integer_rows(draw):
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "float64", "int32", "int64"])
 @hypothesis.given(rows=integer_rows(), chunk_bytes=st.integers(1, 64), data=st.data())
-@hypothesis.settings(deadline=None, max_examples=40)
+@hypothesis.settings(max_examples=40)
 def test_all_reduce_of_small_integers_is_exact(dtype, rows, chunk_bytes, data):
     # Sums of at most 6 integers of magnitude 8 are exact in every one of the dtypes.
     expected = np.sum(np.array(rows, np.int64).reshape(len(rows), -1), axis=0)
@@ -76,7 +76,7 @@ def test_all_reduce_of_small_integers_is_exact(dtype, rows, chunk_bytes, data):
     dtype=st.sampled_from(["float16", "bfloat16", "float32", "float64"]),
     reduction=st.sampled_from(["sum", "mean"]),
 )
-@hypothesis.settings(deadline=None, max_examples=60)
+@hypothesis.settings(max_examples=60)
 def test_all_ranks_hold_the_same_bits_whatever_the_order_of_delivery(
     size, length, seed, data, dtype, reduction
 ):
@@ -132,7 +132,7 @@ def test_int32_wraps_around():
 @hypothesis.given(
     num_rows=st.lists(st.integers(0, 4), min_size=1, max_size=6), columns=st.integers(0, 3), data=st.data()
 )
-@hypothesis.settings(deadline=None, max_examples=60)
+@hypothesis.settings(max_examples=60)
 def test_all_gather_keeps_unequal_first_dimensions(num_rows, columns, data):
     arrays = [np.full((rows, columns), rank, np.float64) for rank, rows in enumerate(num_rows)]
     machines = [AllGather(rank, len(arrays), array) for rank, array in enumerate(arrays)]
@@ -143,7 +143,7 @@ def test_all_gather_keeps_unequal_first_dimensions(num_rows, columns, data):
 
 
 @hypothesis.given(size=st.integers(1, 6), data=st.data())
-@hypothesis.settings(deadline=None, max_examples=40)
+@hypothesis.settings(max_examples=40)
 def test_broadcast_and_barrier(size, data):
     root = data.draw(st.integers(0, size - 1))
     machines = [Broadcast(rank, size, np.array([[rank, 7]]), root=root) for rank in range(size)]

@@ -32,7 +32,7 @@ def slow(phase, least_factor):
     )
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=25)
 @given(slow("compute", 1.5))
 def test_a_slow_worker_of_a_synchronous_run_is_named(truth):
     (found,) = stragglers(recorded.steps(num_steps=400, **truth))
@@ -40,7 +40,7 @@ def test_a_slow_worker_of_a_synchronous_run_is_named(truth):
     assert found.factor == pytest.approx(truth["factor"], rel=TOLERANCE)
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=25)
 # The network takes a fifth of the time of a push: it must be slow for the worker to be.
 @given(slow("compute", 1.5) | slow("network", 3.0))
 def test_a_slow_worker_with_parameter_servers_is_named(truth):
@@ -49,7 +49,7 @@ def test_a_slow_worker_with_parameter_servers_is_named(truth):
     assert found.factor == pytest.approx(truth["factor"], rel=TOLERANCE)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(st.integers(2, 8), st.floats(0.0, 0.4), st.integers(0, 10**6), st.booleans())
 def test_chance_names_nobody(num_workers, noise, seed, is_synchronous):
     if is_synchronous:

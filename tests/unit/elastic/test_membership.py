@@ -235,14 +235,14 @@ def check_history(history):
     world.step(None)
 
 
-@settings(max_examples=60, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+@settings(max_examples=60, suppress_health_check=list(HealthCheck))
 @given(histories())
 def test_one_generation_trains_at_a_time_and_a_healed_cluster_recovers(history):
     check_history(history)
 
 
 @pytest.mark.full
-@settings(max_examples=1500, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=1500, suppress_health_check=list(HealthCheck))
 @given(histories())
 def test_many_histories(history):
     check_history(history)

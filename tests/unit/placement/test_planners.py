@@ -90,7 +90,7 @@ def graphs_with_rules(draw):
     return OperationGraph(operations, graph.edges), devices
 
 
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=120)
 @given(graphs_with_rules(), st.sampled_from([method for method in METHODS if method != "brute-force"]))
 def test_groups_and_pins_are_respected_and_plans_are_deterministic(made, method):
     graph, devices = made

@@ -111,7 +111,7 @@ def test_machines_that_are_none():
         Machine(devices=[Device(name="d0")]).device("d9")
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(st.integers(0, 10**6), st.randoms(use_true_random=False))
 def test_what_holds_for_every_schedule(seed, draw):
     graph, devices = random_graph(seed)

@@ -97,7 +97,7 @@ def test_late_sets_are_given_up_once_and_their_batch_goes_to_the_next_free_worke
     assert table.apply() == [(0, 1, (0, 0))]
 
 
-@hypothesis.settings(max_examples=60, deadline=None)
+@hypothesis.settings(max_examples=60)
 @hypothesis.given(st.integers(0, 2**32), st.integers(0, 5), st.booleans())
 def test_no_batch_is_given_up_twice(seed, bound, deaths):
     chaos = Chaos(BoundedStaleness(bound, late="drop"), 4, [8, 8, 6, 3], seed, deaths=deaths)

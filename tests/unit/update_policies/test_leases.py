@@ -126,7 +126,7 @@ def test_positions_are_not_restored_over_batches_in_flight_or_other_shards():
         Leases(2).load_state_dict(state)
 
 
-@hypothesis.settings(max_examples=80, deadline=None)
+@hypothesis.settings(max_examples=80)
 @hypothesis.given(
     st.integers(0, 2**32),
     st.lists(st.integers(0, 6), min_size=1, max_size=5),

@@ -9,7 +9,7 @@ from benchmarks.ledger_simulation import Simulation, exponential
 from tfdist_ext.testing.ledger_chaos import LedgerChaos as Chaos
 from tfdist_ext.update_policies import Asynchronous, Batch, BoundedStaleness, InverseStaleness, Synchronous
 
-RUNS = hypothesis.settings(max_examples=120, deadline=None)
+RUNS = hypothesis.settings(max_examples=120)
 SEEDS = st.integers(0, 2**32)
 
 

@@ -50,7 +50,7 @@ DTYPES = [np.float64, np.float32, np.float16, np.int64, np.int32, np.uint8, np.b
 
 
 @pytest.mark.parametrize("below_bytes", [0, 16, 1 << 20])
-@hypothesis.settings(deadline=None, max_examples=40)
+@hypothesis.settings(max_examples=40)
 @hypothesis.given(
     st.lists(
         st.tuples(st.sampled_from(DTYPES), st.lists(st.integers(0, 3), max_size=2), st.booleans()),
