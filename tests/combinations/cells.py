@@ -8,6 +8,7 @@ import numpy as np
 
 from tests.combinations import program
 from tests.combinations.features import Job
+from tests.processes.mpi.ranks import MpiPool
 from tfdist_ext.testing import WorkerPool
 
 EQUAL, RUNS, REJECTED, NO_ARGUMENT, IGNORED = "=", "runs", "**no**", "", "ignored"
@@ -24,23 +25,29 @@ class Cells(contextlib.ExitStack):
         self._pool = pool
         # A process stays the chief of its in-process cluster.
         self._chiefs = self.enter_context(WorkerPool())
+        self._ranks = self.enter_context(MpiPool())
         self._results, self._references = {}, {}
         self.errors = {}
 
     def result(self, job):
         if job not in self._results:
-            self._results[job] = self._classify(job) if job.has_arguments else NO_ARGUMENT
+            self._results[job] = self._classify(job) if job and job.has_arguments else NO_ARGUMENT
         return self._results[job]
+
+    def _pool_of(self, job):
+        if job.all_reduce == "mpi":
+            return self._ranks
+        return self._chiefs if job.on_servers else self._pool
 
     def _classify(self, job):
         with tempfile.TemporaryDirectory() as folder:
             program.write_files(folder)
-            first, *others = (self._chiefs if job.on_servers else self._pool).run(
+            first, *others = self._pool_of(job).run(
                 program.run,
                 num_workers=job.num_processes,
                 devices=2 if job.strategy == "mirrored" else 1,
                 # TensorFlow's collectives and an elastic job last as long as their process.
-                fresh=job.strategy == "workers" and bool(job.all_reduce or job.elastic),
+                fresh=job.strategy == "workers" and (job.all_reduce == "tensorflow" or job.elastic),
                 timeout_seconds=180,
                 fields=dataclasses.asdict(job),
                 folder=folder,

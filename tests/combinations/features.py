@@ -61,6 +61,7 @@ COLUMNS = {
     "Mirrored": {"strategy": "mirrored"},
     "Multi-worker": {},
     "TF collectives": _COLLECTIVES,
+    "MPI": {"all_reduce": "mpi"},
     "Elastic": {"elastic": True},
     "Sharded optimizer": {"shard_optimizer": True},
     "Sharded weights": {"shard_weights": True},
@@ -77,6 +78,7 @@ COLUMNS = {
 ROWS = {
     "`fit`": {},
     '`all_reduce="tensorflow"`': _COLLECTIVES,
+    '`all_reduce="mpi"`': COLUMNS["MPI"],
     "`elastic`": COLUMNS["Elastic"],
     "`shard_optimizer`": COLUMNS["Sharded optimizer"],
     "`shard_weights`": COLUMNS["Sharded weights"],
@@ -115,4 +117,6 @@ ROWS = {
 
 
 def job_of(row, column):
-    return Job(**{**COLUMNS[column], **ROWS[row]})
+    """Returns the job of a cell, or None if its row and its column give one argument different values."""
+    fields = {**COLUMNS[column], **ROWS[row]}
+    return Job(**fields) if COLUMNS[column].items() <= fields.items() else None

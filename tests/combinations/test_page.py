@@ -7,6 +7,7 @@ import pytest
 from tests import tiers
 from tests.combinations import cells, page
 from tests.combinations.features import COLUMNS, ROWS, job_of
+from tfdist_ext.launch import mpi
 
 TABLE = page.read()
 # Checks of the constructor and of layers, and a few jobs that train.
@@ -35,4 +36,7 @@ def test_the_page_has_a_result_for_every_pair():
 
 @pytest.mark.parametrize("pair", tiers.short(IN_CI, itertools.product(ROWS, COLUMNS)), ids=" / ".join)
 def test_cell(pair, running):
-    assert running.result(job_of(*pair)) == TABLE[pair]
+    job = job_of(*pair)
+    if job and job.all_reduce == "mpi" and not mpi.is_installed():
+        pytest.skip("needs mpi4py and mpiexec")
+    assert running.result(job) == TABLE[pair]

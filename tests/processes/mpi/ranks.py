@@ -33,11 +33,11 @@ class MpiPool(contextlib.ExitStack):
 
     _shape = None
 
-    def run(self, function, *, num_workers=2, devices=1, **arguments):
+    def run(self, function, *, num_workers=2, devices=1, fresh=False, **arguments):
         shape, self._shape = self._shape, None
-        if shape != (num_workers, devices):
+        if fresh or shape != (num_workers, devices):
             self.close()
             self._group = self.enter_context(started(num_workers, devices))
         results = self._group.run(function, **arguments)
-        self._shape = num_workers, devices
+        self._shape = None if fresh else (num_workers, devices)
         return results

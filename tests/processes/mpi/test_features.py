@@ -24,17 +24,10 @@ JOBS = [
 ]
 
 
-@dataclasses.dataclass
-class Pools:
-    """Runs the job on MPI ranks, and the single-device reference in an ordinary process."""
-
-    ranks: object
-    plain: object
-
-    def run(self, function, *, num_workers, fresh=False, **arguments):
-        return (self.plain if num_workers == 1 else self.ranks).run(
-            function, num_workers=num_workers, **arguments
-        )
+@pytest.fixture(scope="module")
+def table(worker_pool):
+    with cells.Cells(worker_pool) as table:
+        yield table
 
 
 def name_of(job):
@@ -43,9 +36,8 @@ def name_of(job):
 
 @pytest.mark.full
 @pytest.mark.parametrize("job", JOBS, ids=name_of)
-def test_feature(mpi_pool, worker_pool, job):
-    with cells.Cells(Pools(mpi_pool, worker_pool)) as table:
-        result = table.result(dataclasses.replace(job, all_reduce="mpi"))
+def test_feature(table, job):
+    result = table.result(dataclasses.replace(job, all_reduce="mpi"))
     assert result == (cells.RESTART if job.elastic else cells.EQUAL if job.is_exact else cells.RUNS), (
         table.errors
     )
