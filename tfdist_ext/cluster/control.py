@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from tfdist_ext.cluster.preflight import own_version
 from tfdist_ext.cluster.specification import Task
 
 TOKEN = "tfdist_ext_control"
@@ -118,8 +119,8 @@ def ping(task: Task) -> dict[str, Any]:
         task: A ps or worker.
 
     Returns:
-        `task`, `host`, `pid` and `started` (seconds since 1970). A task that was started again has another
-        `pid` or `started`.
+        `task`, `host`, `pid`, `started` (seconds since 1970) and `tfdist_ext_version`. A restarted task has
+        another `pid` or `started`.
 
     Raises:
         tf.errors.OpError: The task is gone, or does not serve by `serve_until_chief_ends`.
@@ -164,6 +165,7 @@ class Control:
             "host": socket.gethostname(),
             "pid": os.getpid(),
             "started": time.time(),
+            "tfdist_ext_version": own_version(),
         }
         self._on_command = on_command
         self._about_stop = about_stop

@@ -64,7 +64,7 @@ def describe_this_task(
         "rank": cluster.rank if cluster.task in cluster.training_tasks else None,
         "protocol_version": PROTOCOL_VERSION,
         "world_size": cluster.world_size,
-        "tfdist_ext_version": _own_version(),
+        "tfdist_ext_version": own_version(),
         "tensorflow_version": _version("tensorflow", "tensorflow-cpu", "tensorflow-tpu", "tf-nightly"),
         "keras_version": _version("keras", "keras-nightly"),
         # The patch level changes no model.
@@ -161,7 +161,8 @@ def _as_error(difference: _Difference, also: Sequence[str]) -> ConfigurationMism
     )
 
 
-def _own_version() -> str:
+def own_version() -> str:
+    """Returns the version of this package."""
     # Not from the installed metadata, which an editable installation does not refresh.
     return getattr(sys.modules.get("tfdist_ext"), "__version__", "unknown")
 

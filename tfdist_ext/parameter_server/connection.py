@@ -13,6 +13,7 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.cluster import ClusterSpecification, environment, listeners, protection, server, tunnel
 from tfdist_ext.cluster.in_process import runs_in_this_process
+from tfdist_ext.cluster.task_versions import check_task_versions
 
 
 @dataclasses.dataclass(frozen=True)
@@ -29,6 +30,7 @@ class Connection:
 
 
 _connection: Connection | None = None
+_versions_are_checked = False
 
 
 def require_one_cluster(specification: ClusterSpecification) -> None:
@@ -65,6 +67,19 @@ def protect(specification: ClusterSpecification, secret: str | None, timeout_sec
             "This process is already connected to its cluster without protection. Pass `protect_traffic=True` to "
             "the first ParameterServerStrategy of every task."
         )
+
+
+def require_one_version(specification: ClusterSpecification) -> None:
+    """Checks once per process that all tasks of the connected cluster run the same version of the package.
+
+    Raises:
+        ConfigurationMismatchError: A task runs another version.
+    """
+    global _versions_are_checked
+    if not (_versions_are_checked or runs_in_this_process(specification)):
+        tasks = [task for task, _ in specification.members if task.type in ("ps", "worker")]
+        check_task_versions(specification.task, tasks)
+        _versions_are_checked = True
 
 
 def connect(specification: ClusterSpecification, cluster_spec, chief: str, protocol: str) -> Connection:

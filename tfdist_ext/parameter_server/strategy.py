@@ -30,7 +30,7 @@ from tfdist_ext.elastic.options import Elastic
 from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.parameter_server import arguments, elastic_setup, keras_loop
-from tfdist_ext.parameter_server.connection import connect, protect, require_one_cluster
+from tfdist_ext.parameter_server.connection import connect, protect, require_one_cluster, require_one_version
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
 from tfdist_ext.parameter_server.engine.push_job import PushJob
 from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
@@ -186,7 +186,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
 
     Raises:
         AuthenticationError: With `protect_traffic`, the secret is missing or differs between tasks.
-        ConfigurationMismatchError: Tasks disagree about `protect_traffic`.
+        ConfigurationMismatchError: Tasks run different versions of tfdist_ext, or disagree about `protect_traffic`.
         ClusterSpecError: The cluster has no ps or no worker.
         StartupTimeoutError: A task did not start in time.
         ValueError: Arguments that contradict each other.
@@ -274,6 +274,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         # Again, with an extended object of ours in place of TensorFlow's.
         tf.distribute.Strategy.__init__(self, ParameterServerExtended(self, resolver, variable_partitioner))
         tell_of_shutdown_at_exit(specification)
+        require_one_version(specification)
         self.patience_seconds = startup_timeout_seconds or environment.PATIENCE_SECONDS
         keras_loop.install()
         self.keras_hooks = keras_loop.ParameterServerHooks(self)
