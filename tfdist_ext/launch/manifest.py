@@ -247,7 +247,8 @@ def _add_shape(parser: argparse.ArgumentParser) -> None:
         type=int,
         default=3,
         metavar="R",
-        help="restarts of all tasks after a failure (default 3)",
+        help="restarts after a failure: of each task of a Kubernetes Job, per task on average in a TFJob, "
+        "or of all tasks together on Slurm (default 3)",
     )
     add(
         "--grace-seconds", type=int, default=120, metavar="S", help="time to save after SIGTERM (default 120)"

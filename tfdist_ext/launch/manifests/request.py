@@ -26,7 +26,7 @@ class Request:
         cpus: CPUs of each task.
         memory: Memory of each task, for instance `"8Gi"`; None for what the cluster gives.
         gpus: GPUs of each task that trains.
-        max_restarts: How often all tasks are started again after a failure.
+        max_restarts: Restarts after a failure: per task on Kubernetes, and of all tasks together on Slurm.
         grace_seconds: Time to save in after SIGTERM.
         max_requeues: How often a Slurm job is requeued after SIGTERM.
         trusted_network: Whether TensorFlow's unauthenticated collectives may run between hosts.
