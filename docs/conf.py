@@ -1,6 +1,7 @@
 """Settings of Sphinx: `sphinx-build -W docs build/docs`."""
 
 import pathlib
+import re
 import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).parents[1]))
@@ -23,8 +24,19 @@ html_theme_options = {
 }
 html_static_path = ["_static"]
 myst_heading_anchors = 3
-# Public names are those of `__all__`, also where another file of the folder defines them.
-autodoc_default_options = {"members": True, "imported-members": True, "show-inheritance": True}
+# There is no default for `members`: the pages in `api` list each public name and member, which declares it.
+autodoc_default_options = {"undoc-members": True, "show-inheritance": True}
 autodoc_member_order = "bysource"
 autodoc_typehints = "none"
 default_role = "code"
+
+
+def _drop_excluded_attributes(app, what, name, value, options, lines: list[str]) -> None:
+    """Applies `:exclude-members:` to the `Attributes:` section of a class's docstring."""
+    for member in (options.get("exclude-members") or ()) if what == "class" else ():
+        lines[:] = re.sub(rf"(?m)^    {member}:.*\n(?: {{8}}.*\n)*", "", "\n".join(lines)).split("\n")
+
+
+def setup(app) -> None:
+    """Registers the filter before Napoleon, whose priority is 500, converts the section."""
+    app.connect("autodoc-process-docstring", _drop_excluded_attributes, priority=400)

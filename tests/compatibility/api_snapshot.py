@@ -1,4 +1,4 @@
-"""Adds the public API of the importable `tfdist_ext` to `public_api.jsonl`; see README.md.
+"""Adds the declared public API to `public_api.jsonl`; see README.md.
 
 Each line is one entry: `[kind, name, *details]`. Entries are never removed.
 """
@@ -6,17 +6,16 @@ Each line is one entry: `[kind, name, *details]`. Entries are never removed.
 import ast
 import contextlib
 import functools
-import importlib
 import inspect
 import io
 import json
 import pathlib
-import pkgutil
 import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import tfdist_ext
+from tests.docs import declarations
 from tfdist_ext.launch import command
 
 SNAPSHOT = pathlib.Path(__file__).with_name("public_api.jsonl")
@@ -42,43 +41,25 @@ def parameters(function: Callable[..., object]) -> list[str] | None:
     return found
 
 
-@functools.cache
-def members(cls: type) -> set[str]:
-    """Returns the public methods, fields and documented attributes that this package gives a class."""
-    names: set[str] = set()
-    for base in cls.__mro__:
-        if base.__module__.startswith("tfdist_ext"):
-            section = inspect.cleandoc(base.__doc__ or "").partition("Attributes:\n")[2].partition("\n\n")[0]
-            names.update(vars(base), inspect.get_annotations(base), re.findall(r"(?m)^    (\w+):", section))
-    return {name for name in names if not name.startswith("_")}
-
-
 def python_entries() -> Iterator[Entry]:
-    """Yields the names, signatures and exception bases of everything in the API reference."""
-    reference = "\n".join(page.read_text() for page in (PACKAGE.parent / "docs/api").glob("*.md"))
-    paths = [":".join(found) for found in re.findall(r"auto(?:function|class):: (\S+)\.(\w+)", reference)]
-    for name in ["tfdist_ext", *re.findall(r"automodule:: (\S+)", reference)]:
-        namespace = vars(importlib.import_module(name))
-        own = [key for key, value in namespace.items() if getattr(value, "__module__", None) == name]
-        paths += [f"{name}:{key}" for key in namespace.get("__all__", own) if not key.startswith("_")]
-    described = set()
-    for path in sorted(paths, reverse=True):
-        value = pkgutil.resolve_name(path)
-        if not callable(value) or value in described:
+    """Yields the names, signatures and exception bases that the API reference declares, and the top-level modules."""
+    top_level = {name: getattr(tfdist_ext, name) for name in tfdist_ext.__all__}
+    yield from (["name", f"tfdist_ext:{name}"] for name in top_level if inspect.ismodule(top_level[name]))
+    for declaration in declarations.read():
+        path, value = f"{declaration.module}:{declaration.name}", declaration.value
+        if declaration.module != "tfdist_ext" and top_level.get(declaration.name) is value:
             yield ["name", path]
-            continue
-        described.add(value)
-        yield ["call", path, parameters(value)]
-        if inspect.isclass(value):
-            if issubclass(value, BaseException):
-                yield ["bases", path, [base.__name__ for base in value.__mro__[1:-1]]]
-            for name in members(value):
-                member = getattr(value, name, None)
-                yield (
-                    ["call", f"{path}.{name}", parameters(member)]
-                    if inspect.isroutine(member) and callable(member)
-                    else ["member", path, name]
-                )
+            path = f"tfdist_ext:{declaration.name}"
+        yield ["call", path, parameters(value)] if callable(value) else ["name", path]
+        if inspect.isclass(value) and issubclass(value, BaseException):
+            yield ["bases", path, [base.__name__ for base in value.__mro__[1:-1]]]
+        for name in declaration.members:
+            member = getattr(value, name, None)
+            yield (
+                ["call", f"{path}.{name}", parameters(member)]
+                if inspect.isroutine(member) and callable(member)
+                else ["member", path, name]
+            )
 
 
 def help_text(*arguments: str) -> str:

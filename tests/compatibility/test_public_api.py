@@ -6,7 +6,9 @@ import pkgutil
 
 import pytest
 
+import tfdist_ext
 from tests.compatibility import api_snapshot
+from tests.docs import declarations
 from tfdist_ext import deprecated
 
 pytestmark = [pytest.mark.quick, pytest.mark.filterwarnings("ignore:tfdist_ext:DeprecationWarning")]
@@ -33,6 +35,12 @@ def accepts(old: list[str], new: list[str], aliases: dict[str, str]) -> bool:
     return all(defaults.values())
 
 
+def instance_attributes(cls: type) -> set[str]:
+    """Returns the attributes that a class of this package or its bases annotate or document."""
+    bases = [base for base in cls.__mro__ if base.__module__.startswith("tfdist_ext")]
+    return set().union(*map(inspect.get_annotations, bases), *map(declarations.documented_attributes, bases))
+
+
 def is_kept(entry: api_snapshot.Entry) -> bool:
     kind, path, *details = entry
     if kind in ("event", "flag", "variable"):
@@ -42,7 +50,7 @@ def is_kept(entry: api_snapshot.Entry) -> bool:
     except (AttributeError, ImportError):
         return False
     if kind == "member":
-        return hasattr(value, details[0]) or details[0] in api_snapshot.members(value)
+        return hasattr(value, details[0]) or details[0] in instance_attributes(value)
     if kind == "bases":
         return set(details[0]) <= {base.__name__ for base in value.__mro__}
     if kind == "call" and details[0] is not None:
@@ -62,6 +70,28 @@ def test_the_snapshot_covers_the_current_api() -> None:
     assert api_snapshot.current_lines() - set(LINES) == set(), (
         "Run `python -m tests.compatibility.api_snapshot`."
     )
+
+
+def test_only_declared_names_become_public(monkeypatch: pytest.MonkeyPatch) -> None:
+    def helper() -> None:
+        """A documented function."""
+
+    before = list(api_snapshot.python_entries())
+    helper.__module__ = "tfdist_ext.errors"
+    for owner in (tfdist_ext.errors, tfdist_ext.checkpoint, tfdist_ext.MultiWorkerMirroredStrategy):
+        monkeypatch.setattr(owner, "helper", helper, raising=False)
+    monkeypatch.setattr(tfdist_ext.checkpoint, "__all__", [*tfdist_ext.checkpoint.__all__, "helper"])
+    assert list(api_snapshot.python_entries()) == before
+
+    declared = declarations.in_text(
+        ".. autofunction:: tfdist_ext.errors.helper\n"
+        ".. autoclass:: tfdist_ext.MultiWorkerMirroredStrategy\n   :members: is_leader,\n      helper\n"
+    )
+    monkeypatch.setattr(declarations, "read", lambda: declared)
+    assert [entry for entry in api_snapshot.python_entries() if "helper" in entry[1]] == [
+        ["call", "tfdist_ext.errors:helper", []],
+        ["call", "tfdist_ext:MultiWorkerMirroredStrategy.helper", []],
+    ]
 
 
 def test_removals_and_incompatible_signatures_are_detected() -> None:

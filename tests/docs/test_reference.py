@@ -1,4 +1,4 @@
-"""The documentation builds without warnings, and the reference has every public name."""
+"""The documentation builds without warnings, and the reference shows exactly the declared names."""
 
 import ast
 import pathlib
@@ -7,9 +7,10 @@ import subprocess
 import sys
 
 import pytest
+import tensorflow as tf
 
 import tfdist_ext
-from tests.docs import api_pages
+from tests.docs import api_pages, declarations
 from tfdist_ext import deprecated
 from tfdist_ext.cluster import environment
 from tfdist_ext.diagnostics.report import summary
@@ -23,21 +24,43 @@ ROOT = pathlib.Path(__file__).parents[2]
 
 def test_the_documentation_builds_without_warnings(tmp_path):
     done = subprocess.run(
-        [sys.executable, "-m", "sphinx", "-q", "-W", "--keep-going", "-b", "text", "docs", str(tmp_path)],
+        [sys.executable, "-m", "sphinx", "-q", "-W", "--keep-going", "-b", "xml", "docs", str(tmp_path)],
         cwd=ROOT,
         capture_output=True,
         text=True,
         timeout=300,
     )
     assert done.returncode == 0, done.stderr[-5000:]
-    reference = "\n".join(path.read_text() for path in (tmp_path / "api").glob("*.txt"))
-    missing = [
-        name for name in tfdist_ext.__all__ if f".{name}(" not in reference and f".{name}\n" not in reference
-    ]
+    # Compares what Sphinx has rendered, so that `:members:` without a list cannot publish undeclared names.
+    reference = "\n".join(path.read_text() for path in (tmp_path / "api").glob("*.xml"))
+    shown = set(re.findall(r'<desc_signature [^>]*\bids="([^"]+)"', reference))
+    assert shown == {
+        f"{declaration.module}.{declaration.name}{suffix}"
+        for declaration in declarations.read()
+        for suffix in ("", *(f".{member}" for member in declaration.members))
+    }
+
+
+def test_every_top_level_name_is_declared():
+    values = [declaration.value for declaration in declarations.read()]
+    undeclared = {name for name in tfdist_ext.__all__ if getattr(tfdist_ext, name) not in values}
     folders = {"checkpoint", "cluster", "collectives", "data", "diagnostics", "errors", "events", "layers", "placement",
                "strategies", "testing", "transport", "update_policies", "cluster_resolver", "coordinator",
                "experimental", "batch", "optimizers"}  # fmt: skip
-    assert set(missing) == folders
+    assert undeclared == folders
+
+
+def test_the_names_that_guides_and_notebooks_use_are_declared():
+    paths = [ROOT / "README.md", *(ROOT / "docs/guides").rglob("*.md"), *(ROOT / "notebooks").glob("*.ipynb")]
+    text = "\n".join(path.read_text() for path in paths if path.name != "upgrading.md")
+    used = set(re.findall(r"tfdist_ext\.(\w+)\.(\w+)", text))
+    for module, names in re.findall(r"from tfdist_ext\.(\w+) import ([\w, ]+)", text):
+        used.update((module, name) for name in names.split(", "))
+    declared = declarations.read()
+    public = {tuple(f"{found.module}.{found.name}".split(".")[1:3]) for found in declared}
+    assert used and used - public == set()
+    members = {member for found in declared if found.name.endswith("Strategy") for member in found.members}
+    assert set(re.findall(r"\bstrategy\.(\w+)", text)) - members - set(dir(tf.distribute.Strategy)) == set()
 
 
 @pytest.mark.parametrize("path", api_pages.PAGES, ids=lambda path: path.name)
