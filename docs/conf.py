@@ -30,10 +30,14 @@ autodoc_member_order = "bysource"
 autodoc_typehints = "none"
 default_role = "code"
 
+# The tensor-parallel layers take the names of Keras' layers, for which autodoc would show "alias of" and no docstring.
+for _name in tfdist_ext.layers.__all__:
+    getattr(tfdist_ext.layers, _name).__name__ = _name
+
 
 def _drop_excluded_attributes(app, what, name, value, options, lines: list[str]) -> None:
     """Applies `:exclude-members:` to the `Attributes:` section of a class's docstring."""
-    for member in (options.get("exclude-members") or ()) if what == "class" else ():
+    for member in (options.exclude_members or ()) if what == "class" else ():
         lines[:] = re.sub(rf"(?m)^    {member}:.*\n(?: {{8}}.*\n)*", "", "\n".join(lines)).split("\n")
 
 
