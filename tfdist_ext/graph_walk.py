@@ -30,3 +30,8 @@ def reachable(
 def producers(op: tf.Operation) -> list[tf.Operation]:
     """Returns the operations that compute the inputs of `op`, without its control inputs."""
     return [tensor.op for tensor in op.inputs]
+
+
+def consumers(op: tf.Operation) -> list[tf.Operation]:
+    """Returns the operations that use the outputs of `op`."""
+    return [consumer for tensor in op.outputs for consumer in tensor.consumers()]

@@ -1,5 +1,7 @@
 """Classes and functions that programs use; those that a program names are printed with it."""
 
+from tests.fuzz import derivatives
+
 DEFINITIONS = {
     "MeanLoss": """
 class MeanLoss(keras.layers.Layer):
@@ -147,6 +149,7 @@ def _step(loss, apply=_APPLY, made="", returned='{"loss": loss}'):
 
 
 STEPS = {
+    **derivatives.STEPS,
     "compute_loss": _step("loss = self.compute_loss(x, y, outputs, weight)"),
     "mean by hand": _step("loss = tf.reduce_mean(tf.square(y - outputs))"),
     "sum over four by hand": _step("loss = tf.reduce_sum(tf.square(y - outputs)) / 4.0"),

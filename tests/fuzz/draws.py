@@ -59,6 +59,13 @@ def _layout(generator, strategies):
 
 
 def _model(generator):
+    if generator.random() < 0.25:  # Custom steps are written for this kind of model.
+        return {
+            "inputs": "array",
+            "layers": _some(generator, parts.LAYERS, 3),
+            "outputs": "one",
+            "target": "values",
+        }
     return {
         "inputs": generator.choice(["array", "array", *INPUTS]),
         "layers": _some(generator, parts.LAYERS, 3),

@@ -1,5 +1,7 @@
 """Of what is a program made? Pieces of source, simplest first: a shrunk program has the first ones."""
 
+from tests.fuzz import derivatives
+
 DENSE = 'x = keras.layers.Dense(3, activation="tanh")(x)'
 
 # From [rows, columns] to [rows, columns].
@@ -233,4 +235,5 @@ STEPS = (
     "clipped by hand",
     "two optimizers",
     "own metric",
+    *derivatives.STEPS,
 )

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.fuzz import draws, known, programs, script
+from tests.fuzz import derivatives, draws, known, programs, script
 from tests.fuzz.found import FOUND
 from tests.fuzz.running import Runner, Verdict
 from tests.fuzz.searching import Search
@@ -27,6 +27,17 @@ SHOWN = [name for name in FOUND if "communicate" in name or "a regularizer besid
 @pytest.mark.parametrize("name", short(SHOWN, FOUND))
 def test_a_program_that_differed_once_is_equal_to_one_device(runner, name):
     verdict = runner.verdict(FOUND[name])
+    assert verdict.kind == "equal", verdict.text
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("strategy", ["workers", "servers"])
+@pytest.mark.parametrize("step", derivatives.STEPS)
+def test_every_way_to_differentiate_is_equal_to_one_device(runner, step, strategy):
+    program = programs.Program(
+        strategy, policy="Synchronous()", layers=("dense",), step=step, rows=11, batch_size=3
+    )
+    verdict = runner.verdict(program)
     assert verdict.kind == "equal", verdict.text
 
 

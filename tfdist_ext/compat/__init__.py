@@ -241,8 +241,10 @@ from tfdist_ext.compat.model_parallel import (
 )
 from tfdist_ext.compat.operations import (
     ANONYMOUS_NAME,
+    GRAPH_GRADIENTS,
     PYTHON_FUNCTIONS,
     RANDOM_FUNCTIONS,
+    autograph_artifact,
     intercepting_operations,
     is_branch,
     local_update,

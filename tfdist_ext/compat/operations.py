@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
 import tensorflow as tf
+from tensorflow.python.autograph.impl.api import autograph_artifact
 from tensorflow.python.eager import context
 from tensorflow.python.framework import op_callbacks
 from tensorflow.python.ops import (
@@ -29,8 +30,10 @@ from tensorflow.python.ops import (
     gen_stateful_random_ops,
     gen_stateless_random_ops,
     gen_stateless_random_ops_v2,
+    gradients_util,
     script_ops,
 )
+from tensorflow.python.ops.parallel_for import control_flow_ops as parallel_for
 
 # Receives the name of the operation, its function and its arguments by name, and returns its result.
 Interceptor: TypeAlias = Callable[[str, Callable[..., Any], dict[str, Any]], Any]
@@ -50,6 +53,10 @@ _MODULES = (
     gen_stateless_random_ops_v2,
     gen_state_ops,
     script_ops,
+    gradients_util,
+    parallel_for,
+    tf.GradientTape,
+    tf.autodiff.ForwardAccumulator,
     # These export some of the functions as they are.
     tf,
     tf.math,
@@ -63,6 +70,7 @@ RANDOM_FUNCTIONS = tuple(
     and not re.search("_get_|_grad|_fallback|^_", name)
 )
 PYTHON_FUNCTIONS = ("py_func_common", "_internal_py_func")
+GRAPH_GRADIENTS = "_GradientsHelper"
 ANONYMOUS_NAME = context.anonymous_name()
 
 _lock = threading.Lock()
@@ -86,7 +94,7 @@ def _parameters(function: Callable[..., Any]) -> list[str]:
 def _wrapped(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
     parameters = _parameters(original)
 
-    @tf.autograph.experimental.do_not_convert
+    @autograph_artifact
     @functools.wraps(original)
     def operation(*args: Any, **kwargs: Any) -> Any:
         if not (interceptors := _interceptors.by_name.get(name)):

@@ -16,7 +16,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.compat.graphs import replace_dispatchable
-from tfdist_ext.keras_seams import replica_collectives
+from tfdist_ext.keras_seams import custom_tapes, replica_collectives
 from tfdist_ext.step import replica_state, weighting
 from tfdist_ext.step.replica_state import ReplicaState
 from tfdist_ext.step_analysis import annotate, call_sites
@@ -122,6 +122,11 @@ def _gradient(original: _Function) -> _Function:
         sites, trace, replica = call_sites.current(), trace_lib.current(), replica_state.current_replica()
         if replica is not None and replica.pulled is not None and replica.capture is not None:
             sources = tf.nest.map_structure(replica.capture.source_of, sources)
+        if sites is None and (replica is None or replica.capture is None):
+            compute = functools.partial(
+                original, self, target, sources, output_gradients, unconnected_gradients
+            )
+            return custom_tapes.gradient(replica, compute, target, sources)
         if sites is None or (trace is None and not sites.verdict.adjustments):
             return original(self, target, sources, output_gradients, unconnected_gradients)
         target_site, site = sites.next("gradient target"), sites.next("gradient")
@@ -139,18 +144,26 @@ def _gradient(original: _Function) -> _Function:
             output_gradients = adjusted(target_site, list(map(tf.convert_to_tensor, seeds)))
         with sites.inside("backward pass"):
             found = original(self, target, sources, output_gradients, unconnected_gradients)
-        leaves = tf.nest.flatten(found)
-        by_site: dict[Hashable, list[int]] = {}
-        for index, (leaf, source) in enumerate(zip(leaves, tf.nest.flatten(sources), strict=True)):
-            if leaf is not None:
-                leaves[index] = _times_share(planned[0], leaf, planned[1].source_degree) if planned else leaf
-                by_site.setdefault(annotate.gradient_site(site, index, source), []).append(index)
-        for own_site, indices in by_site.items():
-            for index, leaf in zip(indices, adjusted(own_site, [leaves[i] for i in indices]), strict=True):
-                leaves[index] = leaf
-        return tf.nest.pack_sequence_as(found, leaves)
+        if planned:
+            found = tf.nest.map_structure(
+                lambda g: None if g is None else _times_share(planned[0], g, planned[1].source_degree), found
+            )
+        return adjusted_gradients(site, found, sources)
 
     return gradient
+
+
+def adjusted_gradients(site: Hashable, gradients: Any, sources: Any) -> Any:
+    """Like `adjusted`, for the structure of derivatives that one call of a tape returns."""
+    leaves = tf.nest.flatten(gradients)
+    by_site: dict[Hashable, list[int]] = {}
+    for index, (leaf, source) in enumerate(zip(leaves, tf.nest.flatten(sources), strict=True)):
+        if leaf is not None:
+            by_site.setdefault(annotate.gradient_site(site, index, source), []).append(index)
+    for own_site, indices in by_site.items():
+        for index, leaf in zip(indices, adjusted(own_site, [leaves[i] for i in indices]), strict=True):
+            leaves[index] = leaf
+    return tf.nest.pack_sequence_as(gradients, leaves)
 
 
 def _ragged_reduction(original: _Function) -> _Function:

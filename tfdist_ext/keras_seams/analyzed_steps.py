@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 from collections.abc import Callable
 from typing import Any
@@ -16,7 +15,7 @@ from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import known_code, python_state, split_calls
 from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.keras_seams.recorded_step import RecordedStep
-from tfdist_ext.step import replica_state
+from tfdist_ext.step import overwritten, replica_state
 from tfdist_ext.step.plan import USE_WORKERS
 from tfdist_ext.step_analysis import planning
 from tfdist_ext.step_analysis.trace import Trace
@@ -50,6 +49,28 @@ def verdict_of(
         batch_size: The size of the global batch, if it is static.
         may_split: Whether every replica can be given the global batch; see `split_calls`.
     """
+    verdict = _verdict_of(strategy, model, method, specs, step, gradients_only, batch_size, may_split)
+    variables = overwritten.among(model.trainable_variables) if method == "train_step" else []
+    # Only Keras' own step weights the loss before the backward pass, in which float8 layers measure gradients.
+    is_exact = is_synchronous(strategy) and not known_code.runs_user_code(model, method)
+    if verdict.coupling or not variables or (is_exact and all(map(overwritten.is_float8_state, variables))):
+        return verdict
+    return verdict.on_whole_batch(
+        f"`{variables[0].path}` is overwritten with its gradient, which cannot be summed over parts of a batch",
+        remedy="Only float8 layers in models without custom code are data-parallel, on synchronous workers.",
+    )
+
+
+def _verdict_of(
+    strategy: tf.distribute.Strategy,
+    model: keras.Model,
+    method: str,
+    specs: Any,
+    step: _Function | None,
+    gradients_only: bool,
+    batch_size: int | None,
+    may_split: bool,
+) -> Verdict:
     declared = known_code.declared_reduction(model, method)
     if declared in ("mean", "sum"):
         return Verdict(declared=Kind[declared.upper()], is_analyzed=True, gathers_explicitly=True)
@@ -74,10 +95,13 @@ def verdict_of(
         # Loss and metric functions that depend on their arguments alone are classified when the step calls them.
         if declared is None and not known_code.needs_analysis(model, method):
             trace = Trace(planning.STATIC_BATCH_SIZES[0] if is_static else None)
-            with contextlib.suppress(Exception):  # An eager step need not be traceable.
+            is_traced = True
+            try:
                 record(trace)
+            except Exception:  # An eager step need not be traceable, so the step check has to decide.
+                is_traced = False
             if not trace.has_impure_functions:
-                return Verdict(needs_static_shapes=trace.has_static_functions)
+                return Verdict(needs_static_shapes=trace.has_static_functions, is_inconclusive=not is_traced)
         before, verdict = progress(), planning.analyze(record, is_static, exchanges_once)
         # The first trace may have built the compiled losses and metrics, too late to intercept their calls.
         if before != progress():
@@ -99,7 +123,7 @@ def verdict_without_exchange(
 ) -> Verdict:
     """Like `verdict_of`, for training in which batches can only be combined afterwards, so no exact fallback exists."""
     verdict = verdict_of(strategy, model, "train_step", specs, step=step, gradients_only=True)
-    if verdict.is_inconclusive:
+    if verdict.is_inconclusive and verdict.coupling:
         logging.warning(
             "Cannot infer how to combine the gradients of model `%s`, because %s. They are averaged, which gives wrong "
             'results unless the loss is a mean over examples. Declare it with `@tfdist_ext.batch.reduction("mean")` '

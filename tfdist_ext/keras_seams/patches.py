@@ -15,6 +15,7 @@ from tfdist_ext import compat
 from tfdist_ext.keras_seams import (
     adjustments,
     building,
+    derivatives,
     global_seeds,
     losses,
     operation_sites,
@@ -46,6 +47,7 @@ def install() -> None:
     losses.install()
     adjustments.install()
     operation_sites.install()
+    derivatives.install()
     compat.replace(compat.KerasSeedModule, "global_seed_generator", global_seeds.generator_in_steps)
     compat.replace_property(
         tf.distribute.ReplicaContext, "replica_id_in_sync_group", replica_collectives.replica_id

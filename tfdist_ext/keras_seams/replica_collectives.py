@@ -41,9 +41,13 @@ def _calling(original, *args):
     _ours.depth += 1
     try:
         with replica_state.giving_way():
-            return original(*args)
+            result = original(*args)
     finally:
         _ours.depth -= 1
+    if (replica := replica_state.current_replica()) is not None and replica.capture is None:
+        replica.recording.tapes.clear()
+        replica.recording.reduced += tf.nest.flatten(result)
+    return result
 
 
 def _one_by_one(context, call, value):
@@ -58,9 +62,7 @@ def _one_by_one(context, call, value):
 
 def _check_not_in_trial(replica: replica_state.ReplicaState | None) -> None:
     if replica is not None and replica.is_trial:
-        raise NotImplementedError(
-            "A step that uses the replica context may depend on the actual number of replicas."
-        )
+        raise NotImplementedError("A collective of the replica context needs the actual replicas.")
 
 
 def _all_reduce(original):

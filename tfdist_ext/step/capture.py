@@ -154,7 +154,7 @@ class Capture(keras.StatelessScope):
 
     def apply(self, replica: ReplicaState, application: Application) -> None:
         """Takes the place of an optimizer. Gradients are recorded in the form in which their plain sum is right."""
-        gradients = weighting.gradients_of_application(replica, application.gradients)
+        gradients = weighting.gradients_of_application(replica, application.gradients, application.variables)
         self.applications.append(dataclasses.replace(application, gradients=gradients))
 
     # Variables.

@@ -8,7 +8,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist_ext.graph_walk import producers, reachable
+from tfdist_ext.graph_walk import consumers, producers, reachable
 
 # The operations below a tensor, and how many the graph had when they were counted.
 _below: weakref.WeakKeyDictionary[Any, dict] = weakref.WeakKeyDictionary()
@@ -27,7 +27,7 @@ def depends_on(tensor, source) -> bool:
 
 
 def _operations_below(source) -> set[str]:
-    below = reachable(source.consumers(), lambda op: [one for out in op.outputs for one in out.consumers()])
+    below = reachable(source.consumers(), consumers)
     return {operation.name for operation in below}
 
 

@@ -45,6 +45,8 @@ class Recording:
         other_metrics: There, the names of metrics that are neither a mean nor a sum over rows.
         rules: There, by `id`, the rules of metric variables whose changes are not summed.
         calls_collectives: There, whether the step has called a collective.
+        tapes: In a traced custom loop, the targets and the gradients of each tape since the latest collective.
+        reduced: There, the results of collectives.
     """
 
     is_whole: bool = False
@@ -63,6 +65,8 @@ class Recording:
     other_metrics: list[str] = dataclasses.field(default_factory=list)
     rules: dict[int, Rule] = dataclasses.field(default_factory=dict)
     calls_collectives: bool = False
+    tapes: list[tuple[list[Any], list[Any]]] = dataclasses.field(default_factory=list)
+    reduced: list[Any] = dataclasses.field(default_factory=list)
 
 
 # `Final` and not frozen: a strategy's subclass may adjust the result of `state_of_this_replica`.

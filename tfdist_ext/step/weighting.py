@@ -7,7 +7,7 @@ from typing import TypeAlias
 
 import tensorflow as tf
 
-from tfdist_ext.step import reach
+from tfdist_ext.step import overwritten, reach
 from tfdist_ext.step.replica_state import ReplicaState, distributed_replica
 
 Value: TypeAlias = tf.Tensor | tf.IndexedSlices
@@ -57,14 +57,18 @@ def weighted_by_share(replica: ReplicaState | None, gradient: Value) -> Value:
     return times(gradient, replica.share)
 
 
-def gradients_of_application(replica: ReplicaState | None, gradients: Iterable[Value]) -> list[Value]:
+def gradients_of_application(
+    replica: ReplicaState | None, gradients: Iterable[Value], variables: Iterable[object]
+) -> list[Value]:
     """Returns the gradients that a step applies now, each in the form in which a plain sum over replicas is right."""
     if replica is None:
         return list(gradients)
     replica.recording.num_applications += 1
-    if replica.verdict.is_sum(replica.recording.num_applications - 1):
-        return [_over_share(replica, gradient) for gradient in gradients]
-    return [weighted_by_share(replica, gradient) for gradient in gradients]
+    weigh = (
+        _over_share if replica.verdict.is_sum(replica.recording.num_applications - 1) else weighted_by_share
+    )
+    pairs = zip(gradients, variables, strict=True)
+    return [g if overwritten.is_float8_state(variable) else weigh(replica, g) for g, variable in pairs]
 
 
 def _over_share(replica: ReplicaState, gradient: Value) -> Value:

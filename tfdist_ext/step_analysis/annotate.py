@@ -10,6 +10,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.graph_walk import consumers, reachable
 from tfdist_ext.step_analysis import planning, values
 from tfdist_ext.step_analysis.call_sites import Site
 from tfdist_ext.step_analysis.trace import Trace
@@ -96,41 +97,112 @@ def gradients(
             return values.unresolved(cause, [of_source])
         return values.total(degree) if site is None else trace.adjustable(own_site, degree)
 
-    results = [
-        trace.stand_in(
-            # Not a constant, from which `keras.ops.cond` would choose a branch while it is traced.
-            tf.compat.v1.placeholder(source.dtype, source.shape),
-            functools.partial(annotation, index),
-        )
-        for index, source in enumerate(sources)
-    ]
+    results = _stand_ins(trace, [tf.TensorSpec(source.shape, source.dtype) for source in sources], annotation)
     return results
+
+
+def _stand_ins(
+    trace: Trace, specs: Sequence[tf.TensorSpec], annotation: Callable[[int, Value], Value]
+) -> list[tf.Tensor]:
+    trace.num_gradients += 1
+    # Not constants, from which `keras.ops.cond` would choose a branch while it is traced.
+    return [
+        trace.stand_in(tf.compat.v1.placeholder(spec.dtype, spec.shape), functools.partial(annotation, index))
+        for index, spec in enumerate(specs)
+    ]
+
+
+def jacobians(
+    trace: Trace, site: Hashable, target: tf.Tensor, sources: Sequence[Any], is_batched: bool
+) -> list[tf.Tensor]:
+    """Returns stand-ins for the results of `tape.jacobian`, or of `tape.batch_jacobian` if `is_batched`."""
+
+    def annotation(index: int, _: Value) -> Value:
+        value, of_source, cause = trace.value(target), trace.value(sources[index]), results[index].op
+        if unknown := values.merged_unknown([value, of_source]):
+            return unknown
+        # Replicas have different numbers of targets, so they cannot communicate in the backward pass of each.
+        exchanges = trace.exchanges - {result.op for result in results}
+        if exchanges or trace.collectives or trace.verdict.gathered or trace.split:
+            return Unknown(cause, is_opaque=True, effect="computes a Jacobian of batch-wide values")
+        if is_batched and isinstance(value, Rows) and isinstance(of_source, Rows):
+            if value.axis == of_source.axis == 0:
+                return values.scaled(value, -of_source.degree)
+        elif values.is_constant(of_source):
+            if isinstance(value, Rows) or values.is_constant(value):
+                return value if isinstance(value, Rows) else Shared()
+            note_custom_terms(trace, value)
+            degree, *others = values.degrees_of(value)
+            if others:
+                return values.unresolved(cause, [value], is_global=False)
+            own_site = gradient_site(site, index, sources[index])
+            return values.total(degree) if site is None else trace.adjustable(own_site, degree)
+        return Unknown(cause, is_opaque=True, effect="computes a Jacobian with respect to the batch")
+
+    specs = [tf.TensorSpec(target.shape.concatenate(s.shape[is_batched:]), s.dtype) for s in sources]
+    results = _stand_ins(trace, specs, annotation)
+    return results
+
+
+def derivative(trace: Trace, result: tf.Tensor, is_connected: bool = True) -> tf.Tensor:
+    """Annotates a derivative whose operations were traced. They lack the adjustments, and end at every stand-in."""
+    # Forward mode takes gradients itself, in functions of its own.
+    follows_gradients = any(
+        op.type == "Snapshot" and op.inputs[0].op.type == "Placeholder"
+        for op in tf.compat.v1.get_default_graph().get_operations()
+    )
+
+    def annotation(derived: Value) -> Value:
+        if trace.chosen or trace.communicates or follows_gradients or not is_connected:
+            return Unknown(copy.op, is_opaque=True, effect="differentiates gradients or batch-wide values")
+        return derived
+
+    copy = trace.stand_in(result, annotation)
+    return copy
+
+
+def opaque(trace: Trace, tensor: tf.Tensor, effect: str) -> tf.Tensor:
+    """Returns a copy of a tensor about which nothing is known."""
+    copy = trace.stand_in(tensor, lambda _: Unknown(copy.op, is_opaque=True, effect=effect))
+    return copy
 
 
 def custom_gradients(trace: Trace) -> Callable[[], list[Unknown]]:
     """Traces the `tf.custom_gradient` functions of a graph, and returns a check that they are linear per example."""
-    checks = []
-    for op in trace.graph.get_operations():
+    checks, forward = [], trace.graph.get_operations()
+    known = set(forward)
+    for op in forward:
         function = compat.custom_gradient_of(op)
         if function is not None:
-            upstream = [trace.stand_in(tensor, _gradient_of_mean) for tensor in op.outputs]
+            users = reachable([op], lambda one: known.intersection(consumers(one)))
+            annotation = functools.partial(
+                _gradient_of_mean, trace, [out for one in users for out in one.outputs]
+            )
+            upstream = [trace.stand_in(tensor, annotation) for tensor in op.outputs]
             checks += [(op, *pair) for pair in zip(op.inputs, function(op, *upstream), strict=False)]
 
     def problems() -> list[Unknown]:
         # An unknown forward value is accepted only inside trusted code, such as Keras' CTC loss.
-        known = [check for check in checks if not isinstance(trace.value(check[0].outputs[0]), Unknown)]
-        pairs = [(op, trace.value(x), trace.value(dx)) for op, x, dx in known if dx is not None]
-        return [
-            Unknown(op, is_opaque=True)
-            for op, x, dx in pairs
-            if isinstance(x, Rows) and not (isinstance(dx, Rows) and dx.degree == -1 - x.degree)
-        ]
+        seen = [check for check in checks if not isinstance(trace.value(check[0].outputs[0]), Unknown)]
+        pairs = [(op, trace.value(x), trace.value(dx)) for op, x, dx in seen if dx is not None]
+        return [Unknown(op, is_opaque=True) for op, x, dx in pairs if not _is_linear(x, dx)]
 
     return problems
 
 
-def _gradient_of_mean(value: Value) -> Value:
-    return Rows(value.axis, value.layout, -1 - value.degree) if isinstance(value, Rows) else Shared()
+def _gradient_of_mean(trace: Trace, later: Sequence[tf.Tensor], value: Value) -> Value:
+    """Returns the gradient that arrives at a value, given all tensors that are computed from it."""
+    if isinstance(value, Rows):
+        return Rows(value.axis, value.layout, -1 - value.degree)
+    is_partial = values.is_constant(value) and not all(values.is_constant(trace.value(one)) for one in later)
+    return values.total(0) if is_partial else Shared()
+
+
+def _is_linear(x: Value, dx: Value) -> bool:
+    """Returns whether a custom gradient scales like the gradient of a mean."""
+    if isinstance(x, Rows):
+        return isinstance(dx, Rows) and dx.degree == -1 - x.degree
+    return isinstance(dx, (Shared, Total)) and values.degrees_of(dx) <= {0}
 
 
 def _is_weighted_by_keras_seams(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import itertools
 from collections.abc import Callable, Hashable, Iterator, Sequence
@@ -90,31 +89,44 @@ def analyze(
     if not (is_static or verdict.is_inconclusive):
         return verdict
     # Code that uses `x.shape[0]`, or loses static shapes, is traced with two fixed batch sizes instead.
-    with contextlib.suppress(Exception):
+    try:
         trace, other = map(Trace, STATIC_BATCH_SIZES)
         judge = record(trace)
         if dynamic is not None:
             is_same = source_lines.takes_same_path(dynamic.graph, trace.graph)
             is_same &= all(trace.sites.counts[site] == count for site, count in verdict.counts.items())
             if is_static and not is_same:
-                verdict = verdict.on_whole_batch(_OTHER_PATH, is_inconclusive=True, remedy=USE_DYNAMIC_SIZE)
-                verdict.needs_static_shapes = True
+                verdict = _static_fallback(verdict, _OTHER_PATH)
             elif not (is_same and verdict.is_inconclusive):
                 return verdict
         record(other)
         _define_constants(trace, trace.graph, other.graph)
         trace.regions.clear()
         return dataclasses.replace(plan(trace, judge), needs_static_shapes=verdict.needs_static_shapes)
-    return verdict
+    except Exception as error:  # Nothing then shows that the dynamic trace is the one that runs.
+        if verdict.needs_whole_batch:
+            return verdict
+        return _static_fallback(verdict, _describe_error(error, f"a batch size of {STATIC_BATCH_SIZES[0]}"))
+
+
+def _static_fallback(verdict: Verdict, reason: str) -> Verdict:
+    exact = verdict.on_whole_batch(reason, is_inconclusive=True, remedy=USE_DYNAMIC_SIZE)
+    return dataclasses.replace(exact, needs_static_shapes=True)
+
+
+def summary_of(error: BaseException) -> str:
+    """Returns the type of an error and the beginning of its message, in one line."""
+    lines = [line for line in str(error).splitlines() if line.strip()]
+    return f"{type(error).__name__}: {' '.join(lines[:2])[:200]}"
+
+
+def _describe_error(error: Exception, size: str) -> str:
+    place = source_lines.place_of_error(error)
+    return f"{'it' if place is None else f'the code at {place}'} cannot be traced for {size} ({summary_of(error)})"
 
 
 def _untraceable(error: Exception) -> Verdict:
-    lines = [line for line in str(error).splitlines() if line.strip()]
-    place = source_lines.place_of_error(error)
-    reason = (
-        f"{'it' if place is None else f'the code at {place}'} cannot be traced for an unknown batch size "
-        f"({type(error).__name__}: {' '.join(lines[:2])[:200]})"
-    )
+    reason = _describe_error(error, "an unknown batch size")
     remedy = f"{USE_DYNAMIC_SIZE} If the step needs the values of tensors in Python, {_DECLARE}"
     return Verdict(needs_static_shapes=True).on_whole_batch(reason, is_inconclusive=True, remedy=remedy)
 

@@ -86,6 +86,7 @@ class Trace:
         chosen: The degree of each adjusted call, and whether it is global.
         degrees: The degree of each adjustable call in the current pass.
         calls: With a static batch size, the outermost calls of layers.
+        num_gradients: How many calls of a tape were replaced with stand-ins.
         has_impure_functions: Whether a loss or metric function uses more than its arguments.
         has_static_functions: Whether one needs a static batch size.
         coupled_calls: In the current pass, those of `split` that combine examples.
@@ -100,6 +101,7 @@ class Trace:
     def __init__(self, batch_size: int | None = None, split: dict[Hashable, SplitCall] | None = None):
         self.batch_size, self.split = batch_size, split or {}
         self.has_impure_functions = self.has_static_functions = False
+        self.num_gradients = 0
         self.calls: list[Any] = []
         self.coupled_calls: set[Hashable] = set()
         self.seeds: dict[int, Site | None] = {}

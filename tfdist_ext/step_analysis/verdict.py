@@ -72,7 +72,7 @@ class Verdict:
         applies_in_place: Whether gradients must be applied inside the step instead of after it.
         coupling: Why the step needs the whole batch on one replica, or None.
         remedy: What the user can do about that, if it is known.
-        is_inconclusive: Whether that is only because the analysis could not decide.
+        is_inconclusive: Whether the analysis could not decide. Without a coupling, only the step check can.
         is_approximate: Whether logs or assigned variables are averaged although they are not means.
         needs_static_shapes: Whether the step fails, or takes another path, for an unknown batch size.
         writes_tables: Whether the step modifies a lookup table, which every worker must then do.

@@ -51,7 +51,7 @@ class _TrialCapture(Capture):
         self._factors: dict[int, np.ndarray] = {}
 
     def apply(self, replica: ReplicaState, application: Application) -> None:
-        gradients = weighting.gradients_of_application(replica, application.gradients)
+        gradients = weighting.gradients_of_application(replica, application.gradients, application.variables)
         for variable, gradient in zip(application.variables, gradients, strict=True):
             name = variable.path if isinstance(variable, keras.Variable) else variable.name
             self.gradients["gradient", f"{name}#{len(self.gradients)}"] = _sample(gradient, variable.shape)

@@ -18,7 +18,7 @@ from tfdist_ext.collectives import StreamAbandoned
 from tfdist_ext.data.replicas import datasets_of_functions, distributed_dataset
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
-from tfdist_ext.synchronous import local_devices
+from tfdist_ext.synchronous import custom_loops, local_devices
 from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.gradients.routes import Exact, Route
 from tfdist_ext.synchronous.metric_variable import MetricVariable
@@ -34,6 +34,10 @@ class MirroredVariable(compat.MirroredVariable):
 
     def __float__(self):
         return float(self.numpy())
+
+    def _update_replica(self, update_fn: Any, value: Any, **kwargs: Any) -> Any:
+        custom_loops.check_assignment(self, value)
+        return super()._update_replica(update_fn, value, **kwargs)
 
 
 _VARIABLE_CLASSES = {

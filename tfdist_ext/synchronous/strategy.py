@@ -191,7 +191,8 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
     def _with_state(self, fn, rows):
         converted = compat.convert_user_function(fn)
 
-        @tf.autograph.experimental.do_not_convert
+        # `do_not_convert` would also disable AutoGraph in the functions that `fn` calls.
+        @compat.autograph_artifact
         def run_on_replica(*args, **kwargs):
             with (
                 replica_state.entered(self.state_of_this_replica(rows)),

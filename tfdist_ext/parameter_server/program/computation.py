@@ -23,7 +23,7 @@ from tfdist_ext.parameter_server.program.lost_gradients import check_none_lost
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import Pulled, PullPlan
 from tfdist_ext.parameter_server.program.worker_capture import WorkerCapture
-from tfdist_ext.step import reach
+from tfdist_ext.step import overwritten, reach
 from tfdist_ext.step.contribution import Contribution
 from tfdist_ext.step.plan import StepPlan, settle
 from tfdist_ext.step.replica_state import ReplicaState
@@ -287,6 +287,7 @@ class WorkerComputation(BatchProgram):
                 "The training step applies no gradients: steps are counted, and nothing is trained. Apply "
                 "gradients with the optimizer in `train_step`."
             )
+        self._check_overwritten([v for call in applications for v in overwritten.among(call.variables)])
         weight = pushed_losses.weight_of_push(run.replica, run.rows)
         rules = [update.rule for update in run.contribution.updates]
         by_rows = pushed_losses.has_own_weight(run.replica) and Rule.CHANGE_PER_EXAMPLE in rules
@@ -313,6 +314,25 @@ class WorkerComputation(BatchProgram):
             **found,
         )
         return [*counts, *outputs, *kept], traced
+
+    def _check_overwritten(self, variables: list[keras.Variable]) -> None:
+        """Rejects the options that add or change gradients, if some of those are the new values of variables."""
+        strategy = self._strategy
+        is_combined = self._round_size > 1 and (
+            strategy.update_policy.max_staleness or not self._verdict.needs_whole_batch
+        )
+        options = {
+            "`Synchronous` rounds in a custom loop or with `max_staleness`": is_combined,
+            "`push_every_steps`": strategy.push_every_steps > 1,
+            "`local_steps`": strategy.local_steps,
+            "`delay_compensation`": self._compensation is not None,
+            "`transfer_dtype`": strategy.transfer_dtype is not None,
+        }
+        if variables and (used := [name for name, is_used in options.items() if is_used]):
+            raise NotImplementedError(
+                f"`{variables[0].path}` is overwritten with its gradient, as the scales of float8 layers are. That is "
+                f"unsupported with {used[0]}. Train without it, or use `tfdist_ext.MultiWorkerMirroredStrategy`."
+            )
 
     def _step_on(self, data, arguments):
         return compat.inlined(self._step)(

@@ -23,7 +23,10 @@ def weighted(replica: replica_state.ReplicaState, call: Application) -> Applicat
     """Returns a call with the gradients that are summed over the replicas."""
     call.check_gradients(_NO_GRADIENTS)
     return dataclasses.replace(
-        call, gradients=weighting.gradients_of_application(replica, call.map(own_gradient).gradients)
+        call,
+        gradients=weighting.gradients_of_application(
+            replica, call.map(own_gradient).gradients, call.variables
+        ),
     )
 
 

@@ -16,7 +16,7 @@ from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.graph_walk import producers, reachable
 from tfdist_ext.keras_seams import optimizers
 from tfdist_ext.synchronous import local_devices, sharded_optimizer
-from tfdist_ext.synchronous.gradients.routes import Finish, Route, Step, Term
+from tfdist_ext.synchronous.gradients.routes import Finish, Largest, Route, Step, Term
 
 _EXPENSIVE = ("MatMul", "BatchMatMul", "Einsum", "Conv", "DepthwiseConv")
 # The buckets of a reduce-scatter that may be unfinished while the next one is computed. Each holds whole gradients.
@@ -36,7 +36,7 @@ class GradientPath:
 
     def __init__(self, extended: Any, optimizer: keras.Optimizer | None):
         self._optimizer, self._devices = optimizer, extended.worker_devices
-        self._routes: Sequence[Route] = extended.gradient_routes
+        self._routes: Sequence[Route] = [Largest(extended.gather_replicas), *extended.gradient_routes]
         is_one_cpu = len(self._devices) == 1 and not local_devices.num_gpus_among(self._devices)
         can_start = (is_one_cpu and self._routes[-1].can_start) or extended.shards_weights
         self._ring: HostCollectives | None = (

@@ -16,6 +16,7 @@ from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.rounded_sums import Encoded, RoundedSums
 from tfdist_ext.sharding import exchange
 from tfdist_ext.sharding.partition import Partition
+from tfdist_ext.step import overwritten
 from tfdist_ext.synchronous.gradients.compressed_sums import CompressedSums
 from tfdist_ext.synchronous.tables.variable import full_partition, local_part
 
@@ -97,6 +98,29 @@ class Exact(Route):
         """See `Route`."""
         assert self._ring is not None
         return _start_all_reduce(self._ring, _encode(None, terms, name), begins_step)
+
+
+class Largest(Route):
+    """Takes the maximum in place of the sum, for the state of float8 layers.
+
+    Args:
+        gather_replicas: Concatenates the values of all replicas, for each list of the local ones.
+    """
+
+    def __init__(self, gather_replicas: Callable[[list[list[tf.Tensor]]], list[tf.Tensor]]):
+        self._gather_replicas = gather_replicas
+
+    def takes(self, term: Term) -> bool:
+        """See `Route`."""
+        return overwritten.is_float8_state(term.variable)
+
+    def sum(self, terms: Sequence[Term], step: Step) -> Sequence[Value]:
+        """See `Route`."""
+        by_replica = zip(*(term.parts for term in terms), strict=True)
+        packed = [tf.concat([tf.reshape(part, [1, -1]) for part in parts], 1) for parts in by_replica]
+        largest = tf.reduce_max(self._gather_replicas([packed])[0], 0)
+        shapes = [tf.TensorShape(variable.shape) for variable in _variables(terms)]
+        return list(map(tf.reshape, tf.split(largest, [shape.num_elements() for shape in shapes]), shapes))
 
 
 class Rounded(Route):
