@@ -12,6 +12,7 @@ from tests.conformance.places import PLACES
 from tests.models import catalog
 from tests.models.inputs import BATCH_SIZE, Inputs
 from tests.one_device import in_written_order
+from tests.step_checks import recording_skips
 from tfdist_ext import events
 from tfdist_ext.testing import WorkerPool
 
@@ -58,6 +59,7 @@ def run_program(name: str, layout: str, stochastic: bool) -> dict:
         if strategy is None:
             stack.enter_context(in_written_order())
             sum_repeated_ids(model.optimizer, sparse)
+        unchecked = stack.enter_context(recording_skips())
         listener = events.subscribe(lambda event, fields: event == "step_planned" and planned.append(fields))
         stack.callback(events.unsubscribe, listener)
         batches = examples.batch(BATCH_SIZE // place.batches_a_step)
@@ -69,6 +71,7 @@ def run_program(name: str, layout: str, stochastic: bool) -> dict:
     return {
         "planned": [fields["method"] for fields in planned],
         "serial": [fields["reason"] for fields in planned if not fields["data_parallel"]],
+        "unchecked": unchecked,
         "sums_repeated_ids": bool(sparse),
         "early_weights": list(map(np.asarray, early.weights)),
         "weights": list(map(np.asarray, model.get_weights())),

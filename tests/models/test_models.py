@@ -35,6 +35,7 @@ def assert_planned(result, name, layout):
 def test_equals_one_device(run, record_property, name, layout):
     (expected,), results = run(name, "one device"), run(name, layout)
     record_property("data_parallel", not results[0]["serial"])
+    record_property("unchecked", results[0]["unchecked"])
     assert_identical(results)
     comparison.assert_equal_runs(results[0], expected)
     record_property("equal", True)

@@ -1,4 +1,7 @@
-"""Prints for each program whether it equals its single-device run, and whether it is data-parallel."""
+"""Prints for each program whether it equals its single-device run, and whether it is data-parallel.
+
+"unchecked" is data-parallel too, but the step check was skipped.
+"""
 
 import argparse
 import collections
@@ -25,6 +28,8 @@ def verdict_of(results: list[dict], expected: dict) -> tuple[str, str]:
 def plan_of(result: dict) -> tuple[str, str]:
     if result["serial"]:
         return "serial", result["serial"][0]
+    if result.get("unchecked"):
+        return "unchecked", result["unchecked"][0]
     return "parallel" if "train_step" in result["planned"] else "unplanned", ""
 
 
@@ -41,7 +46,8 @@ def report(runner: running.Runner, layout: str, names: list[str], tracebacks: bo
         if tracebacks:
             print(*(result.get("traceback", "") for result in results), sep="", end="")
     counts = [
-        f"{totals[word]} {word}" for word in ("RIGHT", "WRONG", "RAISES", "parallel", "serial", "unplanned")
+        f"{totals[word]} {word}"
+        for word in ("RIGHT", "WRONG", "RAISES", "parallel", "unchecked", "serial", "unplanned")
     ]
     print(f"{layout}: {', '.join(counts)} of {len(names)} in {time.monotonic() - start:.0f} s", flush=True)
     return totals["RIGHT"] == len(names)

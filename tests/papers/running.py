@@ -17,6 +17,7 @@ from tests.conformance.places import PLACES
 from tests.one_device import in_written_order
 from tests.papers import catalog
 from tests.papers.inputs import BATCH_SIZE, NUM_EXAMPLES, Inputs
+from tests.step_checks import recording_skips
 from tfdist_ext import events
 from tfdist_ext.testing import WorkerJobError, WorkerPool
 
@@ -89,7 +90,8 @@ def run_program(name: str, layout: str) -> dict:
     planned = []
     listener = events.subscribe(lambda event, fields: event == "step_planned" and planned.append(fields))
     try:
-        result = {"values": train_and_evaluate(name, layout)}
+        with recording_skips() as skips:
+            result = {"values": train_and_evaluate(name, layout), "unchecked": skips}
     except Exception as error:  # The pool would replace a process whose function raises.
         result = {"error": summary_of(error), "traceback": traceback.format_exc()}
     finally:

@@ -17,11 +17,12 @@ def runner():
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_equals_one_device(runner, name, layout):
+def test_equals_one_device(runner, record_property, name, layout):
     expected = runner.reference(name)
     for result in runner.run(name, layout):
         assert "error" not in result, result["traceback"]
         found = result["values"]
+        record_property("unchecked", result["unchecked"])
         if (name, layout) == ("sliced_wasserstein", "rounds"):
             # Workers of parameter servers evaluate batches concurrently, each with its own random stream.
             assert np.isfinite(found["evaluation objective"])

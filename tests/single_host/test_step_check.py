@@ -1,6 +1,6 @@
 """The check before the first step catches what the analysis misses, and changes nothing."""
 
-import time
+import threading
 
 import keras
 import numpy as np
@@ -32,8 +32,8 @@ MISSED = [
 @pytest.fixture
 def checks(monkeypatch):
     """The findings of the checks that ran to their end."""
-    found, original = [], check._difference
-    monkeypatch.setattr(check, "_difference", lambda *args: found.append(original(*args)) or found[-1])
+    found, original = [], check._run
+    monkeypatch.setattr(check, "_run", lambda *args: found.append(original(*args)) or found[-1])
     return found
 
 
@@ -60,6 +60,35 @@ def test_a_wrong_declaration_runs_on_one_replica(caplog):
     assert_equal_to_one_device(wrongly_declared, regression())
     (warning,) = warnings(caplog)
     assert "kernel` differs" in warning and ".py:" in warning and "does not hold" in warning
+
+
+def test_a_step_whose_split_trial_fails_runs_on_one_replica(monkeypatch, caplog):
+    monkeypatch.setattr(check.Trial, "split", lambda *args: 1 / 0)
+    assert_equal_to_one_device(wrongly_declared, regression())
+    (warning,) = warnings(caplog)
+    assert "it fails when 4 examples are split over two replicas (ZeroDivisionError" in warning
+
+
+@pytest.mark.parametrize(("loss", "warns"), [("per token", True), ("gradient reversal", False)])
+def test_an_unchecked_step_warns_if_it_gathers_or_rescales(loss, warns, monkeypatch, caplog):
+    monkeypatch.setattr(check.Trial, "whole", lambda *args: 1 / 0)
+    with oracle.mirrored(2).scope():
+        model = analyzed.step(analyzed.PARALLEL_LOSSES[loss])
+    model.fit(regression(), verbose=0)
+    found = [r.message for r in caplog.records if r.levelname == "WARNING" and "not checked" in r.message]
+    assert len(found) == warns and all("ZeroDivisionError" in message for message in found)
+
+
+@pytest.mark.full
+def test_a_static_branch_that_cannot_be_analyzed_sees_the_global_batch(monkeypatch):
+    def loss(model, x, y):
+        if x.shape[0] is not None:  # Fails for the odd sizes of the analysis.
+            x = tf.reshape(tf.reverse(tf.reshape(x, [x.shape[0] // 2, 2, 3]), [1]), [-1, 3])
+        return tf.reduce_mean(analyzed.errors(model, x, y))
+
+    monkeypatch.setenv("TFDIST_EXT_STEP_CHECK", "0")
+    data = tf.data.Dataset.from_tensor_slices(oracle.regression_data(12)).batch(6, drop_remainder=True)
+    assert_equal_to_one_device(lambda: analyzed.step(loss), data)
 
 
 @pytest.mark.full
@@ -103,7 +132,7 @@ def test_the_check_is_quiet_on_noise_and_leaves_no_trace(steps_per_execution, ch
         return tf.data.Dataset.from_tensor_slices(oracle.regression_data(22)).shuffle(22, seed=1).batch(6)
 
     checked = oracle.train(oracle.mirrored(2), make, shuffled)
-    assert checks == ["", ""] and not warnings(caplog)
+    assert checks == [check.Outcome()] * 2 and not warnings(caplog)
     monkeypatch.setenv("TFDIST_EXT_STEP_CHECK", "0")
     oracle.assert_same_run(checked, oracle.train(oracle.mirrored(2), make, shuffled), tolerance=0)
     assert len(checks) == 2
@@ -132,33 +161,31 @@ def test_a_fixed_per_replica_size_is_an_error_that_names_the_fix():
 
 @pytest.mark.full
 def test_the_check_keeps_python_flags_and_the_random_numbers_of_the_input():
-    trials = []
+    trials, drawn = [], []
+
+    def draw_on_another_thread():
+        """Stands for the thread of an input pipeline that prefetches during the check."""
+        thread = threading.Thread(target=lambda: drawn.append(np.random.normal()))
+        thread.start()
+        thread.join()
 
     def make():
         def update(model, gradients_of, x):
             if not model.is_ready:
                 model.state.assign_add(tf.ones(3, x.dtype))
             model.is_ready = replica_state.is_trial()
-            trials.append(model.is_ready)
+            if model.is_ready:
+                trials.append(draw_on_another_thread())
             model.train(gradients_of())
 
         model = batch.reduction("mean")(analyzed.step(update=update))
         model.is_ready = False
         return model
 
-    def sampled():
-        def generate():
-            generator = np.random.default_rng(0)
-            for _ in range(6):
-                time.sleep(0.02)  # Prefetching then overlaps the check.
-                yield np.random.normal(size=(4, 3)), generator.normal(size=(4, 1))
-
-        specs = tuple(tf.TensorSpec([None, width], tf.float64) for width in (3, 1))
-        return tf.data.Dataset.from_generator(generate, output_signature=specs)
-
-    runs = [oracle.train(one, make, sampled, epochs=1, evaluates=False) for one in (oracle.mirrored(2), None)]
-    oracle.assert_same_run(*runs)
-    assert any(trials)
+    actual = oracle.train(oracle.mirrored(2), make, regression, epochs=1, evaluates=False)
+    drawn.append(np.random.normal())
+    assert trials and drawn == np.random.RandomState(11).normal(size=len(trials) + 1).tolist()
+    oracle.assert_same_run(actual, oracle.train(None, make, regression, epochs=1, evaluates=False))
 
 
 @pytest.mark.full

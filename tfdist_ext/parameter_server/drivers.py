@@ -6,6 +6,8 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any
 
+import keras
+
 from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import analyzed_steps
 from tfdist_ext.parameter_server import elastic_setup
@@ -14,6 +16,7 @@ from tfdist_ext.parameter_server.executions.driver import ExecutionDriver
 from tfdist_ext.parameter_server.executions.loops import Loops
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.whole_step import WholeStepProgram
+from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.step_check import check
 from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, Synchronous
 from tfdist_ext.update_policies.moving import MovableLedger
@@ -95,13 +98,7 @@ def train_program(model, strategy, spec, peek: Callable[[], Any], for_loops: boo
     elif options["round_size"] > 1 and strategy.update_policy.max_staleness:
         options["verdict"] = analyzed_steps.verdict_without_exchange(strategy, model, spec)
     elif options["round_size"] > 1:
-        options["verdict"] = verdict = analyzed_steps.verdict_of(strategy, model, "train_step", spec)
-        if check.applies_to(model, "train_step") and (
-            found := check.difference(model, "train_step", verdict, peek)
-        ):
-            options["verdict"] = check.after_difference(
-                verdict, found, batches.static_num_rows(spec) is not None
-            )
+        options["verdict"] = _checked_verdict(model, strategy, spec, peek)
     variables = [*model.variables, *model.metrics_variables]
 
     def program(whole=()):
@@ -124,6 +121,18 @@ def train_program(model, strategy, spec, peek: Callable[[], Any], for_loops: boo
     # Which large variables are read as a whole, and not by rows, shows when the step is traced.
     first.trace(fed_by_chief=True)
     return program(first.traced.pulled.large_read)
+
+
+def _checked_verdict(model: keras.Model, strategy: Any, spec: Any, peek: Callable[[], Any]) -> Verdict:
+    verdict = analyzed_steps.verdict_of(strategy, model, "train_step", spec)
+    if not check.applies_to(model, "train_step"):
+        return verdict
+    difference, skipped = check.run(model, "train_step", verdict, peek)
+    if skipped:
+        check.report_skipped(model, "train_step", verdict, skipped)
+    if difference:
+        return check.after_difference(verdict, difference, batches.static_num_rows(spec) is not None)
+    return verdict
 
 
 def training_options(strategy) -> dict:

@@ -1,9 +1,9 @@
-"""Compares the trials of a step, and says how they differ."""
+"""Compares the trials of a step. A check that fails to run never counts as passed."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import keras
 import numpy as np
@@ -15,6 +15,7 @@ from tfdist_ext.cluster import environment
 from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import batch_functions, known_code, python_state
 from tfdist_ext.step import replica_state
+from tfdist_ext.step_analysis.planning import summary_of
 from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.step_check import comparison
 from tfdist_ext.step_check.isolation import UncheckableStep
@@ -37,10 +38,20 @@ def applies_to(model: keras.Model, method: str) -> bool:
     return declared != "global" and (declared is not None or known_code.runs_user_code(model, method))
 
 
-def difference(model: keras.Model, method: str, verdict: Verdict, peek: Callable[[], Any]) -> str:
-    """Returns how a step's results differ when a batch is split under a verdict, or "" if none is found.
+class Outcome(NamedTuple):
+    """The result of a check. Both fields are empty if the step has passed.
 
-    Nothing is communicated and nothing changes. A step that cannot be tried under these conditions passes.
+    Attributes:
+        difference: How the step differs, or fails, when a batch is split.
+        skipped: Why the step was not checked.
+    """
+
+    difference: str = ""
+    skipped: str = ""
+
+
+def run(model: keras.Model, method: str, verdict: Verdict, peek: Callable[[], Any]) -> Outcome:
+    """Computes a step on a few examples, whole and split under a verdict. Nothing is communicated or changed.
 
     Args:
         model: The model.
@@ -49,23 +60,24 @@ def difference(model: keras.Model, method: str, verdict: Verdict, peek: Callable
         peek: Returns an eager batch, whose first examples are used, or None.
     """
     if verdict.needs_whole_batch or not environment.checks_steps():
-        return ""
+        return Outcome()
     if (batch := peek()) is None:
-        return ""
+        return Outcome(skipped="no examples are available when it is traced")
     try:
-        return replica_state.outside_of_everything(lambda: _difference(model, method, verdict, batch))
-    except (Exception, UncheckableStep) as error:  # The step may need a graph, or a full batch.
-        logging.info(
-            "`%s` of model `%s` is not checked: %s: %s", method, model.name, type(error).__name__, error
-        )
-        return ""
+        return replica_state.outside_of_everything(lambda: _run(model, method, verdict, batch))
+    except UncheckableStep as error:
+        return Outcome(skipped=str(error))
+    except Exception as error:  # The step may need a graph, or a full batch.
+        return Outcome(skipped=f"it does not run eagerly on a few examples ({summary_of(error)})")
 
 
-def _difference(model: keras.Model, method: str, verdict: Verdict, batch: Any) -> str:
+def _run(model: keras.Model, method: str, verdict: Verdict, batch: Any) -> Outcome:
     batch = keras.tree.map_structure(batches.none_for_optional, batch)
     size, *others = set(batches.component_sizes(batch).numpy().tolist())
     if others or size < 2:
-        raise UncheckableStep("it needs two examples, and as many in all components of the batch")
+        raise UncheckableStep(
+            "the check needs two examples on a worker, and as many in all components of the batch"
+        )
     size = min(size, NUM_EXAMPLES)
     batch_functions.forget()
     trial, python = (
@@ -79,25 +91,53 @@ def _difference(model: keras.Model, method: str, verdict: Verdict, batch: Any) -
 
     expected = whole()
     gradients = [value.astype(np.float64) for key, value in expected.items() if key[0] == "gradient"]
-    if python.has_drawn or not all(np.isfinite(gradient).all() for gradient in gradients):
-        raise UncheckableStep("it uses Python's random numbers, or its gradients are not finite")
-    with python.restored():
-        actual = trial.split(verdict)
+    if python.has_drawn:
+        raise UncheckableStep("it uses Python's or NumPy's random numbers")
+    if not all(np.isfinite(gradient).all() for gradient in gradients):
+        raise UncheckableStep("its gradients on the first examples are not finite")
     dtypes = {keras.config.floatx(), *(layer.compute_dtype for layer in compat.layers_of(model))}
     rtol = max(comparison.default_tolerance(dtypes), _MIN_TOLERANCE)
     # A gradient that is mathematically zero consists of the rounding errors of larger ones.
     floor = rtol**2 * max((np.abs(gradient).max(initial=0) for gradient in gradients), default=0) / 8
     noise = {key: floor for key in expected if key[0] == "gradient"}
-    found, is_random = comparison.confirmed(trial.before, expected, actual, rtol, whole, noise)
+    when = f"when {size} examples are split over two replicas"
+    try:
+        with python.restored():
+            actual = trial.split(verdict)
+        found, is_random = comparison.confirmed(trial.before, expected, actual, rtol, whole, noise)
+    except (Exception, UncheckableStep) as error:  # The whole batch has just run, so that is the safe path.
+        return Outcome(f"it fails {when} ({summary_of(error)})")
     if is_random and verdict.split:
-        return "its results differ from run to run, so replicas cannot repeat it"
-    if is_random or not found:
-        return ""
+        return Outcome("its results differ from run to run, so replicas cannot repeat it")
+    if is_random:
+        return Outcome(skipped="its results differ from run to run")
+    if not found:
+        return Outcome()
     (kind, name), (wanted, got, _) = next(iter(found.items()))
-    return (
-        f"{_NOUNS[kind]} `{name.rpartition('#')[0] or name}` differs when {size} examples are split over two replicas "
-        f"({got:.6g} instead of {wanted:.6g})"
-    )
+    name = name.rpartition("#")[0] or name
+    return Outcome(f"{_NOUNS[kind]} `{name}` differs {when} ({got:.6g} instead of {wanted:.6g})")
+
+
+def report_skipped(model: keras.Model, method: str, verdict: Verdict, reason: str) -> None:
+    """Logs that a step runs unchecked. That is a warning if the verdict changes what the step computes."""
+    if verdict.needs_whole_batch or not environment.checks_steps() or not applies_to(model, method):
+        return
+    if not (verdict.adjustments or verdict.communicates or verdict.is_inconclusive):
+        logging.info("`%s` of model `%s` is not checked, because %s.", method, model.name, reason)
+        return
+    reported = vars(model).setdefault("_tfdist_ext_reported", set())
+    if (method, reason) not in reported:
+        reported.add((method, reason))
+        logging.warning(
+            "`%s` of model `%s` %s, and was not checked against one device, because %s. Verify it with "
+            '`tfdist_ext.diagnostics.check_equivalence`, or declare `@tfdist_ext.batch.reduction("global")` to run '
+            "it on one replica. Set %s=0 to silence this warning.",
+            method,
+            model.name,
+            "cannot be analyzed" if verdict.is_inconclusive else "gathers or rescales values across replicas",
+            reason,
+            environment.STEP_CHECK,
+        )
 
 
 def after_difference(verdict: Verdict, found: str, is_static: bool) -> Verdict:

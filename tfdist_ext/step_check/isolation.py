@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -61,6 +62,11 @@ def _fixed_noise(name: str, operation: _Operation, arguments: dict[str, Any]) ->
     return tf.broadcast_to(tf.cast(value, like.dtype), tf.shape(like))
 
 
+def _is_relevant(record: logging.LogRecord) -> bool:
+    """Drops the warnings about `tf.function` that vectorized code causes only because a trial runs eagerly."""
+    return not any(text in str(record.msg) for text in ("behavior was disabled", "tf.function retracing"))
+
+
 def trial_rows(table: Any, ids: tf.Tensor, read: Callable[[tf.Tensor], tf.Tensor]) -> tf.Tensor:
     """Looks up a sharded table through a function of flat IDs, with a sparse gradient for the whole table."""
     flat = tf.reshape(tf.cast(ids, tf.int64), [-1])
@@ -91,6 +97,8 @@ def of_model(model: keras.Model) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         stack.callback(tf.config.run_functions_eagerly, tf.config.functions_run_eagerly())
         tf.config.run_functions_eagerly(True)
+        stack.callback(tf.get_logger().removeFilter, _is_relevant)
+        tf.get_logger().addFilter(_is_relevant)
         for layer in compat.layers_of(model):
             if isinstance(layer, keras.layers.BatchNormalization) and known_code.is_known(layer.call):
                 stack.enter_context(compat.replaced(layer, call=_in_inference(layer.call)))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import json
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
 
@@ -42,6 +43,7 @@ class Planner:
         self.offered: Any = None
         self.may_ask_for_static_batches = False
         self._difference = ""
+        self._checked: list[object] = []
         # For eager steps: by the specs of the batch, and by the operations that the step executed.
         self._latest: dict[str, Verdict] = {}
         self._by_path: dict[Hashable, Verdict] = {}
@@ -82,12 +84,19 @@ class Planner:
         if asks and verdict.needs_static_shapes:
             raise NeedsStaticBatches
         # The trials of the check run on each worker alone, so they need the whole model.
-        if offered is not None and is_plain and not (is_elastic or strategy.extended.shards_weights):
+        if is_elastic:
+            skipped = "the workers are elastic"
+        elif not is_plain or strategy.extended.shards_weights:
+            skipped = "no worker holds the whole model"
+        elif offered is None:
+            skipped = "no examples are available when it is traced"
+        else:
             self._reject_fixed_replica_size(verdict, batch.specs, total)
-            found = self._difference or check.difference(model, method, verdict, lambda: examples)
-            self._difference = next(filter(None, self._of_all_workers(found)), "")
+            skipped = self._check(verdict, examples)
             if asks and self._difference:  # The trials have run with static shapes.
                 raise NeedsStaticBatches
+        if skipped and not self._difference and _weighting(verdict) not in self._checked:
+            check.report_skipped(model, method, verdict, skipped)
         if self._difference and not verdict.needs_whole_batch:
             return check.after_difference(verdict, self._difference, is_static=size is not None)
         may_vary = is_elastic or (batch.size is not None and batch.size < strategy.num_replicas_in_sync)
@@ -100,6 +109,18 @@ class Planner:
             reason = "it uses the static batch size, which elastic workers and replicas without examples do not have"
             return verdict.on_whole_batch(reason, remedy=planning.USE_DYNAMIC_SIZE)
         return verdict
+
+    def _check(self, verdict: Verdict, examples: Any) -> str:
+        """Checks the step on every worker. Returns why none of them could, or an empty string."""
+        own = check.Outcome(self._difference)
+        if not self._difference:
+            own = check.run(self._model, self._method, verdict, lambda: examples)
+        outcomes = [check.Outcome(*json.loads(text)) for text in self._of_all_workers(json.dumps(own))]
+        self._difference = next((outcome.difference for outcome in outcomes if outcome.difference), "")
+        if all(outcome.skipped for outcome in outcomes):
+            return own.skipped
+        self._checked.append(_weighting(verdict))
+        return ""
 
     def _of_all_workers(self, text: str) -> list[str]:
         strategy = self._strategy
