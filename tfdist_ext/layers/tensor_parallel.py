@@ -17,7 +17,14 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.sharding import ids as ids_lib
-from tfdist_ext.synchronous.tensor_parallel.split_tensors import Split, joined, part_of, replicated, summed
+from tfdist_ext.synchronous.tensor_parallel.split_tensors import (
+    Split,
+    checked,
+    joined,
+    part_of,
+    replicated,
+    summed,
+)
 from tfdist_ext.synchronous.tensor_parallel.variable import SplitAxes, read_part, split_of, splitting
 
 _Shape = tuple[int | None, ...]
@@ -72,7 +79,9 @@ class ColumnParallelDense(keras.layers.Dense):
         """See `keras.layers.Dense`."""
         if self.lora_enabled or not isinstance(inputs, tf.Tensor) or not (split := split_of(self.kernel, -1)):
             return super().call(inputs, training)
-        outputs = keras.ops.matmul(replicated(inputs, split.host), read_part(self.kernel))
+        outputs = keras.ops.matmul(
+            replicated(checked(inputs, split.host), split.host), read_part(self.kernel)
+        )
         if self.bias is not None:
             outputs = keras.ops.add(outputs, read_part(self.bias))
         if self.activation is keras.activations.silu:  # Its custom gradient hides that it is elementwise.
@@ -100,7 +109,8 @@ class RowParallelDense(keras.layers.Dense):
         """See `keras.layers.Dense`."""
         if self.lora_enabled or not isinstance(inputs, tf.Tensor) or not (split := split_of(self.kernel, -1)):
             return super().call(inputs, training)
-        outputs = summed(keras.ops.matmul(part_of(inputs, split), read_part(self.kernel)), split.host)
+        own = part_of(checked(inputs, split.host), split)
+        outputs = summed(keras.ops.matmul(own, read_part(self.kernel)), split.host)
         return self.activation(outputs if self.bias is None else keras.ops.add(outputs, self.bias))
 
 
@@ -139,7 +149,7 @@ class HeadParallelAttention(keras.layers.MultiHeadAttention):
         options = return_attention_scores, training, use_causal_mask
         if (heads := self._split_of_scores()) is None:
             return super().call(*inputs, *masks, attention_mask, *options)
-        copies = {id(x): replicated(x, heads.host) for x in inputs}
+        copies = {id(x): replicated(checked(x, heads.host), heads.host) for x in inputs}
         compat.move_attention_mask(inputs, copies[id(query)])
         rank_of_scores = len(query.shape) + len(self.attention_axes)
         if attention_mask is not None and len(attention_mask.shape) == rank_of_scores:
@@ -204,7 +214,9 @@ class VocabularyParallelEmbedding(keras.layers.Embedding):
         if reverse:
             inputs = tf.cast(inputs, self.compute_dtype)
             logits = tf.einsum(
-                "...d,vd->...v", inputs if split is None else replicated(inputs, split.host), table
+                "...d,vd->...v",
+                inputs if split is None else replicated(checked(inputs, split.host), split.host),
+                table,
             )
             return logits if split is None else joined(logits, split)
         ids = ids_lib.as_ids(inputs)
@@ -231,7 +243,7 @@ class VocabularyParallelEmbedding(keras.layers.Embedding):
 
 
 def _look_up(shard: tf.Tensor, split: Split, ids: tf.Tensor) -> tf.Tensor:
-    rows = ids % sum(split.sizes) - split.start
+    rows = checked(ids, split.host) % sum(split.sizes) - split.start
     is_own = (rows >= 0) & (rows < split.size)
     found = tf.gather(shard, tf.where(is_own, rows, tf.zeros_like(rows)))
     return summed(tf.where(is_own[..., None], found, tf.zeros([], shard.dtype)), split.host)

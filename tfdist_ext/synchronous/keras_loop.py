@@ -22,7 +22,14 @@ from tfdist_ext.loop.loop import Loop
 from tfdist_ext.loop.participant import Participant
 from tfdist_ext.step.capture import Application
 from tfdist_ext.step_check import check
-from tfdist_ext.synchronous import agreement, process_groups, saving, sharded_optimizer
+from tfdist_ext.synchronous import (
+    agreement,
+    custom_loops,
+    process_groups,
+    same_input,
+    saving,
+    sharded_optimizer,
+)
 from tfdist_ext.synchronous.callback_writers import CallbackWriters
 from tfdist_ext.synchronous.consistency.participant import Consistency
 from tfdist_ext.synchronous.gradients import applying
@@ -106,10 +113,12 @@ class SynchronousHooks:
                 return outputs[0]
             return keras.tree.map_structure(lambda *parts: tf.concat(parts, axis=0), *outputs)
 
-        if model.run_eagerly:
-            return predict_batches
-        traced = tf.function(predict_batches, reduce_retracing=True)
-        return first_batches.offering_first(step.planner, traced) if _is_checked(model, step) else traced
+        function = (
+            predict_batches if model.run_eagerly else tf.function(predict_batches, reduce_retracing=True)
+        )
+        if _is_checked(model, step):
+            function = first_batches.offering_first(step.planner, function)
+        return same_input.checking(self.strategy.extended.groups, function)
 
     # --- before the first step -------------------------------------------------------------------------------------
     def build(self, model, iterator, data_batch) -> None:
@@ -164,6 +173,7 @@ class SynchronousHooks:
 
     def apply_in_replica(self, replica, application) -> None:
         """See `KerasHooks`."""
+        custom_loops.check_application(replica, application)
         applying.apply_in_place(replica, applying.weighted(replica, application))
 
     def stream_of_replica(self, local_replica: int) -> int:
@@ -212,6 +222,8 @@ class _OnReplicas(ReadingParticipant):
         order = sharding_policy.keeping_order(self._loop.kind == "predict")
         with self._strategy.translating_failures(), _whole_metrics(self._loop.model), order:
             yield
+        if self._loop.kind == "predict" and self._strategy.elastic_job is None:
+            same_input.check_end(self._strategy.extended.groups)
 
 
 @contextlib.contextmanager

@@ -25,6 +25,7 @@ from tfdist_ext.sharding import fusion
 from tfdist_ext.sharding.variable import along, resized
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
+from tfdist_ext.synchronous import same_input
 
 _ELEMENTWISE = frozenset(
     """Abs AddN AddV2 Cast Cos DivNoNan Elu Erf Erfc Exp Expm1 Greater GreaterEqual Identity LeakyRelu Less LessEqual
@@ -111,6 +112,14 @@ def _ancestors(roots: list[tf.Operation], trace: _Trace) -> set[tf.Operation]:
         return [(one, of_inputs) for one in inputs] + [(one, "value") for one in controls]
 
     return {op for op, what in reachable([(root, "value") for root in roots], needs) if what == "value"}
+
+
+def checked(whole: tf.Tensor, host: HostCollectives) -> tf.Tensor:
+    """Returns the input of a parallel layer. Outside of a step, no feature has made it the same on all workers."""
+    if _current.trace is _Current.trace and replica_state.current_replica() is None:
+        with compat.no_recording():
+            same_input.check_activations(host, whole)
+    return whole
 
 
 def summed(partial: tf.Tensor, host: HostCollectives) -> tf.Tensor:
