@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tensorflow as tf
+from absl import logging
 from tensorflow.python.ops import gen_dataset_ops
 
 from tfdist_ext.compat.datasets import (
@@ -91,7 +92,13 @@ def _hidden_unseeded_steps(dataset) -> list[str]:
         return []
     try:
         graph = tf.compat.v1.GraphDef.FromString(serialized_graph(dataset).numpy())
-    except (tf.errors.OpError, ValueError, TypeError):
+    except (tf.errors.OpError, ValueError, TypeError) as error:
+        logging.log_first_n(
+            logging.WARNING,
+            "A function of the input pipeline uses another dataset, which cannot be checked for unseeded shuffles "
+            "(%s). Give each a seed, or workers and resumed runs may read different examples.",
+            *(1, type(error).__name__),
+        )
         return []
     constants = {node.name: node for node in graph.node}
     functions = {function.signature.name: function for function in graph.library.function}

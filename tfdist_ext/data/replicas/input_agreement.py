@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Any, Protocol
 
 import tensorflow as tf
+from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.data import fingerprints
@@ -22,6 +23,10 @@ _KEEP_NAMES = ("_ShuffleDataset", "_RepeatDataset", "_PrefetchDataset", "_Option
 _FILES_REMEDY = (
     "Examples would be skipped or repeated. Pass the same sorted, unsharded list of files on every worker, or "
     "assign files to workers in `strategy.distribute_datasets_from_function`."
+)
+_NOT_COMPARED = (
+    "%s are not compared across workers. If they differ, examples are skipped or repeated. Pass the same sorted list "
+    "of files on every worker."
 )
 
 
@@ -91,11 +96,17 @@ def _computed_names(source: tf.data.Dataset) -> list[tf.Tensor]:
     while compat.dataset_type_name(source) in _KEEP_NAMES:
         (source,) = compat.dataset_inputs(source)
     nodes = list(compat.dataset_nodes(source))
-    if len(nodes) == 1 or compat.unseeded_steps(source) or any(map(compat.differs_by_pass, nodes)):
+    if len(nodes) == 1:
         return []
-    if source.element_spec != tf.TensorSpec([], tf.string):
+    is_random = compat.unseeded_steps(source) or any(map(compat.differs_by_pass, nodes))
+    if is_random or source.element_spec != tf.TensorSpec([], tf.string):
+        if not compat.source_strings(source):
+            logging.warning(_NOT_COMPARED, "File names that the pipeline computes from other values")
         return []
-    return list(source.take(_MAX_COMPUTED_NAMES).batch(_MAX_COMPUTED_NAMES))
+    names = list(source.take(_MAX_COMPUTED_NAMES).batch(_MAX_COMPUTED_NAMES))
+    if names and len(names[0]) == _MAX_COMPUTED_NAMES:
+        logging.warning(_NOT_COMPARED, f"File names after the first {_MAX_COMPUTED_NAMES:,}")
+    return names
 
 
 def _check_names(tensors: list[tf.Tensor], group: Workers) -> None:
