@@ -1,0 +1,73 @@
+name: Exhaustive tests
+
+on:
+  schedule:
+    - cron: "17 3 * * 0"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  full:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    strategy:
+      fail-fast: false
+      matrix:
+        # The areas of .ci/full; tests/architecture/test_workflows.py compares the lists.
+        area:
+          - matrix
+          - combinations
+          - models
+          - papers
+          - conformance
+          - datasets
+          - fuzz
+          - keras
+          - notebooks
+          - colab
+          - lab
+          - ray
+          - kubectl
+          - bazel
+          - gcs
+          - elastic
+          - mpi
+          - extended
+    env:
+      AREA: ${{ matrix.area }}
+      FUZZ_SEED: ${{ github.run_number }}
+    steps:
+      - uses: actions/checkout@v4
+      - name: Install Colab's Python
+        if: matrix.area == 'colab'
+        id: colab
+        uses: actions/setup-python@v5
+        with:
+          python-version: "3.13"
+          update-environment: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: setup.py
+      # The extra includes Ray, mpi4py and MPICH. The runner's image has kubectl and Bazelisk.
+      - name: Install the package
+        run: |
+          python -m venv "$RUNNER_TEMP/venv"
+          "$RUNNER_TEMP/venv/bin/pip" install -e '.[test]'
+          echo "$RUNNER_TEMP/venv/bin" >> "$GITHUB_PATH"
+      - name: Install Slurm and the network tools
+        if: matrix.area == 'lab'
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes iproute2 nftables slurm-wlm munge
+      - name: Run the area as root
+        if: matrix.area == 'lab'
+        run: sudo env "PATH=$PATH" .ci/full "$AREA"
+      - name: Run the area
+        if: matrix.area != 'lab'
+        run: .ci/full "$AREA"
+        env:
+          COLAB_PYTHON: ${{ steps.colab.outputs.python-path }}
