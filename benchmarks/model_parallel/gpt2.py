@@ -1,7 +1,7 @@
 """Measures memory and throughput of fine-tuning the 12-layer GPT-2 with AdamW, beside PyTorch's FSDP2 over Gloo.
 
 Every process is pinned to one core. Data parallelism and sharded weights on two workers take turns step by step. The
-other runs follow one at a time, since all together would need 30 GB. Requires keras-hub.
+other runs follow one at a time, since all together would need 30 GB. Requires the `hub` extra.
 """
 
 from __future__ import annotations
