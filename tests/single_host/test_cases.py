@@ -6,6 +6,7 @@ import keras
 import numpy as np
 import pytest
 import tensorflow as tf
+from absl import logging
 
 import tfdist_ext
 from tests.single_host import oracle
@@ -398,10 +399,14 @@ def test_K2_predict_keeps_rows_and_their_order(num_devices):
     np.testing.assert_array_equal(model.predict(x, batch_size=4, verbose=0), x)
 
 
-def test_no_warning_is_shown_for_a_plain_fit():
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
+def test_no_warning_is_shown_for_a_plain_fit(caplog):
+    with warnings.catch_warnings(record=True) as caught, caplog.at_level("WARNING", logger="absl"):
+        warnings.simplefilter("always")
         fit_linear(2, lambda: keras.optimizers.SGD(1.0), [1] * 5, [3, 3, 3, 3, 9], 4)
+        warnings.warn("control", stacklevel=1)
+        logging.warning("control")
+    assert [str(warning.message) for warning in caught] == ["control"]
+    assert [record.getMessage() for record in caplog.records if record.name == "absl"] == ["control"]
 
 
 @pytest.mark.parametrize("num_devices", [1, 2])

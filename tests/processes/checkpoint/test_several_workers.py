@@ -119,7 +119,7 @@ def test_c14_a_missing_file_is_named_on_every_worker(worker_pool, tmp_path):
 
 def chief_saves_alone(directory, joined):
     # A chief that has not joined must fail without waiting for the timeout.
-    timeout_seconds = 3.0 if joined else 3600.0
+    timeout_seconds = 10.0 if joined else 3600.0
     strategy = tfdist_ext.MultiWorkerMirroredStrategy(
         communication_options=tf.distribute.experimental.CommunicationOptions(timeout_seconds=timeout_seconds)
     )

@@ -205,7 +205,7 @@ def test_p12_a_killed_worker_serves_again_at_its_address_and_a_clean_end_gives_0
         assert "OSError" in twin.text and "Task worker:0 cannot listen at 127.0.0.1:" in twin.text
         chief.tell("end")
         assert chief.wait() == 0
-        assert (ps.wait(15), worker.wait(15)) == (0, 0)
+        assert (ps.wait(), worker.wait()) == (0, 0)
         assert "ends with exit code" not in ps.text + worker.text
 
 
@@ -217,20 +217,20 @@ def test_an_exception_of_the_chief_is_told_also_when_a_worker_hangs():
         chief.tell("raise")
         assert chief.wait() == 1
         assert "no notice reached worker:1" in chief.text
-        assert worker.wait(15) == ServingExit.CHIEF_FAILED
+        assert worker.wait() == ServingExit.CHIEF_FAILED
         expected = f"worker:0 ends with exit code 81: chief:0 at {job.jobs['chief'][0]} has failed: "
         assert expected + "ValueError: a mistake of the script" in worker.text
 
 
 def test_a_killed_chief_is_named_with_how_long_it_was_gone():
     with Job(chief=1, worker=1) as job:
-        worker, chief = job.start("worker", chief_timeout_seconds=1), job.start("chief")
+        worker, chief = job.start("worker", chief_timeout_seconds=5), job.start("chief")
         chief.read("connected")
         chief.tell("ping worker 0")
         chief.read("answer ")
         chief.tell("die")
         assert chief.wait() == -signal.SIGKILL
-        assert worker.wait(30) == ServingExit.CHIEF_LOST
+        assert worker.wait() == ServingExit.CHIEF_LOST
         assert (
             f"worker:0 ends with exit code 82: chief:0 at {job.jobs['chief'][0]} has been gone for"
             in worker.text

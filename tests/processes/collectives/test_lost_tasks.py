@@ -12,7 +12,7 @@ from tests.tiers import short
 from tests.unit.collectives.groups import free_addresses, names
 
 _PROGRAM = """
-import sys, time
+import ctypes, sys
 import numpy as np
 from tfdist_ext import errors
 from tfdist_ext.collectives import ProcessGroup
@@ -20,7 +20,7 @@ from tfdist_ext.collectives import ProcessGroup
 rank, addresses, mode = int(sys.argv[1]), sys.argv[2].split(","), sys.argv[3]
 task_names = [f"worker:{index}" for index in range(len(addresses))]
 group = ProcessGroup.connect(
-    addresses, rank, task_names=task_names, peer_timeout_seconds=float(sys.argv[4]), start_timeout_seconds=30
+    addresses, rank, task_names=task_names, peer_timeout_seconds=float(sys.argv[4]), start_timeout_seconds=120
 )
 group.barrier("ready")
 print("ready", flush=True)
@@ -34,10 +34,8 @@ try:
         group.barrier("never")
     elif mode == "busy":
         # Holds the Python lock for longer than the peer timeout, as importing or tracing does.
-        sys.setswitchinterval(100.0)
-        end = time.monotonic() + 2.5
-        while rank == 1 and time.monotonic() < end:
-            pass
+        if rank == 1:
+            ctypes.PyDLL(None).sleep(8)
         group.barrier("after")
         print("fine", flush=True)
     elif mode == "leave":
@@ -51,7 +49,7 @@ except errors.PeerLostError as error:
 
 
 @contextlib.contextmanager
-def running(count, mode, peer_timeout_seconds=1.0):
+def running(count, mode, peer_timeout_seconds=5.0):
     """Starts `count` tasks that have formed a group; ends them, whatever happens."""
     addresses = ",".join(free_addresses(count))
     tasks = [
@@ -71,14 +69,14 @@ def running(count, mode, peer_timeout_seconds=1.0):
     finally:
         for task in tasks:
             task.kill()
-            task.wait(10)
+            task.wait(120)
             task.stdin.close()
             task.stdout.close()
 
 
 def last_line(task):
     """What a task printed before it ended by itself."""
-    output, _ = task.communicate(timeout=20)
+    output, _ = task.communicate(timeout=120)
     return output.strip().splitlines()[-1].split(maxsplit=1)
 
 
@@ -114,7 +112,7 @@ def test_task_that_holds_the_python_lock_is_not_lost():
 def test_tasks_that_end_normally_disturb_nobody():
     with running(3, "leave", peer_timeout_seconds=3600.0) as tasks:
         for task in tasks[1:]:
-            assert task.wait(20) == 0
+            assert task.wait(120) == 0
         tasks[0].stdin.write("\n")
         tasks[0].stdin.flush()
         assert last_line(tasks[0])[0] == "fine"

@@ -15,7 +15,7 @@ from absl import logging
 from tensorflow.python.data.experimental.ops import testing as tf_data_testing
 
 import tfdist_ext
-from tests.processes.in_process_cluster import models
+from tests.processes.in_process_cluster import elastic_programs, models
 from tests.single_host import oracle
 from tfdist_ext import events
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
@@ -233,16 +233,17 @@ def with_merged_dropout(cluster, size, rows=48, **arguments):
 def with_eviction(cluster, rows=48):
     """Trains three of four workers until the slow one is evicted. Returns the evictions, and the counts per epoch."""
     models.in_single_precision()
-    rule = tfdist_ext.EvictStragglers(slowdown=3, window_seconds=2)
+    rule = tfdist_ext.EvictStragglers(slowdown=3, window_seconds=5)
     placed = models.strategy(cluster, elastic=tfdist_ext.Elastic(min_workers=3, max_workers=3, evict=rule))
     model = witness(placed, rows)
-    with heard("worker_evicted") as evictions, recording():
+    with heard("worker_evicted") as evictions, recording(), elastic_programs.worker_0_seems_slow():
         stop = keras.callbacks.LambdaCallback(
             on_epoch_end=lambda *_: setattr(model, "stop_training", bool(evictions))
         )
-        # The window counts only time in which other workers train too, here a second per epoch.
-        data = with_slow_shard(placed, rows, 0.4, other_seconds=0.06)
-        history = model.fit(data, epochs=5, verbose=0, shuffle=False, callbacks=[stop])
+        data = with_slow_shard(placed, rows)
+        history = model.fit(
+            data, epochs=elastic_programs.MAX_EPOCHS, verbose=0, shuffle=False, callbacks=[stop]
+        )
     return [[one["task"], one["replacement"]] for one in evictions], model.get_weights()[0] / len(
         history.epoch
     )

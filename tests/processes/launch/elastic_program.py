@@ -17,8 +17,12 @@ _DEADLINE_SECONDS = 150
 
 
 def _await(path):
+    _wait_until(path.exists)
+
+
+def _wait_until(condition):
     deadline = time.monotonic() + _DEADLINE_SECONDS
-    while not path.exists():
+    while not condition():
         if time.monotonic() > deadline:
             sys.exit(127)  # No launcher restarts this.
         time.sleep(0.05)
@@ -81,18 +85,15 @@ def train(directory, fault):
                 manager.wait()
                 killed.touch()
                 os.kill(os.getpid(), signal.SIGSTOP if fault == "freeze" else signal.SIGKILL)
-            if fault == "rejoin" and step > _FAULT_STEP and sizes[-1] < 3:
-                # Spreads the wait for the restarted worker over the remaining steps.
-                _await(pathlib.Path(directory, "back"))
-                time.sleep(1)
+            if fault == "rejoin" and step > _FAULT_STEP and sizes[-1] < 3 and strategy.is_leader:
+                # The leader admits the restarted worker at the next step.
+                _wait_until(strategy.extended.job.session.waiting.admissible)
 
     elastic = tfdist_ext.Elastic(min_workers=2, restart=True) if fault == "restart" else None
     strategy = tfdist_ext.MultiWorkerMirroredStrategy(elastic=elastic)
     model = counting.counting_model(strategy, _NUM_ROWS)
     examples = np.eye(_NUM_ROWS, dtype="float32"), np.zeros([_NUM_ROWS, 1], "float32")
     state = TrainingState(model, tf.data.Dataset.from_tensor_slices(examples).batch(_BATCH_SIZE))
-    if killed.exists():
-        pathlib.Path(directory, "back").touch()
     manager = TrainingCheckpointManager(state, f"{directory}/checkpoints", save=EverySteps(5))
     if fault != "none":
         # A job may start without a late worker, which would then miss its fault.

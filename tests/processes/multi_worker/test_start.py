@@ -198,14 +198,14 @@ def secret_in_environment(secret):
         del os.environ["TFDIST_EXT_CLUSTER_SECRET"]
 
 
-def train_with_secret(secret, from_environment=False):
+def train_with_secret(secret, from_environment=False, start_timeout_seconds=120.0):
     with logged() as lines:
         try:
             if from_environment:
                 with secret_in_environment(secret):
-                    strategy = make_strategy(start_timeout_seconds=3.0)
+                    strategy = make_strategy(start_timeout_seconds=start_timeout_seconds)
             else:
-                strategy = make_strategy(cluster_secret=secret, start_timeout_seconds=3.0)
+                strategy = make_strategy(cluster_secret=secret, start_timeout_seconds=start_timeout_seconds)
         except TfdistError as error:
             return facts_of(error), lines
     return weight_after_one_step(strategy), lines
@@ -220,7 +220,9 @@ def test_a_cluster_secret_is_the_same_from_argument_and_environment(worker_pool)
 @pytest.mark.parametrize("other", ["battery staple correct", None])
 def test_a_wrong_or_absent_secret_is_refused_by_both(worker_pool, other):
     results = worker_pool.run(
-        train_with_secret, per_worker=[{"secret": "correct horse battery"}, {"secret": other}]
+        train_with_secret,
+        per_worker=[{"secret": "correct horse battery"}, {"secret": other}],
+        start_timeout_seconds=3.0,
     )
     for rank, (error, _) in enumerate(results):
         assert error["type"] == "StartupTimeoutError"
@@ -230,7 +232,7 @@ def test_a_wrong_or_absent_secret_is_refused_by_both(worker_pool, other):
 
 def train_insecure_with_a_secret_of_the_launcher():
     with secret_in_environment("correct horse battery"):
-        strategy = make_strategy(insecure=True, start_timeout_seconds=10.0)
+        strategy = make_strategy(insecure=True)
         again = make_strategy()
         with pytest.raises(ValueError, match="`cluster_secret` is another"):
             make_strategy(insecure=True, cluster_secret="battery staple correct")

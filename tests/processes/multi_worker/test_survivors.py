@@ -177,7 +177,9 @@ def lose_the_last_again_and_again(address_lists, rank):
     """Each time, the survivors form a smaller group in the same processes."""
     found = []
     for way, addresses in zip(WAYS, address_lists, strict=True):
-        strategy = join(addresses, rank, peer_timeout_seconds=1.0 if way is stopped_in_fit else NEVER_SECONDS)
+        strategy = join(
+            addresses, rank, peer_timeout_seconds=10.0 if way is stopped_in_fit else NEVER_SECONDS
+        )
         is_victim = rank == len(addresses) - 1
         found.append(way(strategy, is_victim))
         if is_victim:

@@ -42,7 +42,7 @@ def after_batch(number, action):
 def train_until_a_failure(fault):
     strategy = make_strategy(
         all_reduce="tensorflow",
-        peer_timeout_seconds=3.0 if fault == "stopped" else NEVER_SECONDS,
+        peer_timeout_seconds=10.0 if fault == "stopped" else NEVER_SECONDS,
         communication_options=compat.CommunicationOptions(
             timeout_seconds=10 if fault == "late" else NEVER_SECONDS
         ),

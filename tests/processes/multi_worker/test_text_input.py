@@ -3,7 +3,7 @@
 import collections
 import contextlib
 import itertools
-import time
+from unittest import mock
 
 import keras
 import numpy as np
@@ -18,6 +18,7 @@ from tests.unit.data import text_pipelines as text
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
 from tfdist_ext.checkpoint.state.input_position import InputPosition
 from tfdist_ext.data import shard_examples
+from tfdist_ext.data.replicas.joint_padding import JointPadding
 
 Dataset = tf.data.Dataset
 
@@ -101,12 +102,17 @@ def count_exchanges_after_reading_ahead():
         return exchange(stream, record)
 
     strategy.extended.exchange_input = counting
-    distributed, lengths, kept = strategy.experimental_distribute_dataset(dataset), [], []
-    for taken in (3, 5, 7):
-        kept.append(iter(distributed))
-        list(itertools.islice(kept[-1], taken))
-        time.sleep(0.2)
-        lengths.append(taken + len(list(kept[-1])))
+    # A shuffle reads all of its input before the first batch, which is the furthest that any stage can read ahead.
+    finish = JointPadding.finish
+    with mock.patch.object(
+        JointPadding, "finish", lambda self, batches: finish(self, batches.shuffle(1000, seed=1))
+    ):
+        distributed, lengths, kept = strategy.experimental_distribute_dataset(dataset), [], []
+        for number in (1, 2, 3):
+            kept.append(iter(distributed))
+            next(kept[-1])
+            assert list(counts.values()) == [int(dataset.cardinality())] * number
+            lengths.append(1 + len(list(kept[-1])))
     assert list(counts.values()) == lengths == [int(dataset.cardinality())] * 3
 
 

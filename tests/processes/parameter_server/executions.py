@@ -4,7 +4,6 @@ import os
 import random
 import signal
 import threading
-import time
 
 import keras
 
@@ -86,11 +85,12 @@ def rejoin_between_executions(pids):
 
 def stop_worker(pids):
     def stop():
-        send(pids, signal.SIGSTOP, 1)
-        time.sleep(5)
+        with listening_to_events() as kept:
+            send(pids, signal.SIGSTOP, 1)
+            kept.wait_for("worker_overdue", "worker:1")()
         send(pids, signal.SIGCONT, 1)
 
-    return train_while(stop, "bounded", ["worker_overdue", "worker:1"], worker_timeout_seconds=1.0)
+    return train_while(stop, "bounded", ["worker_overdue", "worker:1"], worker_timeout_seconds=5.0)
 
 
 def kill_server(pids):

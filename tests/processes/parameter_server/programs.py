@@ -87,7 +87,7 @@ def lose_workers(
 
 def stop_a_worker_within_a_push(pids, victim=1, num_rows=120):
     """Stops a worker when its second push begins. A worker that is stopped while idle may have no push to lose."""
-    strategy = strategy_of_all(update_policy=POLICIES["BoundedStaleness"], worker_timeout_seconds=1.0)
+    strategy = strategy_of_all(update_policy=POLICIES["BoundedStaleness"], worker_timeout_seconds=5.0)
     model = counting_model(strategy, num_rows)
     _models.append(model)
     num_pushes, stopped = itertools.count(1), threading.Event()

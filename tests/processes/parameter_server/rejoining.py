@@ -55,7 +55,7 @@ def _abandoned_call(strategy, pids, path, kept):
     os.mkfifo(path)
     threading.Thread(target=call, daemon=True).start()
     with open(path) as pipe:
-        with mock.patch.object(members, "timeout_seconds", 1.0):
+        with mock.patch.object(members, "timeout_seconds", 5.0):
             send(pids, signal.SIGSTOP, 1)
             kept.wait_for("worker_lost", "worker:1")()
         send(pids, signal.SIGCONT, 1)

@@ -153,7 +153,7 @@ def test_a_stopped_worker_is_cut_off_its_batch_goes_to_another_and_what_it_sends
 
 
 def test_a_worker_that_is_stopped_while_functions_are_new_is_cut_off_too(cluster):
-    arguments = {"signum": int(signal.SIGSTOP), "worker_timeout_seconds": 1.0, "at": 0}
+    arguments = {"signum": int(signal.SIGSTOP), "worker_timeout_seconds": 5.0, "at": 0}
     facts = cluster.run("lose_workers", policy="Asynchronous", victims=[1], returns=[], **arguments)
     check_each_row_once(facts, "Asynchronous")
     cluster.signal("worker", 1, signal.SIGCONT)
@@ -201,7 +201,7 @@ def test_the_chief_ends_by_itself_though_a_worker_was_stopped_and_nobody_has_not
 
 def test_the_chief_ends_by_itself_though_a_worker_is_stopped(cluster):
     """The last test: it ends the cluster."""
-    arguments = {"signum": int(signal.SIGSTOP), "worker_timeout_seconds": 1.0}
+    arguments = {"signum": int(signal.SIGSTOP), "worker_timeout_seconds": 5.0}
     facts = cluster.run("lose_workers", policy="Asynchronous", victims=[1], returns=[], **arguments)
     check_each_row_once(facts, "Asynchronous")
     assert cluster.finish() == 0

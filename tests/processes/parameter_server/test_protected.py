@@ -59,7 +59,7 @@ def test_killed_and_stopped_workers_rejoin(cluster, tmp_path):
     check_each_row_once(facts, "Asynchronous")
     assert facts["applied"][1] > facts["applied_before"][1]
 
-    stop = {"signum": int(signal.SIGSTOP), "worker_timeout_seconds": 1.0}
+    stop = {"signum": int(signal.SIGSTOP), "worker_timeout_seconds": 5.0}
     facts = cluster.run("lose_workers", policy="Asynchronous", victims=[1], returns=[], **stop)
     check_each_row_once(facts, "Asynchronous")
     cluster.signal("worker", 1, signal.SIGCONT)

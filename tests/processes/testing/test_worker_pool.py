@@ -126,7 +126,7 @@ def test_started_processes_can_be_killed_stopped_and_resumed(tmp_path):
         group.kill(2)
         group.stop(1)
         path.write_text("go")
-        outcomes = group.outcomes(timeout_seconds=1.0)
+        outcomes = group.outcomes(timeout_seconds=5.0)
         assert outcomes[0].result == "go"
         assert outcomes[1].timed_out and outcomes[1].stacks == ""  # It cannot even say where it is.
         assert outcomes[2].exit_code == -9

@@ -15,10 +15,18 @@ import numpy as np
 import pytest
 import zmq
 
-from tests.unit.collectives.groups import DEADLINE_SECONDS, connected, each, free_addresses, names
+from tests.unit.collectives.groups import (
+    DEADLINE_SECONDS,
+    connected,
+    each,
+    free_addresses,
+    names,
+    starts_without_deadline,
+    wait_until,
+)
 from tfdist_ext import errors
 from tfdist_ext.collectives import ProcessGroup
-from tfdist_ext.transport import framing
+from tfdist_ext.transport import framing, link_table
 from tfdist_ext.transport.arrivals import Arrivals
 from tfdist_ext.transport.bulk import BulkLinks
 from tfdist_ext.transport.handshake import Handshake, Identity
@@ -58,10 +66,13 @@ def test_links_beyond_loopback_are_refused_without_a_secret():
 
 
 def test_an_address_that_is_not_local_listens_on_all_interfaces():
-    # The advertised address exists nowhere here, so nobody answers; but listening works.
-    port = free_addresses(1)[0].rpartition(":")[2]
-    with pytest.raises(errors.StartupTimeoutError):
-        connect([f"192.0.2.1:{port}", "192.0.2.2:80"], 0, insecure=True, start_timeout_seconds=0.2)
+    own, other = free_addresses(2)
+    port = own.rpartition(":")[2]
+    # Task 0 advertises an address of no interface here. Task 1 reaches it at a second loopback address.
+    views = [[f"192.0.2.1:{port}", other], [f"127.0.0.2:{port}", other]]
+    groups = each(range(2), lambda rank: connect(views[rank], rank, insecure=True))
+    assert each(groups, lambda group: group.all_reduce(1, name="sum")) == [2, 2]
+    each(groups, lambda group: group.close())
 
 
 @pytest.mark.parametrize("size", [2, 3])
@@ -73,58 +84,67 @@ def test_secret_turns_on_curve_on_loopback_too(size):
             np.testing.assert_array_equal(result, np.full(300_000, float(size)))
 
 
-def test_wrong_secret_fails_at_its_own_deadline_and_disturbs_nobody():
-    addresses = free_addresses(3)
-    impostor_addresses = [addresses[0], addresses[2]]
+@pytest.mark.parametrize("secret", [None, "the wrong one, and long"])
+def test_a_task_without_the_right_secret_is_kept_out_and_disturbs_nobody(secret, monkeypatch):
+    # The handshake of the security mechanism is observed, so the task is known to have been rejected.
+    failures = (
+        zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+        | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+        | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    )
+    monitors, open_listener = [], link_table.open_listener
 
-    def work(rank):
-        if rank == 2:
-            return connect(impostor_addresses, 1, secret="the wrong one, and long", start_timeout_seconds=0.8)
-        if rank == 1:
-            # Comes after the impostor, who has the same rank, has knocked.
-            assert knocked.wait(10)
-        group = connect(addresses[:2], rank, secret="the right one, and long", start_timeout_seconds=20)
-        knocked.set()
-        total = group.all_reduce(np.ones(3), name="sum")
+    def open_monitored(context, address, name, curve):
+        listener = open_listener(context, address, name, curve)
+        if name == "worker:0":
+            monitors.append(listener.get_monitor_socket(failures))
+        return listener
+
+    def work(role):
+        if role == "impostor":
+            return connect([addresses[0], addresses[2]], 1, secret=secret)
+        if role == "worker:1":
+            wait_until(lambda: len(formations) == 2)
+            assert monitors[0].poll(1000 * DEADLINE_SECONDS)
+            assert formations[0].handshake.incarnation(1) is None
+            expired.add(1)
+            assert gave_up.wait(DEADLINE_SECONDS)
+            expired.clear()
+        group = connect(addresses[:2], names(2).index(role), secret="the right one, and long")
+        total = group.all_reduce(1, name="sum")
         group.close()
-        return total.tolist()
+        return total
 
-    knocked = threading.Event()
-    timer = threading.Timer(0.4, knocked.set)
-    timer.start()
-    found = each(range(3), work)
-    assert found[:2] == [[2.0] * 3] * 2
-    assert isinstance(found[2], errors.StartupTimeoutError) and "wrong cluster secret looks the same" in str(
-        found[2]
+    def work_and_report(role):
+        try:
+            return work(role)
+        finally:
+            gave_up.set()
+
+    monkeypatch.setattr(link_table, "open_listener", open_monitored)
+    addresses, gave_up = free_addresses(3), threading.Event()
+    with starts_without_deadline() as (formations, expired):
+        *totals, error = each([*names(2), "impostor"], work_and_report)
+    assert totals == [2, 2]
+    assert isinstance(error, errors.StartupTimeoutError) and "wrong cluster secret looks the same" in str(
+        error
     )
-
-
-def test_task_without_the_secret_is_kept_out():
-    addresses = free_addresses(2)
-    found = each(
-        range(2),
-        lambda rank: connect(
-            addresses, rank, secret=[None, "correct horse battery"][rank], start_timeout_seconds=0.8
-        ),
-    )
-    assert all(isinstance(error, errors.StartupTimeoutError) for error in found)
 
 
 def test_ipv6():
     try:
-        with socket.create_server(("::1", 0), family=socket.AF_INET6) as first:
-            with socket.create_server(("::1", 0), family=socket.AF_INET6) as second:
-                addresses = [f"[::1]:{one.getsockname()[1]}" for one in (first, second)]
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("This machine has no IPv6 loopback.")
-    groups = each(range(2), lambda rank: connect(addresses, rank, start_timeout_seconds=10))
+    addresses = [address.replace("127.0.0.1", "[::1]") for address in free_addresses(2)]
+    groups = each(range(2), lambda rank: connect(addresses, rank))
     assert each(groups, lambda group: group.all_reduce(np.ones(1), name="sum")[0]) == [2.0, 2.0]
     each(groups, lambda group: group.close())
 
 
 def test_garbage_is_ignored():
     addresses = free_addresses(2)
-    groups = each(range(2), lambda rank: connect(addresses, rank, start_timeout_seconds=10))
+    groups = each(range(2), lambda rank: connect(addresses, rank))
     with zmq.Context() as context, context.socket(zmq.PUSH) as stranger:
         stranger.linger = 1000
         stranger.connect(f"tcp://{addresses[0]}")
@@ -147,7 +167,7 @@ def test_garbage_is_ignored():
 
 def test_a_forked_child_does_not_say_goodbye():
     addresses = free_addresses(2)
-    groups = each(range(2), lambda rank: connect(addresses, rank, start_timeout_seconds=10))
+    groups = each(range(2), lambda rank: connect(addresses, rank))
     child = os.fork()
     if child == 0:
         groups[0].close()
@@ -160,7 +180,7 @@ def test_a_forked_child_does_not_say_goodbye():
 def test_a_group_can_be_formed_again_in_the_same_process():
     addresses = free_addresses(2)
     for _ in range(3):
-        groups = each(range(2), lambda rank: connect(addresses, rank, start_timeout_seconds=10))
+        groups = each(range(2), lambda rank: connect(addresses, rank))
         each(groups, lambda group: group.barrier("b"))
         each(groups, lambda group: group.close())
 
@@ -203,7 +223,7 @@ socket = zmq.Context().socket(zmq.PUSH)
 socket.linger = 1000
 events = socket.get_monitor_socket(zmq.EVENT_DISCONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED)
 socket.connect(sys.argv[1])
-event = zmq.utils.monitor.recv_monitor_message(events)["event"] if events.poll(10000) else None
+event = zmq.utils.monitor.recv_monitor_message(events)["event"] if events.poll(100_000) else None
 print({zmq.EVENT_HANDSHAKE_SUCCEEDED: "let in", zmq.EVENT_DISCONNECTED: "refused"}.get(event))
 """
 
@@ -216,7 +236,7 @@ def test_g9_local_sockets_are_for_the_user_of_the_job_alone(is_other, secret):
     with connected(2, secret=secret) as groups:
         endpoint = groups[0]._mesh._routes.bulk.announcement["endpoint"]
         command = [sys.executable, "-c", STRANGER, endpoint, str(other)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=30)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_SECONDS)
         assert done.stdout.strip() == ("let in" if other == os.getuid() else "refused"), done.stderr
         assert each(groups, lambda group: group.all_reduce(np.ones(1), name="sum")[0]) == [2.0, 2.0]
 

@@ -60,12 +60,13 @@ def serve_twice():
     """Serves, and asks for the same again meanwhile."""
 
     def again():
+        wait_for_tasks(specification, [specification.task], timeout_seconds=60, announce=lambda _: None)
         try:
             serve_until_chief_ends(specification)
         except RuntimeError as error:
             print("refused", error)
 
-    threading.Timer(0.1, again).start()
+    threading.Thread(target=again).start()
     return serve_until_chief_ends(specification, startup_timeout_seconds=5)
 
 

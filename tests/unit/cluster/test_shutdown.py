@@ -2,6 +2,7 @@
 
 import sys
 import threading
+import types
 
 import pytest
 
@@ -24,7 +25,7 @@ def test_all_tasks_are_told_where_they_are():
     ]
 
 
-def test_a_task_that_hangs_is_left_alone_and_named(capsys):
+def test_a_task_that_hangs_is_left_alone_and_named(capsys, monkeypatch):
     hangs = threading.Event()
 
     def tell(task, address, notice, deadline):
@@ -35,8 +36,11 @@ def test_a_task_that_hangs_is_left_alone_and_named(capsys):
 
     teller = ShutdownTeller(tell)
     teller.add(WORKERS)
+    # The clock is read at the start and before each answer. The deadline passes after the other 39 answers.
+    clock = iter([0.0] * len(WORKERS) + [30.0])
+    monkeypatch.setattr("tfdist_ext.cluster.shutdown.time", types.SimpleNamespace(monotonic=clock.__next__))
     try:
-        teller.say(1.0)
+        teller.say(30)
     finally:
         hangs.set()
     assert "no notice reached worker:7, worker:9;" in capsys.readouterr().err

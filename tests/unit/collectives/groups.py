@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
+import threading
+import time
+import types
+from unittest import mock
 
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.transport.formation import Formation
 
 DEADLINE_SECONDS = 120.0
 
@@ -23,6 +28,14 @@ def names(count):
     return [f"worker:{rank}" for rank in range(count)]
 
 
+def wait_until(condition):
+    """Returns once `condition()` is true."""
+    deadline = time.monotonic() + DEADLINE_SECONDS
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+
+
 def each(groups, function):
     """Runs `function(group)` for all groups at once; returns results or exceptions by rank."""
     with concurrent.futures.ThreadPoolExecutor(len(groups)) as pool:
@@ -36,6 +49,7 @@ def connected(count, *, per_rank=None, **options):
     """Connects groups; closes all at once, since each waits for the others to take its goodbye."""
     addresses = free_addresses(count)
     options.setdefault("start_timeout_seconds", DEADLINE_SECONDS)
+    options.setdefault("peer_timeout_seconds", DEADLINE_SECONDS)
 
     def connect(rank):
         extra = per_rank(rank) if per_rank else {}
@@ -49,3 +63,55 @@ def connected(count, *, per_rank=None, **options):
         yield groups
     finally:
         each([group for group in groups if isinstance(group, ProcessGroup)], lambda group: group.close())
+
+
+@contextlib.contextmanager
+def starts_without_deadline():
+    """Yields the `Formation` of each task that starts, by rank, and the set of ranks that time out now."""
+    formations, expired, wait = {}, set(), Formation.wait
+
+    def wait_until_expired(formation, timeout_seconds, notice_seconds):
+        formations[formation._rank] = formation
+        wait_until(lambda: formation.is_over.is_set() or formation._rank in expired)
+        return wait(formation, 0.0, notice_seconds)
+
+    with mock.patch.object(Formation, "wait", wait_until_expired):
+        yield formations, expired
+
+
+def time_out(groups, submit, absent):
+    """Enters a collective without one rank, and lets it time out once the others have answered each other.
+
+    Returns the result or the error of each of the other ranks.
+    """
+    others, timeout_seconds = [group for group in groups if group.rank != absent], groups[0]._timeout_seconds
+    clock = types.SimpleNamespace(monotonic=lambda: 0.0)
+
+    def has_all_answers(operation):
+        if operation._witness not in (None, absent):
+            return operation.deadline > timeout_seconds
+        if operation._witness == absent:
+            return True
+        return operation.asked and operation.missing - operation.outbox.joined <= {absent}
+
+    def is_settled(group):
+        answers, done = [], threading.Event()
+
+        def look():
+            for stream in group._table._streams.values():
+                answers.extend(map(has_all_answers, stream.pending.values()))
+            done.set()
+
+        group._mesh.call(look)
+        assert done.wait(DEADLINE_SECONDS)
+        return all(answers)
+
+    with (
+        mock.patch("tfdist_ext.collectives.operation.time", clock),
+        mock.patch("tfdist_ext.collectives.streams.time", clock),
+    ):
+        futures = [submit(group) for group in others]
+        clock.monotonic = lambda: timeout_seconds / 2
+        wait_until(lambda: all(map(is_settled, others)))
+        clock.monotonic = lambda: timeout_seconds
+        return each(futures, lambda future: future.result(DEADLINE_SECONDS))

@@ -2,7 +2,6 @@
 
 import collections
 import threading
-import time
 
 import hypothesis
 import ml_dtypes
@@ -10,7 +9,7 @@ import numpy as np
 import pytest
 from hypothesis import strategies as st
 
-from tests.unit.collectives.groups import DEADLINE_SECONDS, connected, each
+from tests.unit.collectives.groups import DEADLINE_SECONDS, connected, time_out, wait_until
 from tfdist_ext import errors
 from tfdist_ext.collectives import StreamAbandoned
 from tfdist_ext.collectives.message import Message
@@ -34,13 +33,6 @@ def most_early_bytes(monkeypatch):
 
     monkeypatch.setattr(StreamTable, "_keep_early", keep_and_note)
     return most
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline
-        threading.Event().wait(0.005)
 
 
 def held_for(group):
@@ -151,12 +143,9 @@ def direct_and_small(group):
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("work", [gather, broadcast, ring])
 def test_h11_a_task_that_never_comes_is_still_named(most_early_bytes, work, size):
-    with connected(size, ring_chunk_bytes=CHUNK_BYTES, collective_timeout_seconds=1.0) as groups:
+    with connected(size, ring_chunk_bytes=CHUNK_BYTES) as groups:
         late = size - 1
-        futures = [work(group) for group in groups[:late]]
-        sender = groups[0] if work is broadcast else groups[late - 1]
-        wait_until(lambda: held_for(sender) == {late} or futures[0].done())
-        found = each(futures, lambda future: future.result(DEADLINE_SECONDS))
+        found = time_out(groups, work, late)
         if work is broadcast and size == 3:
             # Worker 1 has its value; the root alone needs worker 2.
             np.testing.assert_array_equal(found.pop(), values_of(0))

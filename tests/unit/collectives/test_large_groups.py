@@ -3,24 +3,26 @@
 import resource
 import subprocess
 import sys
-import time
+import threading
 
 import numpy as np
 import pytest
 
-from tests.unit.collectives.groups import DEADLINE_SECONDS, connected, each, free_addresses, names
+from tests.unit.collectives.groups import (
+    DEADLINE_SECONDS,
+    connected,
+    each,
+    free_addresses,
+    names,
+    starts_without_deadline,
+    time_out,
+    wait_until,
+)
 from tfdist_ext import errors
 from tfdist_ext.collectives import ProcessGroup, StreamAbandoned
 from tfdist_ext.transport import addresses, routes
 
 SIZE = 9
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def links(group):
@@ -34,12 +36,26 @@ def test_only_the_hub_is_connected_before_the_first_collective():
 
 def test_every_task_names_the_one_that_did_not_start():
     places = free_addresses(SIZE)
-    results = each(
-        range(SIZE - 1),
-        lambda rank: ProcessGroup.connect(
-            places, rank, task_names=names(SIZE), start_timeout_seconds=3.5 if rank == 0 else 2.5
-        ),
-    )
+    failed = threading.Barrier(SIZE - 1, timeout=DEADLINE_SECONDS)
+
+    def connect(rank):
+        if rank is None:
+            wait_until(
+                lambda: [one.handshake.missing for one in list(formations.values())] == [[8]] * (SIZE - 1)
+            )
+            expired.update(range(1, SIZE - 1))
+            # The hub times out last, or the others would miss it instead.
+            failed.wait()
+            return expired.add(0)
+        try:
+            return ProcessGroup.connect(places, rank, task_names=names(SIZE))
+        finally:
+            if rank:
+                failed.wait()
+
+    with starts_without_deadline() as (formations, expired):
+        *results, controller = each([*range(SIZE - 1), None], connect)
+    assert controller is None
     for error in results:
         assert isinstance(error, errors.StartupTimeoutError)
         assert error.missing[0] == f"worker:8 at {places[8]}"
@@ -50,21 +66,21 @@ def test_every_task_learns_that_one_has_other_settings():
 
     def connect(rank):
         # The others must be there to be told.
-        time.sleep(rank == 5)
-        return ProcessGroup.connect(
-            places, rank, task_names=names(SIZE), start_timeout_seconds=10, ring_chunk_bytes=512 + (rank == 5)
-        )
+        if rank == 5:
+            wait_until(lambda: 0 in formations and formations[0].handshake.missing == [5])
+        return ProcessGroup.connect(places, rank, task_names=names(SIZE), ring_chunk_bytes=512 + (rank == 5))
 
-    for error in each(range(SIZE), connect):
+    with starts_without_deadline() as (formations, _):
+        results = each(range(SIZE), connect)
+    for error in results:
         assert isinstance(error, errors.ConfigurationMismatchError)
         assert "ring_chunk_bytes" in str(error) and "worker:5" in str(error)
 
 
 @pytest.mark.parametrize("absent", [0, 1, 6])
 def test_a_timeout_names_the_absent_task_everywhere(absent):
-    with connected(SIZE, collective_timeout_seconds=2.0) as groups:
-        others = [group for group in groups if group.rank != absent]
-        for error in each(others, lambda group: group.barrier("late")):
+    with connected(SIZE) as groups:
+        for error in time_out(groups, lambda group: group.submit_barrier("late"), absent):
             assert isinstance(error, errors.CollectiveTimeoutError)
             assert f"worker:{absent} did not join" in str(error)
 
@@ -118,8 +134,16 @@ def test_a_blocked_connection_fails_the_collective_everywhere(monkeypatch):
         return create(engine, places, rank, *args, **kwargs)
 
     monkeypatch.setattr(routes, "LinkTable", misdirected)
-    with connected(SIZE, per_rank=lambda rank: {"start_timeout_seconds": 3 if rank == 4 else 20}) as groups:
-        for error in each(groups, lambda group: [group.barrier("first"), group.barrier("second")]):
+    with connected(SIZE) as groups:
+
+        def work(group):
+            if group is not None:
+                return group.barrier("first"), group.barrier("second")
+            since = groups[4]._mesh._routes.connecting_since
+            wait_until(lambda: 3 in since)
+            since[3] -= DEADLINE_SECONDS
+
+        for error in each([*groups, None], work)[:-1]:
             assert isinstance(error, errors.PeerLostError)
             assert "worker:4 could not connect" in str(error) and "firewall" in str(error)
 

@@ -7,7 +7,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from tests.unit.collectives.groups import DEADLINE_SECONDS, connected, each, free_addresses, names
+from tests.unit.collectives.groups import DEADLINE_SECONDS, connected, each, free_addresses, names, time_out
 from tfdist_ext import errors
 from tfdist_ext.collectives import ProcessGroup, StreamAbandoned
 
@@ -158,10 +158,10 @@ def test_mismatch_names_both_shapes():
 
 @pytest.mark.parametrize("threshold", [0, 1 << 20])
 def test_timeout_names_who_did_not_join(threshold):
-    with connected(3, collective_timeout_seconds=0.6, direct_threshold_bytes=threshold) as groups:
+    with connected(3, direct_threshold_bytes=threshold) as groups:
         for group in groups[:2]:
             group.step = 7
-        found = each(groups[:2], lambda group: group.all_reduce(np.ones(10), name="gradients"))
+        found = time_out(groups, lambda group: group.submit_all_reduce(np.ones(10), name="gradients"), 2)
         for error in found:
             assert isinstance(error, errors.CollectiveTimeoutError)
             assert error.task == "worker:2" and "worker:2 did not join all_reduce 'gradients'" in str(error)
@@ -250,7 +250,7 @@ def test_settings_must_agree():
     found = each(
         range(2),
         lambda rank: ProcessGroup.connect(
-            addresses, rank, task_names=names(2), ring_chunk_bytes=1024 * (rank + 1), start_timeout_seconds=10
+            addresses, rank, task_names=names(2), ring_chunk_bytes=1024 * (rank + 1)
         ),
     )
     for error in found:
