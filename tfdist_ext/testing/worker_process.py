@@ -176,6 +176,9 @@ class WorkerProcess:
 
     def stacks(self) -> str:
         """Asks for the Python stacks of all threads; empty if the process does not answer (it is stopped)."""
+        # A stopped process would get the signal as it resumes, and dumping the frames of running threads can crash it.
+        if _is_stopped(self.pid):
+            return ""
         with self._news:
             begin = self._num_lines
             self.send_signal(signal.SIGUSR1)
@@ -227,3 +230,11 @@ class WorkerProcess:
             thread.join(1.0)
         self._socket.close()
         return code
+
+
+def _is_stopped(pid: int) -> bool:
+    try:
+        with open(f"/proc/{pid}/stat") as file:
+            return file.read().rpartition(")")[2].split()[0] == "T"
+    except OSError:
+        return False
