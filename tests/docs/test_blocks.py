@@ -35,6 +35,8 @@ WITHOUT_WARNINGS = {
     "raw-ids",
     "synchronous-training",
 }
+# The first program of each of these runs in the `ci` tier.
+MAIN_GUIDES = {"checkpoints", "large-models", "parameter-servers", "synchronous-training"}
 
 
 def run(arguments, folder, files):
@@ -58,17 +60,23 @@ def run(arguments, folder, files):
 def test_pages_have_code_and_no_other_languages():
     # A pattern that finds nothing would pass everything.
     assert len(PROGRAMS) >= 12 and len(COMMANDS) >= 6
+    assert MAIN_GUIDES <= {pathlib.Path(program.page).stem for program in PROGRAMS}
     for page in READ.values():
         assert set(page.languages) <= LANGUAGES, page.path
 
 
-def tier_of(page):
-    return pytest.mark.quick if page == "README.md" else pytest.mark.full
+def tier_of(page, is_first):
+    if page == "README.md":
+        return pytest.mark.quick
+    return pytest.mark.ci if is_first and pathlib.Path(page).stem in MAIN_GUIDES else pytest.mark.full
 
 
 @pytest.mark.parametrize(
     "program",
-    [pytest.param(program, marks=tier_of(program.page)) for program in PROGRAMS],
+    [
+        pytest.param(program, marks=tier_of(program.page, program is READ[program.page].programs[0]))
+        for program in PROGRAMS
+    ],
     ids=[f"{program.page}:{program.line}" for program in PROGRAMS],
 )
 def test_python_runs(program, tmp_path):
@@ -85,7 +93,7 @@ def test_python_runs(program, tmp_path):
 @pytest.mark.parametrize(
     ("page", "line", "command"),
     [
-        pytest.param(page, line, command, marks=tier_of(page.path), id=f"{page.path}:{line}")
+        pytest.param(page, line, command, marks=tier_of(page.path, is_first=False), id=f"{page.path}:{line}")
         for page, line, command in COMMANDS
         if command not in RUN_BY_CI
     ],

@@ -38,7 +38,6 @@ def test_the_chief_is_killed_and_joins_again(tmp_path, reference):
     assert "Traceback" not in workers.output(1) + workers.output(2)
 
 
-@pytest.mark.full
 def test_a_spare_replaces_a_worker_and_an_unused_one_exits(tmp_path, reference):
     elastic = {"min_workers": 2, "max_workers": 2}
     with Workers(tmp_path, 4, **STANDARD, elastic=elastic, faults={"worker:1 epoch 2": "SIGKILL"}) as workers:
@@ -67,7 +66,6 @@ def test_too_few_workers_exit_with_a_named_error_and_the_job_resumes(tmp_path, r
             assert_close(result, reference(**STANDARD))
 
 
-@pytest.mark.full
 def test_too_few_workers_wait_for_one_to_return(tmp_path, reference):
     faults = {"worker:0 evaluation 3": "SIGKILL"}
     with Workers(tmp_path, 2, **STANDARD, elastic={"min_workers": 2}, faults=faults) as workers:
@@ -119,7 +117,7 @@ def test_the_leader_is_killed_and_joins_again(tmp_path, reference, request, monk
 
 @pytest.mark.full
 def test_a_frozen_leader_is_dropped_and_joins_again_in_its_process(tmp_path, reference):
-    settings = {**STANDARD, "elastic": {"min_workers": 2}, "strategy": {"peer_timeout_seconds": 3}}
+    settings = {**STANDARD, "elastic": {"min_workers": 2}, "strategy": {"peer_timeout_seconds": 5}}
     with Workers(tmp_path, 3, **settings, faults={"worker:0 step 9": "SIGSTOP"}) as workers:
         workers.close_gate(30).start().until_step(30)
         workers.signal(0, signal.SIGCONT)
@@ -129,7 +127,6 @@ def test_a_frozen_leader_is_dropped_and_joins_again_in_its_process(tmp_path, ref
     assert workers.saved_steps()[-1] == STEPS
 
 
-@pytest.mark.full
 def test_sigterm_ends_one_worker_with_a_checkpoint_and_then_a_waiting_one(tmp_path):
     faults = {"worker:0 step 17": "SIGTERM"}
     with Workers(tmp_path, 2, **STANDARD, elastic={"min_workers": 2}, faults=faults) as workers:

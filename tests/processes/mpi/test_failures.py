@@ -12,7 +12,7 @@ import tensorflow as tf
 import tfdist_ext
 from tests.processes.mpi import ranks
 from tests.processes.multi_worker.agreement import facts_of, linear_model, pairs
-from tests.processes.multi_worker.test_survivors import endless_epoch, lost
+from tests.processes.multi_worker.test_survivors import endless_epoch, lost, say
 from tfdist_ext.transport import topology
 
 pytestmark = pytest.mark.full
@@ -26,17 +26,25 @@ def with_deadline(seconds, **arguments):
 def train_until_lost():
     strategy = tfdist_ext.MultiWorkerMirroredStrategy()
     error = lost(lambda: endless_epoch(strategy))
+    say("survived")
     return error, str(strategy.last_failure)
 
 
 @pytest.mark.parametrize(
-    ("signum", "size"), [(signal.SIGKILL, 3), (signal.SIGSTOP, 3), (signal.SIGKILL, topology.LARGE_GROUP)]
+    ("signum", "size"),
+    [
+        pytest.param(signal.SIGKILL, 3, marks=pytest.mark.ci),
+        (signal.SIGSTOP, 3),
+        (signal.SIGKILL, topology.LARGE_GROUP),
+    ],
 )
 def test_survivors_name_the_lost_rank_and_exit(signum, size):
     with ranks.started(size) as group:
         group.begin(train_until_lost)
         group.wait_for("in mid-epoch")
         group.processes[1].send_signal(signum)
+        for rank in (0, *range(2, size)):
+            group.wait_for("survived", rank=rank)
         outcomes = group.outcomes(timeout_seconds=20, grace_seconds=20)
         for rank in (0, *range(2, size)):
             error, kept = outcomes[rank].result
@@ -47,19 +55,22 @@ def test_survivors_name_the_lost_rank_and_exit(signum, size):
 
 
 def skip_a_collective(leaves):
-    group = with_deadline(600 if leaves else 1).process_group
+    group = with_deadline(600 if leaves else 5).process_group
     if group.rank == 1:
         return group.close() if leaves else None
     with pytest.raises(tfdist_ext.CollectiveError) as caught:
         group.all_reduce(1.0, name="alone")
     with pytest.raises(RuntimeError, match="MPI cannot be restarted"):
-        with_deadline(600 if leaves else 1)
+        with_deadline(600 if leaves else 5)
     return facts_of(caught.value)
 
 
 @pytest.mark.parametrize(
     ("leaves", "kind", "words"),
-    [(True, "PeerLostError", "worker:1 exited"), (False, "CollectiveTimeoutError", "timeout_seconds")],
+    [
+        pytest.param(True, "PeerLostError", "worker:1 exited", marks=pytest.mark.ci),
+        (False, "CollectiveTimeoutError", "timeout_seconds"),
+    ],
 )
 def test_a_rank_that_does_not_join(leaves, kind, words):
     with ranks.started() as group:
