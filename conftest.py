@@ -86,5 +86,6 @@ def pytest_collection_modifyitems(config, items):
 
 def pytest_collection_finish():
     """Hides what was imported from the garbage collector, which `clear_session` calls before every test: 0.5 s each."""
+    preloaded.share_with_worker_pools()
     gc.collect()
     gc.freeze()

@@ -39,6 +39,30 @@ def everywhere():
         yield
 
 
+def share_with_worker_pools():
+    """Lets the fork servers of `tfdist_ext.testing` be forks themselves, instead of importing TensorFlow again.
+
+    A test that changes a variable that TensorFlow reads on import still gets a new import.
+    """
+    # A Bazel target that uses no worker pool does not have this module.
+    if (forked_process := sys.modules.get("tfdist_ext.testing.forked_process")) is None:
+        return
+
+    def read_on_import(variables):
+        names = [name for name in variables if name.startswith(forked_process._READ_AT_IMPORT)]
+        return {name: variables[name] for name in names if name != "PYTHONHASHSEED"}
+
+    start, usual = forked_process._start, read_on_import(forked_process._environment())
+
+    def start_preloaded(variables):
+        if variables["PYTHONHASHSEED"] in _HASH_SEEDS and read_on_import(variables) == usual:
+            server = _servers()[_HASH_SEEDS.index(variables["PYTHONHASHSEED"])]
+            variables = {**variables, "PRELOADED_FORK_SERVER": server}
+        return start(variables)
+
+    forked_process._start = start_preloaded
+
+
 def pid_of(process):
     """Returns the number of the process that runs a program, which another one may have forked for the one started."""
     for server in _servers():

@@ -6,9 +6,11 @@ import signal
 import subprocess
 import sys
 
+import psutil
 import pytest
 
 from tests import preloaded
+from tfdist_ext.testing import start_group
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
@@ -78,3 +80,12 @@ def test_the_pid_is_recorded_only_while_the_program_runs():
             assert int(process.stdout.readline()) == preloaded.pid_of(process.pid) != process.pid
             process.communicate(timeout=30)
         assert preloaded.pid_of(process.pid) == process.pid
+
+
+@pytest.mark.parametrize("changes_tensorflow", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_workers_share_the_import_unless_its_variables_differ(monkeypatch, changes_tensorflow):
+    if changes_tensorflow:
+        monkeypatch.setenv("TF_OF_A_TEST", "1")
+    with start_group(num_workers=1) as group:
+        command = psutil.Process(group.processes[0].pid).cmdline()
+    assert (str(preloaded.FOLDER / "server.py") in command) != changes_tensorflow

@@ -89,7 +89,9 @@ def _end(code):
     os._exit(code)
 
 
-if os.environ.get("PRELOADED_PYTHON"):
+if _server := os.environ.pop("PRELOADED_FORK_SERVER", None):
+    _hand_over(sys.orig_argv[1:], _server)
+elif os.environ.get("PRELOADED_PYTHON"):
     _found = _program(sys.orig_argv[1:])
     if _found is not None:
         _paths = os.environ["PRELOADED_PYTHON"].split(os.pathsep)

@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from tests import preloaded
+
 PROGRAM = """
 import keras, numpy as np, tfdist_ext
 
@@ -39,7 +41,8 @@ def run_directory(tmp_path_factory):
     folder = tmp_path_factory.mktemp("run")
     (folder / "train.py").write_text(PROGRAM)
     script = [sys.executable, str(folder / "train.py")]
-    done = command("run", "--workers", "2", "--report", str(folder / "two"), "--", *script)
+    with preloaded.everywhere():
+        done = command("run", "--workers", "2", "--report", str(folder / "two"), "--", *script)
     assert done.returncode == 0, done.stderr
     assert (
         "2 workers under MultiWorkerMirroredStrategy: 16 updates and 128 examples"

@@ -150,7 +150,7 @@ def test_an_endless_generator_is_measured(num_workers):
     ],
     ids=["no fit", "error", "custom loop", "parameter servers", "no strategy", "generator", "error in fit"],
 )
-def test_what_cannot_be_measured_is_explained(source, num_workers, reason):
+def test_what_cannot_be_measured_is_explained(preloaded_python, source, num_workers, reason):
     write(source)
     assert reason in trial(num_workers=num_workers).reason
     assert list(files()) == ["train.py"]

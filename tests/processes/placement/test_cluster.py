@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from tests import preloaded
+
 FIRST = "/job:ps/replica:0/task:0/device:CPU:0"
 SECOND = "/job:ps/replica:0/task:1/device:CPU:0"
 
@@ -22,7 +24,8 @@ def run(*arguments):
 
 @pytest.fixture(scope="module")
 def results():
-    return json.loads(run("-m", "tests.processes.placement.cluster_program"))
+    with preloaded.everywhere():
+        return json.loads(run("-m", "tests.processes.placement.cluster_program"))
 
 
 def test_the_strategy_splits_by_fair_shares(results):
