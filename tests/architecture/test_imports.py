@@ -49,16 +49,24 @@ def library_of(module):
     raise AssertionError(f"no library of BUILD has {module}")
 
 
+@functools.cache
+def import_statements(path):
+    """Returns all import statements of a file, which is parsed once."""
+    return [
+        node
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Import | ast.ImportFrom)
+    ]
+
+
 def imports_of(path, package="tfdist_ext"):
     """Lists the modules of ours that a file imports, also inside functions and for type checkers."""
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in import_statements(path):
         if isinstance(node, ast.Import):
             names = [alias.name for alias in node.names]
-        elif isinstance(node, ast.ImportFrom):
+        else:
             assert not node.level, f"{path}:{node.lineno} has a relative import"
             names = [f"{node.module}.{alias.name}" for alias in node.names]
-        else:
-            continue
         yield from (name for name in names if name.split(".")[0] == package)
 
 

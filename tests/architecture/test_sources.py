@@ -1,6 +1,7 @@
 """Rules about every source file of the package that no linter knows."""
 
 import ast
+import functools
 import pathlib
 import re
 
@@ -12,10 +13,16 @@ PRIVATE = ("tensorflow.python", "tensorflow.core", "tensorflow.__internal__", "t
 RUNS_CODE = {"pickle", "cPickle", "_pickle", "dill", "cloudpickle", "joblib", "marshal", "shelve"}
 
 
+@functools.cache
+def nodes_of(tree):
+    """Returns all nodes of a tree. Every rule visits them, so they are listed once."""
+    return list(ast.walk(tree))
+
+
 def imports_and_names(tree):
     """Yields every imported module and every dotted name, written out through the file's import aliases."""
     aliases = {}
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 aliases[alias.asname or alias.name.split(".")[0]] = (
@@ -26,7 +33,7 @@ def imports_and_names(tree):
             for alias in node.names:
                 aliases[alias.asname or alias.name] = f"{node.module}.{alias.name}"
                 yield f"{node.module}.{alias.name}", node.lineno
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Attribute):
             parts = [node.attr]
             value = node.value
@@ -41,10 +48,10 @@ def texts(tree):
     """Yields the strings of a module that are no docstrings: names for importlib or getattr."""
     docstrings = {
         id(node.value)
-        for node in ast.walk(tree)
+        for node in nodes_of(tree)
         if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
     }
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in docstrings:
             yield node.value, node.lineno
 
@@ -58,13 +65,13 @@ def is_self(node):
 
 def foreign_private_attributes(tree):
     """Yields private attributes of objects that neither the class nor the file has made."""
-    own = {node.name for node in ast.walk(tree) if isinstance(node, (ast.FunctionDef, ast.ClassDef))}
+    own = {node.name for node in nodes_of(tree) if isinstance(node, (ast.FunctionDef, ast.ClassDef))}
     own |= {
         node.attr
-        for node in ast.walk(tree)
+        for node in nodes_of(tree)
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and is_self(node.value)
     }
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Attribute) and re.match(r"_[^_]", node.attr):
             if not is_self(node.value) and node.attr not in own:
                 yield node.attr, node.lineno
@@ -94,7 +101,8 @@ def violations():
         checked = [name for name in trees if not name.startswith(exempt)]
         return [f"{name}:{line}: {text}" for name in checked for text, line in rule(trees[name])]
 
-    return find
+    yield find
+    nodes_of.cache_clear()
 
 
 def test_private_names_of_tensorflow_and_keras_only_in_compat(violations):
@@ -114,7 +122,7 @@ def test_private_attributes_of_other_objects_only_in_compat(violations):
 
 def test_attributes_of_this_package_are_not_looked_up_by_string(violations):
     def rule(tree):
-        for node in ast.walk(tree):
+        for node in nodes_of(tree):
             match node:
                 case ast.Call(
                     func=ast.Name(id="getattr" | "hasattr" | "setattr" | "delattr"),
@@ -128,7 +136,7 @@ def test_attributes_of_this_package_are_not_looked_up_by_string(violations):
 def test_nothing_deserializes_code(violations):
     def rule(tree):
         yield from (found for found in imports_and_names(tree) if found[0].split(".")[0] in RUNS_CODE)
-        for node in ast.walk(tree):
+        for node in nodes_of(tree):
             if isinstance(node, ast.keyword) and node.arg == "allow_pickle" and node.value.value is not False:
                 yield node.arg, node.lineno
 

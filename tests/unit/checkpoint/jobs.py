@@ -81,6 +81,13 @@ def network(optimizer="adam", **compile_arguments):
     return model
 
 
+def linear():
+    """Returns a compiled model that traces and saves quickly, for tests that do not depend on its state."""
+    model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(1)])
+    model.compile("sgd", "mse")
+    return model
+
+
 def manager(directory, model=None, dataset=None, save=None, state_arguments=None, **arguments):
     """Returns a manager that saves after each step unless told otherwise."""
     model = network() if model is None else model

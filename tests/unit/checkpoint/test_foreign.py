@@ -79,4 +79,4 @@ def test_h14_a_callback_whose_state_is_a_path_is_named_when_it_is_saved(tmp_path
             self.folder = str(tmp_path / f"{epoch}")
 
     with pytest.raises(errors.CheckpointIncompleteError, match="Moves: `folder` is a path"):
-        jobs.fit(jobs.manager(tmp_path), Moves())
+        jobs.fit(jobs.manager(tmp_path, jobs.linear()), Moves())

@@ -251,7 +251,7 @@ class Holds(keras.callbacks.Callback):
 def test_what_a_callback_holds_and_nobody_can_write_is_named(tmp_path, make):
     # A count in an object would begin anew after a resume, and nobody would know.
     held = make()
-    checkpoints = jobs.manager(tmp_path)
+    checkpoints = jobs.manager(tmp_path, jobs.linear())
     with pytest.raises(errors.CheckpointIncompleteError, match="callbacks/Holds: `held` cannot be written"):
         jobs.fit(checkpoints, Holds(held))
     if hasattr(held, "close"):
@@ -267,13 +267,13 @@ def test_what_a_callback_only_refers_to_is_no_state(tmp_path):
         logging.getLogger("x"),
         {"a": 1},
     ]
-    checkpoints = jobs.manager(tmp_path)
+    checkpoints = jobs.manager(tmp_path, jobs.linear(), save=EverySteps(10))
     jobs.fit(checkpoints, *map(Holds, held))
     assert checkpoints.steps()
 
 
 def test_a_variable_of_the_model_in_a_callback_is_saved_with_the_model(tmp_path):
-    checkpoints = jobs.manager(tmp_path)
+    checkpoints = jobs.manager(tmp_path, jobs.linear(), save=EverySteps(10))
     model = checkpoints.state.model
     jobs.fit(
         checkpoints, Holds(model.trainable_variables[0]), Holds(model.layers[-1]), Holds(model.optimizer)
@@ -283,9 +283,9 @@ def test_a_variable_of_the_model_in_a_callback_is_saved_with_the_model(tmp_path)
 
 def test_callbacks_get_their_state_back_and_settings_stay_the_programs(tmp_path):
     stop = keras.callbacks.EarlyStopping("loss", patience=9, restore_best_weights=True)
-    assert jobs.fit(jobs.manager(tmp_path), stop, jobs.Interrupt(steps=23)) is None
+    assert jobs.fit(jobs.manager(tmp_path, jobs.linear()), stop, jobs.Interrupt(steps=23)) is None
     again = keras.callbacks.EarlyStopping("loss", patience=8, restore_best_weights=True)
-    history = jobs.fit(jobs.manager(tmp_path), again)
+    history = jobs.fit(jobs.manager(tmp_path, jobs.linear()), again)
     assert len(history["loss"]) == 3 and again.patience == 8
     assert again.best == min(history["loss"])
     assert again.best_epoch == int(np.argmin(history["loss"]))
@@ -295,17 +295,17 @@ def test_a_run_that_stopped_early_is_not_taken_up_again(tmp_path):
     def stopping():
         return keras.callbacks.EarlyStopping("loss", patience=1, min_delta=1e9)
 
-    first = jobs.fit(jobs.manager(tmp_path), stopping(), epochs=9)
+    first = jobs.fit(jobs.manager(tmp_path, jobs.linear()), stopping(), epochs=9)
     assert len(first["loss"]) == 2
     seen = jobs.Seen()
-    assert jobs.fit(jobs.manager(tmp_path), stopping(), seen, epochs=9) == first
+    assert jobs.fit(jobs.manager(tmp_path, jobs.linear()), stopping(), seen, epochs=9) == first
     assert seen.epochs == []
 
 
 def test_two_fits_in_a_program(tmp_path):
     def program(*interrupts):
         seen = [jobs.Seen(), jobs.Seen()]
-        checkpoints = jobs.manager(tmp_path, save=EverySteps(4))
+        checkpoints = jobs.manager(tmp_path, jobs.linear(), save=EverySteps(4))
         callback = checkpoints.keras_callback()
         for part, epochs in enumerate((2, 3)):
             try:
@@ -350,9 +350,9 @@ def test_fit_on_other_data_is_an_error(tmp_path):
 def test_a_run_that_is_complete_says_that_nothing_is_left(tmp_path, monkeypatch):
     said = []
     monkeypatch.setattr(absl.logging, "warning", lambda text, *values: said.append(text % values))
-    jobs.fit(jobs.manager(tmp_path), epochs=2)
+    jobs.fit(jobs.manager(tmp_path, jobs.linear()), epochs=2)
     assert not said
-    again = jobs.manager(tmp_path)
+    again = jobs.manager(tmp_path, jobs.linear())
     jobs.fit(again, epochs=2)
     (sentence,) = said
     assert (

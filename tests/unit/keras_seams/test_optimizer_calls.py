@@ -71,11 +71,14 @@ def test_fit_equals_one_device(name):
 
 
 @pytest.mark.parametrize("name", CALLS)
-@pytest.mark.parametrize(
-    ("train", "num_replicas"), [(custom_loop, 2), (custom_loop, 1), (outside_of_replicas, 2)]
-)
-def test_custom_code_equals_one_device(name, train, num_replicas):
-    assert_as_on_one_device(mirrored(num_replicas), train, *CALLS[name])
+@pytest.mark.parametrize(("train", "replica_counts"), [(custom_loop, (2, 1)), (outside_of_replicas, (2,))])
+def test_custom_code_equals_one_device(name, train, replica_counts):
+    expected = trained(tf.distribute.get_strategy(), train, *CALLS[name])
+    for count in replica_counts:
+        found = trained(mirrored(count), train, *CALLS[name])
+        np.testing.assert_allclose(
+            found, expected, rtol=0, atol=oracle.TOLERANCE, err_msg=f"{count} replicas"
+        )
 
 
 @pytest.mark.full
