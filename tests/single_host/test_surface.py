@@ -117,7 +117,7 @@ def test_h20_random_crop_trains():
 
 
 # --- datasets in functions -------------------------------------------------------------------------
-@pytest.mark.parametrize("replicas", [1, 3])
+@pytest.mark.parametrize("replicas", [pytest.param(1, marks=pytest.mark.full), 3])
 @pytest.mark.parametrize("way", ["argument", "captured", "iterator", "optional", "shuffled"])
 def test_h18_a_distributed_dataset_is_walked_in_a_function(way, replicas):
     strategy = oracle.mirrored(replicas)

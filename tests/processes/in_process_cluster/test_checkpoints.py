@@ -48,7 +48,7 @@ def test_c15_other_numbers_of_workers_lose_and_repeat_no_row(request, tmp_path, 
 @pytest.mark.parametrize(
     ("kind", "steps_per_epoch", "cuts"),
     [
-        ("chief", None, (9, 30)),
+        pytest.param("chief", None, (9, 30), marks=pytest.mark.full),
         ("merged", None, (5, 9)),
         ("function", None, (9, 40)),
         ("unknown", None, (9, 30)),

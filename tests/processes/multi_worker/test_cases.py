@@ -141,7 +141,7 @@ def predict(rows, batch_size):
 
 
 @pytest.mark.parametrize("rows", [5, 1])
-@pytest.mark.parametrize("layout", [(2, 1), (2, 2)])
+@pytest.mark.parametrize("layout", [pytest.param((2, 1), marks=pytest.mark.full), (2, 2)])
 def test_K2_predict_keeps_rows_and_their_order(worker_pool, rows, layout):
     # transformers#11265. On every worker, also where replicas are empty.
     num_workers, devices = layout

@@ -40,7 +40,7 @@ def run_with_small_buckets(name, transfer_dtype):
     ("name", "transfer_dtype"),
     [
         ("compile: steps_per_execution", None),
-        ("gathered compute_loss", None),
+        pytest.param("gathered compute_loss", None, marks=pytest.mark.full),
         ("analyzed: in-batch negatives", None),
         ("sparse gradients", None),
         ("reshuffled dataset", "bfloat16"),

@@ -77,7 +77,12 @@ def test_the_batch_of_a_set_that_died_with_its_worker_is_computed_again(cluster,
 
 
 @pytest.mark.parametrize(
-    ("policy", "seed"), [("Asynchronous", 1), ("BoundedStaleness", 2), ("Synchronous", 3)]
+    ("policy", "seed"),
+    [
+        pytest.param("Asynchronous", 1, marks=pytest.mark.full),
+        ("BoundedStaleness", 2),
+        pytest.param("Synchronous", 3, marks=pytest.mark.full),
+    ],
 )
 def test_a_worker_killed_at_a_random_moment_and_gone_for_good(cluster, policy, seed):
     cluster.begin("lose_a_worker_at_any_moment", policy=policy, seed=seed)

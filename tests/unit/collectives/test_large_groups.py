@@ -100,7 +100,9 @@ def test_a_task_that_has_left_is_named_by_all_that_need_it(leaver, is_warm):
             assert f"worker:{leaver} left the group normally" in str(error)
 
 
-@pytest.mark.parametrize("secret", [None, "a secret of sufficient length"])
+@pytest.mark.parametrize(
+    "secret", [None, pytest.param("a secret of sufficient length", marks=pytest.mark.full)]
+)
 def test_tasks_may_leave_as_soon_as_they_have_their_result(secret):
     def work(group):
         value = group.broadcast(np.full(100_000, group.rank), root=3, name="weights")

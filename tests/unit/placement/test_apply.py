@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.tiers import short
 from tfdist_ext.placement import Device as Processor
 from tfdist_ext.placement import InfeasiblePlacementError, Link, Machine, Plan, apply_plan, explain, on, plan
 from tfdist_ext.placement.graph.assignment import assigned_devices, call_prefix
@@ -77,7 +78,7 @@ def sums_as_written():
     tf.config.optimizer.set_experimental_options({"arithmetic_optimization": True, **before})
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", short([0], range(3)))
 def test_the_same_bits_wherever_the_operations_run(seed, sums_as_written):
     step, args, _ = everything()
     placed = apply_plan(step, scattered(step, args, seed))

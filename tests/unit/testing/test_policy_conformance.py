@@ -19,16 +19,16 @@ from tfdist_ext.update_policies import (
 @pytest.mark.parametrize(
     ("policy", "promise", "min_workers"),
     [
-        (Synchronous(), 0, 1),
-        (Synchronous(num_backup_workers=1), 0, 2),
+        pytest.param(Synchronous(), 0, 1, marks=pytest.mark.full),
+        pytest.param(Synchronous(num_backup_workers=1), 0, 2, marks=pytest.mark.full),
         (Synchronous(num_backup_workers=1, max_staleness=2), 2, 2),
-        (BoundedStaleness(0), 0, 1),
-        (BoundedStaleness(3), 3, 1),
+        pytest.param(BoundedStaleness(0), 0, 1, marks=pytest.mark.full),
+        pytest.param(BoundedStaleness(3), 3, 1, marks=pytest.mark.full),
         (BoundedStaleness(3, late="merge"), 3, 1),
-        (BoundedStaleness(2, late="drop"), 2, 1),
-        (BoundedStaleness(1, clock="worker"), float("inf"), 1),
+        pytest.param(BoundedStaleness(2, late="drop"), 2, 1, marks=pytest.mark.full),
+        pytest.param(BoundedStaleness(1, clock="worker"), float("inf"), 1, marks=pytest.mark.full),
         (BoundedStaleness(4, damping=InverseStaleness()), 4, 1),
-        (Asynchronous(), float("inf"), 1),
+        pytest.param(Asynchronous(), float("inf"), 1, marks=pytest.mark.full),
     ],
     ids=str,
 )

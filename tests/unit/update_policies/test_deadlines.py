@@ -222,7 +222,7 @@ REFERENCE = [
 SHORT = (REFERENCE[1],)
 
 
-@pytest.mark.parametrize("late", ["wait", "merge"])
+@pytest.mark.parametrize("late", ["wait", pytest.param("merge", marks=pytest.mark.full)])
 @pytest.mark.parametrize(
     "case", [pytest.param(case, marks=() if case in SHORT else pytest.mark.full) for case in REFERENCE]
 )
