@@ -232,7 +232,7 @@ def test_what_was_left_half_done_goes_with_the_first_save_and_not_with_a_restore
 
 def test_an_evaluator_reads_while_training_writes_and_deletes(tmp_path):
     writer = counter_manager(tmp_path, keep=LatestN(1))
-    stop, steps, failures = threading.Event(), [], []
+    stop, has_read, steps, failures = threading.Event(), threading.Event(), [], []
 
     def evaluate():
         reader = counter_manager(tmp_path, stop_on_sigterm=False)
@@ -243,12 +243,19 @@ def test_an_evaluator_reads_while_training_writes_and_deletes(tmp_path):
             except Exception as error:
                 failures.append(error)
                 return
+            finally:
+                has_read.set()
 
     thread = threading.Thread(target=evaluate)
     thread.start()
     try:
         for step in range(1, 40):
             writer.save(step, wait=True)
+            if step in (1, 20):
+                # The second of these reads has begun after the save.
+                for _ in range(2):
+                    has_read.clear()
+                    assert has_read.wait(60), failures
     finally:
         stop.set()
         thread.join(60)
