@@ -9,7 +9,7 @@ from tests.models import comparison, running
 from tests.models.catalog import LAYOUTS, PROGRAMS
 from tests.processes.multi_worker.agreement import assert_identical
 
-CI = ("hard_negatives", "simclr", "vae")
+CI = ("hard_negatives", "vae")
 
 
 def cells(names, ci=()):

@@ -4,11 +4,12 @@ import numpy as np
 import pytest
 
 from tests.processes.in_process_cluster import models, programs
+from tests.tiers import short
 
 WITHOUT_DROPS = ["synchronous", "bounded 0", "bounded 4", "merged 1", "clock 1", "asynchronous"]
 
 
-@pytest.mark.parametrize("policy", WITHOUT_DROPS)
+@pytest.mark.parametrize("policy", short(["synchronous", "merged 1", "clock 1"], WITHOUT_DROPS))
 def test_p10_uneven_shards_of_7_and_3_rows_apply_every_row_once(chief, policy):
     """Each row moves its own weight by 1. The epoch ends by itself, and so does the next one."""
     result = chief(programs.rows_applied, policy=policy, lengths=[7, 3], epochs=2)
