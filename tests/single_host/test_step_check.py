@@ -197,3 +197,16 @@ def test_a_custom_train_function_can_be_called_in_a_tf_function():
     model.make_train_function()
     tf.function(model.train_function)(iter(strategy.experimental_distribute_dataset(regression())))
     assert model.optimizer.iterations == 1
+
+
+def test_an_unchecked_loss_of_ragged_arguments_warns(monkeypatch, caplog):
+    def loss(y_true, y_pred):
+        return tf.reduce_sum(tf.square(y_true.to_tensor(shape=[None, 1]) - y_pred), 1)
+
+    monkeypatch.setattr(check.Trial, "whole", lambda *args: 1 / 0)
+    x, y = oracle.regression_data(4)
+    with oracle.mirrored(2).scope():
+        model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(1)])
+        model.compile("sgd", loss)
+    model.fit(oracle.batched((x, tf.RaggedTensor.from_tensor(y)), 4), verbose=0, shuffle=False)
+    assert any("cannot be analyzed, and was not checked" in message for message in caplog.messages)

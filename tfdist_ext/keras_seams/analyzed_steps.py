@@ -80,11 +80,14 @@ def _verdict_of(
     is_static = batch_size is not None or batches.static_num_rows(specs) is not None
     exchanges_once = not is_synchronous(strategy)
     python = python_state.Snapshot(model)
+    is_undecided = False
 
     def record(trace: Trace) -> planning.Judge:
+        nonlocal is_undecided
         recording = RecordedStep(trace, strategy, model, gradients_only, in_loops, shares_draws=step is None)
         with python.restored():
             recording.analyze(step or getattr(model, method), specs)
+        is_undecided |= trace.has_unclassified_functions
         in_loops.update(recording.assigned_in_loops)
         return recording.judge_outputs if method == "predict_step" else recording.judge
 
@@ -92,16 +95,16 @@ def _verdict_of(
         return len(known_code.metrics_of(model)), compat.is_built(model), len(in_loops)
 
     def analyze() -> Verdict:
+        nonlocal is_undecided
         # Loss and metric functions that depend on their arguments alone are classified when the step calls them.
         if declared is None and not known_code.needs_analysis(model, method):
             trace = Trace(planning.STATIC_BATCH_SIZES[0] if is_static else None)
-            is_traced = True
             try:
                 record(trace)
-            except Exception:  # An eager step need not be traceable, so the step check has to decide.
-                is_traced = False
+            except Exception:  # An eager step need not be traceable.
+                is_undecided = True
             if not trace.has_impure_functions:
-                return Verdict(needs_static_shapes=trace.has_static_functions, is_inconclusive=not is_traced)
+                return Verdict(needs_static_shapes=trace.has_static_functions)
         before, verdict = progress(), planning.analyze(record, is_static, exchanges_once)
         # The first trace may have built the compiled losses and metrics, too late to intercept their calls.
         if before != progress():
@@ -114,6 +117,7 @@ def _verdict_of(
         return verdict if split is None or python.has_drawn else split
 
     verdict = replica_state.outside_of_everything(analyze)
+    verdict.is_inconclusive |= is_undecided and not verdict.coupling
     verdict.is_custom_step = known_code.is_custom_step(model, method)
     return verdict if declared is None else verdict.on_whole_batch('its reduction is declared as "global"')
 
@@ -131,6 +135,11 @@ def verdict_without_exchange(
             *(model.name, verdict.coupling),
         )
         return Verdict()
+    if verdict.is_inconclusive:
+        logging.warning(
+            "A loss or metric of model `%s` cannot be analyzed. Results are wrong if it combines examples.",
+            model.name,
+        )
     if verdict.is_approximate:
         logging.warning(
             "Some logs or assigned variables of model `%s` do not decompose over examples. They are averaged over "

@@ -9,6 +9,7 @@ from typing import Any
 import keras
 import numpy as np
 import tensorflow as tf
+from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import gathered_calls, known_code
@@ -25,6 +26,7 @@ UNDIVIDED = (Kind.NEITHER, Kind.IMPURE)
 # By owner, for one graph or for eager code. A function may depend on Python state, which a new trace reads again.
 _verdicts: weakref.WeakKeyDictionary[object, weakref.WeakKeyDictionary[object, dict[Hashable, Verdict]]]
 _verdicts = weakref.WeakKeyDictionary()
+_reported: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def forget() -> None:
@@ -56,6 +58,22 @@ def _is_known(function: Callable[..., Any], y_pred: Any) -> bool:
     return rank is not None and rank > 0 and known_code.is_per_example_function(function, rank)
 
 
+def _note_unclassified(owner: Any) -> None:
+    """Leaves a user-defined function of ragged or sparse arguments to the step check, or warns if there is none."""
+    replica = replica_state.current_replica()
+    if not known_code.is_custom_function(owner):
+        return
+    if trace := trace_lib.current():
+        trace.has_unclassified_functions = True
+    elif replica is not None and replica.capture is None and owner not in _reported:
+        _reported.add(owner)
+        logging.warning(
+            "`%s` has ragged, sparse or scalar arguments, so it cannot be analyzed and is computed on each replica. "
+            "The result is wrong if it combines examples; pass dense tensors then.",
+            owner.name,
+        )
+
+
 def classify(owner: object, function: Callable[..., Any], arguments: list[Any]) -> tuple[Kind, Verdict]:
     """Returns how a function's results on parts of a batch combine, and the verdict to run it under.
 
@@ -66,6 +84,8 @@ def classify(owner: object, function: Callable[..., Any], arguments: list[Any]) 
     """
     leaves = [leaf for leaf in keras.tree.flatten(arguments) if leaf is not None]
     is_dense = all(isinstance(leaf, (tf.Tensor, np.ndarray)) and leaf.shape != () for leaf in leaves)
+    if not is_dense:
+        _note_unclassified(owner)
     if not is_dense or _is_known(function, arguments[1]):
         return Kind.ROWS, Verdict()
     arguments = keras.tree.map_structure(lambda x: None if x is None else tf.convert_to_tensor(x), arguments)

@@ -122,18 +122,20 @@ def has_custom_functions(model: keras.Model, method: str) -> bool:
     if method == "predict_step" or not model.compiled:
         return False
     given = keras.tree.flatten([model.loss, compat.metrics_given(model)])
-    for function in filter(callable, given):
-        if isinstance(function, keras.Loss):
-            if not is_known(type(function).__call__):
-                return True
-            function = compat.function_of_loss(function)
-        elif isinstance(function, keras.metrics.MeanMetricWrapper):
-            function = compat.function_of_metric(function)
-        while isinstance(function, functools.partial):
-            function = function.func
-        if not is_known(function):
+    return any(map(is_custom_function, filter(callable, given)))
+
+
+def is_custom_function(function: object) -> bool:
+    """Returns whether a loss, a metric or a function of either is user-defined."""
+    if isinstance(function, keras.Loss):
+        if not is_known(type(function).__call__):
             return True
-    return False
+        function = compat.function_of_loss(function)
+    elif isinstance(function, keras.metrics.MeanMetricWrapper):
+        function = compat.function_of_metric(function)
+    while isinstance(function, functools.partial):
+        function = function.func
+    return not is_known(function)
 
 
 def runs_user_code(model: keras.Model, method: str) -> bool:

@@ -89,6 +89,7 @@ class Trace:
         num_gradients: How many calls of a tape were replaced with stand-ins.
         has_impure_functions: Whether a loss or metric function uses more than its arguments.
         has_static_functions: Whether one needs a static batch size.
+        has_unclassified_functions: Whether one has arguments that the analysis does not support.
         coupled_calls: In the current pass, those of `split` that combine examples.
         seeds: The call that created each Keras seed, by `id`.
         draws: The call that created each random operation.
@@ -100,7 +101,7 @@ class Trace:
 
     def __init__(self, batch_size: int | None = None, split: dict[Hashable, SplitCall] | None = None):
         self.batch_size, self.split = batch_size, split or {}
-        self.has_impure_functions = self.has_static_functions = False
+        self.has_impure_functions = self.has_static_functions = self.has_unclassified_functions = False
         self.num_gradients = 0
         self.calls: list[Any] = []
         self.coupled_calls: set[Hashable] = set()

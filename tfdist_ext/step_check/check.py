@@ -126,8 +126,8 @@ def report_skipped(model: keras.Model, method: str, verdict: Verdict, reason: st
         logging.info("`%s` of model `%s` is not checked, because %s.", method, model.name, reason)
         return
     reported = vars(model).setdefault("_tfdist_ext_reported", set())
-    if (method, reason) not in reported:
-        reported.add((method, reason))
+    if method not in reported:
+        reported.add(method)
         logging.warning(
             "`%s` of model `%s` %s, and was not checked against one device, because %s. Verify it with "
             '`tfdist_ext.diagnostics.check_equivalence`, or declare `@tfdist_ext.batch.reduction("global")` to run '

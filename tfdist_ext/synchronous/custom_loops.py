@@ -139,6 +139,15 @@ def _has_constant(tensors: Iterable[tf.Tensor], number: float) -> bool:
     return any(value is not None and np.isclose(float(value), number) for value in constants)
 
 
+def _fingerprint(variable: tf.Variable) -> str:
+    try:
+        return values.fingerprint(variable)
+    except (
+        tf.errors.FailedPreconditionError
+    ):  # The function that is being traced creates it, with the chief's value.
+        return "new"
+
+
 def _compare_weights(strategy: tf.distribute.Strategy, application: Application) -> None:
     """Compares the variables that an optimizer is about to update for the first time."""
     group = strategy.extended.data_group
@@ -147,7 +156,7 @@ def _compare_weights(strategy: tf.distribute.Strategy, application: Application)
     stored = [compat.stored(variable) for variable in application.all_variables]
     whole = [v for v in stored if isinstance(v, compat.MirroredVariable) and not fingerprints.is_excluded(v)]
     with strategy.translating_failures():
-        own = " ".join(map(values.fingerprint, whole)).encode()
+        own = " ".join(map(_fingerprint, whole)).encode()
         chief, *others = (text.split() for text in group.all_gather_bytes(own, name="model/custom loop"))
     for task, found in zip(group.task_names[1:], others, strict=True):
         for variable, first, second in zip(whole, chief, found, strict=False):
