@@ -29,9 +29,9 @@ IDS = (np.random.default_rng(0).integers(60, size=(96, 4)) + 3 * np.arange(96)[:
 ALL_IDS, LABELS = np.arange(400).reshape(100, 4) * 2**50, np.random.default_rng(1).random((96, 1))
 JOBS = {
     "one device": {"where": "one device"},
-    "2 workers": {},
-    "3 workers": {"num_workers": 3},
-    "2 workers of 2 devices": {"devices": 2},
+    "2 workers": {"where": "workers"},
+    "3 workers": {"where": "workers", "num_workers": 3},
+    "2 workers of 2 devices": {"where": "workers", "devices": 2},
     "servers": {"where": "ps"},
     "3 shards": {"where": "ps", "num_shards": 3},
     "1 shard": {"where": "ps", "num_shards": 1},
@@ -77,7 +77,7 @@ def train(folder, step=None, **options):
 @pytest.fixture(scope="module")
 def trained(run, tmp_path_factory):
     folder = tmp_path_factory.mktemp("trained")
-    expected = run(train, folder=str(folder))[0]
+    expected = run(train, folder=str(folder), **JOBS["2 workers"])[0]
     assert expected["evictions"] > 0
     return folder, expected
 
