@@ -16,6 +16,7 @@ from tfdist_ext.compat.checkpoints import (
     global_generator,
     has_schedule,
     holds_parts,
+    initial_epoch_argument,
     layer_parts,
     next_layers_with_weights,
     object_graph,
@@ -25,6 +26,7 @@ from tfdist_ext.compat.checkpoints import (
     restore_from_values,
     stored_variable,
     tracked_objects,
+    trained_variables,
     variables_in_containers,
 )
 from tfdist_ext.compat.cpu_runtime import requested_bytes_per_pack, uses_onednn
@@ -222,6 +224,7 @@ from tfdist_ext.compat.keras_state import (
     saved_model_saving,
     saving_with_orbax_if,
 )
+from tfdist_ext.compat.large_variables import reads_in_slices, slice_transfers_if_large, transferred
 from tfdist_ext.compat.loop_classes import EpochIterator, use_epoch_iterator, wrap_callback_lists
 from tfdist_ext.compat.model_parallel import (
     allow_unfreezing,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -72,6 +73,22 @@ def object_graph(root) -> tuple[dict[str, tuple[Any, Any]], Any, list[Any]]:
         for key, value in tensors.items():
             values[key] = (trackable, value)
     return values, proto, traversal[0]
+
+
+def trained_variables(optimizer: keras.Optimizer) -> list[Any]:
+    """Returns the variables that an optimizer was built for."""
+    return list(getattr(optimizer, GraphEdges.TRAINED_VARIABLES, ()))
+
+
+def initial_epoch_argument(model: keras.Model) -> int:
+    """Returns the `initial_epoch` of the model's running `fit`, which Keras does not pass to callbacks."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code.co_name == "fit" and frame.f_locals.get("self") is model:
+            if "initial_epoch" in frame.f_locals:
+                return int(frame.f_locals["initial_epoch"])
+        frame = frame.f_back
+    return 0
 
 
 def layer_parts(layer: keras.Layer) -> LayerParts:

@@ -24,6 +24,7 @@ from tensorflow.python.ops import resource_variable_ops
 from tfdist_ext.compat import patches
 from tfdist_ext.compat.keras_models import current_stateless_scope
 from tfdist_ext.compat.keras_optimizers import replaced
+from tfdist_ext.compat.large_variables import saving_in_slices
 from tfdist_ext.compat.strategies import DistributedVariable, ShardedVariable, parts_of
 from tfdist_ext.compat.variable_initialization import initialization
 
@@ -98,7 +99,7 @@ class CustomShardedVariable(ShardedVariable):
         return self.read_value() if self.converts_to_tensor else self
 
     def _serialize_to_tensors(self) -> dict[str, Any]:
-        return {"VARIABLE_VALUE": tensor_callable.Callable(self.read_value, self.dtype, _saving_device(self))}
+        return {"VARIABLE_VALUE": _read_when_saved(self)}
 
     def _restore_from_tensors(self, restored: dict[str, tf.Tensor]) -> None:
         self.assign(restored["VARIABLE_VALUE"])
@@ -301,22 +302,23 @@ def _averaged(original):
     return overwrite_with_average
 
 
-def _saving_device(value: ShardedVariable) -> str:
-    """Returns where a whole value is saved. On a device without a task, it would be gathered in a `tf.function`."""
+def _read_when_saved(value: ShardedVariable) -> tensor_callable.Callable:
+    def read() -> tf.Tensor:
+        with saving_in_slices():
+            return tf.convert_to_tensor(value)
+
+    # On a device without a task, the whole value would be gathered in a `tf.function`.
     spans_workers = isinstance(value, CustomShardedVariable) and value.spans_workers
-    return value.variables[0].device if spans_workers else "/device:CPU:0"
+    return tensor_callable.Callable(
+        read, value.dtype, value.variables[0].device if spans_workers else "/device:CPU:0"
+    )
 
 
 def _serializing(original):
     def serialize_to_tensors(self):
         if not isinstance(self._value, ShardedVariable):
             return original(self)
-        whole = self._value
-        # Read when it is saved, and not when somebody asks what there is.
-        read = tensor_callable.Callable(
-            lambda: tf.convert_to_tensor(whole), whole.dtype, _saving_device(whole)
-        )
-        return {"VARIABLE_VALUE": read}
+        return {"VARIABLE_VALUE": _read_when_saved(self._value)}
 
     return serialize_to_tensors
 

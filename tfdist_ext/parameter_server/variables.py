@@ -10,11 +10,13 @@ bytes (docs/design/compute-and-apply.md). So a further ps is used only once thos
 from __future__ import annotations
 
 import collections
+import contextlib
 import dataclasses
 import weakref
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
@@ -22,7 +24,7 @@ from tfdist_ext.placement import PlacementRow, PlacementTable, largest_first
 from tfdist_ext.sharding import slots
 from tfdist_ext.sharding.initial_values import InitialValue, TableInitializer
 from tfdist_ext.sharding.layout import Partitions, RowLayout
-from tfdist_ext.sharding.variable import RowShardedVariable, layout_of, rows_of_shard
+from tfdist_ext.sharding.variable import PartitionedVariable, RowShardedVariable, layout_of, rows_of_shard
 
 FULL_PS_BYTES = 4 << 20
 # Smaller tables of a `ShardedEmbedding` have contiguous shards.
@@ -61,7 +63,7 @@ def _joined(
 ) -> compat.ShardedVariable:
     """Returns TensorFlow's sharded variable, except for the table of a `ShardedEmbedding` and its slots."""
     name = kwargs.get("name") or "Variable"
-    return RowShardedVariable(shards, layout, name) if is_table else compat.ShardedVariable(shards, name=name)
+    return RowShardedVariable(shards, layout, name) if is_table else PartitionedVariable(shards, name=name)
 
 
 class _InitialRows:
@@ -78,7 +80,8 @@ class _InitialRows:
         if self._whole is None:
             with tf.device(device_of_task(task)):
                 value = self._initial() if callable(self._initial) else self._initial
-                self._whole = tf.convert_to_tensor(value, dtype=self.dtype)
+                with tf.device(None) if isinstance(value, np.ndarray) else contextlib.nullcontext():
+                    self._whole = tf.convert_to_tensor(value, dtype=self.dtype)
         return self._whole
 
     def shard(self, layout: RowLayout, index: int, task: int) -> tf.Tensor:
@@ -220,7 +223,10 @@ class VariablePlacer:
 
     def _create_one(self, next_creator, kwargs, task: int, beside=None):
         with tf.device(device_of_task(task)):
-            variable = next_creator(**kwargs)
+            variable = next_creator(
+                **{**kwargs, "initial_value": compat.transferred(kwargs["initial_value"])}
+            )
+        compat.slice_transfers_if_large(variable)
         owner = None if beside is None else self._placed.get(compat.identity_of(beside))
         if owner is not None:
             owner.slots.append(weakref.ref(variable))

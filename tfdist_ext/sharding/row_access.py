@@ -20,6 +20,7 @@ class RowAccess:
     shape: tf.TensorShape
     dtype: tf.DType
     read_value: Callable[..., tf.Tensor]
+    assign: Callable[..., Any]
 
     @property
     def reads_by_rows(self) -> bool:
@@ -52,24 +53,25 @@ class RowAccess:
         first, *rest = key if isinstance(key, tuple) and key else (key,)
         ids = _selected(first, self.shape[0]) if self.reads_by_rows else None
         if ids is None:
-            return self.read_value()[key]
+            result = tf.identity(self.read_value()[key])
+            result.assign = functools.partial(self.assign_elements, key)
+            return result
         within = (slice(None) if isinstance(first, slice) else 0, *rest)
         # Like that of a `tf.Variable`, the result can assign to the elements that it has read.
         result = tf.identity(self.gather_rows(ids)[within])
         result.assign = functools.partial(self._assign_slice, ids, within)
         return result
 
+    def assign_elements(self, key: Any, value: Any, name: str | None = None) -> Self:
+        """Assigns to `self[key]` by reading and assigning the whole value."""
+        return self.assign(_updated(self.read_value(), key, tf.convert_to_tensor(value, self.dtype)))
+
     def _assign_slice(
         self, ids: tf.Tensor, within: tuple[Any, ...], value: Any, name: str | None = None
     ) -> Self:
         shape, value = [tf.size(ids), *self.shape[1:]], tf.convert_to_tensor(value, self.dtype)
         if within[1:]:
-            rows = tf.reshape(self.gather_rows(ids), [-1])
-            places = tf.reshape(tf.range(tf.size(rows)), shape)[within]
-            elements = tf.reshape(tf.broadcast_to(value, tf.shape(places)), [-1])
-            value = tf.reshape(
-                tf.tensor_scatter_nd_update(rows, tf.reshape(places, [-1, 1]), elements), shape
-            )
+            value = _updated(self.gather_rows(ids), within, value)
         return self.scatter_update(tf.IndexedSlices(tf.broadcast_to(value, shape), ids))
 
     def _scatter(
@@ -117,6 +119,15 @@ class RowAccess:
     scatter_nd_update = functools.partialmethod(_scatter_nd, tf.tensor_scatter_nd_update)
     scatter_nd_add = functools.partialmethod(_scatter_nd, tf.tensor_scatter_nd_add)
     scatter_nd_sub = functools.partialmethod(_scatter_nd, tf.tensor_scatter_nd_sub)
+
+
+def _updated(tensor: tf.Tensor, key: Any, value: tf.Tensor) -> tf.Tensor:
+    """Returns a copy of a tensor in which the elements `[key]` have a value."""
+    shape = tf.shape(tensor, tf.int64)
+    places = tf.reshape(tf.range(tf.reduce_prod(shape)), shape)[key]
+    elements = tf.reshape(tf.broadcast_to(value, tf.shape(places)), [-1])
+    flat = tf.tensor_scatter_nd_update(tf.reshape(tensor, [-1]), tf.reshape(places, [-1, 1]), elements)
+    return tf.reshape(flat, shape)
 
 
 def _as_ids(indices: Any) -> tf.Tensor:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import keras
+import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
@@ -54,12 +55,19 @@ class RowShardedVariable(RowAccess, compat.CustomShardedVariable):
 
     def scatter_rows(self, scatter: Callable[..., object], ids: tf.Tensor, values: tf.Tensor) -> None:
         """See `RowAccess`."""
-        owners, rows = locate(self.layout, self.checked(ids))
-        parts = [tf.dynamic_partition(x, owners, len(self.layout.shard_sizes)) for x in (rows, values)]
-        for shard, index in zip(self.variables, self.shard_indices, strict=True):
+        ids = self.checked(ids)
+        if self.axis:
+            own = [
+                (ids, rows_of_shard(values, self.layout, index, self.axis)) for index in self.shard_indices
+            ]
+        else:
+            owners, rows = locate(self.layout, ids)
+            parts = [tf.dynamic_partition(x, owners, len(self.layout.shard_sizes)) for x in (rows, values)]
+            own = [(parts[0][index], parts[1][index]) for index in self.shard_indices]
+        for shard, (indices, updates) in zip(self.variables, own, strict=True):
             for copy in shard.values if isinstance(shard, compat.DistributedVariable) else [shard]:
                 with tf.device(copy.device):
-                    scatter(resource=copy.handle, indices=parts[0][index], updates=parts[1][index])
+                    scatter(resource=copy.handle, indices=indices, updates=updates)
 
     def split(self, value: Any) -> list[tf.Tensor]:
         """Returns the part of a value of the whole table that belongs to each of `variables`."""
@@ -69,6 +77,35 @@ class RowShardedVariable(RowAccess, compat.CustomShardedVariable):
     def own_gradient(self, gradient: Any) -> Any:
         """Returns the part of a replica's gradient that this process contributes to the sum over replicas."""
         return gradient
+
+
+class PartitionedVariable(compat.ShardedVariable):
+    """TensorFlow's sharded variable, whose slices can also be assigned to, as those of a `tf.Variable`."""
+
+    def __getitem__(self, key: Any) -> tf.Tensor:
+        def assign(value: Any, name: str | None = None) -> PartitionedVariable:
+            with tf.init_scope():
+                by_rows = RowShardedVariable(self.variables, layout_of(self), self.name)
+            by_rows[key].assign(value)
+            return self
+
+        result = tf.identity(super().__getitem__(key))
+        result.assign = assign
+        return result
+
+    def numpy(self) -> np.ndarray:
+        """Returns the whole value."""
+        return tf.convert_to_tensor(self).numpy()
+
+
+def _joined_in_slices(value: PartitionedVariable, dtype: tf.DType | None = None, **_: Any) -> Any:
+    # TensorFlow's own conversion bypasses `read_value` in eager mode.
+    if not compat.reads_in_slices():
+        return NotImplemented
+    return tf.convert_to_tensor(tf.concat([shard.read_value() for shard in value.variables], 0), dtype)
+
+
+tf.register_tensor_conversion_function(PartitionedVariable, _joined_in_slices, priority=99)
 
 
 def own_gradient(variable: keras.Variable | tf.Variable, gradient: Any) -> Any:

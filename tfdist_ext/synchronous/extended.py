@@ -39,6 +39,18 @@ class MirroredVariable(compat.MirroredVariable):
         custom_loops.check_assignment(self, value)
         return super()._update_replica(update_fn, value, **kwargs)
 
+    def __getitem__(self, key):
+        def assign(value, name=None):
+            for copy in self.values:
+                copy[key].assign(value)
+            return self
+
+        result = super().__getitem__(key)
+        # Outside of replicas, TensorFlow assigns to the slice of the first copy only.
+        if not tf.distribute.has_strategy() or tf.distribute.in_cross_replica_context():
+            result.assign = assign
+        return result
+
 
 _VARIABLE_CLASSES = {
     **compat.variable_class_mapping,

@@ -157,7 +157,7 @@ def _save(device: str, prefix: str, entries: Sequence[Entry]) -> None:
             prefix=prefix,
             tensor_names=[entry.key for entry in entries],
             shape_and_slices=[entry.slice_spec for entry in entries],
-            tensors=[tf.identity(entry.read()) for entry in entries],
+            tensors=[tf.identity(compat.transferred(entry.read())) for entry in entries],
         )
 
 

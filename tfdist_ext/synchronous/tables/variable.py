@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeGuard
+from typing import Any, Self, TypeGuard
 
 import keras
 import numpy as np
@@ -103,14 +103,24 @@ class WorkerShardedVariable(RowShardedVariable):
 
     def scatter_rows(self, scatter: Callable[..., object], ids: tf.Tensor, values: tf.Tensor) -> None:
         """See `RowAccess`. Runs on every worker with the same arguments, and does not communicate."""
-        if self.axis or _is_in_step():
-            where = "by columns" if self.axis else "over workers, and this is a step or `tf.function`"
-            raise NotImplementedError(f"Cannot assign rows of `{self.name}`: it is sharded {where}.")
+        self._require_outside_of_steps()
         super().scatter_rows(scatter, ids, values)
         for copy in self.shard.values:  # Otherwise each later read of the shard would copy it.
             tf.raw_ops.DisableCopyOnRead(resource=copy.handle)
         parts = self.assigned, scatter.__name__, *map(fingerprints.of_tensor, (ids, values))
         self.assigned = fingerprints.of_bytes(" ".join(parts).encode())
+
+    def assign_elements(self, key: Any, value: Any, name: str | None = None) -> Self:
+        """See `RowAccess`. Runs on every worker with the same arguments."""
+        self._require_outside_of_steps()
+        return super().assign_elements(key, value)
+
+    def _require_outside_of_steps(self) -> None:
+        if _is_in_step():
+            raise NotImplementedError(
+                f"Cannot assign rows of `{self.name}`: it is sharded over workers, and this is a step or "
+                "`tf.function`. Assign them in a callback on every worker."
+            )
 
     def check_exportable(self) -> None:
         """See `compat.CustomShardedVariable.check_exportable`."""
