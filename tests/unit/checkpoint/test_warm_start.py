@@ -317,3 +317,100 @@ def test_no_checkpoint_no_match_and_no_optimizer(yesterday, tmp_path):
         warm_start(model, yesterday[0])
     with pytest.raises(ValueError, match=r"Call `model\.compile`"):
         warm_start(model, yesterday[0], slots=True)
+
+
+def adaptable(rows=6):
+    return keras.Sequential(
+        [
+            keras.Input((3,), dtype="int32"),
+            layers.Embedding(rows, 4, name="table"),
+            layers.Conv1D(4, 2, name="filter"),
+            layers.EinsumDense("abc,cde->abde", (None, 2, 3), name="heads"),
+            layers.Dense(2, name="head"),
+        ]
+    )
+
+
+def with_lora(model, **arguments):
+    for layer in model.layers:
+        layer.enable_lora(**arguments)
+    return model
+
+
+IDS = np.arange(6, dtype="int32").reshape(2, 3)
+
+
+def randomized_and_saved(model, folder):
+    rng = np.random.default_rng(0)
+    model.set_weights([rng.normal(size=weight.shape) / 2 for weight in model.weights])
+    save(state_of(model), folder)
+    return model
+
+
+@pytest.fixture(scope="module")
+def fine_tuned(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("lora")
+    return folder, randomized_and_saved(with_lora(adaptable(), rank=2, lora_alpha=6), folder)(IDS)
+
+
+@pytest.mark.parametrize(
+    ("rows", "lora"), [(6, None), (9, None), (6, (2, 6)), (6, (2, 2)), (6, (1, 3))], ids=str
+)
+def test_lora_fine_tuning_is_kept(fine_tuned, rows, lora):
+    folder, expected = fine_tuned
+    model = with_lora(adaptable(rows), rank=lora[0], lora_alpha=lora[1]) if lora else adaptable(rows)
+    report = warm_start(model, folder)
+    # Keras adds LoRA weights in float32, through four layers.
+    np.testing.assert_allclose(model(IDS), expected, rtol=1e-5, atol=1e-5)
+    assert report.unused == ()
+    merged = "The LoRA adapters of `table`, `filter`, `heads`, `head` were merged into their weights."
+    assert report.warnings == (() if lora == (2, 6) else (merged,))
+
+
+def test_an_unrecorded_lora_alpha_is_reported(tmp_path, monkeypatch):
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("tfdist_ext.checkpoint.tensors.contents.LORA_SCALES", ".other")
+        old = randomized_and_saved(with_lora(adaptable(), rank=2), tmp_path)
+    model = adaptable()
+    assert "does not record `lora_alpha` for `table`" in warm_start(model, tmp_path).warnings[-1]
+    np.testing.assert_allclose(model(IDS), old(IDS), rtol=1e-5, atol=1e-5)
+
+
+def test_an_adapter_of_a_quantized_layer_is_reported_as_lost(tmp_path):
+    def quantized():
+        model = keras.Sequential([keras.Input((4,)), layers.Dense(2, name="head", dtype="float32")])
+        model.quantize("int8")
+        return model
+
+    save(state_of(with_lora(quantized(), rank=1)), tmp_path)
+    assert "fine-tuning of `head` is lost" in warm_start(quantized(), tmp_path).warnings[-1]
+
+
+def backbone(name=None, named=False):
+    hidden = [layers.Dense(3, name=f"hidden{number}" if named else None) for number in range(2)]
+    return keras.Sequential([keras.Input((3,)), *hidden], name=name)
+
+
+def around(*towers):
+    x = keras.Input((3,))
+    return keras.Model(x, layers.Dense(3)(layers.Concatenate()([tower(x) for tower in towers])))
+
+
+@pytest.mark.parametrize(("name", "named"), [("base", True), ("base", False), (None, False)])
+def test_a_saved_model_is_found_in_a_larger_one_and_the_reverse(name, named, tmp_path):
+    old, inner = randomized_and_saved(backbone(name, named), tmp_path / "small"), backbone(name, named)
+    larger = around(inner)
+    report = warm_start(larger, tmp_path / "small")
+    np.testing.assert_equal(inner.get_weights(), old.get_weights())
+    assert len(report.initialized) == 2 and f"loaded into `{inner.name}`" in report.warnings[0]
+    randomized_and_saved(larger, tmp_path / "large")
+    assert len(warm_start(old, tmp_path / "large").unused) == 2
+    np.testing.assert_equal(old.get_weights(), inner.get_weights())
+
+
+def test_equal_towers_need_a_choice(tmp_path):
+    old, towers = randomized_and_saved(backbone(), tmp_path), [backbone("user"), backbone("item")]
+    with pytest.raises(errors.CheckpointMismatchError, match="`user`, `item` match equally well.*'': 'user'"):
+        warm_start(around(*towers), tmp_path)
+    assert len(warm_start(around(*towers), tmp_path, rename={"": "item"}).loaded) == 4
+    np.testing.assert_equal(towers[1].get_weights(), old.get_weights())

@@ -14,8 +14,8 @@ from tfdist_ext.checkpoint.tensors.names import Name
 from tfdist_ext.compat import GraphEdges
 
 Spec = tuple[str, tuple[int, ...]]
-# Entries of a checkpoint's "paths" that are not keys. Both hold JSON, and earlier releases wrote neither.
-NAMES, VOCABULARIES = ".names", ".vocabularies"
+# Entries of a checkpoint's "paths" that are not keys. They hold JSON, and earlier releases did not write them.
+NAMES, VOCABULARIES, LORA_SCALES = ".names", ".vocabularies", ".lora_scales"
 
 
 @dataclasses.dataclass(frozen=True)

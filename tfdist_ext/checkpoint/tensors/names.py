@@ -84,6 +84,11 @@ def groups(names: Mapping[str, Name]) -> dict[Name, list[str]]:
     return dict(found)
 
 
+def is_table(name: Name, shape: tuple[int, ...]) -> bool:
+    """Returns whether a weight's rows keep their meaning when it is resized, unlike those of a kernel."""
+    return len(shape) == 2 and ("embedding" in name[-1] or "table" in name[-1])
+
+
 def listing(items: Iterable[str], limit: int = 20) -> str:
     """Joins distinct items for a message."""
     distinct = list(dict.fromkeys(items))

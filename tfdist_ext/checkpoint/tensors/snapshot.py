@@ -22,6 +22,7 @@ from absl import logging
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.format.bundle_index import StoredSlice, stored_slices
 from tfdist_ext.checkpoint.tensors import (
+    adapters,
     contents,
     id_maps,
     matching,
@@ -143,6 +144,11 @@ class VariableList:
         }
         return [key for key, (trackable, _) in self._values.items() if id(trackable) in wanted]
 
+    def objects_by_key(self) -> dict[str, Any]:
+        """Returns the object that each key belongs to."""
+        pairs = zip(self.graph.nodes, self._objects, strict=True)
+        return {one.checkpoint_key: value for node, value in pairs for one in node.attributes[:1]}
+
     def paths(self) -> dict[str, str]:
         """Returns the paths of Keras variables by key, with the names of all values and the vocabularies."""
         fingerprints = [(one.name, vocabularies.fingerprint(one.layer)) for one in self.vocabulary_layers]
@@ -150,7 +156,17 @@ class VariableList:
 
     @functools.cached_property
     def _paths(self) -> dict[str, str]:
-        return {**self._contents.paths, contents.NAMES: json.dumps(self._contents.names)}
+        scales = {
+            key: float(one.layer.lora_alpha / one.layer.lora_rank)
+            for one in self.layers.values()
+            if getattr(one.layer, "lora_enabled", False)
+            and getattr(one.layer, "lora_alpha", None) is not None
+            for key in self.keys_of(
+                [weight for weight in one.layer.weights if weight.name.startswith("lora_")]
+            )
+        }
+        described = {contents.NAMES: self._contents.names, contents.LORA_SCALES: scales}
+        return {**self._contents.paths, **{entry: json.dumps(value) for entry, value in described.items()}}
 
     @functools.cached_property
     def layers(self) -> dict[int, naming.NamedLayer]:
@@ -262,9 +278,16 @@ class VariableList:
         )
 
     def assign(
-        self, prefix: str, sources: Mapping[str, str], source_of: Callable[[str], str | None] = str
+        self,
+        prefix: str,
+        sources: Mapping[str, str],
+        source_of: Callable[[str], str | None] = str,
+        merges: Mapping[str, adapters.Adapter] | None = None,
     ) -> None:
-        """Reads the saved key `sources[key]` into each variable; casts it, or copies the common rows, if necessary."""
+        """Reads the saved key `sources[key]` into each variable; casts it, or copies the common rows, if necessary.
+
+        The saved adapter `merges[key]` is added to the value.
+        """
         targets, sharded, joined, files = [], [], [], []
         slices, specs = stored_slices(prefix), saved_specs(prefix)
         others: dict[int, tuple[Any, dict[str, str]]] = {}
@@ -281,6 +304,8 @@ class VariableList:
             parts, spec = slices[saved_key], _spec_of(trackable, value) or specs[saved_key]
             if is_converted := spec != specs[saved_key]:
                 parts = converted(parts, *spec)
+            if merges and key in merges:
+                parts, is_converted = adapters.merged(parts, merges[key], slices), True
             if key in self._shards:
                 sharded += [(shard, parts) for shard in self._shards[key]]
             elif (table := on_disk(trackable)) is not None and (file := _local_copy(parts, table)):

@@ -41,7 +41,8 @@ def warm_start(
     A table with more or fewer rows gets the common ones, one slice at a time; a `DynamicEmbedding` gets
     the saved IDs that fit. Floating-point values are cast. A
     variable that is new, or has another shape, keeps its value. Metrics, random state, the input position and the
-    learning rate are not loaded.
+    learning rate are not loaded. LoRA adapters that the model lacks are merged into their weights. The saved model may
+    be nested in the new one, or the reverse.
 
     Runs on: every worker (only the chief with parameter servers), before training and before restoring the new run.
 
@@ -49,7 +50,8 @@ def warm_start(
         model: A built Keras model.
         directory: The directory or `fsspec` URL of a `TrainingCheckpointManager`. It is only read.
         step: The checkpoint to load; None for the newest intact one.
-        rename: Maps names in the checkpoint to names in the model: layers, or paths such as "tower/hidden".
+        rename: Maps names in the checkpoint to names in the model: layers, or paths such as "tower/hidden". The
+            name "" stands for the whole model.
         exclude: Names or patterns (`"head"`, `"tower/*/bias"`) of the model's layers and variables that keep their
             values.
         slots: Whether to also load the optimizer's slots of the loaded variables, and `optimizer.iterations`. This
@@ -99,10 +101,11 @@ def warm_start(
         )
         plan.warnings += warnings
         plan.add_weights(exclude, withheld)
+        plan.add_adapters(variables.paths())
         if slots:
             keys = set(variables.keys_of(model.optimizer.variables))
             plan.add_slots(keys, any(map(compat.has_schedule, optimizers)))
-        variables.assign(prefix, plan.sources)
+        variables.assign(prefix, plan.sources, merges=plan.merges)
         return plan.report(record.step)
 
     workers, opened = participants.of_strategy(strategy), open_directory(directory)

@@ -7,10 +7,11 @@ from collections.abc import Collection, Mapping, Sequence
 
 from tfdist_ext import errors
 from tfdist_ext.checkpoint.tensors import matching, names, object_graph
+from tfdist_ext.checkpoint.tensors.adapters import Adapter, adapters_of
 from tfdist_ext.checkpoint.tensors.contents import Contents, Spec
 from tfdist_ext.checkpoint.tensors.names import Name
 from tfdist_ext.checkpoint.tensors.slots import OptimizerKeys
-from tfdist_ext.checkpoint.warm import renaming
+from tfdist_ext.checkpoint.warm import nesting, renaming
 from tfdist_ext.checkpoint.warm.report import WarmStartReport
 from tfdist_ext.compat import GraphEdges
 from tfdist_ext.sharding.dynamic.table import MAP_NAMES
@@ -29,6 +30,7 @@ class Plan:
 
     Attributes:
         sources: The saved key to load into each key of the model.
+        merges: The saved LoRA adapter to add to some of them.
         warnings: See `WarmStartReport`.
 
     Raises:
@@ -45,6 +47,7 @@ class Plan:
         self._initialized: dict[str, str] = {}
         self._resized: dict[str, tuple[int, int]] = {}
         self.sources: dict[str, str] = {}
+        self.merges: dict[str, Adapter] = {}
         self.warnings: list[str] = []
 
     def add_weights(self, exclude: Sequence[str], withheld: Mapping[str, str]) -> None:
@@ -66,6 +69,10 @@ class Plan:
                 )
             withheld = {**withheld, **dict.fromkeys(excluded, "excluded")}
         stored, own = self._renamed()
+        if "" not in {*self._rename, *self._rename.values()}:
+            sides = nesting.Side(stored, self._saved.specs), nesting.Side(own, self._here.specs)
+            stored, own, note = nesting.aligned(*sides)
+            self.warnings += [note] if note else []
         named = matching.by_name(
             dataclasses.replace(self._saved, names=stored),
             dataclasses.replace(self._here, names=own),
@@ -100,10 +107,47 @@ class Plan:
                 f"No variable of the model can be loaded: {names.listing(reasons)}. The checkpoint has: "
                 f"{names.listing(map(names.text, self._stored.values()))}. Check the directory, or pass "
                 "`rename={name in the checkpoint: name in the model}`."
+                + "".join(f" {text}" for text in self.warnings)
             )
 
+    def add_adapters(self, own_paths: Mapping[str, str]) -> None:
+        """Merges each saved LoRA adapter into its weight, unless the model has one like it or excludes it.
+
+        Args:
+            own_paths: The `VariableList.paths()` of the model.
+        """
+        saved, here = adapters_of(self._stored, self._saved.paths), adapters_of(self._own, own_paths)
+        key_of = {source: key for key, source in self.sources.items()}
+        merged, assumed, lost = [], [], []
+        for source, adapter in saved.items():
+            key, layer = key_of.get(source), f"`{names.text(self._stored[source][:-1])}`"
+            own = None if key is None else here.get(key)
+            factors = () if own is None else own[:2]
+            is_loaded = adapter.first in key_of and adapter.second in key_of
+            if is_loaded and (own is None or adapter.scale in (None, own.scale)):
+                continue
+            if key is None or any(self._initialized.get(one) == "excluded" for one in factors):
+                continue
+            if not _is_castable(("float", ()), self._saved.specs[source] or ("", ())):
+                lost.append(layer)
+                continue
+            for factor in factors:
+                self._withdraw(factor, f"the saved adapter is merged into `{self._text(key)}`")
+            self.merges[key] = adapter
+            merged.append(layer)
+            assumed += [layer] if adapter.scale is None else []
+        for layers, text in (
+            (merged, "The LoRA adapters of {} were merged into their weights."),
+            (assumed, "The checkpoint does not record `lora_alpha` for {}, so it was taken to equal the rank. If it "
+                "differs, call `enable_lora` with the saved arguments before `warm_start`."),
+            (lost, "The LoRA fine-tuning of {} is lost, because it cannot be merged into quantized weights. To keep "
+                "it, call `enable_lora` with the saved arguments before `warm_start`."),
+        ):  # fmt: skip
+            self.warnings += [text.format(names.listing(layers))] if layers else []
+
     def _may_resize(self, key: str, name: Name) -> bool:
-        return key in self._here.resizable or _is_table(name, self._here.specs.get(key))
+        spec = self._here.specs.get(key)
+        return key in self._here.resizable or (spec is not None and names.is_table(name, spec[1]))
 
     def _keep_maps_whole(self) -> None:
         """Loads the rows of a dynamic table only with their IDs, and the IDs only with their rows."""
@@ -118,12 +162,14 @@ class Plan:
                     self._withdraw(key, f"`{self._text(missing[0])}` is not loaded")
 
     def _withdraw(self, key: str, reason: str) -> None:
-        del self.sources[key]
+        self.sources.pop(key, None)
         self._resized.pop(key, None)
         self._initialized[key] = reason
 
     def _renamed(self) -> tuple[dict[str, Name], dict[str, Name]]:
         stored = {key: renaming.renamed(name, self._rename) for key, name in self._stored.items()}
+        parent = tuple(filter(None, self._rename.get("", "").split("/")))
+        stored = {key: parent + name if name == self._stored[key] else name for key, name in stored.items()}
         # A renamed value replaces one that was saved under its new name.
         claimed = {names.identity(name) for key, name in stored.items() if name != self._stored[key]}
         stored = {
@@ -209,7 +255,7 @@ class Plan:
 
     def report(self, step: int) -> WarmStartReport:
         """Returns the report of these decisions."""
-        used = set(self.sources.values())
+        used = {*self.sources.values(), *(key for one in self.merges.values() for key in one[:2])}
         return WarmStartReport(
             step=step,
             loaded=tuple(self._text(key) for key in self.sources if key not in self._resized),
@@ -229,11 +275,6 @@ def _weights(side: Contents, ignored: Collection[Name]) -> dict[str, Name]:
         if name[0] != names.METRICS and name[-1] != names.SEED_STATE and not key.startswith("random/")
         if key not in optimizers and name[:-1] not in ignored
     }
-
-
-def _is_table(name: Name, spec: Spec | None) -> bool:
-    # The rows of other matrices, such as the kernel after a concatenation, lose their meaning when they are resized.
-    return spec is not None and len(spec[1]) == 2 and ("embedding" in name[-1] or "table" in name[-1])
 
 
 def _kinds(optimizer: OptimizerKeys) -> set[str]:
