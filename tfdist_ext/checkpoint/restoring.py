@@ -8,6 +8,7 @@ import pathlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import events
@@ -104,7 +105,19 @@ def restore(
             python=python, received=selection.received,
         )  # fmt: skip
 
-    restored = selection.read(read, prepare=state.build)
+    def prepare(record: CheckpointRecord) -> None:
+        prefix = os.path.join(record.path, SHARED)
+        try:
+            python = read_python(record)
+            snapshot.saved_graph(prefix)
+        except (tf.errors.OpError, OSError, ValueError, KeyError):
+            python = {}  # `read` reports the damage.
+        # Before a later call, the script may compile the model again.
+        if "fit" in python and (state.position is None or python["fit"] <= max(state.fit, 1)):
+            state._build_as_saved(prefix, python)
+        state.build()
+
+    restored = selection.read(read, prepare)
     if restored is not None:
         for note in restored.notes:
             logging.warning("Restored step %d, but: %s.", restored.step, note)

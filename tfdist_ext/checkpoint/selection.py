@@ -60,7 +60,9 @@ class Selection:
         self._failure: Exception | None = None
 
     def read(
-        self, reader: Callable[[CheckpointRecord], _T], prepare: Callable[[], None] = lambda: None
+        self,
+        reader: Callable[[CheckpointRecord], _T],
+        prepare: Callable[[CheckpointRecord], None] = lambda record: None,
     ) -> _T | None:
         """Calls `reader` on every worker with each candidate until it succeeds on all of them.
 
@@ -77,7 +79,7 @@ class Selection:
         """
         for candidate in self._candidates():
             record = self._local_record(*candidate)
-            prepare()
+            prepare(record)
             result, problem, mismatch = self._try(reader, record)
             answers = self._gather([problem, mismatch], f"restored step {record.step}")
             named = list(zip(self._participants.task_names, answers, strict=True))

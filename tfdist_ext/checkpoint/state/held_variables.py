@@ -7,7 +7,7 @@ import functools
 import inspect
 import sys
 import types
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TypeAlias
 
 import keras
@@ -33,22 +33,27 @@ def held_variables(model: keras.Model | None, objects: Mapping[str, object]) -> 
     Returns:
         Each variable under its shortest path, which is the same in every run of a program.
     """
+    return {path: value for path, value in _held(model, objects) if isinstance(value, _VARIABLES)}
+
+
+def held_optimizers(model: keras.Model | None, objects: Mapping[str, object]) -> dict[str, keras.Optimizer]:
+    """Like `held_variables` for optimizers. One that wraps others precedes them."""
+    return {path: value for path, value in _held(model, objects) if isinstance(value, keras.Optimizer)}
+
+
+def _held(model: keras.Model | None, objects: Mapping[str, object]) -> Iterator[tuple[str, object]]:
     layers = [] if model is None else compat.layers_of(model)
     roots = {**{str(number): layer for number, layer in enumerate(layers)}, **objects}
     pending = collections.deque(roots.items())
     seen = {id(root): root for root in roots.values()}
-    found = {}
     while pending:
         path, value = pending.popleft()
-        if isinstance(value, _VARIABLES):
-            found[path] = value
-            continue
-        for name, member in _members(value):
+        yield path, value
+        for name, member in () if isinstance(value, _VARIABLES) else _members(value):
             kind: type = type(member)
             if _is_searched(kind) and id(member) not in seen:
                 seen[id(member)] = member
                 pending.append((f"{path}/{name}", member))
-    return found
 
 
 @functools.lru_cache(maxsize=1024)

@@ -6,6 +6,7 @@ a variable. `TrainingState` finds the rest, and says what it could not capture.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from typing import Any
 
@@ -15,10 +16,10 @@ import tensorflow as tf
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.format.manifest import Piece
-from tfdist_ext.checkpoint.state import log_files, random_streams
+from tfdist_ext.checkpoint.state import log_files, random_streams, saved_optimizers
 from tfdist_ext.checkpoint.state.callback_states import Baselines, CallbackStates
 from tfdist_ext.checkpoint.state.fit_calls import FitCalls
-from tfdist_ext.checkpoint.state.held_variables import Variable, held_variables
+from tfdist_ext.checkpoint.state.held_variables import Variable, held_optimizers, held_variables
 from tfdist_ext.checkpoint.state.input_piece import input_piece
 from tfdist_ext.checkpoint.state.input_position import REPLAY, InputPosition
 from tfdist_ext.checkpoint.tensors import object_graph
@@ -98,6 +99,7 @@ class TrainingState:
             self._add(name, value)
         self._variables: VariableList | None = None
         self._found: tuple = ()
+        self._trained_keys: dict[str, list[str]] | None = None
 
     def _add(self, name: str, value: Any) -> None:
         if name in ("model", "optimizer", "metrics", "more", "random", "in_objects"):
@@ -131,11 +133,15 @@ class TrainingState:
             ValueError: The model or an optimizer is not built yet.
         """
         self.build()
+        return self._current_variables()
+
+    def _current_variables(self) -> VariableList:
         others = random_streams.generators() | compat.variables_in_containers(self.model)
         reachable = held_variables(self.model, self.variable_objects())
         found = tuple(map(id, [*self._keras_variables(), *others.values(), *reachable.values()]))
         if self._variables is None or not self._variables.is_lasting or found != self._found:
             self._variables, self._found = self._listed(reachable), found
+            self._trained_keys = None
         return self._variables
 
     def build(self) -> None:
@@ -144,14 +150,32 @@ class TrainingState:
         Raises:
             ValueError: The model is not built, and its input signature is unknown.
         """
-        if self.model is not None and not compat.is_built(self.model):
-            self._build_model(self.model)
+        self._build_model()
         for optimizer in self._optimizers():
             if not optimizer.built:
                 with self.strategy.scope():
                     optimizer.build(self._trained_variables())
 
-    def _build_model(self, model) -> None:
+    def _build_as_saved(self, prefix: str, python: dict[str, Any]) -> None:
+        """Builds optimizers for the variables that they trained in a checkpoint, given its files and Python state."""
+        # With the model, Keras builds its optimizer for all variables, of which a custom step may apply only some.
+        optimizer = getattr(self.model, "optimizer", None)
+        is_custom = optimizer is not None and not saved_optimizers.has_stock_step(self.model)
+        with compat.replaced(optimizer, built=True) if is_custom else contextlib.nullcontext():
+            self._build_model()
+        optimizers = held_optimizers(self.model, self.variable_objects())
+        # With `allow_missing`, the model may have changed, and `build` then covers all its trainable variables.
+        flexible = self._optimizers() if self.allow_missing else []
+        for optimizer, trained in saved_optimizers.to_build(
+            self.model, optimizers, flexible, self._current_variables, prefix, python
+        ):
+            with self.strategy.scope():
+                optimizer.build(trained)
+
+    def _build_model(self) -> None:
+        model = self.model
+        if model is None or compat.is_built(model):
+            return
         dataset = None if self.position is None else self.position.pipeline
         specs = batch_spec_of(dataset)
         try:
@@ -240,8 +264,20 @@ class TrainingState:
             "random": random_streams.state_of_process(),
             "callbacks": None if self.callbacks is None else self.callbacks.state(),
             "objects": self.objects_state(),
+            "optimizers": self._keys_of_optimizers(),
             "books": None if ledger is None else ledger.state_dict(),
         }
+
+    def _keys_of_optimizers(self) -> dict[str, list[str]]:
+        """Returns the checkpoint keys of the variables that each optimizer was built for, by its path."""
+        variables = self._variables or self.variables()
+        if self._trained_keys is None:
+            key_of = {id(value): key for key, value in variables.objects_by_key().items()}
+            self._trained_keys = {
+                path: [key_of.get(id(variable), "") for variable in compat.trained_variables(optimizer)]
+                for path, optimizer in held_optimizers(self.model, self.variable_objects()).items()
+            }
+        return self._trained_keys
 
     def objects_state(self) -> dict[str, Any]:
         """Returns the state of the objects that have a `state_dict`, by name."""
