@@ -16,6 +16,7 @@ from tfdist_ext.checkpoint.resuming import FitStart
 from tfdist_ext.checkpoint.state import log_files, resumed_input
 from tfdist_ext.checkpoint.state.epoch_reading import EpochReading
 from tfdist_ext.checkpoint.state.held_state import HeldState
+from tfdist_ext.checkpoint.state.input_changes import InputDescription
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.workers.participants import Participants
 
@@ -138,12 +139,26 @@ class Start:
                 "it, pass `keras_callback(continue_stopped=True)`.",
                 step, python["epoch"], self._epochs,
             )  # fmt: skip
+        elif changes := self._changes_of_input():
+            logging.warning(
+                "This `fit` trains nothing, although its input has changed (%s): the checkpoint of step %d is the end "
+                "of these %d epochs. To train on the new input, raise `epochs` or choose another directory.",
+                changes, step, self._epochs,
+            )  # fmt: skip
         else:
             logging.warning(
                 "The checkpoint of step %d is the end of these %d epochs: nothing is left to train in this `fit`. "
                 "If it is the last one, raise `epochs` or choose another directory for a new run.",
                 step, self._epochs,
             )  # fmt: skip
+
+    def _changes_of_input(self) -> str:
+        assert self._state.position is not None
+        if (saved := (self._python["input"] or {}).get("description")) is None:
+            return ""
+        return ", ".join(
+            self._state.position.description.changes_since(InputDescription.from_plain(saved)).values()
+        )
 
     def _stopped_early(self) -> bool:
         """Returns whether `EarlyStopping` ended a call with these arguments, which is then simply finished."""

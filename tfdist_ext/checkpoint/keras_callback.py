@@ -122,7 +122,12 @@ class CheckpointedFit(Participant):
         state.stopped_within = None
         state.ends_fit = False
         manager.begin_fit(restores=False)
-        fit_numbers.begin(state, manager.directory.path, manager.participants)
+        numbers = {
+            "initial_epoch": compat.initial_epoch_argument(self._model),
+            "epochs": self._params["epochs"],
+        }
+        if fit_numbers.begin(state, manager.directory.path, manager.participants, **numbers):
+            manager.resumer.begin_phase()
         start = manager.resumer.begin_fit(self._params["epochs"])
         self._states = state.callbacks = CallbackStates(
             callbacks, own=[self._callback], baselines=state.callback_baselines

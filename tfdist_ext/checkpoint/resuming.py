@@ -14,7 +14,7 @@ from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.restoring import Restored
 from tfdist_ext.checkpoint.selection import Selection
-from tfdist_ext.checkpoint.state import resumed_input
+from tfdist_ext.checkpoint.state import fit_numbers, resumed_input
 from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinishedFit, Place, Record
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.tensors import object_graph
@@ -69,7 +69,8 @@ class Resumer:
         """Restores a checkpoint at the request of the script."""
         state, calls = self._state, self._state.calls
         # Between skipped calls, the newest checkpoint is the one that was the newest at this point of the script.
-        latest_fit = len(calls.finished) if calls.ahead is not None else None
+        so_far = fit_numbers.calls_so_far(state, self._directory.path)
+        latest_fit = len(so_far.finished) if so_far.ahead is not None else None
         self._explicit = None
         if latest_fit is None:
             self._step, calls.ahead = step, None
@@ -124,6 +125,14 @@ class Resumer:
         """Notes that the state has moved past all that was restored."""
         self._explicit = self._step = self._state.calls.ahead = None
         self._state.calls.may_resume = False
+
+    def begin_phase(self) -> None:
+        """Notes that a new state starts a phase: what the script has restored into it belongs to another input."""
+        assert self._state.position is not None
+        if self._step is not None:
+            self._state.calls.restored_steps.add(self._step)
+        self._explicit = self._step = None
+        self._state.position.unload()
 
     def begin_fit(self, epochs: int) -> FitStart:
         """Restores what belongs to the call that is starting."""

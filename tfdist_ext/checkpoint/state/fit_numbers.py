@@ -8,9 +8,12 @@ from typing import Any
 
 import keras
 import tensorflow as tf
+from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.state.fit_calls import FitCalls
+from tfdist_ext.checkpoint.state.input_changes import InputIdentity
+from tfdist_ext.checkpoint.state.input_description import identify
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.workers.participants import Participants
 from tfdist_ext.data import fingerprints
@@ -18,41 +21,105 @@ from tfdist_ext.data import fingerprints
 _NUM_SAMPLED_WEIGHTS, _SMALL_SIZE = 8, 1 << 16
 
 
-@dataclasses.dataclass
+@dataclasses.dataclass(kw_only=True)
 class _LatestCall:
     calls: FitCalls
+    number: int
+    state: weakref.ref[TrainingState]
     optimizer: weakref.ref[Any]
-    step: int = 0
+    pipeline: weakref.ref[Any]
+    data: InputIdentity
+    first_data: InputIdentity
+    epochs: int
+    step: int
     sample: list[str] | None = None
 
 
 _latest: weakref.WeakKeyDictionary[keras.Model, dict[str, _LatestCall]] = weakref.WeakKeyDictionary()
 
 
-def begin(state: TrainingState, directory: str, participants: Participants) -> None:
+def begin(
+    state: TrainingState, directory: str, participants: Participants, *, initial_epoch: int, epochs: int
+) -> bool:
     """Sets `state.fit` for a call that starts. Runs on every worker.
 
     A call after one that raised takes its number, unless the model was compiled again. A new state for the same model
-    and directory counts as a restart of the script, unless the model has changed since its last call ended.
+    and directory counts as a restart of the script, unless the data or the model has changed.
+
+    Returns:
+        Whether a new state has taken over the calls of an earlier one.
     """
+    assert state.position is not None
     model: keras.Model = state.model
-    latest = _latest.setdefault(model, {}).get(directory)
-    is_recompiled = latest is not None and latest.optimizer() is not model.optimizer
+    pipeline, latest = state.position.pipeline, _latest.setdefault(model, {}).get(directory)
+    is_known = latest is not None and latest.state() is state and latest.pipeline() is pipeline
+    data = latest.data if latest is not None and is_known else identify(pipeline)
+    takes_over = False
+    if latest is not None and latest.calls is not state.calls:
+        takes_over = _follows(
+            latest, state, data, participants, 0 if initial_epoch else epochs - latest.epochs
+        )
+        if takes_over:
+            state.calls = latest.calls
+            state.calls.may_resume |= latest.sample is None
     if latest is not None and latest.calls is state.calls:
-        if is_recompiled and state.fit > len(state.calls.finished):
-            state.calls.finished.append(None)
-    elif latest is not None and latest.sample is not None and not state.step:
-        has_changed = is_recompiled or latest.sample != _sample(model)
-        if any(participants.gather(has_changed, "new phase", stream="restore")):
-            state.calls, state.step = latest.calls, latest.step
+        if latest.sample is None and latest.optimizer() is not model.optimizer and not takes_over:
+            state.calls.finished += [None] * (latest.number - len(state.calls.finished))
+        if latest.state() is not state:
+            state.step = max(latest.step, getattr(latest.state(), "step", 0))
     state.fit = len(state.calls.finished) + 1
-    _latest[model][directory] = _LatestCall(state.calls, weakref.ref(model.optimizer or model))
+    _latest[model][directory] = _LatestCall(
+        calls=state.calls, number=state.fit, state=weakref.ref(state), optimizer=weakref.ref(model.optimizer or model),
+        pipeline=weakref.ref(pipeline), data=data, first_data=latest.first_data if latest and state.fit > 1 else data,
+        epochs=epochs, step=state.step,
+    )  # fmt: skip
+    return takes_over
+
+
+def _follows(
+    latest: _LatestCall,
+    state: TrainingState,
+    data: InputIdentity,
+    participants: Participants,
+    more_epochs: int,
+) -> bool:
+    """Returns whether the call of a new state continues the script, instead of restarting it."""
+
+    def on_any_worker(answer: bool) -> bool:
+        return any(participants.gather(answer, "new phase", stream="restore"))
+
+    if (
+        latest.sample is None
+    ):  # The call raised. Another attempt at the whole script starts with the first data.
+        return latest.number > 1 and on_any_worker(bool(data.differs_from(latest.first_data)))
+    model: keras.Model = state.model
+    # A restore by the script has replaced the weights, so they do not show a change.
+    if not state.step and on_any_worker(
+        latest.optimizer() is not model.optimizer or latest.sample != _sample(model)
+    ):
+        return True
+    differs = data.differs_from(latest.data)
+    # In doubt, a call trains all the epochs that it names, unless it only raises `epochs`.
+    is_new_phase = on_any_worker(more_epochs <= 0 if differs is None else differs)
+    if is_new_phase and more_epochs == 1:
+        logging.warning(
+            "This `fit` reads other data than the previous one, so it is a new phase and trains all %d epochs. To "
+            "train only one more epoch, pass initial_epoch=%d.",
+            latest.epochs + 1, latest.epochs,
+        )  # fmt: skip
+    return is_new_phase
 
 
 def end(state: TrainingState, directory: str) -> None:
     """Notes what a call that has finished leaves behind."""
     latest = _latest[state.model][directory]
     latest.step, latest.sample = state.step, _sample(state.model)
+
+
+def calls_so_far(state: TrainingState, directory: str) -> FitCalls:
+    """Returns the calls of a state; for a new one, those of its model if a restart is still skipping them."""
+    latest = None if state.model is None else _latest.get(state.model, {}).get(directory)
+    return latest.calls if latest and not state.fit and latest.calls.ahead is not None else state.calls
 
 
 def _sample(model: keras.Model) -> list[str]:

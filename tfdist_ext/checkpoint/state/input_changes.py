@@ -61,6 +61,7 @@ class InputDescription:
         examples: For each source tensor, the fingerprints of a few evenly spaced examples.
         transformations: A fingerprint of the transformations that select and order examples.
         is_opaque: Whether the examples also depend on something that cannot be inspected, such as a generator.
+        has_unread_files: Whether a file is known only by its name, as a remote one is. It is not saved.
     """
 
     batch_sizes: list[int]
@@ -74,10 +75,12 @@ class InputDescription:
     examples: list[list[str]]
     transformations: str
     is_opaque: bool
+    has_unread_files: bool = False
 
     def to_plain(self) -> dict[str, Any]:
         """Returns the description as plain data."""
-        return {**vars(self), "batching": self.batching and list(self.batching)}
+        fields = {name: value for name, value in vars(self).items() if name != "has_unread_files"}
+        return {**fields, "batching": self.batching and list(self.batching)}
 
     @classmethod
     def from_plain(cls, fields: Mapping[str, Any]) -> InputDescription:
@@ -102,6 +105,28 @@ class InputDescription:
         if self.transformations != saved.transformations or self.batch_sizes[1:] != saved.batch_sizes[1:]:
             changes["transformations"] = "the transformations that select or order examples"
         return changes
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class InputIdentity:
+    """What distinguishes the inputs of two calls of `fit` in one process. It also covers preprocessing.
+
+    Attributes:
+        contents: A fingerprint of the sources, and of all transformations and functions.
+        opaque_parts: References to the parts whose output cannot be inspected, such as generators.
+        circumstances: A fingerprint of what may or may not change the examples: seeds, batch sizes, variables and the
+            modification times of files. None if the input also depends on something unknown.
+    """
+
+    contents: str
+    opaque_parts: list[object]
+    circumstances: str | None
+
+    def differs_from(self, earlier: InputIdentity) -> bool | None:
+        """Returns whether this is other data, or None if that cannot be decided."""
+        if self.contents != earlier.contents or self.opaque_parts != earlier.opaque_parts:
+            return True
+        return None if self.circumstances is None or self.circumstances != earlier.circumstances else False
 
 
 class Continuation(NamedTuple):

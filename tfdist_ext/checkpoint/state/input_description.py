@@ -6,12 +6,13 @@ Settings that affect only speed or preprocessing, such as `prefetch` or a final 
 from __future__ import annotations
 
 import os
+import weakref
 from collections.abc import Iterable
 
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.checkpoint.state.input_changes import Batching, InputDescription
+from tfdist_ext.checkpoint.state.input_changes import Batching, InputDescription, InputIdentity
 from tfdist_ext.checkpoint.state.pass_order import pipelines_of
 from tfdist_ext.data import fingerprints
 
@@ -21,17 +22,13 @@ _KEEPS_PREFIX = _NO_EFFECT | _BATCHES | {"Map", "Take", "Repeat"}
 _IGNORES_VALUES = _KEEPS_PREFIX | {"Shuffle", "Skip", "Shard", "Zip", "Concatenate"}
 _OPAQUE_OPERATIONS = ("PyFunc", "GeneratorDataset")
 _NUM_SAMPLED_EXAMPLES, _NUM_SAMPLED_FILES, _SAMPLE_BYTES = 32, 256, 4096
+_CHUNK_EXAMPLES = 4096
 
 
 def describe(dataset: object) -> InputDescription:
     """Returns the description of a plain or distributed dataset."""
     pipelines = pipelines_of(dataset)
-    walk = _Walk()
-    for pipeline in pipelines:
-        walk.reads_files = compat.reads_files(pipeline)
-        walk.visit(pipeline, frozenset())
-        if walk.uses_resources:
-            walk.data += [fingerprints.of_table(*table) for table in compat.dataset_tables(pipeline)]
+    walk = _Walk(pipelines)
     return InputDescription(
         batch_sizes=walk.batch_sizes,
         batching=_batching(pipelines[0]) if len(pipelines) == 1 else None,
@@ -44,13 +41,48 @@ def describe(dataset: object) -> InputDescription:
         examples=walk.examples,
         transformations=_digest(walk.transformations),
         is_opaque=walk.is_opaque or not pipelines,
+        has_unread_files=walk.has_unread_files,
+    )
+
+
+def identify(dataset: object) -> InputIdentity:
+    """Returns the identity of a plain or distributed dataset. One that cannot be inspected equals no other."""
+    try:
+        return _inspected(dataset)
+    except (tf.errors.OpError, TypeError, ValueError):
+        return InputIdentity(contents="", opaque_parts=[weakref.ref(dataset)], circumstances=None)
+
+
+def _inspected(dataset: object) -> InputIdentity:
+    pipelines = pipelines_of(dataset)
+    walk = _Walk(pipelines)
+    contents = [walk.files, walk.data, walk.values, walk.transformations]
+    variables: list[object] = []
+    opaque: list[object] = [] if pipelines else [weakref.ref(dataset)]
+    for pipeline in pipelines:
+        variables += [_of_tensor(tf.convert_to_tensor(one)) for _, one in compat.dataset_variables(pipeline)]
+        contents.append([fingerprints.of_table(*table) for table in compat.dataset_tables(pipeline)])
+        for node in compat.dataset_nodes(pipeline, compat.reader_inputs):
+            graphs = [function.graph for function in compat.dataset_functions(node)]
+            contents += [[_of_function(graph), *map(_of_tensor, graph.external_captures)] for graph in graphs]
+            # A description omits the folder of files and the count of a final `take`, and samples ragged examples.
+            whole = [one for one in compat.source_tensors(node) if one.dtype in (tf.string, tf.variant)]
+            contents += [_of_all_examples(one) for one in whole if _has_contents(one)]
+            contents.append([compat.dataset_settings(node).get("count"), compat.saved_dataset_file(node)])
+            if any(map(_is_opaque, graphs)) or not all(map(_has_contents, whole)):
+                opaque.append(weakref.ref(node))
+    circumstances = _digest([walk.seeds, walk.batch_sizes, walk.file_times, variables])
+    return InputIdentity(
+        contents=_digest(one for one in contents if any(one)),
+        opaque_parts=opaque,
+        circumstances=None if opaque or walk.is_opaque or walk.has_unread_files else circumstances,
     )
 
 
 class _Walk:
     """Collects the parts of a description, from the last transformation to the sources."""
 
-    def __init__(self) -> None:
+    def __init__(self, pipelines: Iterable[tf.data.Dataset]) -> None:
         self.batch_sizes: list[int] = []
         self.seeds: list[int] = []
         self.files: list[object] = []
@@ -58,8 +90,14 @@ class _Walk:
         self.values: list[object] = []
         self.examples: list[list[str]] = []
         self.transformations: list[object] = []
+        self.file_times: list[int] = []
         self.num_files = 0
-        self.reads_files = self.uses_resources = self.is_opaque = False
+        self.reads_files = self.uses_resources = self.is_opaque = self.has_unread_files = False
+        for pipeline in pipelines:
+            self.reads_files = compat.reads_files(pipeline)
+            self.visit(pipeline, frozenset())
+            if self.uses_resources:
+                self.data += [fingerprints.of_table(*table) for table in compat.dataset_tables(pipeline)]
 
     def visit(self, node: tf.data.Dataset, readers: frozenset[str]) -> bool:
         """Adds a dataset that is read by transformations of the given kinds; returns whether it yields indices."""
@@ -83,8 +121,7 @@ class _Walk:
         for tensor in tensors:
             self._add_source(tensor)
         if (file := compat.saved_dataset_file(node)) is not None:
-            self.num_files += 1
-            self.files.append(_of_files([file]))
+            self._add_files([file])
         of_inputs = [self.visit(source, readers | {kind}) for source in compat.reader_inputs(node)]
         reads_indices = bool(of_inputs) and all(of_inputs)
         # A `map` selects examples if it loads them by index, or if a later transformation looks at its results.
@@ -96,28 +133,58 @@ class _Walk:
 
     def _add_source(self, tensor: tf.Tensor) -> None:
         if tensor.dtype == tf.string and self.reads_files:
-            names = tf.reshape(tensor, [-1]).numpy().tolist()
-            self.num_files += len(names)
-            self.files.append(_of_files(names))
+            self._add_files(tf.reshape(tensor, [-1]).numpy().tolist())
         elif tensor.dtype == tf.variant and tensor.shape.rank:  # Ragged or sparse examples.
             numbers = range(0, len(tensor), -(-len(tensor) // _NUM_SAMPLED_EXAMPLES) or 1)
             self.data += [len(tensor), *(_of_tensor(tf.io.serialize_tensor(tensor[n])) for n in numbers)]
         elif not tensor.shape.num_elements() or not tensor.shape.rank:
             self.data.append(_of_tensor(tensor))
+            self.is_opaque |= not _has_contents(tensor)
         else:
             self.data.append(tensor.shape.as_list())
             self.values.append(_of_tensor(tensor))
             rows = tf.gather(tensor, tf.range(0, len(tensor), -(-len(tensor) // _NUM_SAMPLED_EXAMPLES)))
             self.examples.append([row.tobytes().hex() for row in tf.fingerprint(rows).numpy()])
 
+    def _add_files(self, names: list[bytes]) -> None:
+        """Identifies local files by relative name and a sample of the contents, so that a copy is unchanged."""
+        sampled = names[:: max(1, -(-len(names) // _NUM_SAMPLED_FILES))]
+        found = list(map(_sample, sampled))
+        samples = [one and one[:2] for one in found]
+        folder = b"" if None in found else os.fsencode(os.path.commonprefix(names)).rpartition(b"/")[0]
+        relative = fingerprints.of_bytes(b"\0".join(name.removeprefix(folder) for name in names))
+        self.num_files += len(names)
+        self.files.append(_digest([relative, samples]))
+        self.file_times += [one[2] for one in found if one]
+        self.has_unread_files |= None in found
+
     def _add_function(self, graph: tf.Graph) -> None:
-        self.transformations.append(sorted(map(fingerprints.of_bytes, compat.function_contents(graph))))
+        self.transformations.append(_of_function(graph))
         self.data += map(_of_tensor, graph.external_captures)
         self.uses_resources |= any(tensor.dtype == tf.resource for tensor in graph.external_captures)
-        self.is_opaque |= any(tensor.dtype == tf.variant for tensor in graph.external_captures)
-        self.is_opaque |= any(
-            part in name for name in compat.operation_types(graph) for part in _OPAQUE_OPERATIONS
-        )
+        self.is_opaque |= _is_opaque(graph)
+
+
+def _of_all_examples(source: tf.Tensor) -> list[object]:
+    if source.dtype != tf.variant:
+        return [_of_tensor(source)]
+    chunks = (source[start : start + _CHUNK_EXAMPLES] for start in range(0, len(source), _CHUNK_EXAMPLES))
+    return [_of_tensor(tf.io.serialize_tensor(chunk)) for chunk in chunks]
+
+
+def _of_function(graph: tf.Graph) -> list[str]:
+    return sorted(map(fingerprints.of_bytes, compat.function_contents(graph)))
+
+
+def _is_opaque(graph: tf.Graph) -> bool:
+    return any(tensor.dtype == tf.variant for tensor in graph.external_captures) or any(
+        part in name for name in compat.operation_types(graph) for part in _OPAQUE_OPERATIONS
+    )
+
+
+def _has_contents(source: tf.Tensor) -> bool:
+    """Returns False for a scalar variant, which can be a whole dataset."""
+    return source.dtype != tf.variant or bool(source.shape.rank)
 
 
 def _kind(node: tf.data.Dataset) -> str:
@@ -145,23 +212,16 @@ def _of_tensor(tensor: tf.Tensor) -> tuple[list[int], str]:
     return tensor.shape.as_list(), "" if is_handle else fingerprints.of_tensor(tensor)
 
 
-def _of_files(names: list[bytes]) -> str:
-    """Identifies local files by relative name and a sample of the contents, so that a copy of them is unchanged."""
-    stride = max(1, -(-len(names) // _NUM_SAMPLED_FILES))
-    samples = [_sample(name) for name in names[::stride]]
-    folder = b"" if None in samples else os.fsencode(os.path.commonprefix(names)).rpartition(b"/")[0]
-    return _digest([fingerprints.of_bytes(b"\0".join(name.removeprefix(folder) for name in names)), samples])
-
-
-def _sample(name: bytes) -> tuple[int, str] | None:
+def _sample(name: bytes) -> tuple[int, str, int] | None:
+    """Returns a file's size, a fingerprint of its ends and its modification time; None if it cannot be read here."""
     if not os.path.isfile(name):
         return None
     try:
-        size = os.path.getsize(name)
+        status = os.stat(name)
         with open(name, "rb") as file:
             head = file.read(_SAMPLE_BYTES)
-            file.seek(max(0, size - _SAMPLE_BYTES))
-            return size, fingerprints.of_bytes(head + file.read(_SAMPLE_BYTES))
+            file.seek(max(0, status.st_size - _SAMPLE_BYTES))
+            return status.st_size, fingerprints.of_bytes(head + file.read(_SAMPLE_BYTES)), status.st_mtime_ns
     except OSError:
         return None
 

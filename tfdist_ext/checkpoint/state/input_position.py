@@ -103,6 +103,13 @@ class InputPosition:
     def begin_fit(self) -> Any:
         """Tracks the pipeline of the `fit` that is starting, and returns the dataset that it iterates over."""
         self._follow(self._given_to_keras)
+        if (
+            self._restored_layout is not None
+        ):  # The saved count of orders holds only for the call that saved it.
+            self._restored_layout = (
+                {**self._restored_layout[0], "earlier_orders": None},
+                self._restored_layout[1],
+            )
         dataset, self.distributed_by_keras = self.distributed_by_keras, None
         return self.pipeline if dataset is None else dataset
 
@@ -184,6 +191,10 @@ class InputPosition:
         is_in_order = within and state["num_batches"] and state["leases"] is None
         self._layout = state.get("layout", {"legacy_order": not is_in_order})
         self._restored_layout = None if self._layout is None else (self._layout, state["how"] == ITERATOR)
+
+    def unload(self) -> None:
+        """Undoes `load`."""
+        self._resume = self._layout = self._restored_layout = None
 
     def passes_since(self, num_opened: int) -> list[int]:
         """Returns the number of batches that were requested from each pass after the first `num_opened`."""
@@ -274,6 +285,11 @@ class InputPosition:
         (state, within, restore_iterator), self._resume = self._resume, None
         if state.get("warning"):
             logging.warning("%s", state["warning"])
+        if _shapes(self._variables) != _shapes(state["variables"]):
+            logging.warning(
+                "The input pipeline uses other variables than when the checkpoint was saved, so their values may not "
+                "be restored. Random generators among them can yield other numbers than in an uninterrupted run."
+            )
         if state["how"] == ITERATOR and restored_iterator_may_hang(self.pipeline):
             state = {**state, "how": REPLAY}  # Saved by an earlier release.
         # The state of an iterator at its end says nothing of the next pass: that one is found by replay.
@@ -385,6 +401,10 @@ def _assign(variables: dict[str, tf.Variable], values: dict[str, Any]) -> None:
     for name, value in values.items():
         if name in variables and variables[name].shape == value.shape:
             variables[name].assign(value)
+
+
+def _shapes(values: dict[str, Any]) -> dict[str, tuple[int, ...]]:
+    return {name: tuple(value.shape) for name, value in values.items()}
 
 
 def _num_read_in_order(leases: dict[str, Any]) -> int:

@@ -18,6 +18,10 @@ _UNCHECKED = (
     "The checkpoint was saved by an earlier release and does not describe its input. Training resumes at batch {} of "
     "the pass, which is correct only if the batch size, the files and the seeds have not changed."
 )
+_OPAQUE = (
+    "Training resumes at batch {} of an input that cannot be compared with that of the checkpoint, because it uses "
+    "Python code or files that are not local. This is correct only if it yields the same examples as before."
+)
 _CORRECTED = (
     "The input has changed since the checkpoint: the values of a few examples. Training resumes at the same position, "
     "so those before it take effect in the next pass."
@@ -71,9 +75,17 @@ def adapted(
         for key, text in one.items()
     }
     if not changes:
-        is_unchecked = saved is None and within and state["num_batches"]
+        doubt = (
+            _UNCHECKED
+            if saved is None
+            else _OPAQUE
+            if current.is_opaque or current.has_unread_files
+            else None
+        )
+        if doubt is not None and within and state["num_batches"]:
+            state = {**state, "warning": doubt.format(state["num_batches"])}
         return ResumedInput(
-            state={**state, "warning": _UNCHECKED.format(state["num_batches"])} if is_unchecked else state,
+            state=state,
             within=within,
             first_step=first_step,
             batches_of_pass=python["batches_of_pass"],
