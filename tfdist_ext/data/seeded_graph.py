@@ -7,6 +7,7 @@ in the graph share, as they shared the original one.
 
 from __future__ import annotations
 
+import collections
 import hashlib
 from collections.abc import Callable, Collection
 from typing import Any
@@ -15,6 +16,8 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data.seed_draws import GENERATOR_INPUTS, SeedDraws
+
+_fixed_seeds: dict[str, int] = {}
 
 
 class SeededGraph:
@@ -25,11 +28,21 @@ class SeededGraph:
         base: What seeds are made of for steps that have none.
         own_functions: Names of functions whose random numbers need not be those of other workers.
         worker: Distinguishes the seeds of these functions.
+
+    Attributes:
+        earlier_draws: By the name of a seed generator, the orders that it generated before the first pass.
+        fixed_seeds: By the name of a seed generator, the seed of an unseeded step that keeps one order.
     """
 
     def __init__(self, graph, base: int, own_functions: Collection[str] = (), worker: int = 0):
         self._own_functions, self._worker = own_functions, worker
         self._unseeded_functions: Collection[str] = ()
+        constants = _constants(graph.node)
+        self._generators = {
+            node.name: _generator_name(node, constants) for node in graph.node if node.op in GENERATOR_INPUTS
+        }
+        self.earlier_draws: dict[str, int] = {}
+        self.fixed_seeds: dict[str, int] = {}
         _with_generators(graph)
         self._graph, self._base = graph, base
         self._draws = SeedDraws(graph)
@@ -67,8 +80,33 @@ class SeededGraph:
         """Orders later passes as release 0.1.0 did on parameter servers: as if all earlier ones had been read."""
         self._draws = self._unread_draws = SeedDraws(self._graph, sees_no_ops=False)
 
+    def draws_of_pass(self, is_read: bool) -> collections.Counter[str]:
+        """Returns how many orders one pass takes from each seed generator that reshuffles, by name."""
+        draws, found = self._draws if is_read else self._unread_draws, collections.Counter[str]()
+        for node in self._graph.node:
+            if self._generators.get(node.name) and not self._is_fixed(node):
+                found[self._generators[node.name]] += draws.of(node.name)
+        return found
+
+    def keep_fixed_orders(self) -> None:
+        """Gives unseeded steps that keep one order the seed that they have in other pipelines of this process.
+
+        Two pipelines that `take` and `skip` from such a shuffle would otherwise overlap.
+        """
+        for place, node in enumerate(self._graph.node):
+            if (name := self._generators.get(node.name)) and self._is_fixed(node):
+                self.fixed_seeds[name] = _fixed_seeds.setdefault(name, _seed(self._base, 0, place))
+
+    def _is_fixed(self, node: Any) -> bool:
+        return node.name in self._draws.kept or not _draws_anew(node)
+
     def open(
-        self, number: int, element_spec, num_unread: int = 0, edit: Callable[[Any], None] | None = None
+        self,
+        number: int,
+        element_spec,
+        num_unread: int = 0,
+        edit: Callable[[Any], None] | None = None,
+        shares_generators: bool = False,
     ) -> tf.data.Dataset:
         """Makes the dataset, on the device in force, such that it is read first in the order of a pass.
 
@@ -77,6 +115,8 @@ class SeededGraph:
             element_spec: Structure of specs of an element.
             num_unread: How many of the earlier passes were never read.
             edit: Changes the GraphDef of this pass in place.
+            shares_generators: Whether seeded shuffles use the generators of the original, which must be in this
+                process, and so continue its sequence of orders whatever `number` is.
         """
         graph = tf.compat.v1.GraphDef()
         graph.CopyFrom(self._graph)
@@ -90,20 +130,24 @@ class SeededGraph:
                 int(tf.make_ndarray(constants[name].attr["value"].tensor))
                 for name in node.input[first : first + 2]
             ]
-            is_fixed = node.name in self._draws.kept or not _draws_anew(node)
+            is_fixed, name = self._is_fixed(node), self._generators.get(node.name, "")
+            if shares_generators and name and seeds != [0, 0] and not is_fixed:
+                continue
+            earlier = 0 if is_fixed else self.earlier_draws.get(name, 0)
             drawn = (number - num_unread) * self._draws.of(node.name)
             skipped = 0 if is_fixed else drawn + num_unread * self._unread_draws.of(node.name)
             if seeds == [0, 0]:
                 seed = _seed(self._base, 0 if is_fixed else number, place)
-                seeds, skipped = [seed, seed + 1], 0
+                seed = self.fixed_seeds.get(name, seed) if is_fixed else seed
+                seeds, skipped, earlier = [seed, seed + 1], 0, 0
                 _give_inputs(graph.node, node, first, seeds)
             if node.op in GENERATOR_INPUTS:
-                key = constants[node.input[GENERATOR_INPUTS[node.op]]].attr["value"].tensor
-                (original,) = key.resource_handle_val
-                if original.name not in generators or not original.name:
-                    generators[original.name] = SeedGenerator(seeds, _draws_anew(node))
-                generators[original.name].skip(skipped)
-                _give_generator(graph, node, generators[original.name])
+                key = _generator_name(node, constants)
+                if key not in generators or not key:
+                    generators[key] = SeedGenerator(seeds, _draws_anew(node))
+                    generators[key].skip(earlier)
+                generators[key].skip(skipped)
+                _give_generator(graph, node, generators[key])
         self._seed_functions(graph, number)
         if edit is not None:
             edit(graph)
@@ -154,6 +198,12 @@ class SeedGenerator:
 
 def _constants(nodes) -> dict:
     return {node.name: node for node in nodes}
+
+
+def _generator_name(node: Any, constants: dict[str, Any]) -> str:
+    """Returns the name of a step's seed generator, which is unique in the process that created the step."""
+    handles = constants[node.input[GENERATOR_INPUTS[node.op]]].attr["value"].tensor.resource_handle_val
+    return handles[0].name if handles else ""
 
 
 def _seed(base: int, *path) -> int:

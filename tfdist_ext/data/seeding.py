@@ -8,6 +8,7 @@ datasets are left as they are, but for files in which `cache` keeps rows: worker
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 from collections.abc import Callable
@@ -39,15 +40,22 @@ def agreed_order(dataset, extended):
         return (lambda _: dataset), True
     group = extended.process_group
     base = agreed_seed(group)
-    return order_of_seed(
-        dataset, base, group.rank, lambda graph: _require_equal_variables(dataset, graph, extended)
-    )
+    check = functools.partial(_require_equal_variables, dataset, extended=extended)
+    return order_of_seed(dataset, base, group.rank, check, same_history=True)
 
 
 def order_of_seed(
-    dataset: tf.data.Dataset, base: int, worker: int, check_graph: Callable[[Any], None] = lambda graph: None
+    dataset: tf.data.Dataset,
+    base: int,
+    worker: int,
+    check_graph: Callable[[Any], None] = lambda graph: None,
+    same_history: bool = False,
 ) -> tuple[Callable[[int], tf.data.Dataset], bool]:
-    """Like `agreed_order`, for workers that already share a seed. `check_graph` takes the GraphDef, if one is used."""
+    """Like `agreed_order`, for workers that already share a seed.
+
+    `check_graph` takes the GraphDef, if one is used. `same_history` specifies that all workers have distributed the
+    same pipelines before, which an elastic worker that joins has not.
+    """
     if shuffle_races.has_race(dataset):
         logging.warning(
             "Workers may read different examples: %s. Repeat and shuffle after the branches are merged.",
@@ -76,7 +84,10 @@ def order_of_seed(
         ordered = compat.VariantDataset(variant, dataset.element_spec)
         return (lambda _: ordered), True
     seeded = SeededGraph(graph, base)
-    return (lambda number: seeded.open(number, dataset.element_spec)), not seeded.functions_draw
+    if same_history:
+        seeded.keep_fixed_orders()
+    spec = dataset.element_spec
+    return (lambda number: seeded.open(number, spec, shares_generators=True)), not seeded.functions_draw
 
 
 def _not_agreed(unseeded: list[str], unordered: list[str], problem: str) -> str:

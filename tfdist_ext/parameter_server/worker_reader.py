@@ -26,6 +26,11 @@ class WorkerReader(Reader):
     def attach(self, epochs: Epochs) -> None:
         """See `Reader`."""
         self._epochs = weakref.ref(epochs)
+        if isinstance(epochs.dataset, WorkerDataset):
+            epochs.dataset.skips_odd_passes = bool(
+                not epochs.steps_per_epoch and epochs.data_adapter.num_batches
+            )
+            _current().on_success.callback(epochs.dataset.open_unread_passes)
 
     def abandon(self) -> None:
         """Ends the workers' loops after an error, without waiting for the garbage collector. No batch is dropped."""
@@ -58,9 +63,8 @@ def _current() -> loops.Loop:
 def _executions(epochs: Epochs) -> Iterator[Execution]:
     adapter, limit, size = epochs.data_adapter, epochs.steps_per_epoch, epochs.steps_per_execution
     adapter.on_epoch_begin()
-    epochs.dataset.skips_odd_passes = skips_a_pass = bool(not limit and adapter.num_batches)
     data = epochs.open_pass
-    if data is None or not limit or data.leases_state() is None or not _has_unread(data, adapter.num_batches):
+    if data is None or not limit or not _has_unread(data, adapter.num_batches):
         data = epochs.open_pass = iter(epochs.passes())
     step = first = epochs.first_step
     # As on one device, the last execution is not cut short.
@@ -75,15 +79,19 @@ def _executions(epochs: Epochs) -> Iterator[Execution]:
             data.source.close(data)
     if limit and step < limit:
         epochs.warn_of_early_end()
-    if skips_a_pass:
+    if not limit and adapter.num_batches:
         # Keras opens an iterator here that it never reads, and a dataset that reshuffles counts it.
         iter(epochs.passes())
+    elif limit and (length := adapter.num_batches) and (step >= length or not _has_unread(data, length)):
+        epochs.open_pass = iter(epochs.passes())  # As in Keras, also after the last epoch.
     epochs.batches_per_pass = epochs.batches_per_pass or step
     adapter.on_epoch_end()
 
 
 def _has_unread(data: WorkerIterator, length: int | None) -> bool:
     """Returns whether a pass has batches left. Keras knows the length of arrays before a worker sees their end."""
+    if data.leases_state() is None:
+        return True
     leases = leases_of(data)
     return leases.has_unread and (not length or leases.num_applied + leases.num_dropped < length)
 

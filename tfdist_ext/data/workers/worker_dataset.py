@@ -21,6 +21,7 @@ from tfdist_ext.contracts import SourcedDataset
 from tfdist_ext.data import example_shards, seeding, shuffle_races
 from tfdist_ext.data.preprocessing import costs, deferral, skipping
 from tfdist_ext.data.workers import early_selection, replay_progress
+from tfdist_ext.data.workers.order_history import OrderHistory
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 
 _LARGEST_GRAPH_BYTES = 512 << 20
@@ -125,8 +126,8 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         self.is_one_sequence = is_one_sequence
         self.skips_odd_passes = False
         self._element_spec = element_spec
-        self._passes = itertools.count()
-        self._num_opened_here = 0
+        self._history = OrderHistory([] if fed_by_chief else [source._order for source in sources])
+        self._num_passes = self._num_opened_here = 0
         self._has_legacy_order = False
         self._num_example_shards = 0
 
@@ -277,7 +278,11 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         shards = (
             f"{self._num_example_shards} workers of parameter servers" if self._num_example_shards else None
         )
-        return {"legacy_order": self._has_legacy_order, "example_shards": shards}
+        return {
+            "legacy_order": self._has_legacy_order,
+            "example_shards": shards,
+            "earlier_orders": self._history.start(),
+        }
 
     def restore_input_layout(self, layout: Mapping[str, Any], restores_iterator: bool) -> None:
         """See `SourcedDataset`."""
@@ -285,9 +290,21 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
             self._has_legacy_order = True
             for source in self.sources:
                 source.use_legacy_order()
+        # Releases before 0.3.0 started the sequence anew in each `fit`.
+        if (start := layout.get("earlier_orders", [] if "legacy_order" in layout else None)) is not None:
+            self._history.restore(start)
 
     def __iter__(self):
-        return WorkerIterator(self, next(self._passes))
+        number, self._num_passes = self._num_passes, self._num_passes + 1
+        self._history.count_pass(is_read=not (self.skips_odd_passes and number % 2))
+        return WorkerIterator(self, number)
+
+    def open_unread_passes(self, until: int | None = None) -> None:
+        """Opens the passes that the chief has skipped, before pass `until` or all: each takes an order of a shuffle."""
+        while self.fed_by_chief and self._num_opened_here < (self._num_passes if until is None else until):
+            for source in self.sources:
+                iter(source)
+            self._num_opened_here += 1
 
     def open_on_chief(
         self, pass_number: int, num_unneeded: Sequence[int]
@@ -301,10 +318,7 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         Returns:
             For each source, an iterator and the index of its first batch.
         """
-        while self._num_opened_here < pass_number:
-            for source in self.sources:
-                iter(source)  # A shuffle draws the order of the next pass each time it is opened.
-            self._num_opened_here += 1
+        self.open_unread_passes(pass_number)
         self._num_opened_here += 1
         opened = []
         for source, count in zip(self.sources, num_unneeded, strict=True):
