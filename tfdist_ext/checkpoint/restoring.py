@@ -114,7 +114,7 @@ def restore(
             python = {}  # `read` reports the damage.
         # Before a later call, the script may compile the model again.
         if "fit" in python and (state.position is None or python["fit"] <= max(state.fit, 1)):
-            state._build_as_saved(prefix, python)
+            state.build_as_saved(prefix, python)
         state.build()
 
     restored = selection.read(read, prepare)

@@ -18,6 +18,7 @@ from tfdist_ext.compat.checkpoints import (
     holds_parts,
     initial_epoch_argument,
     layer_parts,
+    lora_scale,
     next_layers_with_weights,
     object_graph,
     operation_seeds,

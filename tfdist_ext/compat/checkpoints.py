@@ -91,6 +91,12 @@ def initial_epoch_argument(model: keras.Model) -> int:
     return 0
 
 
+def lora_scale(layer: keras.Layer) -> float | None:
+    """Returns the factor of a layer's own LoRA adapter, or None if it has none."""
+    alpha = getattr(layer, "lora_alpha", None) if getattr(layer, "lora_enabled", False) else None
+    return None if alpha is None else float(alpha / layer.lora_rank)
+
+
 def layer_parts(layer: keras.Layer) -> LayerParts:
     """Returns the parts of a layer, without those of its sublayers."""
     metrics: list[tuple[str | None, keras.Metric]] = [(None, metric) for metric in layer._metrics]

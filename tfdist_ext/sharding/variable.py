@@ -89,9 +89,16 @@ class PartitionedVariable(compat.ShardedVariable):
             by_rows[key].assign(value)
             return self
 
+        if len(self.variables) == 1:  # While a SavedModel is traced, one variable stands for all shards.
+            return self.variables[0][key]
         result = tf.identity(super().__getitem__(key))
         result.assign = assign
         return result
+
+    def sparse_read(self, indices: Any, name: str | None = None) -> tf.Tensor:
+        """Returns rows. In a SavedModel, TensorFlow's method would read all of them from the first shard."""
+        read = self.variables[0].sparse_read if len(self.variables) == 1 else super().sparse_read
+        return read(indices, name=name)
 
     def numpy(self) -> np.ndarray:
         """Returns the whole value."""

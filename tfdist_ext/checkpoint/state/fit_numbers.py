@@ -66,7 +66,7 @@ def begin(
         if latest.sample is None and latest.optimizer() is not model.optimizer and not takes_over:
             state.calls.finished += [None] * (latest.number - len(state.calls.finished))
         if latest.state() is not state:
-            state.step = max(latest.step, getattr(latest.state(), "step", 0))
+            state.step = latest.step
     state.fit = len(state.calls.finished) + 1
     _latest[model][directory] = _LatestCall(
         calls=state.calls, number=state.fit, state=weakref.ref(state), optimizer=weakref.ref(model.optimizer or model),

@@ -60,7 +60,7 @@ def to_build(
 
 def has_stock_step(model: keras.Model | None) -> bool:
     """Returns whether a model trains with Keras' own `train_step`."""
-    return getattr(type(model), "train_step", None) is keras.Model.train_step
+    return model is not None and type(model).train_step is keras.Model.train_step
 
 
 def _in_graph(saved: Contents, path: str) -> list[str]:

@@ -156,7 +156,7 @@ class TrainingState:
                 with self.strategy.scope():
                     optimizer.build(self._trained_variables())
 
-    def _build_as_saved(self, prefix: str, python: dict[str, Any]) -> None:
+    def build_as_saved(self, prefix: str, python: dict[str, Any]) -> None:
         """Builds optimizers for the variables that they trained in a checkpoint, given its files and Python state."""
         # With the model, Keras builds its optimizer for all variables, of which a custom step may apply only some.
         optimizer = getattr(self.model, "optimizer", None)

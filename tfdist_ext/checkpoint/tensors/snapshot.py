@@ -157,10 +157,9 @@ class VariableList:
     @functools.cached_property
     def _paths(self) -> dict[str, str]:
         scales = {
-            key: float(one.layer.lora_alpha / one.layer.lora_rank)
+            key: scale
             for one in self.layers.values()
-            if getattr(one.layer, "lora_enabled", False)
-            and getattr(one.layer, "lora_alpha", None) is not None
+            if (scale := compat.lora_scale(one.layer)) is not None
             for key in self.keys_of(
                 [weight for weight in one.layer.weights if weight.name.startswith("lora_")]
             )
