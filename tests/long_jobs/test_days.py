@@ -122,7 +122,7 @@ def check(kind, folder, **options):
         np.testing.assert_allclose(script(kind, folder, directory, **options), expected, rtol=0, atol=2e-6)
 
 
-@pytest.mark.parametrize("kind", short(["one_value", "overwritten_file", "generators"], KINDS))
+@pytest.mark.parametrize("kind", short(["overwritten_file", "generators"], KINDS))
 def test_each_day_is_trained_and_resumed(kind, tmp_path):
     check(kind, tmp_path)
 
