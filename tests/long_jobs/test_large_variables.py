@@ -77,6 +77,10 @@ def use_whole_values(kind, folder):
         )  # Sums of 4 float32 products.
         model.weights[0].value.assign_add(np.ones((40, 4), "float32"))
         np.testing.assert_array_equal(model.weights[0].numpy(), best[0] + 1)
+        model.weights[0][7:].assign(best[0][7:])
+        num_slices = len(sizes)
+        np.testing.assert_array_equal(model.weights[0][6:8], [best[0][6] + 1, best[0][7]])
+        assert len(sizes) == num_slices
     return max(sizes)
 
 

@@ -12,6 +12,8 @@ from tensorflow.python.eager import context
 from tensorflow.python.ops import resource_variable_ops
 
 MAX_TRANSFER_BYTES = 256 << 20
+# The allocator reuses buffers of this size, whereas it maps larger ones anew for each slice.
+_SLICE_BYTES = 16 << 20
 _is_saving = contextvars.ContextVar("is_saving", default=False)
 
 
@@ -29,6 +31,15 @@ class LargeVariable(resource_variable_ops.ResourceVariable):
     def value(self) -> tf.Tensor:
         """Like `read_value`."""
         return self.read_value() if reads_in_slices() else super().value()
+
+    def __getitem__(self, key: Any) -> tf.Tensor:
+        if not tf.executing_eagerly():
+            return super().__getitem__(key)
+        with tf.device(self.device):  # Only the selected elements are transferred.
+            selected = super().__getitem__(key)
+        result = tf.identity(transferred(selected))
+        result.assign = lambda value, name=None: selected.assign(self._on_server(value))
+        return result
 
     def assign(self, value: Any, *args: Any, **kwargs: Any) -> Any:
         """See `tf.Variable.assign`. The slices are written in place, so the server needs no room for a copy."""
@@ -119,7 +130,7 @@ def _longest_axis(tensor: tf.Tensor) -> int:
 def _bounds(tensor: tf.Tensor) -> Iterator[tuple[tf.Tensor, tf.Tensor]]:
     """Yields the first and the end index of each slice along the longest axis."""
     axis, sizes = _longest_axis(tensor), tensor.shape.as_list()
-    step = max(1, MAX_TRANSFER_BYTES * sizes[axis] // _num_bytes(tensor))
+    step = max(1, min(_SLICE_BYTES, MAX_TRANSFER_BYTES) * sizes[axis] // _num_bytes(tensor))
     for start in range(0, sizes[axis], step):
         begin, end = [0] * len(sizes), list(sizes)
         begin[axis], end[axis] = start, min(start + step, sizes[axis])
