@@ -92,6 +92,22 @@ def test_with_a_lowered_limit(kind, chiefs, tmp_path):
     )
 
 
+def export_a_lookup(folder):
+    model = new_model(servers(), "partitioned", 40, 4, keras.optimizers.SGD)
+    rows = np.arange(160, dtype="float32").reshape(40, 4)
+    module = tf.Module()
+    module.table = model.weights[0].value.assign(rows)
+    module.serve = tf.function(lambda: (tf.gather(module.table, tf.constant([3, 30])), module.table[30]), [])
+    tf.saved_model.save(module, folder)
+    exported = tf.saved_model.load(folder)
+    np.testing.assert_equal([one.numpy() for one in exported.serve()], [rows[[3, 30]], rows[30]])
+
+
+@pytest.mark.full
+def test_an_exported_lookup_reads_all_shards(chiefs, tmp_path):
+    chiefs.run(export_a_lookup, num_workers=1, timeout_seconds=300, folder=str(tmp_path))
+
+
 def use_shards_above_2_gib(kind, folder):
     strategy = tfdist_ext.ParameterServerStrategy(tfdist_ext.cluster.in_process(num_workers=1, num_ps=1))
     num_rows, last = 8_500_000, np.array([8_499_999])

@@ -13,7 +13,6 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext.compat import patches
-from tfdist_ext.compat.strategies import ShardedVariable
 
 _Initialize = Callable[[keras.Variable, keras.Initializer], None]
 
@@ -48,7 +47,7 @@ def initialization() -> Initialization:
             with settings.context_of(*arguments) if settings.context_of else contextlib.nullcontext():
                 if settings.describe and tf.distribute.has_strategy():
                     self._initialize(settings.describe(*arguments))
-                    if isinstance(self._value, ShardedVariable) and type(self._value) is not ShardedVariable:
+                    if hasattr(type(self._value), "gather_rows"):  # A table of this package.
                         self.sparse_read = functools.partial(_gather, weakref.ref(self))
                 else:
                     original(self, initializer)
