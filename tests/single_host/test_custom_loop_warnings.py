@@ -83,6 +83,20 @@ def test_only_the_form_that_differs_is_reported(words, caplog, monkeypatch):
     assert words in warning and "test_custom_loop_warnings.py:" in warning
 
 
+def test_a_gradient_penalty_is_not_taken_for_clipping(caplog, monkeypatch):
+    def penalty(model):
+        x = tf.ones([2, 3], tf.float64)
+        with tf.GradientTape() as tape:
+            tape.watch(x)
+            outputs = model(x)
+        return tf.nn.compute_average_loss(tf.norm(tape.gradient(outputs, x), axis=1))
+
+    monkeypatch.setattr(custom_loops, "_reported", set())
+    train(oracle.mirrored(2), penalty, change=lambda g, w: g + 0.1 * w)
+    (warning,) = [message for message in caplog.messages if "strategy.run" in message]
+    assert "function of the weights" in warning
+
+
 def sum_above_two(x):
     total = 0.0
     for index in tf.range(tf.shape(x)[0]):

@@ -45,10 +45,16 @@ def check_application(replica: ReplicaState, application: Application) -> None:
     for variable in overwritten.among(application.variables):
         if not overwritten.is_float8_state(variable):
             _warn(f"`{variable.path}` is overwritten with the sum of the gradients of all replicas.")
+    tapes = [
+        (_operations(targets), set(_operations(values_of(g) for g in gradients if g is not None)))
+        for targets, gradients in replica.recording.tapes
+    ]
+    # A gradient penalty takes the norm of an inner tape's result, which the outer tape's result hides.
+    results = {op for _, raw in tapes for op in raw}
     applied = _operations(map(values_of, application.gradients))
-    for targets, gradients in replica.recording.tapes:
-        raw = set(_operations(values_of(gradient) for gradient in gradients if gradient is not None))
-        for problem in _problems(applied, raw, _operations(targets), replica.num_replicas):
+    above = set(reachable(applied, lambda op: () if op in results else producers(op)))
+    for targets, raw in tapes:
+        for problem in _problems(above, raw, targets, replica.num_replicas):
             _warn(problem)
 
 
@@ -92,10 +98,9 @@ def _operations(tensors: Iterable[Any]) -> list[tf.Operation]:
 
 
 def _problems(
-    applied: list[tf.Operation], raw: set[tf.Operation], targets: list[tf.Operation], num_replicas: int
+    above: set[tf.Operation], raw: set[tf.Operation], targets: list[tf.Operation], num_replicas: int
 ) -> Iterator[str]:
-    """Yields what is done to the results of one tape before they are applied, or to its target."""
-    above = set(reachable(applied, lambda op: () if op in raw else producers(op)))
+    """Yields what is done to a tape's target, or to its `raw` results by the operations `above` the optimizer."""
     if not above & raw:
         return
     changes = reachable(above & raw, lambda op: above.intersection(consumers(op)))
