@@ -97,6 +97,29 @@ class SeededGraph:
             if (name := self._generators.get(node.name)) and self._is_fixed(node):
                 self.fixed_seeds[name] = _fixed_seeds.setdefault(name, _seed(self._base, 0, place))
 
+    def check_fixed_orders(self) -> None:
+        """Like `keep_fixed_orders`, for workers that need not have seen the same pipelines and so cannot keep them.
+
+        Raises:
+            ValueError: This pipeline selects examples from an order that another one has seeded differently.
+        """
+        self.keep_fixed_orders()
+        kept, self.fixed_seeds = self.fixed_seeds, {}
+        constants = _constants(self._graph.node)
+        selects = any(node.op in ("ShardDataset", "SkipDataset", "TakeDataset") for node in self._graph.node)
+        for place, node in enumerate(self._graph.node):
+            seed = kept.get(self._generators.get(node.name, ""))
+            if (
+                selects
+                and seed not in (None, _seed(self._base, 0, place))
+                and compat.has_no_seed(node, constants)
+            ):
+                raise ValueError(
+                    "Several pipelines select examples from one unseeded `shuffle` with `reshuffle_each_iteration="
+                    "False`. Elastic workers would give each another order, so their examples would overlap. Pass "
+                    "`seed` to that `shuffle`."
+                )
+
     def _is_fixed(self, node: Any) -> bool:
         return node.name in self._draws.kept or not _draws_anew(node)
 

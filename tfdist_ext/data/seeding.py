@@ -86,6 +86,8 @@ def order_of_seed(
     seeded = SeededGraph(graph, base)
     if same_history:
         seeded.keep_fixed_orders()
+    else:
+        seeded.check_fixed_orders()
     spec = dataset.element_spec
     return (lambda number: seeded.open(number, spec, shares_generators=True)), not seeded.functions_draw
 
