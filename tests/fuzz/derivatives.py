@@ -137,6 +137,7 @@ total = tf.reduce_sum(errors())
 loss = 0.1 * total + tf.reduce_mean(y)
 gradients = [0.1 * g for g in tf.gradients(total, variables)]
 """,
+    "values taken before the tape": _PENALIZED.format(_indented("penalty = tf.reduce_sum(tf.cos(variables[0]))")),
     "recomputed": _PENALIZED.format(
         _indented("penalty = tf.reduce_mean(tf.recompute_grad(tf.sin)(self(x, training=True)))")
     ),

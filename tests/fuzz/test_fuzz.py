@@ -30,10 +30,14 @@ def test_a_program_that_differed_once_is_equal_to_one_device(runner, name):
     assert verdict.kind == "equal", verdict.text
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("strategy", ["workers", "servers"])
-@pytest.mark.parametrize("step", derivatives.STEPS)
-def test_every_way_to_differentiate_is_equal_to_one_device(runner, step, strategy):
+DERIVATIVES = list(itertools.product(derivatives.STEPS, ["workers", "servers"]))
+
+
+@pytest.mark.parametrize(
+    "case", short([("values taken before the tape", "servers")], DERIVATIVES), ids="-".join
+)
+def test_every_way_to_differentiate_is_equal_to_one_device(runner, case):
+    step, strategy = case
     program = programs.Program(
         strategy, policy="Synchronous()", layers=("dense",), step=step, rows=11, batch_size=3
     )
@@ -57,7 +61,7 @@ def test_a_planted_fault_is_found_and_its_script_runs(runner, tmp_path):
     clock = itertools.count().__next__
     with Runner(fault=0.01) as faulty:
         search = Search(
-            faulty.verdict, 1, seconds=2, strategies=("mirrored",), shrink_seconds=99, clock=clock
+            faulty.verdict, 34, seconds=2, strategies=("mirrored",), shrink_seconds=99, clock=clock
         )
         search.run()
     program, verdict = search.findings[0]

@@ -245,6 +245,7 @@ from tfdist_ext.compat.model_parallel import (
 )
 from tfdist_ext.compat.operations import (
     ANONYMOUS_NAME,
+    FORWARD_WATCH,
     GRAPH_GRADIENTS,
     PYTHON_FUNCTIONS,
     RANDOM_FUNCTIONS,

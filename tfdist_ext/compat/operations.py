@@ -70,6 +70,7 @@ RANDOM_FUNCTIONS = tuple(
     and not re.search("_get_|_grad|_fallback|^_", name)
 )
 PYTHON_FUNCTIONS = ("py_func_common", "_internal_py_func")
+FORWARD_WATCH = "_watch"
 GRAPH_GRADIENTS = "_GradientsHelper"
 ANONYMOUS_NAME = context.anonymous_name()
 

@@ -13,6 +13,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import adjustments
+from tfdist_ext.step import replica_state
 from tfdist_ext.step_analysis import annotate, call_sites
 from tfdist_ext.step_analysis import trace as trace_lib
 
@@ -35,6 +36,8 @@ def _jacobian(name: str, function: _Function, arguments: dict[str, Any]) -> Any:
             results = annotate.jacobians(trace, site, target, tf.nest.flatten(sources), is_batched)
             return tf.nest.pack_sequence_as(sources, results)
         found = function(**arguments)
+    if (replica := replica_state.current_replica()) is not None and replica.capture is not None:
+        sources = tf.nest.map_structure(replica.capture.source_of, sources)
     return adjustments.adjusted_gradients(site, found, sources)
 
 

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import inspect
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import keras
 import tensorflow as tf
@@ -32,6 +36,36 @@ class WorkerCapture(Capture):
         self._pulled, self._is_in_order = pulled, is_in_order
         self._applied: set[int] = set()
         self._variables: dict[int, tuple[tf.Tensor, object]] = {}
+        self._held_by_user: list[tuple[keras.Variable, tf.Tensor]] = []
+
+    @contextlib.contextmanager
+    def recording(self, place: ReplicaState) -> Iterator[ReplicaState]:
+        """See `Capture`. On one device `variable.value` is the variable, and here a tensor that has to act as one."""
+        with (
+            compat.intercepting_operations(("__enter__",), self._enter_tape),
+            compat.intercepting_operations(
+                (compat.FORWARD_WATCH, compat.GRAPH_GRADIENTS), self._differentiate
+            ),
+            super().recording(place) as replica,
+        ):
+            yield replica
+
+    def _enter_tape(self, name: str, enter: Callable[..., Any], arguments: dict[str, Any]) -> Any:
+        """Lets a tape watch the values that the step took from variables before it."""
+        tape = enter(**arguments)
+        for variable, value in self._held_by_user if self._pulled.reads_here else ():
+            compat.record_read(compat.stored(variable), value)
+        return tape
+
+    def _differentiate(self, name: str, function: Callable[..., Any], arguments: dict[str, Any]) -> Any:
+        sources = tf.nest.flatten(arguments["primals" if name == compat.FORWARD_WATCH else "xs"])
+        is_of_user = arguments.get("src_graph") is None
+        if is_of_user and any(isinstance(self.source_of(x), (keras.Variable, tf.Variable)) for x in sources):
+            raise CannotDivide(
+                "The step differentiates variables in forward mode or with `tf.gradients`, but workers compute on "
+                "copies of them. Use `tf.GradientTape` so that workers can compute steps in parallel."
+            )
+        return function(**arguments)
 
     def apply(self, replica: ReplicaState, application: Application) -> None:
         """See `Capture`. The loss scale is divided out, because it may have changed when the push is applied."""
@@ -100,6 +134,8 @@ class WorkerCapture(Capture):
         value = self._read(variable)
         if variable.trainable:
             self._variables[id(value)] = value, variable if is_sharded(variable) else compat.stored(variable)
+            if id(variable) not in self.assigned and _is_read_by_user():
+                self._held_by_user.append((variable, value))
         value.assign, value.assign_add, value.assign_sub = (
             variable.assign,
             variable.assign_add,
@@ -122,6 +158,18 @@ class WorkerCapture(Capture):
     def initial_value(self, variable: keras.Variable) -> tf.Tensor:
         """See `Capture`."""
         return self._pulled.value(variable)
+
+
+def _is_read_by_user() -> bool:
+    """Returns whether the user's code has asked for `variable.value`, as opposed to passing the variable on."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("tfdist_ext."):
+        frame = frame.f_back
+    caller = frame and frame.f_code.co_name == "value" and frame.f_back
+    return bool(
+        caller
+        and not caller.f_globals.get("__name__", "").startswith(("keras.", "tensorflow.", "tfdist_ext."))
+    )
 
 
 def _reject_scatter(*args: object, **kwargs: object) -> None:
