@@ -184,7 +184,7 @@ def test_batch_operations_in_a_custom_loop():
         np.testing.assert_allclose(gradient, 30 / x)
 
 
-def test_invalid_arguments():
+def test_invalid_arguments(monkeypatch):
     with pytest.raises(ValueError, match="must include the batch axis"):
         batch.global_sum(np.ones((2, 2)), axis=1)
     with pytest.raises(ValueError, match="received a scalar"):
@@ -194,6 +194,7 @@ def test_invalid_arguments():
     with oracle.mirrored(2).scope():
         model = batch.reduction("sum")(keras.Sequential([keras.layers.Dense(1, kernel_regularizer="l2")]))
         model.compile("sgd", "mse")
+    monkeypatch.setenv("TFDIST_EXT_STEP_CHECK", "0")  # The check would move the step to one replica.
     with pytest.raises(ValueError, match="counted once per replica"):
         model.fit(regression(), verbose=0)
 

@@ -15,6 +15,7 @@ from tfdist_ext.cluster import environment
 from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import batch_functions, known_code, python_state
 from tfdist_ext.step import replica_state
+from tfdist_ext.step.plan import DiffersFromAnalysis
 from tfdist_ext.step_analysis.planning import summary_of
 from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.step_check import comparison
@@ -105,6 +106,8 @@ def _run(model: keras.Model, method: str, verdict: Verdict, batch: Any) -> Outco
         with python.restored():
             actual = trial.split(verdict)
         found, is_random = comparison.confirmed(trial.before, expected, actual, rtol, whole, noise)
+    except DiffersFromAnalysis:
+        return Outcome("it makes different calls when it runs eagerly than when it was analyzed")
     except (Exception, UncheckableStep) as error:  # The whole batch has just run, so that is the safe path.
         return Outcome(f"it fails {when} ({summary_of(error)})")
     if is_random and verdict.split:

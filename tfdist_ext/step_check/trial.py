@@ -152,7 +152,9 @@ class Trial:
                 stack.enter_context(strategy.scope())
                 stack.enter_context(compat.ReplicaContext(strategy, replica_id_in_sync_group=0))
             stack.enter_context(isolation.on_thread())
-            replica, result = capture.run(place, lambda: getattr(self._model, self._method)(data))
+            # The verdict names lines of the code that AutoGraph has generated from a decorated step.
+            step = compat.inlined(getattr(self._model, self._method))
+            replica, result = capture.run(place, lambda: step(data))
             predicts = self._method == "predict_step"
             contribution = Contribution.of(replica, None if predicts else result)
             summable, packed = packing.pack(
