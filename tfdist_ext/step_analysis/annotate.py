@@ -194,8 +194,10 @@ def _gradient_of_mean(trace: Trace, later: Sequence[tf.Tensor], value: Value) ->
     """Returns the gradient that arrives at a value, given all tensors that are computed from it."""
     if isinstance(value, Rows):
         return Rows(value.axis, value.layout, -1 - value.degree)
-    is_partial = values.is_constant(value) and not all(values.is_constant(trace.value(one)) for one in later)
-    return values.total(0) if is_partial else Shared()
+    found = list(map(trace.value, later))
+    # A step on the global batch depends on a replica only through the rows that its split calls receive.
+    is_local = any(isinstance(one, Rows) if trace.split else not values.is_constant(one) for one in found)
+    return values.total(0) if values.is_constant(value) and is_local else Shared()
 
 
 def _is_linear(x: Value, dx: Value) -> bool:
