@@ -79,10 +79,11 @@ def starts_without_deadline():
         yield formations, expired
 
 
-def time_out(groups, submit, absent):
+def time_out(groups, submit, absent, finishing=()):
     """Enters a collective without one rank, and lets it time out once the others have answered each other.
 
-    Returns the result or the error of each of the other ranks.
+    Returns the result or the error of each of the other ranks. Those in `finishing` do not need the absent one, so
+    the clock also waits for their results.
     """
     others, timeout_seconds = [group for group in groups if group.rank != absent], groups[0]._timeout_seconds
     clock = types.SimpleNamespace(monotonic=lambda: 0.0)
@@ -111,6 +112,9 @@ def time_out(groups, submit, absent):
         mock.patch("tfdist_ext.collectives.streams.time", clock),
     ):
         futures = [submit(group) for group in others]
+        for group, future in zip(others, futures, strict=True):
+            if group.rank in finishing:
+                future.result(DEADLINE_SECONDS)
         clock.monotonic = lambda: timeout_seconds / 2
         wait_until(lambda: all(map(is_settled, others)))
         clock.monotonic = lambda: timeout_seconds

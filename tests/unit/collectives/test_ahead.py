@@ -145,9 +145,10 @@ def direct_and_small(group):
 def test_h11_a_task_that_never_comes_is_still_named(most_early_bytes, work, size):
     with connected(size, ring_chunk_bytes=CHUNK_BYTES) as groups:
         late = size - 1
-        found = time_out(groups, work, late)
-        if work is broadcast and size == 3:
-            # Worker 1 has its value; the root alone needs worker 2.
+        # Worker 1 gets its value; the root alone needs worker 2.
+        finishing = [1] if work is broadcast and size == 3 else []
+        found = time_out(groups, work, late, finishing)
+        if finishing:
             np.testing.assert_array_equal(found.pop(), values_of(0))
         for error in found:
             assert isinstance(error, errors.CollectiveTimeoutError), error
