@@ -97,12 +97,8 @@ def test_a_finished_rank_waits_for_a_running_one_beyond_the_deadline():
 def freeze_after_the_other_has_left():
     group = with_deadline(4).process_group
     if group.rank == 0:
-        return group.close()
-    threading.Thread(target=freeze, args=(group,)).start()
-    return None
-
-
-def freeze(group):
+        group.close()
+        return
     with pytest.raises(tfdist_ext.PeerLostError):
         group.barrier("left", stream="side")
     sys.stdout.write("freezing\n")
@@ -112,7 +108,7 @@ def freeze(group):
 
 def test_a_finished_rank_does_not_wait_forever_for_a_frozen_one():
     with ranks.started() as group:
-        group.run(freeze_after_the_other_has_left)
+        group.begin(freeze_after_the_other_has_left)
         group.wait_for("freezing", rank=1)
         assert group.processes[0].close(60) == 1
         group.wait_for("did not respond for 4 s", rank=0)
