@@ -320,6 +320,11 @@ py_library(
 )
 
 py_library(
+    name = "scripts",
+    srcs = glob(["tfdist_ext/scripts/**/*.py"]),
+)
+
+py_library(
     name = "experimental",
     srcs = glob(["tfdist_ext/experimental/**/*.py"]),
     deps = [

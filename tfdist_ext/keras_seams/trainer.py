@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import keras
@@ -20,12 +20,13 @@ from tfdist_ext.keras_seams.table_events import TableEvents
 from tfdist_ext.loop import callbacks, epochs
 from tfdist_ext.loop.epoch_events import EpochEvents
 from tfdist_ext.loop.loop import Loop, current
-from tfdist_ext.loop.participant import Logs
+from tfdist_ext.loop.participant import Logs, Participant
 
 _Method = Callable[..., Any]
-_checks_of_lone_models: list[Callable[[keras.Model], None]] = []
+_providers: list[Callable[[Loop], Iterable[Participant]]] = []
 
 
+@functools.cache
 def install() -> None:
     """Replaces the methods."""
     callbacks.install()
@@ -40,9 +41,10 @@ def install() -> None:
     compat.replace(keras.callbacks.CallbackList, "on_epoch_end", _reporting_custom_epochs)
 
 
-def check_lone_models(check: Callable[[keras.Model], None]) -> None:
-    """Calls a function whenever a loop starts on a model that belongs to no strategy of this package."""
-    _checks_of_lone_models.append(check)
+def join_every_loop(provide: Callable[[Loop], Iterable[Participant]]) -> None:
+    """Calls a function before every later loop, under any strategy or none, and adds the participants that it returns."""
+    install()
+    _providers.append(provide)
 
 
 def _compiling(original: _Method) -> _Method:
@@ -77,8 +79,8 @@ def _running(original: _Method) -> _Method:
         strategy = None if hooks is None else compat.strategy_of(self)
         loop = Loop(kind, self, strategy, given, compat.is_validation(kwargs))
         loop.add([EpochEvents(loop), TableEvents(self), *(() if hooks is None else hooks.participants(loop))])
-        for check in _checks_of_lone_models if hooks is None else ():
-            check(self)
+        for provide in _providers:
+            loop.add(provide(loop))
 
         def call() -> Any:
             with contextlib.nullcontext() if strategy is None else global_seeds.continuing_stream(strategy):

@@ -13,6 +13,8 @@ Logs = dict[str, Any] | None
 class Stage(enum.IntEnum):
     """The order of the participants. An earlier stage encloses the later ones, and all enclose the callbacks."""
 
+    SCRIPT = enum.auto()
+    """Gathers the workers of a script that was written for one process, before any later stage communicates."""
     CHECKPOINTS = enum.auto()
     """Restores before anything else looks at the model, and saves after everything has changed it."""
     TIMING = enum.auto()

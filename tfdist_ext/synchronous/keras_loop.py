@@ -54,7 +54,7 @@ def install() -> None:
     sharded_optimizer.install()
     compat.replace(keras.layers.Embedding, "call", lookups.look_up, layer=1)
     agreement.install()
-    trainer.check_lone_models(_warn_of_lone_model)
+    trainer.join_every_loop(_warn_of_lone_model)
 
 
 class SynchronousHooks:
@@ -196,15 +196,16 @@ def _function_of_steps(model: keras.Model, step: Any, *arguments: Any) -> Callab
     return first_batches.FirstBatches(model, step.planner, create) if _is_checked(model, step) else create()
 
 
-def _warn_of_lone_model(model) -> None:
-    if process_groups.is_in_a_group():
+def _warn_of_lone_model(loop: Loop) -> tuple[()]:
+    if loop.strategy is None and process_groups.is_in_a_group():
         logging.log_first_n(
             logging.WARNING,
             "Model `%s` belongs to no strategy: each worker runs it alone, on all of the data. Build it inside `with "
             "strategy.scope():` if it should be distributed.",
             1,
-            model.name,
+            loop.model.name,
         )
+    return ()
 
 
 class _OnReplicas(ReadingParticipant):

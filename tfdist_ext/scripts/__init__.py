@@ -1,0 +1,1 @@
+"""Distributes a Keras script that was written for one process."""
