@@ -10,11 +10,9 @@ WIDTH = 120
 TITLES = {"workers": "on synchronous workers", "resumed": "when resuming"}
 
 TEXT = """
-Of the {all} public names of `tf.data`, {run} are tested in small pipelines of numbered examples, alone and in pairs,
-with and without seeds. Each pipeline is sharded over two synchronous workers, read by three parameter server workers
-(one takes over another's shard in mid-pass), and stopped and resumed in the first and a later pass. Every example
-appears once per epoch. The order equals that of one device if all random stages are seeded, except under
-`AutoShardPolicy.FILE`.
+Of the {all} public names of `tf.data`, {run} are tested alone and in pairs: on synchronous workers, on parameter
+servers with a lost worker, and across a resume. Every example appears once per epoch. The order equals that of one
+device if all random stages are seeded, except under `AutoShardPolicy.FILE`.
 """
 
 
