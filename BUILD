@@ -20,6 +20,7 @@ py_library(
         "tfdist_ext/graph_times.py",
         "tfdist_ext/graph_walk.py",
         "tfdist_ext/html_page.py",
+        "tfdist_ext/keras_import.py",
         "tfdist_ext/lazy.py",
         "tfdist_ext/releases.py",
     ],
@@ -322,6 +323,17 @@ py_library(
 py_library(
     name = "scripts",
     srcs = glob(["tfdist_ext/scripts/**/*.py"]),
+    deps = [
+        ":base",
+        ":checkpoint",
+        ":cluster",
+        ":collectives",
+        ":compat",
+        ":keras_seams",
+        ":loop",
+        ":strategies",
+        ":update_policies",
+    ],
 )
 
 py_library(
@@ -380,7 +392,9 @@ py_library(
         ":diagnostics",
         ":keras_seams",
         ":run_records",
+        ":scripts",
         ":tfdist_ext",
+        ":update_policies",
     ],
 )
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from tfdist_ext import builds, deprecated, lazy
+from tfdist_ext import builds, deprecated, keras_import, lazy
 from tfdist_ext.run_records.recording import listener
 
 if TYPE_CHECKING:
@@ -136,3 +136,4 @@ def __getattr__(name: str) -> Any:
 
 deprecated.install_import_paths()
 deprecated.add_module_aliases(__name__)
+keras_import.install()

@@ -26,6 +26,8 @@ def owners():
 
 def is_ours(value):
     """Whether a function, or what a property or an object is made of, was written in this package."""
+    if isinstance(value, property) and value.fset is not None and is_ours(value.fset):
+        return True
     value = getattr(value, "fget", None) or getattr(value, "__func__", value)
     if isinstance(value, functools.partial):
         value = value.func
@@ -53,6 +55,10 @@ def use_everything():
     with tfdist_ext.placement.on("/CPU:0"):
         keras.layers.Dense(1)
     tf.function(tfdist_ext.placement.on("/CPU:0")(lambda: tf.constant(1.0)))()
+    from tfdist_ext.scripts.whole_script import WholeScript
+
+    WholeScript(tfdist_ext.MirroredStrategy(["CPU:0"]), seed=0)
+    keras.distribution.DataParallel()
 
 
 def main():

@@ -9,6 +9,7 @@ import os
 from collections.abc import Mapping
 
 TF_CONFIG = "TF_CONFIG"
+KERAS_BACKEND = "KERAS_BACKEND"
 CLUSTER_SECRET = "TFDIST_EXT_CLUSTER_SECRET"
 # Characters; fewer can be found by trying.
 MIN_SECRET_LENGTH = 16

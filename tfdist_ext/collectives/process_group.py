@@ -6,7 +6,7 @@ import os
 import secrets
 import weakref
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -27,6 +27,19 @@ from tfdist_ext.transport.handshake import check_members
 _EARLY_LIMIT_BYTES = 4 << 30
 # What a task sends to each peer at most before it knows that the peer has entered; see outbox.py.
 _AHEAD_LIMIT_BYTES = 64 << 20
+
+
+class OperationObserver(Protocol):
+    """Is called on the thread that starts a collective, and may block it."""
+
+    def submitting(self, stream: str) -> None:
+        """Runs before an operation is submitted."""
+
+    def submitted(self, stream: str) -> None:
+        """Runs after that. The operation completes even while this blocks."""
+
+    def bypassing(self) -> None:
+        """Runs when a collective is traced that will run outside the group, in TensorFlow's runtime."""
 
 
 class ProcessGroup:
@@ -64,6 +77,7 @@ class ProcessGroup:
         self.task_names = identity.task_names
         self.hellos: list[dict[str, Any]] = []
         self.step: int | None = None
+        self.observers: list[OperationObserver] = []
         self._mesh = mesh
         self._table = table
         self.step_flag = flags.StepFlag()
@@ -285,10 +299,12 @@ class ProcessGroup:
         largest = max(array.nbytes for array in arrays)
         return self._submit("all_to_all", name, stream, arrays[0].dtype.name, machine, largest)
 
-    def submit_all_gather_bytes(self, payload: bytes, *, name: str, stream: str = "step") -> Future:
+    def submit_all_gather_bytes(
+        self, payload: bytes, *, name: str, stream: str = "step", timeout_seconds: float | None = None
+    ) -> Future:
         """Collects a byte string of every task; returns the future of their list, by rank."""
         machine = self._algorithms.all_gather_bytes(np.frombuffer(payload, np.uint8))
-        return self._submit("all_gather_bytes", name, stream, "", machine, len(payload))
+        return self._submit("all_gather_bytes", name, stream, "", machine, len(payload), timeout_seconds)
 
     def all_gather_bytes(self, payload: bytes, *, name: str, stream: str = "step") -> list[bytes]:
         """Collects a byte string of every task; see `submit_all_gather_bytes`."""
@@ -368,6 +384,8 @@ class ProcessGroup:
             raise ValueError(
                 f"{kind} {name!r}: {message_bytes} bytes exceed the limit of {MAX_PAYLOAD_BYTES} bytes."
             )
+        for observer in self.observers:
+            observer.submitting(stream)
         operation = Operation(
             kind=kind,
             name=name,
@@ -384,6 +402,8 @@ class ProcessGroup:
             self.step_flag.carry(operation)
         table = self._table
         self._mesh.call(lambda: table.submit(operation))
+        for observer in self.observers:
+            observer.submitted(stream)
         return operation.future
 
 

@@ -60,6 +60,11 @@ class Watchdog:
         collectives of one communicator. `tf.function` runs the read of a counter after its last assignment, which
         extends the order across branches, loops and nested functions.
         """
+        for observer in self._group.observers:
+            if tf.executing_eagerly():
+                observer.submitting("step")
+            else:
+                observer.bypassing()
         with tf.name_scope(NAME_SCOPE), tf.device(_HOST):
             with host.after_earlier_collectives():
                 turn = self._finished.read_value()

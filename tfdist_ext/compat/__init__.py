@@ -226,6 +226,13 @@ from tfdist_ext.compat.keras_state import (
     saving_with_orbax_if,
 )
 from tfdist_ext.compat.large_variables import reads_in_slices, slice_transfers_if_large, transferred
+from tfdist_ext.compat.lasting_scope import (
+    around_graph_resets,
+    before_new_strategies,
+    before_setting_distribution,
+    exit_without_unwinding,
+    ignore_late_configuration,
+)
 from tfdist_ext.compat.loop_classes import EpochIterator, use_epoch_iterator, wrap_callback_lists
 from tfdist_ext.compat.model_parallel import (
     allow_unfreezing,

@@ -16,6 +16,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 from keras.src.backend.tensorflow import trainer as keras_trainer
+from keras.src.distribution import distribution_lib
 from keras.src.losses import loss as keras_loss_module
 from keras.src.optimizers.base_optimizer import BaseOptimizer
 from keras.src.random import seed_generator
@@ -62,7 +63,7 @@ class Patch:
     @property
     def path(self) -> str:
         """Dotted name for people."""
-        module = getattr(self.owner, "__module__", None)
+        module = None if inspect.ismodule(self.owner) else getattr(self.owner, "__module__", None)
         prefix = f"{module}.{self.owner.__qualname__}" if module else self.owner.__name__
         return f"{prefix}.{self.name}"
 
@@ -98,6 +99,10 @@ _SHARDED = "A variable can be sharded across parameter servers."
 _LOSS = "Replicas have unequal batch sizes, and summed losses must not be divided by the replica count."
 _METRIC = "A metric that takes one value per batch receives one value for the global batch."
 _STAGED = "Several workers may save to one path."
+_CONFIGURED = (
+    "A script under `tfdist-ext train` or `DataParallel` may configure devices after they were set up."
+)
+_DISTRIBUTED = "Keras ignores a distribution on TensorFlow. Importing this package wraps the entry points."
 _PLACED = "The devices of operations are chosen while a function is traced."
 
 TABLE: tuple[Patch, ...] = (
@@ -231,6 +236,24 @@ TABLE: tuple[Patch, ...] = (
     Patch(
         auto_control_deps.AutomaticControlDependencies, "mark_as_return", "self, tensor",
         "Functions on parameter servers do not wait for messages that they do not use.",
+    ),
+    # --- Scripts that were written for one process ---
+    Patch(tf.compat.v1, "reset_default_graph", "...", "The script stays in the scope after `clear_session`."),
+    Patch(
+        tf.distribute.StrategyExtended, "__init__", "self, container_strategy",
+        "A script that creates a strategy leaves the scope of the one that was created for it.",
+    ),
+    *_all(
+        eager_context.Context, "set_visible_devices set_memory_growth set_logical_device_configuration", "self, ...",
+        _CONFIGURED,
+    ),
+    *_all(eager_context.Context, "intra_op_parallelism_threads inter_op_parallelism_threads", NO_FUNCTION, _CONFIGURED),
+    Patch(keras.distribution, "initialize", "job_addresses, num_processes, process_id", _DISTRIBUTED),
+    Patch(keras.distribution.DataParallel, "__init__", "self, ...", _DISTRIBUTED),
+    Patch(keras.distribution.ModelParallel, "__init__", "self, ...", _DISTRIBUTED),
+    Patch(
+        distribution_lib, "global_state", NO_FUNCTION, "`set_distribution` enters the scope of a strategy.",
+        uses="set_global_attribute",
     ),
     # --- Placement ---
     Patch(function_context, "make_function_context", "scope_type", _PLACED),

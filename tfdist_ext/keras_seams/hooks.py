@@ -7,7 +7,7 @@ are none they do what they did.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol
 
 import keras
 import tensorflow as tf
@@ -97,9 +97,11 @@ class HookedStrategy:
 
     Attributes:
         keras_hooks: What Keras asks of it; None where it does what TensorFlow's strategy does.
+        was_created: Whether this process has created any such strategy.
     """
 
     keras_hooks: KerasHooks | None = None
+    was_created: ClassVar[bool] = False
 
     def tell_that_it_was_made(self, task: str, tasks: Mapping[str, int], **fields: Any) -> None:
         """Announces the strategy, as the event `strategy_made`.
@@ -109,6 +111,7 @@ class HookedStrategy:
             tasks: Number of the tasks of each job.
             **fields: What else is to know of it.
         """
+        HookedStrategy.was_created = True
         events.emit("strategy_made", task=task, strategy=type(self).__name__, tasks=dict(tasks), **fields)
 
 

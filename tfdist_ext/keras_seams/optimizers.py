@@ -20,6 +20,7 @@ from tfdist_ext.step import replica_state
 from tfdist_ext.step.capture import Application
 
 _Method = Callable[..., object]
+_checks: list[Callable[[Sequence[keras.Variable]], None]] = []
 
 
 def apply(optimizer, gradients, variables, method: str = "apply") -> None:
@@ -151,6 +152,11 @@ def install() -> None:
     base.__init_subclass__ = classmethod(intercept_subclass)
 
 
+def check_updates_outside_of_steps(check: Callable[[Sequence[keras.Variable]], None]) -> None:
+    """Calls a function with the variables of every update in a strategy's scope that no replica computed."""
+    _checks.append(check)
+
+
 def _subclasses(cls: type[object]) -> Iterator[type]:
     for subclass in cls.__subclasses__():
         yield subclass
@@ -206,6 +212,8 @@ def _call_under_strategy(
         return original(*args, **kwargs)
     call, gradients, variables = optimizer_calls.parse(optimizer, name, original, args, kwargs)
     if hooks is not None:
+        for check in _checks:
+            check(compat.variables_of(optimizer) if variables is None else variables)
         hooks.apply(optimizer, gradients, variables, call)
         return None
     if replica is None or runs_here:

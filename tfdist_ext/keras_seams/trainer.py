@@ -42,7 +42,7 @@ def install() -> None:
 
 
 def join_every_loop(provide: Callable[[Loop], Iterable[Participant]]) -> None:
-    """Calls a function before every later loop, under any strategy or none, and adds the participants that it returns."""
+    """Calls a function before every later loop, under any strategy or none, and adds its participants."""
     install()
     _providers.append(provide)
 

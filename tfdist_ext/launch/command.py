@@ -17,7 +17,12 @@ import tfdist_ext
 # Name, module, one line of help.
 _SUBCOMMANDS = (
     ("demo", "tfdist_ext.launch.demo", "train on one device, then on two workers, and compare the results"),
-    ("run", "tfdist_ext.launch.run", "start a script on a local cluster: tfdist-ext run -- python train.py"),
+    ("train", "tfdist_ext.launch.train", "distribute a plain Keras script: tfdist-ext train train.py"),
+    (
+        "run",
+        "tfdist_ext.launch.run",
+        "start a script that creates a strategy: tfdist-ext run -- python train.py",
+    ),
     (
         "tune",
         "tfdist_ext.launch.tune",

@@ -9,7 +9,7 @@ import pathlib
 import secrets
 import shutil
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from tfdist_ext.cluster import elastic_launch, mpirun
 from tfdist_ext.cluster import environment as environment_lib
@@ -70,12 +70,32 @@ def main(argv: Sequence[str]) -> int:
     """
     parser = _parser()
     arguments, command = parse_with_command(parser, argv)
+    return launch(parser, arguments, command, {})
+
+
+def launch(
+    parser: argparse.ArgumentParser,
+    arguments: argparse.Namespace,
+    command: list[str],
+    variables: Mapping[str, str],
+    *,
+    as_one_process: bool = False,
+) -> int:
+    """Runs a local job, and returns its exit code.
+
+    Args:
+        parser: Reports invalid flags.
+        arguments: The values of the flags of `add_flags`.
+        command: What every task runs.
+        variables: Further environment variables of every task.
+        as_one_process: Whether the job's output reads like that of its leader alone.
+    """
     try:
         bounds = worker_range(arguments.elastic)
         shape, settings = _shape_and_settings(arguments, bounds)
         rules, restart_rules = _rules(arguments, bounds)
         log_dir, report_dir = _made(arguments.log_dir), _made(arguments.report)
-        inherited = _environment(report_dir, arguments.protect_traffic)
+        inherited = {**_environment(report_dir, arguments.protect_traffic), **variables}
     except (ValueError, OSError) as error:
         parser.error(str(error))
     if problem := problem_with(command):
@@ -250,6 +270,26 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
+    add_flags(parser)
+    return parser
+
+
+def given_flags(arguments: argparse.Namespace) -> list[str]:
+    """Returns the flags of `add_flags` that were set."""
+    parser = argparse.ArgumentParser()
+    add_flags(parser)
+    defaults = vars(parser.parse_args([]))
+    values = {name: vars(arguments)[name] for name in defaults}
+    changed = [
+        name
+        for name, value in values.items()
+        if (type(value), value) != (type(defaults[name]), defaults[name])
+    ]
+    return [f"--{name.replace('_', '-')}" for name in changed]
+
+
+def add_flags(parser: argparse.ArgumentParser) -> None:
+    """Adds the flags that describe a local job."""
     add = parser.add_argument
     add(
         "--workers",
@@ -282,7 +322,6 @@ def _parser() -> argparse.ArgumentParser:
     )
     add("--settings", metavar="FILE", help="runtime settings and default worker count from `tfdist-ext tune`")
     _add_failure_flags(parser)
-    return parser
 
 
 def _add_failure_flags(parser: argparse.ArgumentParser) -> None:

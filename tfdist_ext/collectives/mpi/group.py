@@ -86,11 +86,17 @@ class MpiGroup(Subgroup):
         own, details = array.copy(), f"{array.dtype.name}[{','.join(['?', *map(str, array.shape[1:])])}]"
         return self._start("all_gather", name, details, lambda ranks: ranks.all_gather(own))
 
-    def submit_all_gather_bytes(self, payload: bytes, *, name: str, stream: str = _STEP) -> Future:
+    def submit_all_gather_bytes(
+        self, payload: bytes, *, name: str, stream: str = _STEP, timeout_seconds: float | None = None
+    ) -> Future:
         """See `ProcessGroup.submit_all_gather_bytes`."""
         if stream != _STEP:
-            return super().submit_all_gather_bytes(payload, name=name, stream=stream)
-        return self._start("all_gather_bytes", name, "", lambda ranks: ranks.all_gather_bytes(payload))
+            return super().submit_all_gather_bytes(
+                payload, name=name, stream=stream, timeout_seconds=timeout_seconds
+            )
+        return self._start(
+            "all_gather_bytes", name, "", lambda ranks: ranks.all_gather_bytes(payload), timeout_seconds
+        )
 
     def submit_all_to_all(self, arrays: Sequence[np.ndarray], *, name: str, stream: str = _STEP) -> Future:
         """See `ProcessGroup.submit_all_to_all`."""
@@ -126,4 +132,9 @@ class MpiGroup(Subgroup):
         timeout_seconds: float | None = None,
     ) -> Future:
         timeout_seconds = self._timeout_seconds if timeout_seconds is None else timeout_seconds
-        return Operation(self, self._channel, kind, name, details, transfer, timeout_seconds)
+        for observer in self.observers:
+            observer.submitting(_STEP)
+        operation = Operation(self, self._channel, kind, name, details, transfer, timeout_seconds)
+        for observer in self.observers:
+            observer.submitted(_STEP)
+        return operation

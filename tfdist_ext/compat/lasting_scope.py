@@ -1,0 +1,93 @@
+"""Keeps a strategy's scope open for a whole script that knows nothing about it."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import os
+import sys
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+import tensorflow as tf
+from keras.src.backend.common import global_state
+from keras.src.distribution import distribution_lib
+from tensorflow.python.distribute import distribute_lib
+from tensorflow.python.eager import context
+
+from tfdist_ext.compat import patches
+
+
+def around_graph_resets(around: Callable[[], contextlib.AbstractContextManager[None]]) -> None:
+    """Runs every reset of the default graph, which holds the open scopes, in a context. `clear_session` resets it."""
+
+    def wrap(original: Callable[[], None]) -> Callable[[], None]:
+        def reset_default_graph() -> None:
+            with around():
+                original()
+
+        return reset_default_graph
+
+    patches.replace(tf.compat.v1, "reset_default_graph", wrap)
+
+
+def before_new_strategies(call: Callable[[], None]) -> None:
+    """Calls a function whenever a strategy of any kind is about to be created."""
+
+    def wrap(original: Callable[..., None]) -> Callable[..., None]:
+        def initialize(self: Any, container_strategy: Any) -> None:
+            if not isinstance(self, distribute_lib._DefaultDistributionExtended):
+                call()
+            original(self, container_strategy)
+
+        return initialize
+
+    patches.replace(tf.distribute.StrategyExtended, "__init__", wrap)
+
+
+def ignore_late_configuration(report: Callable[[str], None]) -> None:
+    """Makes the `tf.config` functions that fail once TensorFlow is initialized report their name instead."""
+
+    def wrap(name: str, original: Callable[..., None]) -> Callable[..., None]:
+        def configure(self: context.Context, *args: Any, **kwargs: Any) -> None:
+            try:
+                original(self, *args, **kwargs)
+            except RuntimeError:
+                if not self._initialized:
+                    raise
+                report(name)
+
+        return configure
+
+    def wrap_setter(name: str, original: Any) -> property:
+        return property(original.fget, wrap(name, original.fset))
+
+    for name in ("set_visible_devices", "set_memory_growth", "set_logical_device_configuration"):
+        patches.replace(context.Context, name, functools.partial(wrap, name))
+    for name in ("intra_op_parallelism_threads", "inter_op_parallelism_threads"):
+        patches.replace_property(context.Context, name, functools.partial(wrap_setter, f"set_{name}"))
+
+
+def before_setting_distribution(call: Callable[[Any], None]) -> None:
+    """Calls a function with the argument of `set_distribution`, also where the script has imported that by name."""
+
+    class _GlobalState:
+        def __getattr__(self, name: str) -> Any:
+            return getattr(global_state, name)
+
+        def set_global_attribute(self, name: str, value: Any) -> None:
+            if name == distribution_lib.GLOBAL_ATTRIBUTE_NAME:
+                call(value)
+            global_state.set_global_attribute(name, value)
+
+    patches.assign(distribution_lib, "global_state", _GlobalState())
+
+
+def exit_without_unwinding(code: int) -> NoReturn:
+    """Runs the exit handlers and ends the process from any thread, without running `finally` blocks."""
+    atexit._run_exitfuncs()
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError):
+            stream.flush()
+    os._exit(code)

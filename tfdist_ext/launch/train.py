@@ -1,0 +1,204 @@
+"""`tfdist-ext train`: distributes a script that was written for one process.
+
+On its own, the command starts local tasks, each of which runs it again. In a cluster, it is one task.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+import os
+import pathlib
+import secrets
+import sys
+import traceback
+from collections.abc import Sequence
+
+from tfdist_ext import builds, errors
+from tfdist_ext.cluster import ClusterSpecification, elastic_launch, environment, gpus, mpirun, slurm
+from tfdist_ext.cluster.resolver import from_environment
+from tfdist_ext.cluster.tpu_chips import find_tpu
+from tfdist_ext.launch import run, train_flags
+from tfdist_ext.launch.defaults import given
+from tfdist_ext.launch.supervision.output import say
+from tfdist_ext.scripts.request import Request
+from tfdist_ext.scripts.source import Script
+
+_EPILOG = """\
+Flags before the script belong to this command, and those after it to the script. Models that the script creates are
+trained by all workers together. Outside fit, evaluate and predict, the leader runs the script's code first, and the
+other workers repeat it. Under TF_CONFIG, srun or mpirun, this command is one task and takes only the script options.
+
+  tfdist-ext train train.py --epochs 3
+  tfdist-ext train --workers 4 --checkpoints run-1 --max-restarts 3 train.py
+  tfdist-ext train --workers 4 --ps 2 --update-policy bounded-staleness:8 train.py
+  tfdist-ext manifest slurm --workers 8 -- tfdist-ext train --checkpoints /shared/run-1 train.py
+"""
+_TASK = (sys.executable, "-m", "tfdist_ext.launch.train")
+# With Python's random hashes, each worker would iterate over a set of strings in another order.
+_HASH_SEED = "PYTHONHASHSEED"
+
+
+def main(argv: Sequence[str]) -> int:
+    """Runs the subcommand.
+
+    Args:
+        argv: Its flags, the script, and the script's arguments.
+
+    Returns:
+        The exit code. In a task, the script's exception or `SystemExit` passes through instead.
+    """
+    parser = _parser()
+    arguments = parser.parse_args(argv)
+    if arguments.command[:1] == ["--"]:
+        del arguments.command[0]
+    try:
+        script = _read(parser, arguments.command)
+    except SyntaxError as error:
+        traceback.print_exception(error, limit=0)
+        return 1
+    if environment.tf_config() is None and mpirun.num_ranks() == 1 and not slurm.is_several_tasks():
+        return _start_tasks(parser, arguments, argv, script)
+    if arguments.drawn_seed is None and (flags := run.given_flags(arguments)):
+        parser.error(
+            f"{flags[0]} applies only to local tasks, but TF_CONFIG, srun or mpirun makes this process one task of a "
+            "cluster. Remove the flag, or unset TF_CONFIG"
+        )
+    if not _has_hash_seed():
+        os.execve(sys.executable, [*_TASK, *argv], {**environment.inherited(), _HASH_SEED: "0"})
+    return _run_task(parser, arguments, script)
+
+
+def _read(parser: argparse.ArgumentParser, command: Sequence[str]) -> Script:
+    if not command:
+        parser.error("no script to run. Example: tfdist-ext train --workers 2 train.py --epochs 3")
+    path = command[0]
+    if pathlib.Path(path).name.rstrip("0123456789.") == "python":
+        parser.error(
+            f"pass the script without {path!r}: tfdist-ext train {' '.join(command[1:]) or 'train.py'}"
+        )
+    if path.endswith(".ipynb"):
+        parser.error(f"{path} is a notebook. Convert it first: jupyter nbconvert --to script {path}")
+    try:
+        return Script.read(path)
+    except OSError as error:
+        parser.error(f"cannot open {path!r}: {error.strerror}")
+
+
+def _has_hash_seed() -> bool:
+    return (environment.variable(_HASH_SEED) or "").isdecimal()
+
+
+def _start_tasks(
+    parser: argparse.ArgumentParser, arguments: argparse.Namespace, argv: Sequence[str], script: Script
+) -> int:
+    arguments.chief |= arguments.ps > 0
+    if arguments.evaluator and not script.strategies:
+        parser.error("--evaluator needs a script that creates its strategy; see docs/guides/evaluator.md")
+    _check(parser, arguments, script, has_servers=arguments.ps > 0)
+    shapes_job = arguments.chief or arguments.elastic or arguments.settings or arguments.mpi
+    needs_workers = shapes_job or arguments.shard_optimizer or arguments.shard_weights
+    # One process uses all accelerators of a host.
+    prefers_one = script.is_for_one_process or gpus.has_driver() or find_tpu()[0] is not None
+    if given(arguments.workers) is None and prefers_one and not needs_workers:
+        arguments.workers = 1
+    command = [*_TASK, f"--drawn-seed={secrets.randbelow(2**31)}", *argv]
+    variables = {} if _has_hash_seed() else {_HASH_SEED: "0"}
+    return run.launch(parser, arguments, command, variables, as_one_process=True)
+
+
+def _check(
+    parser: argparse.ArgumentParser, arguments: argparse.Namespace, script: Script, *, has_servers: bool
+) -> None:
+    """Rejects flags that would have no effect."""
+    if script.strategies and (
+        arguments.shard_optimizer or arguments.shard_weights or arguments.update_policy
+    ):
+        parser.error(
+            f"{script.path} creates its own strategy (`{min(script.strategies)}`). Pass the sharding options and the "
+            "update policy to that"
+        )
+    if arguments.update_policy and not has_servers:
+        parser.error("--update-policy applies only to parameter server jobs; add --ps, or remove the flag")
+    if arguments.shard_optimizer and has_servers:
+        parser.error(
+            "--shard-optimizer applies only to synchronous jobs; parameter servers take --shard-weights"
+        )
+    if arguments.checkpoint_every and arguments.checkpoints is None:
+        parser.error("--checkpoint-every needs --checkpoints DIR")
+    if arguments.checkpoints == "":
+        parser.error("--checkpoints needs a directory; received an empty string")
+
+
+def _run_task(parser: argparse.ArgumentParser, arguments: argparse.Namespace, script: Script) -> int:
+    try:
+        cluster = from_environment()[0]
+        assert cluster is not None
+        _check(parser, arguments, script, has_servers=cluster.has_parameter_servers)
+        if cluster.task.type == "evaluator" and not script.strategies:
+            say(f"the evaluator has nothing to do, because {script.path} creates no strategy")
+            return 0
+        environment.set_variable(environment.KERAS_BACKEND, "tensorflow")
+        from tfdist_ext.scripts.task import Task
+
+        task = Task(script, _request(arguments, cluster), cluster)
+    except (errors.TfdistError, ValueError) as error:
+        say(f"{type(error).__name__}: {error}")
+        return 1
+    except ModuleNotFoundError as error:
+        if error.name not in ("keras", "tensorflow"):
+            raise
+        say(builds.MISSING)
+        return 2
+    task.run()
+    return 0
+
+
+def _request(arguments: argparse.Namespace, cluster: ClusterSpecification) -> Request:
+    seeds = (arguments.seed, arguments.drawn_seed, _default_seed(cluster))
+    every_steps, every_seconds = arguments.checkpoint_every or (None, None)
+    directory = arguments.checkpoints
+    return Request(
+        arguments=tuple(arguments.command[1:]),
+        seed=next(seed for seed in seeds if seed is not None),
+        is_seed_given=arguments.seed is not None,
+        # The script may change its working directory.
+        checkpoints=directory if directory is None or "://" in directory else os.path.abspath(directory),
+        every_steps=every_steps,
+        every_seconds=every_seconds,
+        shard_optimizer=arguments.shard_optimizer,
+        shard_weights=arguments.shard_weights,
+        update_policy=arguments.update_policy,
+        takes_turns=not arguments.no_turns,
+        is_local=arguments.drawn_seed is not None,
+    )
+
+
+def _default_seed(cluster: ClusterSpecification) -> int:
+    """Draws a seed, or derives it from the job if a scheduler restarts the tasks or they start at different times."""
+    if environment.variable(environment.SLURM_JOBS) and (job := environment.variable("SLURM_JOB_ID")):
+        identity = job
+    elif environment.variable("KUBERNETES_SERVICE_HOST") or elastic_launch.requested():
+        identity = json.dumps(cluster.jobs, sort_keys=True)
+    else:
+        return secrets.randbelow(2**31)
+    return int.from_bytes(hashlib.sha256(identity.encode()).digest()[:4]) >> 1
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="tfdist-ext train",
+        usage="tfdist-ext train [flags] SCRIPT [ARGUMENTS]",
+        description="Runs a Keras script that was written for one process on several workers, without changes.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    train_flags.add_flags(parser)
+    run.add_flags(parser)
+    return parser
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,88 @@
+"""The flags that `tfdist-ext train` adds to those of `run`."""
+
+from __future__ import annotations
+
+import argparse
+import math
+import re
+
+from tfdist_ext.scripts.request import Policy
+from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, Synchronous
+
+_SECONDS = {"s": 1, "m": 60, "h": 3600}
+
+
+def add_flags(parser: argparse.ArgumentParser) -> None:
+    """Adds the flags, and the script with its arguments."""
+    add = parser.add_argument_group("script options").add_argument
+    add(
+        "--seed",
+        type=seed,
+        metavar="N",
+        help="as keras.utils.set_random_seed(N) at the top (default: random)",
+    )
+    add("--checkpoints", metavar="DIR", help="save every fit in this directory or URL, and resume from it")
+    add(
+        "--checkpoint-every",
+        type=interval,
+        metavar="N",
+        help="steps between checkpoints, or a time such as 90s, 10m or 1h",
+    )
+    add("--shard-optimizer", action="store_true", help="divide the optimizer's state among the workers")
+    add("--shard-weights", action="store_true", help="also divide the weights, among the workers or the ps")
+    add(
+        "--update-policy",
+        type=update_policy,
+        metavar="POLICY",
+        help="with ps: asynchronous (default), bounded-staleness[:STEPS] or synchronous[:BACKUP_WORKERS]",
+    )
+    add("--no-turns", action="store_true", help="run the script's own code on all workers at the same time")
+    # The seed that the local launcher drew for its tasks.
+    add("--drawn-seed", type=seed, help=argparse.SUPPRESS)
+    parser.add_argument("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
+
+
+def seed(text: str) -> int:
+    """Parses a seed that NumPy accepts."""
+    if not (text.isdecimal() and int(text) < 2**32):
+        raise argparse.ArgumentTypeError(f"must be an integer from 0 to {2**32 - 1}; received {text!r}")
+    return int(text)
+
+
+def interval(text: str) -> tuple[int | None, float | None]:
+    """Parses an interval into steps and seconds, of which one is None.
+
+    Example:
+        >>> interval("500"), interval("1.5m")
+        ((500, None), (None, 90.0))
+    """
+    if text.isdecimal() and int(text):
+        return int(text), None
+    if (found := re.fullmatch(r"(\d+\.?\d*)([smh])", text)) and 0 < float(found[1]) < math.inf:
+        return None, float(found[1]) * _SECONDS[found[2]]
+    raise argparse.ArgumentTypeError(
+        f"must be a positive number of steps, or a time such as 90s, 10m or 1h; received {text!r}"
+    )
+
+
+def update_policy(text: str) -> Policy:
+    """Parses the name of a policy, with its main argument after a colon.
+
+    Example:
+        >>> update_policy("synchronous:1")
+        Synchronous(num_backup_workers=1, max_staleness=0)
+    """
+    match text.replace("_", "-").lower().split(":"):
+        case ["asynchronous"]:
+            return Asynchronous()
+        case ["bounded-staleness"]:
+            return BoundedStaleness()
+        case ["bounded-staleness", steps] if steps.isdecimal():
+            return BoundedStaleness(int(steps))
+        case ["synchronous"]:
+            return Synchronous()
+        case ["synchronous", backups] if backups.isdecimal():
+            return Synchronous(int(backups))
+    raise argparse.ArgumentTypeError(
+        f"must be asynchronous, bounded-staleness[:STEPS] or synchronous[:BACKUP_WORKERS]; received {text!r}"
+    )

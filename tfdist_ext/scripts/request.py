@@ -1,0 +1,40 @@
+"""The options that a task of `tfdist-ext train` applies."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, Synchronous
+
+Policy = Asynchronous | BoundedStaleness | Synchronous
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Request:
+    """The options of one task.
+
+    Attributes:
+        arguments: The script's own arguments.
+        seed: The user's seed, or the one to use unless the leader or the checkpoints have another.
+        is_seed_given: Whether it is the user's.
+        checkpoints: Directory or URL, or None.
+        every_steps: Interval between checkpoints, or None.
+        every_seconds: Likewise.
+        shard_optimizer: See `MultiWorkerMirroredStrategy`.
+        shard_weights: Likewise; with parameter servers, large variables are divided among them.
+        update_policy: That of parameter servers, or None for their default.
+        takes_turns: Whether workers run the script's own code one after another.
+        is_local: Whether the command's own launcher has started this task.
+    """
+
+    arguments: tuple[str, ...]
+    seed: int
+    is_seed_given: bool
+    checkpoints: str | None
+    every_steps: int | None
+    every_seconds: float | None
+    shard_optimizer: bool
+    shard_weights: bool
+    update_policy: Policy | None
+    takes_turns: bool
+    is_local: bool

@@ -1,0 +1,130 @@
+"""Runs a script as one task of `tfdist-ext train`."""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import logging as python_logging
+import sys
+
+import keras
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext import compat
+from tfdist_ext.cluster import ClusterSpecification, environment
+from tfdist_ext.keras_seams import trainer
+from tfdist_ext.loop.loop import Loop
+from tfdist_ext.scripts import seeds, whole_script
+from tfdist_ext.scripts.request import Request
+from tfdist_ext.scripts.source import Script
+from tfdist_ext.strategies import strategy_from_environment
+
+_OF_A_CLUSTER = (tf.distribute.MultiWorkerMirroredStrategy, tf.distribute.ParameterServerStrategy)
+_SHARD_BYTES = 256 << 10
+
+
+class Task:
+    """Sets up the strategy, the seed and the checkpoints. On the servers and workers of parameter servers, it serves.
+
+    Args:
+        script: The script.
+        request: The options.
+        cluster: The tasks of the job.
+    """
+
+    def __init__(self, script: Script, request: Request, cluster: ClusterSpecification):
+        self._script, self._request, self._cluster = script, request, cluster
+        self._whole: whole_script.WholeScript | None = None
+        self._exit_code = 0
+        handlers = list(python_logging.root.handlers)
+        if script.strategies:
+            self._keep_own_strategy()
+        else:
+            self._distribute()
+        trainer.join_every_loop(self._check_loop)
+        if request.checkpoints is not None:
+            from tfdist_ext.scripts import checkpoints
+
+            checkpoints.resume_every_fit(
+                request.checkpoints, every_steps=request.every_steps, every_seconds=request.every_seconds
+            )
+        # absl adds a handler when it first logs, which would disable the script's `logging.basicConfig`.
+        python_logging.root.handlers[:] = handlers
+
+    def _keep_own_strategy(self) -> None:
+        if self._request.is_seed_given:
+            keras.utils.set_random_seed(self._request.seed)
+
+    def _distribute(self) -> None:
+        request, cluster = self._request, self._cluster
+        partitioner = None
+        if request.shard_weights and cluster.has_parameter_servers:
+            partitioners = tf.distribute.experimental.partitioners
+            partitioner = partitioners.MinSizePartitioner(_SHARD_BYTES, len(cluster.jobs["ps"]))
+        strategy = strategy_from_environment(
+            update_policy=request.update_policy,
+            shard_optimizer=request.shard_optimizer,
+            shard_weights=request.shard_weights,
+            variable_partitioner=partitioner,
+        )
+        seed = seeds.agree(
+            whole_script.fixed_group(strategy),
+            request.seed,
+            is_given=request.is_seed_given,
+            directory=request.checkpoints,
+        )
+        if not request.is_seed_given and cluster.is_chief:
+            sys.stderr.write(f"[tfdist-ext] using --seed {seed}\n")
+        self._whole = whole_script.WholeScript(strategy, seed, takes_turns=request.takes_turns)
+        self._whole.enter_scope()
+        keras.utils.set_random_seed(seed)
+
+    def run(self) -> None:
+        """Runs the script. Its exception or `SystemExit` passes through."""
+        turns = None if self._whole is None else self._whole.turns
+        if turns is not None:
+            # Registered first, so that it runs after the script's threads and exit handlers. The launcher reports the
+            # leader's code, but a scheduler that restarts single tasks must see all of them fail.
+            atexit.register(lambda: turns.exit(0 if self._request.is_local else self._exit_code))
+            turns.part()
+        elif self._whole is not None and self._request.takes_turns:
+            self._whole.prepare_alone(self._script.code.co_filename)
+        try:
+            self._script.run(self._request.arguments)
+        except SystemExit as exit_request:
+            code = exit_request.code
+            self._exit_code = code if isinstance(code, int) else int(code is not None)
+            raise
+        except BaseException as error:
+            self._exit_code = 130 if isinstance(error, KeyboardInterrupt) else 1
+            if turns is not None and turns.is_repeating and isinstance(error, Exception):
+                logging.error(
+                    "The leader ran the following code without an error, and it failed when %s repeated it. "
+                    "Preparation must tolerate its own results; see docs/guides/scripts.md.",
+                    self._cluster.task,
+                )
+            raise
+        whole = self._whole
+        if whole is not None and whole.is_in_scope and whole.is_distributed and not whole.has_run_a_loop:
+            logging.warning(
+                "Nothing was distributed: the script called no `fit`, `evaluate` or `predict` of Keras 3."
+            )
+
+    def _check_loop(self, loop: Loop) -> tuple[()]:
+        backend = environment.variable(environment.KERAS_BACKEND)
+        if backend not in (None, "tensorflow"):
+            _warn_once(f"The script selects the Keras backend {backend!r}, but runs on TensorFlow.")
+        is_alone = not isinstance(compat.strategy_of(loop.model), _OF_A_CLUSTER)
+        if loop.kind == "fit" and is_alone and self._script.strategies and self._cluster.world_size > 1:
+            _warn_once(
+                f"Each task trains a separate model. `tfdist-ext train` creates no strategy because the script can "
+                f"create its own (`{min(self._script.strategies)}`). Remove that call, or build the model in the scope "
+                "of a multi-worker strategy."
+            )
+        return ()
+
+
+@functools.cache
+def _warn_once(message: str) -> None:
+    logging.warning("%s", message)

@@ -1,0 +1,160 @@
+"""Puts the rest of a script that was written for one process under a strategy."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Iterator, Sequence
+
+import keras
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext import compat
+from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.contracts import savable
+from tfdist_ext.keras_seams import hooks, optimizers, trainer
+from tfdist_ext.loop import loop as loops
+from tfdist_ext.loop.participant import Participant, Stage
+from tfdist_ext.scripts import turns as turns_lib
+from tfdist_ext.scripts.seeds import SharedRandomness
+from tfdist_ext.scripts.turns import Turns
+
+PORTING_GUIDE = "docs/guides/synchronous-training.md#custom-training-loops"
+
+current: WholeScript | None = None
+
+
+def fixed_group(strategy: tf.distribute.Strategy) -> ProcessGroup | None:
+    """Returns the workers that all run the script from start to end; None for one process and for elastic workers."""
+    if not hooks.is_synchronous(strategy) or savable(strategy).elastic_job is not None:
+        return None
+    return strategy.process_group
+
+
+class WholeScript:
+    """Holds a strategy's scope open, and keeps the workers in step outside Keras loops. A process has at most one.
+
+    Args:
+        strategy: The strategy.
+        seed: The same on all workers.
+        takes_turns: Whether the workers run the script's own code one after another.
+
+    Attributes:
+        strategy: The strategy.
+        turns: This worker's turns, or None.
+        has_run_a_loop: Whether a Keras loop has run under the strategy.
+    """
+
+    def __init__(self, strategy: tf.distribute.Strategy, seed: int, *, takes_turns: bool = True):
+        global current
+        group = fixed_group(strategy)
+        self.strategy, self.has_run_a_loop = strategy, False
+        self.randomness = SharedRandomness(group, seed)
+        self.turns = Turns(group) if group is not None and takes_turns else None
+        self._scope: contextlib.AbstractContextManager[object] | None = None
+        self._has_handed_over = False
+        self._preparing = contextlib.ExitStack()
+        current = self
+        compat.around_graph_resets(self._outside_of_scope)
+        compat.before_new_strategies(self._hand_over)
+        compat.ignore_late_configuration(_warn_of_late_configuration)
+        trainer.join_every_loop(self._participants)
+        optimizers.check_updates_outside_of_steps(self._reject_training_loop)
+
+    @property
+    def is_distributed(self) -> bool:
+        """Whether the strategy divides the work among several replicas or workers."""
+        is_on_servers = isinstance(self.strategy, tf.distribute.ParameterServerStrategy)
+        return is_on_servers or self.strategy.num_replicas_in_sync > 1 or _is_elastic(self.strategy)
+
+    @property
+    def is_in_scope(self) -> bool:
+        """Whether new models belong to the strategy."""
+        return self._scope is not None
+
+    def enter_scope(self) -> None:
+        """Makes new models belong to the strategy, unless the script has created its own."""
+        if self._scope is None and not self._has_handed_over:
+            self._scope = self.strategy.scope()
+            self._scope.__enter__()
+
+    def prepare_alone(self, script: str) -> None:
+        """Makes elastic workers, which start at any time, run up to their first Keras loop one at a time."""
+        if _is_elastic(self.strategy):
+            self._preparing.enter_context(turns_lib.locked(script))
+
+    def leave_scope(self) -> None:
+        """Undoes `enter_scope`."""
+        scope, self._scope = self._scope, None
+        if scope is not None:
+            scope.__exit__(None, None, None)
+
+    @contextlib.contextmanager
+    def _outside_of_scope(self) -> Iterator[None]:
+        was_in_scope = self.is_in_scope
+        self.leave_scope()
+        try:
+            yield
+        finally:
+            if was_in_scope:
+                self.enter_scope()
+
+    def _hand_over(self) -> None:
+        if self._has_handed_over or next(loops.running(), None) is not None:
+            return
+        self._has_handed_over = True
+        self.leave_scope()
+        self.randomness.close()
+        if self.turns is not None:
+            self.turns.stop()
+        if self.is_distributed:
+            logging.warning(
+                "The script creates its own strategy, which is used from here on. All workers still share one random "
+                "seed. To avoid that, start the script with `tfdist-ext run`."
+            )
+
+    def _participants(self, loop: loops.Loop) -> Sequence[Participant]:
+        if loop.strategy is not self.strategy or any(loops.running(self.strategy)):
+            return ()
+        self.has_run_a_loop = True
+        self._preparing.close()
+        return [_Together(self, aligns=not loop.kind.endswith("_on_batch"))]
+
+    def _reject_training_loop(self, variables: Sequence[keras.Variable]) -> None:
+        if not (self.is_in_scope and self.is_distributed) or next(loops.running(), None) is not None:
+            return
+        # The path of a weight begins with its layer. Optimizing an image, as in style transfer, is no training.
+        if any(isinstance(one, keras.Variable) and "/" in one.path for one in variables):
+            raise NotImplementedError(
+                "This script trains with a hand-written loop, which cannot be distributed without changes. Move the "
+                f"step into `train_step` and call `fit`, or port the loop as {PORTING_GUIDE} describes."
+            )
+
+
+class _Together(Participant):
+    stage = Stage.SCRIPT
+
+    def __init__(self, script: WholeScript, *, aligns: bool):
+        self._script, self._aligns = script, aligns
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        turns = self._script.turns
+        with contextlib.nullcontext() if turns is None else turns.together():
+            yield
+            if self._aligns:
+                self._script.randomness.align()
+
+
+def _is_elastic(strategy: tf.distribute.Strategy) -> bool:
+    return savable(strategy).elastic_job is not None
+
+
+@functools.cache
+def _warn_of_late_configuration(name: str) -> None:
+    logging.warning(
+        "The script's call of `%s` is ignored, because the strategy has already set up devices and threads. Use "
+        "CUDA_VISIBLE_DEVICES or --threads instead.",
+        name,
+    )
