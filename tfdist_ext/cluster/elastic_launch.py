@@ -7,6 +7,8 @@ program, a worker replaces the mode with "finished" and the names of the workers
 
 from __future__ import annotations
 
+import contextlib
+import os
 import pathlib
 import re
 from collections.abc import Sequence
@@ -18,6 +20,8 @@ from tfdist_ext.cluster import environment
 REGROUP = "regroup"
 RESTART = "restart"
 FINISHED = "finished"
+# A worker that becomes the leader writes this to standard output, so that the launcher switches at the right byte.
+LEADER_MARK = b"\x1b]tfdist-ext;leader\x07"
 _RANGE = re.compile(r"(\d+):(\d+)", re.ASCII)
 
 
@@ -70,6 +74,13 @@ def announce(mode: str) -> None:
 def announce_end(members: Sequence[str]) -> None:
     """Reports that this worker's program has ended, and which workers trained last, the leader first."""
     _write(" ".join([FINISHED, *members]))
+
+
+def announce_leadership() -> None:
+    """Reports that this worker now leads, if the launcher shows only the leader's output."""
+    if environment.variable(environment.FOLLOWS_LEADER):
+        with contextlib.suppress(OSError):
+            os.write(1, LEADER_MARK)
 
 
 def _write(text: str) -> None:

@@ -25,6 +25,9 @@ REPORT = "TFDIST_EXT_REPORT"
 DIAGNOSTICS = "TFDIST_EXT_DIAGNOSTICS"
 STEP_CHECK = "TFDIST_EXT_STEP_CHECK"
 GPU_GROWTH = "TF_FORCE_GPU_ALLOW_GROWTH"
+NATIVE_LOG_LEVEL = "TF_CPP_MIN_LOG_LEVEL"
+# Set by a launcher that shows the output of the leader only.
+FOLLOWS_LEADER = "TFDIST_EXT_FOLLOWS_LEADER"
 # Folder of this machine for checkpoints that are not in their store yet.
 SPILL = "TFDIST_EXT_SPILL"
 # Seconds that tasks wait for each other at the start, where the program does not say.

@@ -18,7 +18,7 @@ from typing import Any, Protocol
 import numpy as np
 import tensorflow as tf
 
-from tfdist_ext import compat
+from tfdist_ext import compat, errors
 from tfdist_ext.collectives import buckets, bundles
 from tfdist_ext.collectives.buffer_pool import BufferPool
 from tfdist_ext.collectives.future import Future
@@ -69,6 +69,8 @@ class HostCollectives:
         self._last: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self._waiting: dict[int, Any] = {}
         self._numbers = itertools.count()
+        # For each running call of `failing_quietly`, its errors. Shared with the copies that `among` returns.
+        self._quiet_calls: list[list[errors.CollectiveError]] = []
         self.buffers = BufferPool(max_buffers_of_a_size=128)
         self._is_step_counted = False
         self._waits: collections.deque[tuple[float, float]] = collections.deque(maxlen=4096)
@@ -97,6 +99,26 @@ class HostCollectives:
         """Releases the operations that a failed step had started."""
         self._waiting.clear()
         self._is_step_counted = False
+
+    def failing_quietly(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Wraps a traced function, so that TensorFlow does not log the errors of its collectives.
+
+        They leave the graph like `quiet_errors`. Elsewhere, a program could take that for the end of its data.
+        """
+
+        def call(*args: Any) -> Any:
+            failures: list[errors.CollectiveError] = []
+            self._quiet_calls.append(failures)
+            try:
+                return function(*args)
+            except tf.errors.OutOfRangeError:
+                if failures:
+                    raise failures[0] from None
+                raise
+            finally:
+                self._quiet_calls.pop()
+
+        return call
 
     # --- operations --------------------------------------------------------------------------------------------
     def sum(self, tensors, name: str, counts_step: bool = False) -> list:
@@ -330,6 +352,11 @@ class HostCollectives:
             try:
                 return noted(*arrays)
             except self.quiet_errors as error:
+                raise StopIteration(type(error).__name__) from None
+            except errors.CollectiveError as error:
+                if not (calls := self._quiet_calls[-1:]):
+                    raise
+                calls[0].append(error)
                 raise StopIteration(type(error).__name__) from None
 
         with self.after_earlier_collectives():

@@ -123,9 +123,9 @@ class Operation:
         """A task that this operation needs has announced its end."""
         peer = self.task_names[rank]
         text = (
-            f"{peer} left the group normally (its program ended, or closed the group), but {self._me} still needs "
-            f"it in {self._where}, where it waited {self.waited_seconds:.1f} s. Do all tasks run the same number of "
-            "steps?"
+            f"{peer} left the group (its program ended, failed or closed the group), but {self._me} still needs it in "
+            f"{self._where}, where it waited {self.waited_seconds:.1f} s. Check its output, and that all tasks run the "
+            "same number of steps."
         )
         return errors.PeerLostError(text, **self._facts(peer))
 

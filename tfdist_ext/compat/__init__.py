@@ -355,6 +355,7 @@ from tfdist_ext.compat.strategies import (
     variable_class_mapping,
     variable_policy_mapping,
 )
+from tfdist_ext.compat.tracebacks import shorten_tracebacks
 from tfdist_ext.compat.unallocated_models import UnallocatedVariable, isolated_keras_state
 from tfdist_ext.compat.variable_initialization import constant_of, initial_constant
 from tfdist_ext.compat.versions import KERAS_LOGS_OUTPUTS_BY_ROWS, check_versions

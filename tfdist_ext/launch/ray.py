@@ -5,7 +5,6 @@ Ray finds places, passes output on and tells of lost hosts; what a failure means
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import threading
 from collections.abc import Callable, Mapping, Sequence
@@ -23,7 +22,6 @@ from tfdist_ext.launch.plan import (
 )
 from tfdist_ext.launch.ray_place import Place
 from tfdist_ext.launch.run import secret_of_job
-from tfdist_ext.launch.supervision.children import NUM_LAST_LINES
 from tfdist_ext.launch.supervision.decisions import Rules
 from tfdist_ext.launch.supervision.elastic_decisions import WorkerRange
 from tfdist_ext.launch.supervision.elastic_supervisor import DEFAULT_MAX_RESTARTS, ElasticSupervisor
@@ -293,7 +291,6 @@ class _Followed:
     """A task on another host, and the thread that passes its output on; see `RunningTask`."""
 
     def __init__(self, name: str, actor: Any, environment: Mapping[str, str], job: bytes, printers, on_exit):
-        self.last_lines: collections.deque[str] = collections.deque(maxlen=NUM_LAST_LINES)
         self._name, self._actor, self._printers = name, actor, printers
         self._thread = threading.Thread(target=self._follow, args=(environment, job, on_exit), daemon=True)
         self._thread.start()
@@ -315,15 +312,11 @@ class _Followed:
             while code is None:
                 *streams, code = ray.get(self._actor.follow.remote())
                 for printer, lines in zip(self._printers, streams, strict=True):
-                    self._show(printer, lines)
+                    printer.write(self._name, lines)
         except ray.exceptions.RayError as error:
             code = _LOST
-            self._show(self._printers[1], [f"Ray has lost this task: {str(error).splitlines()[0]}"])
+            self._printers[1].write(self._name, [f"Ray has lost this task: {str(error).splitlines()[0]}"])
         on_exit(code)
-
-    def _show(self, printer: Any, lines: list[str]) -> None:
-        self.last_lines.extend(lines)
-        printer.write(self._name, lines)
 
 
 def _needs_of(task: Task, resources: Any) -> dict[str, float]:

@@ -221,6 +221,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         cluster_secret: str | None = None,
     ):
         compat.check_versions()
+        compat.shorten_tracebacks()
         self.update_policy = Asynchronous() if update_policy is None else update_policy
         self.requeue_dropped = requeue_dropped
         self.too_few_workers = arguments.one_of("too_few_workers", too_few_workers, _TOO_FEW)

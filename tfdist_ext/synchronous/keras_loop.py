@@ -36,6 +36,7 @@ from tfdist_ext.synchronous.gradients import applying
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.pipeline import support as pipeline
 from tfdist_ext.synchronous.pipeline.step import PipelineStep
+from tfdist_ext.synchronous.progress import LeaderProgress
 from tfdist_ext.synchronous.replica_reader import ReplicaReader, warn_of_long_epochs
 from tfdist_ext.synchronous.steps import first_batches, xla
 from tfdist_ext.synchronous.steps.step import PredictStep, Step, TestStep, TrainStep
@@ -47,6 +48,7 @@ from tfdist_ext.synchronous.tensor_parallel import variable as tensor_parallel
 @functools.cache
 def install() -> None:
     """Replaces the functions of Keras that must know of replicas; once in a process."""
+    compat.shorten_tracebacks()
     patches.install()
     xla.install()
     compat.keep_losses_of_replicas_apart()
@@ -116,6 +118,7 @@ class SynchronousHooks:
         function = (
             predict_batches if model.run_eagerly else tf.function(predict_batches, reduce_retracing=True)
         )
+        function = _failing_quietly(model, function)
         if _is_checked(model, step):
             function = first_batches.offering_first(step.planner, function)
         return same_input.checking(self.strategy.extended.groups, function)
@@ -145,6 +148,8 @@ class SynchronousHooks:
     def participants(self, loop: Loop) -> list[Participant]:
         """See `KerasHooks`."""
         found = [*self.timers(loop.model), _OnReplicas(loop), self._output(loop)]
+        if not loop.is_validation:
+            found.append(LeaderProgress(loop, lambda: self.strategy.is_leader))
         if (group := self.process_group) is not None:
             found.append(Consistency(loop, group))
         return found
@@ -191,9 +196,14 @@ def _function_of_steps(model: keras.Model, step: Any, *arguments: Any) -> Callab
     def create() -> Callable[..., Any]:
         communicates = model.distribute_strategy.extended.communicates
         with compat.hiding_jit_compile(model) if communicates else contextlib.nullcontext():
-            return compat.function_of_steps(model, step, *arguments)
+            return _failing_quietly(model, compat.function_of_steps(model, step, *arguments))
 
     return first_batches.FirstBatches(model, step.planner, create) if _is_checked(model, step) else create()
+
+
+def _failing_quietly(model: keras.Model, function: Callable[..., Any]) -> Callable[..., Any]:
+    world = model.distribute_strategy.extended.groups.world
+    return function if world is None or model.run_eagerly else world.failing_quietly(function)
 
 
 def _warn_of_lone_model(loop: Loop) -> tuple[()]:

@@ -79,7 +79,7 @@ def test_worker_0_restarts_alone_at_its_address(run, tmp_path):
         """,
     )
     assert (done.returncode, started) == (0, ["0-0-0", "0-0-1", "0-1-0", "0-2-0"]), done.stderr
-    assert "worker:0 was ended by SIGKILL; restarting it alone (restart 1 of 3)" in done.stderr
+    assert "worker:0 was killed by SIGKILL; restarting it alone (restart 1 of 3)" in done.stderr
     assert len({file.read_text() for file in tmp_path.glob("started-*")} - {""}) == 1
 
 

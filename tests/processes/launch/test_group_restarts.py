@@ -98,15 +98,11 @@ def test_the_budget_ends_with_the_history_and_the_last_failure(script):
     # All three end at once: a crash loop.
     assert report[0].startswith("failed after 2 restarts; crash loop: the last 3 attempts")
     assert [line.rpartition(": ")[2] for line in report[1:4]] == [
-        "worker:0 was ended by SIGKILL",
-        "worker:0 was ended by SIGKILL",
+        "worker:0 was killed by SIGKILL",
+        "worker:0 was killed by SIGKILL",
         "worker:0 ended with exit code 7",
     ]
-    assert report[4:] == [
-        "first failure: worker:0 ended with exit code 7",
-        "the last lines of worker:0:",
-        "  this is attempt 3",
-    ]
+    assert report[4:] == ["first failure: worker:0 ended with exit code 7"]
 
 
 def test_a_wrong_command_line_is_not_started_again(script):

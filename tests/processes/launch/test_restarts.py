@@ -74,7 +74,7 @@ def test_the_history_has_a_line_an_attempt():
     restarts.begin()
     assert restarts.report("finished") == [
         "finished after 2 restarts:",
-        "  attempt 1 failed at 2026-01-02 12:00:00, 12.3 s after its start: worker:1 was ended by SIGKILL",
+        "  attempt 1 failed at 2026-01-02 12:00:00, 12.3 s after its start: worker:1 was killed by SIGKILL",
         "  attempt 2 failed at 2026-01-02 12:00:00, 7.0 s after its start: worker:0 ended with exit code 143 "
         "(preempted)",
     ]

@@ -105,20 +105,18 @@ def test_prefixes_tf_configs_and_log_files(script, tmp_path):
     assert b"10%\r20%\r100%" in log and b"bad \xff byte" in log
 
 
-def test_the_first_failure_is_named_last_with_its_last_lines_and_its_exit_code(script):
+def test_the_first_failure_is_named_last_with_its_last_line_and_its_exit_code(script):
     command = script("""
         if task == "worker:1":
             for line in range(30):
-                print("line", line)
+                print("line", line, file=sys.stderr)
             raise SystemExit(7)
         stay()
     """)
     done = run(command, "--workers", "3")
     assert done.returncode == 7
     report = done.stderr[done.stderr.index("first failure") :]
-    assert report.startswith("first failure: worker:1 ended with exit code 7\n")
-    assert "line 29" in report.splitlines()[-1]
-    assert "line 10" in report and "line 9\n" not in report
+    assert report.splitlines() == ["first failure: worker:1 ended with exit code 7", "[worker:1] line 29"]
 
 
 def test_a_signal_is_the_exit_code_and_has_a_name(script):
@@ -128,7 +126,7 @@ def test_a_signal_is_the_exit_code_and_has_a_name(script):
         stay()
     """), "--workers", "2")  # fmt: skip
     assert done.returncode == 128 + signal.SIGKILL
-    assert "first failure: worker:0 was ended by SIGKILL" in done.stderr
+    assert "first failure: worker:0 was killed by SIGKILL" in done.stderr
 
 
 def test_a_task_that_ignores_sigterm_is_killed(script, tmp_path):
@@ -282,23 +280,27 @@ def test_an_evaluator_that_times_out_is_reported(script):
     assert "the evaluator timed out" in done.stderr and "--evaluator-timeout-seconds" in done.stderr
 
 
-def test_tensorflows_startup_lines_are_shown_once_and_logged_for_every_task(script, tmp_path):
-    once = [
+def test_tensorflows_startup_lines_are_hidden_and_logged_for_every_task(script, tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    hidden = [
         "WARNING: All log messages before absl::InitializeLog() is called are written to STDERR",
         "I0000 00:00:1766735000.{pid} {pid:7} cudart_stub.cc:31] Could not find cuda drivers on your machine.",
         "2025-12-26 07:43:20.{pid}: I tensorflow/core/util/port.cc:153] oneDNN custom operations are on.",
-        "To enable the following instructions: AVX2, rebuild TensorFlow with the appropriate compiler flags.",
+        "E0000 00:00:1766735000.{pid} {pid:7} cuda_platform.cc:5] failed call to cuInit: UNKNOWN ERROR (303)",
+    ]
+    once = [
+        "E0000 00:00:1766735000.{pid} {pid:7} meta_optimizer.cc:5] An error.",
+        "W0000 00:00:1766735000.{pid} {pid:7} cache_dataset_ops.cc:9] A warning about the program.",
     ]
     always = [
         "I0000 00:00:1766735000.{pid} {pid:7} gpu_device.cc:2020] Created device for {task}",
-        "E0000 00:00:1766735000.{pid} {pid:7} cuda_diagnostics.cc:5] An error.",
-        "W0000 00:00:1766735000.{pid} {pid:7} cache_dataset_ops.cc:9] A warning about the program.",
         "The program's own line.",
     ]
-    body = f"for line in {once + always}: print(line.format(pid=os.getpid(), task=task), file=sys.stderr)"
+    lines = [f"{line}\n" for line in hidden + once + always]
+    body = f"for line in {lines}: os.write(2, line.format(pid=os.getpid(), task=task).encode())"
     done = run(script(body), "--workers", "3", "--log-dir", str(tmp_path / "logs"))
-    endings = [line.removesuffix("{task}")[-9:] for line in once + always]
+    endings = [line.removesuffix("{task}")[-9:] for line in hidden + once + always]
     counts = [sum(ending in line for line in done.stderr.splitlines()) for ending in endings]
-    assert (done.returncode, counts) == (0, [1] * 4 + [3] * 4), done.stderr
+    assert (done.returncode, counts) == (0, [0] * 4 + [1] * 2 + [3] * 2), done.stderr
     logs = [path.read_text() for path in (tmp_path / "logs").glob("worker*")]
     assert len(logs) == 3 and all(ending in log for log in logs for ending in endings)

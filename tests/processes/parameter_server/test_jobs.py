@@ -60,4 +60,4 @@ def test_p13_a_job_that_loses_its_ps_fails_and_says_so(tmp_path):
     # TF#7767.
     done = run(tmp_path, "--workers", "1", "--ps", "1", arguments=["lose-ps"])
     assert done.returncode == 128 + signal.SIGKILL
-    assert "first failure: ps:0 was ended by SIGKILL" in done.stderr
+    assert "first failure: ps:0 was killed by SIGKILL" in done.stderr

@@ -97,7 +97,7 @@ def test_a_task_that_has_left_is_named_by_all_that_need_it(leaver, is_warm):
         assert [group.last_failure for group in others] == [None] * (SIZE - 1)
         for error in each(others, lambda group: group.barrier("more")):
             assert isinstance(error, errors.PeerLostError)
-            assert f"worker:{leaver} left the group normally" in str(error)
+            assert f"worker:{leaver} left the group" in str(error)
 
 
 @pytest.mark.parametrize(

@@ -214,7 +214,7 @@ def test_goodbye_is_an_error_only_for_those_who_still_need_the_task():
         root = groups[1].submit_broadcast(np.ones(3), root=1, name="from 1")
         np.testing.assert_array_equal(waiting.result(DEADLINE_SECONDS), np.ones(3))
         for future in (root, groups[0].submit_barrier("all")):
-            with pytest.raises(errors.PeerLostError, match="worker:2 left the group normally"):
+            with pytest.raises(errors.PeerLostError, match="worker:2 left the group"):
                 future.result(DEADLINE_SECONDS)
 
 

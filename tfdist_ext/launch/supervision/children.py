@@ -4,31 +4,52 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import dataclasses
 import os
+import re
+import select
 import selectors
 import signal
 import subprocess
 import sys
+import termios
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import IO, Protocol
+from typing import Protocol
 
 from tfdist_ext.launch.supervision import guard as guard_lib
+from tfdist_ext.launch.supervision import native_logs
 from tfdist_ext.launch.supervision.output import LineAssembler, LogFile, Printer
 
 NUM_LAST_LINES = 20
 _PROGRESS_SECONDS = 10.0
+_READ_BYTES = 65_536
+_MAX_READS = 64
+# How long the rest of a log record may take; a pseudoterminal delivers it in pieces.
+_RECORD_SECONDS = 0.02
+_RECORD = re.compile(f"{native_logs.HEADER}|InitializeLog".encode())
+
+
+@dataclasses.dataclass(frozen=True)
+class Attachment:
+    """Connects a task to a reader of bytes instead of lines.
+
+    Attributes:
+        take: Called with a descriptor, 1 or 2, and its bytes, which are empty at the end. False closes that stream.
+        reads_input: Whether the task inherits standard input.
+        is_merged: Whether standard output shares the channel of standard error.
+        terminals: The descriptors that are pseudoterminals, of the size of the launcher's own.
+    """
+
+    take: Callable[[int, bytes], bool]
+    reads_input: bool = False
+    is_merged: bool = False
+    terminals: Collection[int] = ()
 
 
 class RunningTask(Protocol):
-    """A task that was started, wherever it runs.
-
-    Attributes:
-        last_lines: The last lines that it wrote, of both streams.
-    """
-
-    last_lines: collections.deque[str]
+    """A task that was started, wherever it runs."""
 
     def send_signal(self, signum: int) -> None:
         """Sends a signal to the task and all its children; does nothing if it has ended."""
@@ -92,6 +113,7 @@ class Child:
         guard: Guard,
         on_exit: Callable[[int], None],
         cpus: Collection[int] | None = None,
+        attachment: Attachment | None = None,
     ):
         self.last_lines: collections.deque[str] = collections.deque(maxlen=NUM_LAST_LINES)
         self.name = name
@@ -99,19 +121,33 @@ class Child:
         self._lock = threading.Lock()
         self._ended = False
         self._guard = guard
-        # A session of its own: Ctrl-C in the terminal reaches the launcher alone, which passes it on once.
-        with _running_on(cpus):
+        readers, writers = {}, {}
+        with contextlib.ExitStack() as ours, contextlib.ExitStack() as theirs, _running_on(cpus):
+            for descriptor in (2,) if attachment and attachment.is_merged else (1, 2):
+                is_terminal = attachment is not None and descriptor in attachment.terminals
+                readers[descriptor], writers[descriptor] = _open_channel(descriptor, is_terminal)
+                ours.callback(os.close, readers[descriptor])
+                theirs.callback(os.close, writers[descriptor])
+            # A session of its own: Ctrl-C in the terminal reaches the launcher alone, which passes it on once.
             self._process = subprocess.Popen(
                 command,
                 env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
+                stdin=None if attachment and attachment.reads_input else subprocess.DEVNULL,
+                stdout=writers.get(1, writers[2]),
+                stderr=writers[2],
                 start_new_session=True,
             )
+            ours.pop_all()
+        noise = {1: None, 2: native_logs.noise_pattern(environment)}
+        streams = [
+            _Stream(
+                self, descriptor, reader, printers[descriptor - 1], log_file, noise[descriptor], attachment
+            )
+            for descriptor, reader in readers.items()
+        ]
         self.pid = self._process.pid
         guard.tell("+", self.pid)
-        self._reader = threading.Thread(target=self._read, args=(printers, log_file), daemon=True)
+        self._reader = threading.Thread(target=self._read, args=(streams, log_file), daemon=True)
         self._reader.start()
         threading.Thread(target=self._await, args=(on_exit,), daemon=True).start()
 
@@ -144,18 +180,16 @@ class Child:
         self._guard.tell("-", self.pid)
         on_exit(code)
 
-    def _read(self, printers: tuple[Printer, Printer], log: LogFile | None) -> None:
+    def _read(self, streams: Sequence[_Stream], log: LogFile | None) -> None:
         try:
             with selectors.DefaultSelector() as selector:
-                for stream, printer in zip(
-                    (self._process.stdout, self._process.stderr), printers, strict=True
-                ):
-                    assert stream is not None
-                    selector.register(stream, selectors.EVENT_READ, _Stream(self, stream, printer, log))
+                for stream in streams:
+                    selector.register(stream.reader, selectors.EVENT_READ, stream)
                 while selector.get_map():
                     for key, _ in selector.select():
                         if not key.data.read_some():
-                            selector.unregister(key.fileobj)
+                            selector.unregister(key.fd)
+                            os.close(key.fd)
         finally:
             if log:
                 log.close()
@@ -171,28 +205,49 @@ class Child:
         printer.write(self.name, lines)
 
 
+@dataclasses.dataclass
 class _Stream:
-    """One of the two pipes of a child."""
+    """Standard output or standard error of a child."""
 
-    def __init__(self, child: Child, stream: IO[bytes], printer: Printer, log: LogFile | None):
-        self._child = child
-        self._stream = stream
-        self._printer = printer
-        self._log = log
-        self._assembler = LineAssembler()
-        self._shown_at = time.monotonic()
+    _child: Child
+    _descriptor: int
+    reader: int
+    _printer: Printer
+    _log: LogFile | None
+    _noise: re.Pattern[bytes] | None
+    _attachment: Attachment | None
+    _assembler: LineAssembler = dataclasses.field(default_factory=LineAssembler)
+    _shown_at: float = dataclasses.field(default_factory=time.monotonic)
 
     def read_some(self) -> bool:
         """Reads what is there; False at the end."""
-        data = os.read(self._stream.fileno(), 65_536)
+        data = self._read_records()
         if self._log is not None:
             self._log.write(data)
+        if data and self._noise and not (data := self._noise.sub(b"", data)):
+            return True
+        if self._attachment is not None:
+            if self._descriptor in self._attachment.terminals:
+                _copy_size(self._descriptor, self.reader)
+            return self._attachment.take(self._descriptor, data) and bool(data)
         lines = self._assembler.feed(data) if data else self._assembler.finish()
         self._child.show(self._printer, lines)
         self._show_progress_bar(bool(lines))
-        if not data:
-            self._stream.close()
         return bool(data)
+
+    def _read_records(self) -> bytes:
+        """Reads until the writer pauses, so that no log record is cut in two."""
+        pieces, seconds = [], 0.0
+        poll = select.poll()
+        poll.register(self.reader, select.POLLIN)
+        # A pseudoterminal reports its end as an error.
+        with contextlib.suppress(OSError):
+            while piece := os.read(self.reader, _READ_BYTES):
+                pieces.append(piece)
+                seconds = _RECORD_SECONDS if _RECORD.search(piece) else seconds
+                if len(pieces) == _MAX_READS or not poll.poll(seconds * 1000):
+                    break
+        return b"".join(pieces)
 
     def _show_progress_bar(self, has_lines: bool) -> None:
         """Shows a long-lived progress bar now and then, so that a long epoch is not silent."""
@@ -203,6 +258,25 @@ class _Stream:
         if state and now - self._shown_at >= _PROGRESS_SECONDS:
             self._shown_at = now
             self._printer.write(self._child.name, [state])
+
+
+def _open_channel(descriptor: int, is_terminal: bool) -> tuple[int, int]:
+    """Returns the reading and the writing end of a pseudoterminal if one is wanted and available, else of a pipe."""
+    if is_terminal:
+        with contextlib.suppress(OSError):
+            reader, writer = os.openpty()
+            # The user's terminal translates the line ends.
+            modes = termios.tcgetattr(writer)
+            modes[1] &= ~termios.OPOST
+            termios.tcsetattr(writer, termios.TCSANOW, modes)
+            _copy_size(descriptor, reader)
+            return reader, writer
+    return os.pipe()
+
+
+def _copy_size(source: int, target: int) -> None:
+    with contextlib.suppress(termios.error):
+        termios.tcsetwinsize(target, termios.tcgetwinsize(source))
 
 
 @contextlib.contextmanager

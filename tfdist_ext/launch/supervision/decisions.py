@@ -120,14 +120,14 @@ def ending(code: int) -> str:
 
     Example:
         >>> ending(3), ending(-9)
-        ('ended with exit code 3', 'was ended by SIGKILL')
+        ('ended with exit code 3', 'was killed by SIGKILL')
     """
     if code >= 0:
         return f"ended with exit code {code}"
     try:
-        return f"was ended by {signal.Signals(-code).name}"
+        return f"was killed by {signal.Signals(-code).name}"
     except ValueError:
-        return f"was ended by signal {-code}"
+        return f"was killed by signal {-code}"
 
 
 class JobDecisions:

@@ -51,6 +51,7 @@ class ElasticSupervisor(Supervisor):
         restart_rules: See `Supervisor`.
         log_dir: See `Supervisor`.
         cpus_of: See `Supervisor`.
+        as_one_process: See `Supervisor`. The output follows the leader when another worker takes over.
     """
 
     _decisions: ElasticDecisions
@@ -66,7 +67,9 @@ class ElasticSupervisor(Supervisor):
         restart_rules: RestartRules,
         log_dir: pathlib.Path | None = None,
         cpus_of: Callable[[Task], Collection[int] | None] = lambda task: None,
+        as_one_process: bool = False,
     ):
+        self._can_change_leader = as_one_process and not shape.num_ps
         super().__init__(
             command,
             self._plan_attempt,
@@ -74,6 +77,7 @@ class ElasticSupervisor(Supervisor):
             restart_rules=restart_rules,
             log_dir=log_dir,
             cpus_of=cpus_of,
+            as_one_process=as_one_process,
         )
         self._hosts, self._shape, self._bounds = hosts, shape, bounds
         self._num_available = shape.num_trainers
@@ -86,7 +90,10 @@ class ElasticSupervisor(Supervisor):
             shape = shape.with_trainers(min(self._num_available, self._bounds.max_workers))
             self._say(f"these workers cannot regroup in place; restarting with {shape.num_trainers}")
         planned = self._hosts.plan_attempt(shape, restart_count, lost)
-        return {task: {**own, environment.ELASTIC: str(self._bounds)} for task, own in planned.items()}
+        shared = {environment.ELASTIC: str(self._bounds)}
+        if self._can_change_leader:
+            shared[environment.FOLLOWS_LEADER] = "1"
+        return {task: {**own, **shared} for task, own in planned.items()}
 
     def _new_decisions(self) -> ElasticDecisions:
         return ElasticDecisions(list(self._environments), self._rules, self._bounds)
@@ -108,7 +115,9 @@ class ElasticSupervisor(Supervisor):
         if decisions.has_finished and not had_finished:
             self._hosts.mark_finished()
             if starting := [str(action.task) for action in actions if isinstance(action, SendSignal)]:
-                self._say(f"training has finished; stopping {', '.join(starting)}, which had not joined yet")
+                self._console.narrate(
+                    f"training has finished; stopping {', '.join(starting)}, which had not joined yet"
+                )
         elif task in decisions.retired:
             left = len(decisions.workers) - len(decisions.retired)
             self._say(f"{task} {ending(code)} and has no restarts left; continuing with {left}")

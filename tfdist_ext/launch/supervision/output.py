@@ -17,6 +17,7 @@ from typing import BinaryIO, Protocol
 MAX_LINE_BYTES = 65_536
 # Colours pass; a bell, a backspace or a stray control byte would garble the other tasks' lines.
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1a\x1c-\x1f\x7f]")
+_MESSAGE = re.compile(rb"Traceback|Warning|Error|WARNING|ERROR|\.cc:\d+\]")
 
 
 class LineAssembler:
@@ -31,7 +32,8 @@ class LineAssembler:
         (['one'], ['two', '20%'])
     """
 
-    def __init__(self, max_line_bytes: int = MAX_LINE_BYTES):
+    def __init__(self, max_line_bytes: int = MAX_LINE_BYTES, keeps_progress_bars: bool = True):
+        self._keeps_progress_bars = keeps_progress_bars
         self._max_line_bytes = max_line_bytes
         self._pending = b""
 
@@ -45,7 +47,7 @@ class LineAssembler:
             The lines that it completes, without their ends. A line longer than the maximum is cut.
         """
         *complete, self._pending = (self._pending + data).split(b"\n")
-        lines = [_as_text(line) for line in complete]
+        lines = [_as_text(line) for line in complete if self._is_kept(line)]
         if len(self._pending) > self._max_line_bytes:
             self._pending = _last_states(self._pending)
         if len(self._pending) > self._max_line_bytes:
@@ -60,7 +62,12 @@ class LineAssembler:
             The last line, if it had no end.
         """
         pending, self._pending = self._pending, b""
-        return [_as_text(pending)] if pending.strip() else []
+        return [_as_text(pending)] if pending.strip() and self._is_kept(pending) else []
+
+    def _is_kept(self, line: bytes) -> bool:
+        # A message that interrupts a progress bar shares its line.
+        is_bar = b"\r" in line.rstrip(b"\r") and not _MESSAGE.search(line.rpartition(b"\r")[2])
+        return self._keeps_progress_bars or not is_bar
 
     def state_of_progress_bar(self) -> str | None:
         """Looks at the line that is being written over.
@@ -84,7 +91,6 @@ class PrefixedPrinter:
     Args:
         stream: Text file that gets the lines.
         hidden: Lines that begin like this are left out.
-        is_repeated: Called with each other line, from one thread at a time; True leaves it out.
         on_loss: Called once with a sentence when the stream takes no more (a full disk, a terminal that was closed).
             The lines that follow are dropped: the tasks must not stall on full pipes because of that.
 
@@ -101,16 +107,15 @@ class PrefixedPrinter:
         stream: BinaryIO,
         *,
         hidden: re.Pattern[str] | None = None,
-        is_repeated: Callable[[str], bool] = lambda line: False,
         on_loss: Callable[[str], None] | None = None,
     ):
         self._stream = stream
         self._hidden = hidden
-        self._is_repeated = is_repeated
         self._on_loss = on_loss
         # Held for whole lines: the threads of all tasks write to one stream.
         self._lock = threading.Lock()
         self._closed = False
+        self.has_lost_reader = False
 
     def write(self, name: str, lines: list[str]) -> None:
         """Writes lines, each after `[name] `.
@@ -120,17 +125,21 @@ class PrefixedPrinter:
             lines: Text without line ends.
         """
         shown = [line for line in lines if not (self._hidden and self._hidden.match(line))]
+        self.write_bytes("".join(f"[{name}] {line}\n" for line in shown).encode("utf-8", "replace"))
+
+    def write_bytes(self, data: bytes) -> None:
+        """Writes bytes as they are."""
         with self._lock:
-            text = "".join(f"[{name}] {line}\n" for line in shown if not self._is_repeated(line))
-            if text and not self._closed:
+            if data and not self._closed:
                 try:
-                    self._stream.write(text.encode("utf-8", "replace"))
+                    self._stream.write(data)
                     self._stream.flush()
                 except (OSError, ValueError) as error:
                     self._give_up(error)
 
     def _give_up(self, error: Exception) -> None:
         self._closed = True
+        self.has_lost_reader = isinstance(error, BrokenPipeError)
         # Python flushes at its end what the stream still holds; that would fail again and change the exit code.
         with contextlib.suppress(OSError, ValueError):
             nowhere = os.open(os.devnull, os.O_WRONLY)

@@ -8,7 +8,6 @@ import pathlib
 import queue
 import re
 import signal
-import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -17,19 +16,20 @@ from typing import Protocol
 
 from tfdist_ext.cluster import Task
 from tfdist_ext.launch.supervision.children import Child, Guard, RunningTask
+from tfdist_ext.launch.supervision.console import Console, OneProcessConsole
 from tfdist_ext.launch.supervision.decisions import (
     Action,
-    Failure,
     Finish,
     JobDecisions,
+    Phase,
     Restart,
     Rules,
     SendSignal,
     ending,
 )
-from tfdist_ext.launch.supervision.output import LogFile, PrefixedPrinter
+from tfdist_ext.launch.supervision.exit_order import Blame, ExitOrder
+from tfdist_ext.launch.supervision.output import LogFile, Printer
 from tfdist_ext.launch.supervision.restarts import FailedAttempt, GroupRestarts, RestartRules
-from tfdist_ext.launch.supervision.startup_lines import StartupLines
 
 _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _OUTPUT_SECONDS = 2.0
@@ -56,7 +56,7 @@ class StartTask(Protocol):
         task: Task,
         environment: Mapping[str, str],
         *,
-        printers: tuple[PrefixedPrinter, PrefixedPrinter],
+        printers: tuple[Printer, Printer],
         on_exit: Callable[[int], None],
     ) -> RunningTask:
         """Starts it; `on_exit` is to be called with its return code."""
@@ -75,7 +75,11 @@ class Supervisor:
         names: What to call a task in the output, where that is not its own name.
         hidden: Lines of standard error that begin like this are not shown.
         cpus_of: Returns the CPUs to which a task on this machine is pinned, or None.
+        as_one_process: Whether the job reads like one process. The leader, which is the chief or else the first worker,
+            gets standard input, and its output passes through. The others add only messages that it lacks.
     """
+
+    _can_change_leader = False
 
     def __init__(
         self,
@@ -88,6 +92,7 @@ class Supervisor:
         names: Mapping[Task, str] | None = None,
         hidden: re.Pattern[str] | None = None,
         cpus_of: Callable[[Task], Collection[int] | None] = lambda task: None,
+        as_one_process: bool = False,
     ):
         self._command = command
         self._plan = plan
@@ -100,10 +105,8 @@ class Supervisor:
         self._events: queue.SimpleQueue[_Exited | _Interrupted] = queue.SimpleQueue()
         self._children: dict[Task, RunningTask] = {}
         self._has_lost_logs = False
-        self._printers = (
-            PrefixedPrinter(sys.stdout.buffer, on_loss=self._say),
-            PrefixedPrinter(sys.stderr.buffer, hidden=hidden, is_repeated=StartupLines().is_repeated),
-        )
+        self._exits = ExitOrder()
+        self._console = OneProcessConsole(self._can_change_leader) if as_one_process else Console(hidden)
 
     def run(self) -> int:
         """Starts the tasks and stays until none runs and none is to be started again.
@@ -147,6 +150,8 @@ class Supervisor:
         self._environments = self._plan(num_restarts)
         self._decisions = self._new_decisions()
         self._started_at = time.monotonic()
+        leader = min(self._environments, key=lambda task: (task.type != "chief", task.type != "worker"))
+        self._console.begin_attempt(self._name(leader))
         for task in self._environments:
             if num_restarts:
                 self._write_heading(task)
@@ -180,6 +185,7 @@ class Supervisor:
             failed, interrupted=self._decisions.was_interrupted, final_reason=self._final_reason()
         )
         if delay is not None:
+            self._console.explain(failed.name, failed.code, is_final=False)
             self._say(self._restarts.announcement(delay))
         return delay
 
@@ -194,10 +200,13 @@ class Supervisor:
         outcome = "failed" if finish.first_failure else "finished"
         if finish.code and not finish.first_failure:
             outcome = f"stopped by {signal.Signals(finish.code - 128).name}"
-        for line in self._restarts.report(outcome):
+        failure, history = finish.first_failure, self._restarts.report(outcome)
+        if failure is None and self._decisions.first_failure is None:
+            self._console.finish(list(map(self._name, self._children)), self._decisions.was_interrupted)
+        for line in history:
             self._say(line)
-        if finish.first_failure is not None:
-            self._tell_first_failure(finish.first_failure)
+        if failure is not None:
+            self._console.explain(self._name(failure.task), failure.code, True, has_history=bool(history))
         return finish.code
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
@@ -211,17 +220,20 @@ class Supervisor:
             self._events.put(_Exited(task, code))
 
         if callable(self._command):
-            self._children[task] = self._command(task, environment, printers=self._printers, on_exit=on_exit)
+            self._children[task] = self._command(
+                task, environment, printers=self._console.printers, on_exit=on_exit
+            )
             return
         self._children[task] = Child(
             self._name(task),
             self._command,
             environment,
-            printers=self._printers,
+            printers=self._console.printers,
             log_file=self._log_file(task),
             guard=self._guard,
             on_exit=on_exit,
             cpus=self._cpus_of(task),
+            attachment=self._console.attachment(self._name(task)),
         )
 
     def _next_event(self, deadline: float | None) -> _Exited | _Interrupted | None:
@@ -236,13 +248,31 @@ class Supervisor:
 
     def _next_actions(self) -> list[Action]:
         """Waits for an event or for the deadline, and asks what to do."""
-        event = self._next_event(self._decisions.deadline)
-        if event is None:
-            return self._timed_out()
+        decisions, now = self._decisions, time.monotonic()
+        if exited := self._exits.take(now, len(decisions.running), decisions.phase is Phase.TRAINING):
+            return self._task_exited(*exited)
+        deadline = decisions.deadline
+        event = self._next_event(
+            min(now + _LONGEST_WAIT_SECONDS, float("inf") if deadline is None else deadline)
+        )
         if isinstance(event, _Interrupted):
-            self._say(f"received {signal.Signals(event.signum).name}; stopping all tasks")
-            return self._decisions.interrupted(event.signum, time.monotonic())
-        return self._task_exited(event.task, event.code)
+            self._console.narrate(f"received {signal.Signals(event.signum).name}; stopping all tasks")
+            return decisions.interrupted(event.signum, time.monotonic())
+        if event is not None:
+            self._exits.add(event.task, event.code, self._blame(event), time.monotonic())
+            return []
+        if decisions.phase in (Phase.TRAINING, Phase.DRAINING):
+            self._console.tick()
+        return self._timed_out() if deadline is not None and time.monotonic() >= deadline else []
+
+    def _blame(self, exited: _Exited) -> Blame:
+        if exited.code <= 0 or self._decisions.phase is not Phase.TRAINING:
+            return Blame.CAUSE
+        self._children[exited.task].join_output(_OUTPUT_SECONDS)
+        name = self._name(exited.task)
+        if self._console.is_victim(name):
+            return Blame.VICTIM
+        return Blame.CAUSE if self._console.leader in (None, name) else Blame.FOLLOWER
 
     def _timed_out(self) -> list[Action]:
         if self._decisions.awaits_evaluator:
@@ -257,9 +287,13 @@ class Supervisor:
         had_failed = self._decisions.first_failure is not None
         actions = self._decisions.task_exited(task, code, time.monotonic())
         if (failure := self._decisions.first_failure) is not None and not had_failed:
-            self._say(f"{self._name(failure.task)} {ending(failure.code)}; stopping the others")
+            self._console.stop()
+            self._console.narrate(f"{self._name(failure.task)} {ending(failure.code)}; stopping the others")
+        elif code and self._decisions.phase is Phase.TRAINING:
+            self._children[task].join_output(_OUTPUT_SECONDS)
+            self._console.task_left(self._name(task))
         if self._decisions.awaits_evaluator and not awaited_evaluator:
-            self._say(
+            self._console.narrate(
                 f"training finished; waiting up to {self._decisions.draining_seconds:g} s for the evaluator"
             )
         for action in actions:
@@ -272,18 +306,10 @@ class Supervisor:
         if isinstance(action, SendSignal):
             self._children[action.task].send_signal(action.signum)
         elif isinstance(action, Restart):
-            self._children[action.task].join_output(_OUTPUT_SECONDS)
             self._start(action.task)
         else:
             for child in self._children.values():
                 child.join_output(_OUTPUT_SECONDS)
-
-    def _tell_first_failure(self, failure: Failure) -> None:
-        name, lines = self._name(failure.task), self._children[failure.task].last_lines
-        self._say(f"first failure: {name} {ending(failure.code)}")
-        self._say(f"the last lines of {name}:" if lines else f"{name} wrote nothing")
-        for line in lines:
-            self._say(f"  {line}")
 
     def _log_file(self, task: Task) -> LogFile | None:
         if self._log_dir is None:
@@ -308,4 +334,4 @@ class Supervisor:
         return self._names.get(task, str(task))
 
     def _say(self, text: str) -> None:
-        self._printers[1].write("tfdist-ext", [text])
+        self._console.say(text)
