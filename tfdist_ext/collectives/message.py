@@ -71,6 +71,7 @@ class Kind(enum.IntEnum):
     JOINED = 3
     STREAM_FAILED = 4
     ABANDON = 5
+    NOTICE = 6
 
 
 class Body(NamedTuple):
@@ -113,7 +114,7 @@ def unpack_body(body: bytes) -> Body:
     if not _BODY.size <= len(body) <= _BODY.size + _MAX_NAME_BYTES:
         raise ProtocolViolation(f"a body of {len(body)} bytes")
     kind, flag, stream_bytes, hop, sequence, piece = _BODY.unpack_from(body)
-    if not Kind.DATA <= kind <= Kind.ABANDON:
+    if not Kind.DATA <= kind <= Kind.NOTICE:
         raise ProtocolViolation(f"a body of kind {kind}")
     names = body[_BODY.size :]
     if stream_bytes > len(names):

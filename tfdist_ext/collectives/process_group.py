@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import time
 import weakref
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
@@ -27,6 +28,7 @@ from tfdist_ext.transport.handshake import check_members
 _EARLY_LIMIT_BYTES = 4 << 30
 # What a task sends to each peer at most before it knows that the peer has entered; see outbox.py.
 _AHEAD_LIMIT_BYTES = 64 << 20
+_POLL_SECONDS = 0.01
 
 
 class OperationObserver(Protocol):
@@ -341,6 +343,31 @@ class ProcessGroup:
     def barrier(self, name: str, stream: str = "step", timeout_seconds: float | None = None) -> None:
         """Waits until all tasks have entered it; see `submit_barrier`."""
         self.submit_barrier(name, stream, timeout_seconds).result()
+
+    def post_notice(self, key: str, payload: bytes) -> None:
+        """Sends a value to all other tasks, which need not take it. It is no collective, and never blocks."""
+        self._mesh.call(lambda: self._table.post_notice(key, payload))
+
+    def take_notice(self, key: str, timeout_seconds: float | None = None) -> bytes | None:
+        """Waits for the value that another task posts under a key.
+
+        Returns:
+            The value. None once another task has left, or waits for this one in a collective, or after the timeout,
+            which is by default half of a collective's.
+        """
+        seconds = self._timeout_seconds / 2 if timeout_seconds is None else timeout_seconds
+        deadline, table = time.monotonic() + seconds, self._table
+        while key not in table.notices and time.monotonic() < deadline:
+            # Input and the commit of a checkpoint run in the background, ahead of or behind the program.
+            awaited = [
+                name
+                for name in table.awaited_streams
+                if not name.startswith("input/") and "/commit" not in name
+            ]
+            if awaited or table.departed_ranks or isinstance(table.last_failure, errors.PeerLostError):
+                break
+            time.sleep(_POLL_SECONDS)
+        return table.notices.pop(key, None)
 
     def abandon(self, stream: str) -> None:
         """Takes no more part in a stream.

@@ -53,11 +53,17 @@ class StreamTable:
         self._lost: tuple[int, str] | None = None
         self._closed: Exception | None = None
         self.last_failure: errors.CollectiveError | None = None
+        self.notices: dict[str, bytes] = {}
 
     @property
     def departed_ranks(self) -> list[int]:
         """The tasks that have left the group normally, in order of departure. Any thread."""
         return list(self._left)
+
+    @property
+    def awaited_streams(self) -> list[str]:
+        """The streams in which a peer has been waiting for this task to enter an operation. Any thread."""
+        return [name for name, stream in list(self._streams.items()) if stream.askers]
 
     def attach(self, mesh: Any) -> None:
         """Tells where to send; before the first operation."""
@@ -92,6 +98,13 @@ class StreamTable:
         self._finish_if_done(stream, sequence)
         self._fail_without_departed(operation.stream, stream)
         self._send_for_relief()
+
+    def post_notice(self, key: str, payload: bytes) -> None:
+        """Adds an entry to the `notices` of all peers."""
+        body = pack_body(Kind.NOTICE, 0, 0, 0, pack_names("", key))
+        for rank in range(len(self._task_names)):
+            if rank != self._rank and self._closed is None:
+                self._mesh.send(rank, body, memoryview(payload))
 
     def abandon_all(self, prefix: str, reason: str) -> None:
         """Takes no more part in the streams whose names begin with `prefix`."""
@@ -135,6 +148,9 @@ class StreamTable:
         """Takes a message of a peer."""
         kind, hop, sequence, piece, name, signature, _ = head = unpack_body(body)
         if name in self._abandoned or self._lost is not None or self._closed is not None:
+            return
+        if kind is Kind.NOTICE:
+            self.notices[signature] = bytes(payload)
             return
         stream = self._streams.setdefault(name, Stream())
         if stream.failure is not None:

@@ -59,6 +59,7 @@ from tfdist_ext.compat.dataset_stages import (
     copy_operations,
     element_from_tensors,
     element_to_tensors,
+    flat_specs,
     function_names,
     is_positional_stage,
     is_stateful_type,

@@ -14,6 +14,7 @@ from tensorflow.python.ops import handle_data_util
 from tfdist_ext.compat.datasets import dataset_type_name, serialized_graph
 
 element_to_tensors = structure.to_tensor_list
+flat_specs = structure.get_flat_tensor_specs
 element_from_tensors = structure.from_compatible_tensor_list
 
 

@@ -103,6 +103,7 @@ _CONFIGURED = (
     "A script under `tfdist-ext train` or `DataParallel` may configure devices after they were set up."
 )
 _DISTRIBUTED = "Keras ignores a distribution on TensorFlow. Importing this package wraps the entry points."
+_ADAPTED = "Workers that adapt to the same examples in different orders get the same state."
 _PLACED = "The devices of operations are chosen while a function is traced."
 
 TABLE: tuple[Patch, ...] = (
@@ -158,6 +159,10 @@ TABLE: tuple[Patch, ...] = (
         interleave_op._ParallelInterleaveDataset, "__init__", "self, ..., deterministic, ...",
         "The dataset does not record whether its order is deterministic.",
     ),
+    Patch(keras.layers.Normalization, "adapt", "self, data", _ADAPTED),
+    *_all(keras.layers.Discretization, "adapt update_state", "self, data, ...", _ADAPTED),
+    *_all(keras.layers.Discretization, "reset_state finalize_state", "self", _ADAPTED),
+    Patch(keras.utils.FeatureSpace, "adapt", "self, dataset, ...", _ADAPTED),
     # --- Losses, metrics and random numbers ---
     *_all(
         keras_loss_module, "scale_loss_for_distribution unscale_loss_for_distribution", "value", _LOSS

@@ -16,7 +16,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.data import dataset_graphs, fingerprints, seeding, shuffle_races
+from tfdist_ext.data import dataset_graphs, fingerprints, messages, seeding, shuffle_races
 from tfdist_ext.data.preprocessing import costs
 from tfdist_ext.data.seeded_graph import SeededGraph
 from tfdist_ext.graph_walk import reachable
@@ -195,7 +195,9 @@ class ExampleShards:
         if shuffle_races.has_race(dataset):
             raise NotDivisibleError(shuffle_races.DESCRIPTION)
         if costs.has_expensive(shared_types) and not costs.has_expensive(self._types(own)):
-            raise NotDivisibleError(f"`{bottom.op}` needs every example. Move it before the expensive stages")
+            raise NotDivisibleError(
+                f"{messages.stage(bottom.op)} needs every example. Move it before the expensive stages"
+            )
         # Tokenizers fill a mutable table as their own cache.
         has_table = any(kind.startswith("Mutable") for kind in kinds) and "LookupTableInsertV2" not in kinds
         if has_table or "VarHandleOp" in kinds:
@@ -226,7 +228,9 @@ class ExampleShards:
     def _insert_shard(self, own: Sequence[Node]) -> None:
         source = self._nodes[own[-1].input[0]]
         if "output_shapes" not in source.attr:
-            raise NotDivisibleError(f"the elements of `{source.op}` are unknown. Add `prefetch(1)` after it")
+            raise NotDivisibleError(
+                f"the elements of {messages.stage(source.op)} are unknown. Add `prefetch(1)` after it"
+            )
         # An error within the elements that `shard` skips would make it lose count.
         ignores_errors = any(node.op == "IgnoreErrorsDataset" for node in own)
         for op in ["IgnoreErrorsDataset"] * ignores_errors + ["ShardDataset"]:

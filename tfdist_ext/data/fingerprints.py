@@ -41,7 +41,7 @@ def of_tensor(tensor: tf.Tensor) -> str:
     for start in range(0, size, step):
         # Aligned slices of a vector share its buffer.
         chunk = tensor if size <= step else tf.reshape(tensor, [-1])[start : start + step]
-        parts.append(_of_rows(chunk, 1).tobytes())
+        parts.append(of_rows(chunk, 1).tobytes())
     return of_bytes(b"".join(parts))
 
 
@@ -52,12 +52,13 @@ def of_table(handle: tf.Tensor, key_dtype: tf.DType, value_dtype: tf.DType) -> s
         return "empty"
     columns = tf.raw_ops.LookupTableExportV2(table_handle=handle, Tkeys=key_dtype, Tvalues=value_dtype)
     num_rows = columns[0].shape[0]
-    pairs = np.concatenate([_of_rows(column, num_rows) for column in columns], axis=1)
-    total = _of_rows(pairs, num_rows).view(np.uint64).sum()
+    pairs = np.concatenate([of_rows(column, num_rows) for column in columns], axis=1)
+    total = of_rows(pairs, num_rows).view(np.uint64).sum()
     return f"{size} entries with fingerprint {int(total):016x}"
 
 
-def _of_rows(tensor: tf.Tensor, num_rows: int) -> np.ndarray:
+def of_rows(tensor: tf.Tensor, num_rows: int) -> np.ndarray:
+    """Returns eight bytes for each row of a tensor."""
     rows = tf.reshape(tensor, [num_rows, -1])
     with tf.device("/CPU:0"):
         return tf.fingerprint(rows).numpy()

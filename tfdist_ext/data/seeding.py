@@ -16,14 +16,18 @@ from typing import Any
 
 import numpy as np
 import tensorflow as tf
-from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.data import shuffle_races
+from tfdist_ext.data import augmentation, messages, shuffle_races
 from tfdist_ext.data.seeded_graph import SeededGraph
 
+_ONE_CALL = (
+    "A parallel `map()` with random augmentation runs one call at a time, so that all workers read the same batches. "
+    "Only speed is affected. To keep the `map()` parallel, move the augmentation into the model."
+)
 
-def agreed_order(dataset, extended):
+
+def agreed_order(dataset, extended, same_draws: bool = True):
     """Returns a function of the pass number that opens `dataset` in an order all workers share.
 
     Runs on: every worker.
@@ -31,6 +35,7 @@ def agreed_order(dataset, extended):
     Args:
         dataset: Dataset of global batches.
         extended: Extended object of the strategy.
+        same_draws: Whether the random numbers within `map` must be equal too; see `augmentation`.
 
     Returns:
         Pair of a function `pass number -> tf.data.Dataset`, and whether one dataset serves all passes. A shuffle
@@ -40,8 +45,10 @@ def agreed_order(dataset, extended):
         return (lambda _: dataset), True
     group = extended.process_group
     base = agreed_seed(group)
-    check = functools.partial(_require_equal_variables, dataset, extended=extended)
-    return order_of_seed(dataset, base, group.rank, check, same_history=True)
+    if same_draws:
+        _share_seed_generators(dataset, group)
+    check = functools.partial(_require_equal_variables, dataset, extended=extended, same_draws=same_draws)
+    return order_of_seed(dataset, base, group.rank, check, same_history=True, same_draws=same_draws)
 
 
 def order_of_seed(
@@ -50,24 +57,26 @@ def order_of_seed(
     worker: int,
     check_graph: Callable[[Any], None] = lambda graph: None,
     same_history: bool = False,
+    same_draws: bool = True,
 ) -> tuple[Callable[[int], tf.data.Dataset], bool]:
     """Like `agreed_order`, for workers that already share a seed.
 
     `check_graph` takes the GraphDef, if one is used. `same_history` specifies that all workers have distributed the
     same pipelines before, which an elastic worker that joins has not.
     """
-    if shuffle_races.has_race(dataset):
-        logging.warning(
-            "Workers may read different examples: %s. Repeat and shuffle after the branches are merged.",
-            shuffle_races.DESCRIPTION,
+    if worker == 0 and shuffle_races.has_race(dataset):
+        messages.warn_once(
+            f"Workers may read different examples: {shuffle_races.DESCRIPTION}. Repeat and shuffle after the "
+            "branches are merged."
         )
+    draws_in_parallel = same_draws and augmentation.draws_in_parallel(dataset)
     unseeded, unordered = compat.unseeded_steps(dataset), compat.unordered_steps(dataset)
     nodes = list(compat.dataset_nodes(dataset))
     has_files = any(compat.cache_file(node) for node in nodes)
     # Nobody sees the steps of a dataset to which a function refers, but in the graph.
     has_hidden = any(compat.captures_datasets(node) for node in nodes)
     graph, problem = None, ""
-    if unseeded or unordered or has_files or has_hidden:
+    if unseeded or unordered or has_files or has_hidden or draws_in_parallel:
         try:
             graph = tf.compat.v1.GraphDef.FromString(compat.serialized_graph(dataset).numpy())
         except (tf.errors.OpError, ValueError, TypeError) as error:
@@ -78,6 +87,10 @@ def order_of_seed(
     if graph is None:
         return (lambda _: dataset), True
     keep_order(graph)
+    if draws_in_parallel:
+        augmentation.draw_in_order(graph)
+        if worker == 0:
+            messages.warn_once(_ONE_CALL)
     _give_own_files(graph, worker)
     if not unseeded and not has_hidden:
         variant = compat.dataset_from_graph(graph.SerializeToString())
@@ -96,29 +109,44 @@ def _not_agreed(unseeded: list[str], unordered: list[str], problem: str) -> str:
     """Says which step the workers cannot agree on, and why."""
     if unseeded:
         return (
-            f"`{unseeded[0].removeprefix('_')}` has no seed, so workers would read different examples, and seeding "
+            f"{messages.stage(unseeded[0])} has no seed, so workers would read different examples, and seeding "
             f"it automatically failed ({problem}). Pass `seed=` to it, or call keras.utils.set_random_seed(...) "
             "first."
         )
     if unordered:
         return (
-            f"`{unordered[0].removeprefix('_')}` may yield its elements in any order, so workers would read "
+            f"{messages.stage(unordered[0])} may yield its elements in any order, so workers would read "
             f"different examples, and making it deterministic failed ({problem}). Set deterministic=True."
         )
     return (
-        "`CacheDataset` uses a file that workers on one host would write concurrently, and assigning one file per "
+        "`cache()` uses a file that workers on one host would write concurrently, and assigning one file per "
         f"worker failed ({problem}). Put the worker's index into the file name, or cache in memory."
     )
 
 
-def _require_equal_variables(dataset, graph, extended) -> None:
+def _share_seed_generators(dataset: tf.data.Dataset, group: Any) -> None:
+    """Gives the random Keras layers of a pipeline the chief's state; reading ahead advances it by chance."""
+    variables = [variable for _, variable in compat.dataset_variables(dataset)]
+    states = [one for one in variables if augmentation.is_generator_state(one, of_keras_only=True)]
+    own = json.dumps([np.asarray(state).tolist() for state in states]).encode()
+    of_chief = json.loads(group.all_gather_bytes(own, name="input/generators")[0])
+    for state, value in zip(states, of_chief, strict=False):
+        if np.asarray(state).tolist() != value:
+            state.assign(value)
+
+
+def _require_equal_variables(dataset, graph, extended, same_draws: bool) -> None:
     """Refuses a dataset whose functions read variables that differ between workers.
 
     Raises:
         ValueError: There is one; the same on all workers.
     """
-    found = [(f"`{step}`", np.asarray(variable)) for step, variable in compat.dataset_variables(dataset)]
-    constants = {} if graph is None else {node.name: node for node in graph.node}
+    found = [
+        (messages.stage(step), np.asarray(variable))
+        for step, variable in compat.dataset_variables(dataset)
+        if same_draws or not augmentation.is_generator_state(variable)
+    ]
+    constants = {} if graph is None or not same_draws else {node.name: node for node in graph.node}
     for node in constants.values():
         if node.op == "AssignVariableOp":
             value = constants[node.input[1]].attr["value"].tensor
@@ -129,7 +157,8 @@ def _require_equal_variables(dataset, graph, extended) -> None:
         if len(set(of_workers)) > 1:
             raise ValueError(
                 f"{step} reads a variable whose value differs between workers, so they would read different "
-                "examples. Use the same value on every worker, for example with tf.random.Generator.from_seed(...)."
+                "examples. Use the same value on every worker, for example with tf.random.Generator.from_seed(...). "
+                f"{messages.SAME_SEED}"
             )
 
 

@@ -19,6 +19,13 @@ from tfdist_ext.step.weighting import Value
 
 _T = TypeVar("_T")
 
+DIFFERENT_EXAMPLES = (
+    "The workers read different examples, but each must read the same batches to compute its part."
+)
+DIFFERENT_SIZES = (
+    "The workers read batches of different sizes, but each must read the same ones to compute its part."
+)
+
 
 @dataclasses.dataclass(frozen=True)
 class Packing:
@@ -157,17 +164,6 @@ def check_rows(counted: tf.Tensor, expected: tf.Tensor, digest: tf.Tensor) -> li
         digest: Scalar int64, the digest of the global batch as this worker knows it.
     """
     counted = tf.cast(counted, tf.int64)
-    same_batch = tf.debugging.assert_equal(
-        counted[1],
-        counted[2] * digest,
-        message="The workers read different rows where they should read the same, each to compute its part. A source "
-        "shuffles by itself, or each worker lists its files in another order: seed it alike on all tasks, use "
-        "Dataset.shuffle, or set the dataset's auto_shard_policy to OFF to feed each worker its own.",
-    )
-    all_rows = tf.debugging.assert_equal(
-        counted[0],
-        expected,
-        message="The workers cut this batch out of global batches of different sizes. Give every worker the same "
-        "dataset, or set its auto_shard_policy to OFF to feed each worker its own.",
-    )
+    same_batch = tf.debugging.assert_equal(counted[1], counted[2] * digest, message=DIFFERENT_EXAMPLES)
+    all_rows = tf.debugging.assert_equal(counted[0], expected, message=DIFFERENT_SIZES)
     return [] if tf.executing_eagerly() else [same_batch, all_rows]

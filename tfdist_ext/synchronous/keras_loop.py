@@ -23,6 +23,7 @@ from tfdist_ext.loop.participant import Participant
 from tfdist_ext.step.capture import Application
 from tfdist_ext.step_check import check
 from tfdist_ext.synchronous import (
+    adapting,
     agreement,
     custom_loops,
     process_groups,
@@ -56,6 +57,7 @@ def install() -> None:
     sharded_optimizer.install()
     compat.replace(keras.layers.Embedding, "call", lookups.look_up, layer=1)
     agreement.install()
+    adapting.install()
     trainer.join_every_loop(_warn_of_lone_model)
 
 

@@ -19,6 +19,7 @@ from tfdist_ext.collectives.cross_device import RingAllReduce
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.mpi.group import MpiGroup
 from tfdist_ext.collectives.rounded_sums import RoundedSums
+from tfdist_ext.data import messages
 from tfdist_ext.sharding import slots
 from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.synchronous import local_devices, texts
@@ -235,7 +236,7 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         own = group.task_names[group.rank]
         mismatch = errors.ConfigurationMismatchError(
             f"The workers build different models: {error} Build the model from the same code and arguments on every "
-            "task.",
+            f"task. {messages.SAME_SEED}",
             field="model_variables",
             tasks=tuple(sorted((own, error.task), key=group.task_names.index)),
         )

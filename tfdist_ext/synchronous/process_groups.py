@@ -79,9 +79,14 @@ class GroupMembership:
         return self._over_mpi
 
     @property
+    def step_group(self) -> ProcessGroup:
+        """The group with the backend that steps use."""
+        return (self._over_mpi or self).group
+
+    @property
     def last_failure(self) -> errors.CollectiveError | None:
         """The latest error of the group, with either backend."""
-        return (self._over_mpi or self).group.last_failure
+        return self.step_group.last_failure
 
     def check_settings(self, settings: dict) -> None:
         """Refuses a strategy that wants its links otherwise than those that are there, which it would share.
@@ -170,6 +175,12 @@ def join(cluster: cluster_lib.ClusterSpecification, all_reduce: str, options: Op
 def is_in_a_group() -> bool:
     """Returns True where this process trains together with others that are still there."""
     return bool(elastic_jobs) or any(membership.last_failure is None for membership in _groups.values())
+
+
+def latest_group() -> ProcessGroup | None:
+    """Returns the group that this process joined last; None for elastic workers that regroup in place."""
+    memberships = list(_groups.values())
+    return memberships[-1].step_group if memberships else None
 
 
 def has_joined_a_group() -> bool:

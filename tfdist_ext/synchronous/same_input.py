@@ -69,7 +69,8 @@ def _check(
             if (np.abs(found[1:] - expected[1:]) > expected[0]).any():
                 raise errors.ConfigurationMismatchError(
                     f"{first} and {task} passed different inputs to a prediction that they compute together. Pass "
-                    "the same input on every worker; if it is sampled, call `keras.utils.set_random_seed` first. "
+                    "the same input on every worker; if it is sampled, call `keras.utils.set_random_seed` first, "
+                    "or start the script with `tfdist-ext train`. "
                     "Unless the model is split over workers, `model(x)` computes on one worker's own input.",
                     field="predict_input",
                     tasks=(first, task),

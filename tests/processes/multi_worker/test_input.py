@@ -18,6 +18,7 @@ from tests.processes.multi_worker.agreement import (
     pairs,
 )
 from tests.single_host import oracle
+from tfdist_ext.data import messages
 
 NUM_ROWS, BATCH_SIZE = 22, 6  # Four batches; the last has 4 rows.
 AUTO_SHARD = tf.data.experimental.AutoShardPolicy
@@ -170,9 +171,11 @@ def read_files(paths, policy, listed=False):
     # list_files shuffles its names without a seed, as most input pipelines do.
     names = tf.data.Dataset.list_files(paths) if listed else paths
     dataset = tf.data.TFRecordDataset(names).map(lambda text: tf.strings.to_number(text, tf.int64)).batch(4)
+    messages.warn_once.cache_clear()
     with logged() as lines:
         try:
             distributed = strategy.experimental_distribute_dataset(with_policy(dataset, AUTO_SHARD[policy]))
+            strategy.experimental_distribute_dataset(with_policy(dataset, AUTO_SHARD[policy]))
         except ValueError as error:
             return str(error)
     notices = [line for line in lines if "Input is sharded" in line]
@@ -200,8 +203,9 @@ def test_I1_one_file_falls_back_to_rows_with_a_notice(worker_pool, tmp_path):
     results = worker_pool.run(read_files, paths=paths, policy="AUTO")
     (steps,) = global_batches([result[:2] for result in results])
     assert joined(steps) == [[0, 1, 2, 3], [4, 5, 6, 7], [8, 9]]
-    for _, policy, notices in results:
-        assert policy == "DATA" and len(notices) == 1 and "by example (DATA)" in notices[0]
+    assert [policy for _, policy, _ in results] == ["DATA"] * 2
+    (notice,), of_other_worker = (notices for *_, notices in results)
+    assert "by example (DATA)" in notice and not of_other_worker
 
 
 def test_I1_policy_file_with_one_file_is_the_same_error_on_all_workers(worker_pool, tmp_path):

@@ -8,6 +8,7 @@ import tensorflow as tf
 
 from tests.processes.multi_worker.agreement import logged, make_strategy
 from tests.processes.multi_worker.test_input import steps_of
+from tfdist_ext import errors
 from tfdist_ext.checkpoint.state.input_position import InputPosition
 
 Dataset = tf.data.Dataset
@@ -122,7 +123,7 @@ def fit_on_different_data(differs_in):
     with strategy.scope():
         model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
         model.compile("sgd", "mse")
-    with pytest.raises(tf.errors.InvalidArgumentError, match="The workers read different"):
+    with pytest.raises(errors.ConfigurationMismatchError, match="The workers read different"):
         model.fit(dataset, verbose=0, shuffle=False)
 
 

@@ -8,6 +8,7 @@ import pytest
 import tensorflow as tf
 
 from tests.processes.multi_worker.agreement import linear_model, make_strategy
+from tfdist_ext import errors
 
 ROWS = list(range(64))
 
@@ -111,9 +112,9 @@ def refusals():
     messages = {}
     for name, run in SOURCES.items():
         model = linear_model(strategy, lambda: keras.optimizers.SGD(1e-6))
-        with pytest.raises(tf.errors.InvalidArgumentError) as caught:
+        with pytest.raises(errors.ConfigurationMismatchError) as caught:
             run(model, rank)
-        messages[name] = (caught.value.message, int(model.optimizer.iterations.numpy()))
+        messages[name] = (str(caught.value), int(model.optimizer.iterations.numpy()))
     model = linear_model(strategy, lambda: keras.optimizers.SGD(1e-6))
     model.fit(generated(0).batch(4), verbose=0)  # The same order on both.
     return messages, int(model.optimizer.iterations.numpy())
@@ -122,6 +123,8 @@ def refusals():
 def test_f8_an_order_that_differs_is_an_error_in_the_first_step(worker_pool):
     for messages, steps in worker_pool.run(refusals, num_workers=2):
         for name, (message, applied) in messages.items():
-            assert "The workers read different rows where they should read the same" in message, name
+            assert message.startswith("The workers read different examples"), name
+            assert "keras.utils.set_random_seed" in message and "tfdist-ext train" in message, name
+            assert "\n" not in message and "OFF" not in message, name
             assert applied == 0, name
         assert steps == 16

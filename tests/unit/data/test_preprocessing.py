@@ -16,7 +16,7 @@ from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 
 pytestmark = pytest.mark.ci
 Dataset = tf.data.Dataset
-GROUP = types.SimpleNamespace(all_gather_bytes=lambda payload, name: [payload], task_names=["a", "b"])
+GROUP = types.SimpleNamespace(rank=0, all_gather_bytes=lambda payload, name: [payload], task_names=["a", "b"])
 
 
 def numbers():
@@ -135,7 +135,7 @@ def test_image_directories_are_split_before_decoding(tmp_path):
 def test_obstacles_name_the_stage_and_the_remedy():
     stateful = Dataset.range(4).map(lambda i: tf.numpy_function(abs, [i], tf.int64))
     assert "stateful=False" in deferral.defer(stateful.batch(2)).obstacle
-    assert "`CacheDataset` needs every element. Move" in deferral.defer(counted([]).cache().batch(2)).obstacle
+    assert "`cache()` needs every element. Move" in deferral.defer(counted([]).cache().batch(2)).obstacle
 
 
 @pytest.mark.parametrize(

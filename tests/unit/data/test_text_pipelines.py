@@ -1,5 +1,7 @@
 """Text and dirty data are divided among workers, in order where possible. Ranks are simulated."""
 
+import re
+
 import keras
 import numpy as np
 import pytest
@@ -184,7 +186,7 @@ def tokens():
 REFUSED = {
     "Remove `drop_remainder`": lambda: text.bucketed(tokens(), drop_remainder=True),
     "drop examples of its own": lambda: tokens().padded_batch(4, drop_remainder=True),
-    "`TakeDataset` needs every example": lambda: text.bucketed(tokens().take(9)),
+    "`take()` needs every example": lambda: text.bucketed(tokens().take(9)),
     "Remove `repeat`": lambda: tokens().filter(lambda one: one[0] > 3).repeat().padded_batch(4),
     "reads a variable": lambda: Dataset.from_tensors(tf.zeros([1, 2, 2, 3])).map(keras.layers.RandomFlip()),
     "Cache in memory": lambda: tokens().cache("never-written").padded_batch(4),
@@ -194,7 +196,7 @@ REFUSED = {
 
 @pytest.mark.parametrize("message", REFUSED)
 def test_pipelines_whose_shards_could_be_wrong_are_not_sharded(message):
-    with pytest.raises(example_shards.NotDivisibleError, match=message):
+    with pytest.raises(example_shards.NotDivisibleError, match=re.escape(message)):
         example_shards.ExampleShards(REFUSED[message](), has_rounds=False)
 
 

@@ -14,7 +14,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.data import batches, seed_draws
+from tfdist_ext.data import batches, messages, seed_draws
 from tfdist_ext.data.preprocessing import costs, function_cut, nested_maps
 from tfdist_ext.data.preprocessing.map_function import MapFunction, NotDeferrableError, on_element
 
@@ -154,7 +154,7 @@ def _in_place(dataset: tf.data.Dataset, obstacle: str) -> Deferred:
 
 
 def _needs_every_element(name: str) -> str:
-    return f"`{name.lstrip('_')}` needs every element. Move expensive `map` stages after it"
+    return f"{messages.stage(name)} needs every element. Move expensive `map` stages after it"
 
 
 def _defer_stage(stage: tf.data.Dataset, rules: Rules) -> Deferred:
@@ -179,14 +179,14 @@ def _defer_stage(stage: tf.data.Dataset, rules: Rules) -> Deferred:
             source = compat.rebuild_stage(stage, first.source) if first.has_work else stage
         except (tf.errors.OpError, ValueError) as error:
             raise NotDeferrableError(
-                f"`{name.lstrip('_')}` cannot be rebuilt. Move it before `map`"
+                f"{messages.stage(name)} cannot be rebuilt. Move it before `map`"
             ) from error
         return dataclasses.replace(first, source=source)
     if not any(branch.has_work for branch in inputs):
         return Deferred(stage, join=stage, obstacle=obstacle)
     if any(branch.is_batched and branch.inputs for branch in inputs):
         raise NotDeferrableError(
-            f"`{name.lstrip('_')}` combines batches. Combine the examples, then batch once"
+            f"{messages.stage(name)} combines batches. Combine the examples, then batch once"
         )
     if name == "_ZipDataset":
         source = tf.data.Dataset.zip(tuple(branch.source for branch in inputs))

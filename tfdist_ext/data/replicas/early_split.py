@@ -8,13 +8,14 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.data import batches, example_shards, fingerprints
+from tfdist_ext.data import augmentation, batches, example_shards, fingerprints, messages
 from tfdist_ext.data.preprocessing import batch_maps, costs, deferral
 from tfdist_ext.data.preprocessing.map_function import on_element
 from tfdist_ext.data.replicas.input_agreement import Workers
 
 # Exchanging the shapes of a batch takes about as much CPU time as splitting and looking up this many sentences.
 _EXAMPLES_PER_EXCHANGE = 32
+_EVERYTHING = augmentation.Comparison()
 
 
 def plan(
@@ -35,7 +36,7 @@ def plan(
         may_pad = _is_worth_an_exchange(deferred, len(group.task_names))
     obstacle = why_whole_batches(deferred, may_pad) if deferred.has_work else None
     if deferred.is_cached and group is None:
-        obstacle = obstacle or "`CacheDataset` needs every element. Move expensive `map` stages after it"
+        obstacle = obstacle or "`cache()` needs every element. Move expensive `map` stages after it"
     own = _fingerprint(deferred) if deferred.has_work and obstacle is None else ""
     # The per-step digest covers raw data. It stands for the preprocessed data only if the functions are equal.
     if group is not None and len(set(group.all_gather_bytes(own.encode(), name="input/preprocessing"))) > 1:
@@ -43,7 +44,7 @@ def plan(
             "",
             "the workers have different paths or constants in `map`. Use the same on all workers",
         )
-    if is_expensive:
+    if is_expensive and messages.is_leader(group):
         suggests_shards = group is not None and example_shards.may_help(dataset)
         deferral.report_obstacle(deferred.obstacle or obstacle, suggests_shards)
     return deferred if own else None
@@ -103,6 +104,7 @@ def local_pipeline(
     raw: tf.data.Dataset,
     replica_ids: Sequence[int],
     num_replicas: int,
+    compared: augmentation.Comparison = _EVERYTHING,
     is_elastic: bool = False,
 ) -> tf.data.Dataset:
     """Returns a dataset of the local replicas' batches, paired with all replicas' sizes and the digest.
@@ -112,9 +114,10 @@ def local_pipeline(
         raw: Its source, in the order that the workers agreed on.
         replica_ids: The replicas of this worker, in ascending order.
         num_replicas: The number of replicas of all workers.
+        compared: What the digest covers of an element of `raw`.
         is_elastic: Whether each element of `raw` is paired with `active`; see `batches.split_over_replicas`.
     """
-    pairs = own_examples(deferred, raw, replica_ids, num_replicas, is_elastic)
+    pairs = own_examples(deferred, raw, replica_ids, num_replicas, compared, is_elastic)
     return complete(deferred, pairs, replica_ids, num_replicas, is_elastic)
 
 
@@ -123,6 +126,7 @@ def own_examples(
     raw: tf.data.Dataset,
     replica_ids: Sequence[int],
     num_replicas: int,
+    compared: augmentation.Comparison = _EVERYTHING,
     is_elastic: bool = False,
 ) -> tf.data.Dataset:
     """The first half of `local_pipeline`: batches of this worker's examples, with a context that ends in the sizes."""
@@ -135,7 +139,8 @@ def own_examples(
         own = tf.concat(parts, axis=0)
         # A worker without examples preprocesses the first one, which gives its empty batch the right shape.
         taken = tf.pad(own, [[0, tf.maximum(1 - tf.size(own), 0)]])
-        hashes = [tf.fingerprint(tf.reshape(leaf, [1, -1])) for leaf in tf.nest.flatten(element)]
+        leaves = tf.nest.flatten(compared.select(element))
+        hashes = [tf.fingerprint(tf.reshape(leaf, [1, -1])) for leaf in leaves]
         return _gather(batch, taken), (draws, own, tf.concat([counts, [batches.digest(hashes)]], axis=0))
 
     return deferred.join_inputs(raw.map(on_element(select, raw)))

@@ -14,6 +14,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.data import messages
 
 _NUM_MEASURED_FILES, _NUM_READ_FILES = 64, 16
 _MAX_READ_RECORDS, _MAX_READ_BYTES = 4096, 2 << 20
@@ -51,7 +52,9 @@ def why_unbalanced(
     kinds += [kind for kind in inner if kind.startswith(("Filter", "IgnoreErrors", "Unbatch", "TakeWhile"))]
     for kind in kinds:
         if kind.startswith(_CHANGE_COUNT):
-            return f"`{kind}` may leave the workers with different numbers of examples, {_EFFECT}"
+            return (
+                f"{messages.stage(kind)} may leave the workers with different numbers of examples, {_EFFECT}"
+            )
     if names is None:
         return f"the sizes of the files are unknown and may differ, {_EFFECT}"
     formats = " ".join([compat.dataset_type_name(reader), *inner]).lower()

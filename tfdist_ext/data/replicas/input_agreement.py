@@ -11,10 +11,9 @@ from collections.abc import Sequence
 from typing import Any, Protocol
 
 import tensorflow as tf
-from absl import logging
 
 from tfdist_ext import compat, errors
-from tfdist_ext.data import fingerprints
+from tfdist_ext.data import fingerprints, messages
 
 _MAX_COMPUTED_NAMES = 100_000
 _NUM_SAMPLED_FILES = 64
@@ -33,6 +32,7 @@ _NOT_COMPARED = (
 class Workers(Protocol):
     """The part of a process group that the checks use."""
 
+    rank: int
     task_names: Sequence[str]
 
     def all_gather_bytes(self, payload: bytes, *, name: str) -> list[bytes]:
@@ -58,7 +58,7 @@ def check_global_files(dataset: tf.data.Dataset, readers: list[tf.data.Dataset],
     _require_equal(group, "use of `shard`", ", ".join(shards) or "absent", "input_files", _FILES_REMEDY)
     for reader in readers:
         for source in compat.reader_inputs(reader):
-            names += _computed_names(source)
+            names += _computed_names(source, group)
     _check_names(names, group)
 
 
@@ -91,7 +91,7 @@ def check_source(fingerprint: str, group: Workers) -> None:
     _require_equal(group, "fingerprint of the source", fingerprint, "input_source", remedy)
 
 
-def _computed_names(source: tf.data.Dataset) -> list[tf.Tensor]:
+def _computed_names(source: tf.data.Dataset, group: Workers) -> list[tf.Tensor]:
     """Returns file names that are computed or filtered, if reading them does not advance a shuffle."""
     while compat.dataset_type_name(source) in _KEEP_NAMES:
         (source,) = compat.dataset_inputs(source)
@@ -100,12 +100,12 @@ def _computed_names(source: tf.data.Dataset) -> list[tf.Tensor]:
         return []
     is_random = compat.unseeded_steps(source) or any(map(compat.differs_by_pass, nodes))
     if is_random or source.element_spec != tf.TensorSpec([], tf.string):
-        if not compat.source_strings(source):
-            logging.warning(_NOT_COMPARED, "File names that the pipeline computes from other values")
+        if not compat.source_strings(source) and messages.is_leader(group):
+            messages.warn_once(_NOT_COMPARED % "File names that the pipeline computes from other values")
         return []
     names = list(source.take(_MAX_COMPUTED_NAMES).batch(_MAX_COMPUTED_NAMES))
-    if names and len(names[0]) == _MAX_COMPUTED_NAMES:
-        logging.warning(_NOT_COMPARED, f"File names after the first {_MAX_COMPUTED_NAMES:,}")
+    if names and len(names[0]) == _MAX_COMPUTED_NAMES and messages.is_leader(group):
+        messages.warn_once(_NOT_COMPARED % f"File names after the first {_MAX_COMPUTED_NAMES:,}")
     return names
 
 
@@ -151,7 +151,7 @@ def _mismatch(
     tasks = group.task_names[0], group.task_names[rank]
     return errors.ConfigurationMismatchError(
         f"The workers have different input pipelines: the {subject} is {values[0]} on {tasks[0]} and "
-        f"{values[rank]} on {tasks[1]}. {remedy}",
+        f"{values[rank]} on {tasks[1]}. {remedy} {messages.SAME_SEED}",
         field=field,
         tasks=tasks,
         values=(str(values[0]), str(values[rank])),

@@ -9,10 +9,9 @@ from typing import Any
 
 import numpy as np
 import tensorflow as tf
-from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.data import batches, dataset_graphs, seeding
+from tfdist_ext.data import augmentation, batches, dataset_graphs, messages, seeding
 from tfdist_ext.data.preprocessing import batch_maps, deferral, skipping
 from tfdist_ext.data.replicas import early_split, file_lists, sharding_policy
 from tfdist_ext.data.replicas.exchanging_pipeline import (
@@ -62,23 +61,31 @@ def of_shared_batches(
     """Plans the passes of a worker that reads every global batch of `local` and keeps its own examples."""
     extended = strategy.extended
     replica_ids, num_replicas = extended.local_replica_ids, strategy.num_replicas_in_sync
-    reopen, same_each_pass = seeding.agreed_order(local if early is None else early.source, extended)
+    shared, compared = local if early is None else early.source, augmentation.Comparison()
+    if extended.num_workers > 1:
+        compared = augmentation.comparison(shared, extended.process_group)
+    reopen, same_each_pass = seeding.agreed_order(shared, extended, same_draws=not compared.positions)
     if same_each_pass:
         reopen = functools.cache(reopen)  # A resumed pass shares the seed generators of the others.
     size = batches.static_num_rows(local.element_spec)
     if may_mix_batch_sizes(dataset):
         size = None
-        logging.warning(
-            "This dataset combines batches of different sizes. If the components of a batch differ in size, one "
-            "replica computes the whole batch and the others receive an empty one. To use all replicas, batch each "
-            "component per replica in `strategy.distribute_datasets_from_function`."
-        )
+        if messages.is_leader(extended.process_group):
+            messages.warn_once(
+                "This dataset combines batches of different sizes. If the components of a batch differ in size, one "
+                "replica computes the whole batch and the others receive an empty one. To use all replicas, batch "
+                "each component per replica in `strategy.distribute_datasets_from_function`."
+            )
+
+    of_results = compared
+    if early is not None:  # Only `open_alone` splits preprocessed batches.
+        of_results = augmentation.comparison(local) if compared.positions else augmentation.Comparison()
 
     @plain
     def split(*components: Any) -> tuple[Any, tf.Tensor]:
         batch = unwrapped(components, local.element_spec)
         parts, counts = batches.split_over_replicas(batch, replica_ids, num_replicas, size)
-        digest = batches.digest(batch) if extended.num_workers > 1 else tf.zeros([], tf.int64)
+        digest = of_results.digest(batch) if extended.num_workers > 1 else tf.zeros([], tf.int64)
         return parts, tf.concat([counts, [digest]], axis=0)
 
     pads = early is not None and early_split.pads_to_longest(early)
@@ -88,7 +95,7 @@ def of_shared_batches(
         if early is None:
             return _map_in_order(source, split, allows_read_ahead(dataset))
         own_part = early_split.own_examples if pads else early_split.local_pipeline
-        return own_part(early, source, replica_ids, num_replicas)
+        return own_part(early, source, replica_ids, num_replicas, compared)
 
     def open_pass(index: int) -> tf.data.Dataset:
         if pads or not is_cached:

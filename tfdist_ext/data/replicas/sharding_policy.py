@@ -16,10 +16,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import tensorflow as tf
-from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.data import batches, dataset_graphs, example_shards
+from tfdist_ext.data import batches, dataset_graphs, example_shards, messages
 from tfdist_ext.data.replicas import file_balance, file_lists, input_agreement, own_shard
 from tfdist_ext.data.seeded_graph import SeededGraph
 
@@ -109,6 +108,7 @@ def shard_like(sharding: Sharding, dataset: tf.data.Dataset, extended: Any) -> t
 
 def _choose(dataset, extended, may_slice_file_list: bool) -> tuple[Sharding, tf.data.Dataset]:
     policy = dataset.options().experimental_distribute.auto_shard_policy
+    is_leader = messages.is_leader(extended.process_group)
     if policy == _POLICIES.OFF:
         return Sharding("OFF", "the dataset's auto_shard_policy is OFF: every worker reads all rows"), dataset
     if policy != _POLICIES.FILE and example_shards.is_requested(dataset) and not _keeps_order.get():
@@ -117,7 +117,8 @@ def _choose(dataset, extended, may_slice_file_list: bool) -> tuple[Sharding, tf.
             problem = _first_problem(own_shard.why_indivisible(dataset), extended)
         if problem is None:
             return Sharding("EXAMPLE", "the dataset has `shard_examples`"), dataset
-        example_shards.report_refusal(problem)
+        if is_leader:
+            example_shards.report_refusal(problem)
     if policy == _POLICIES.DATA or policy == _POLICIES.HINT:
         return Sharding("DATA", f"the dataset's auto_shard_policy is {policy.name}"), dataset
     if policy == _POLICIES.AUTO and _keeps_order.get():
@@ -132,10 +133,10 @@ def _choose(dataset, extended, may_slice_file_list: bool) -> tuple[Sharding, tf.
         problem = _first_problem(problem, extended)
     if problem is None:
         problem = _first_problem(_why_unbalanced(dataset, extended.num_workers), extended)
-        if problem is not None and policy == _POLICIES.FILE:
-            logging.warning(
-                "auto_shard_policy=FILE may change the distribution of the examples: %s. Set the policy to DATA.",
-                problem,
+        if problem is not None and policy == _POLICIES.FILE and is_leader:
+            messages.warn_once(
+                f"auto_shard_policy=FILE may change the distribution of the examples: {problem}. Set the policy to "
+                "DATA."
             )
         if problem is None or policy == _POLICIES.FILE:
             return Sharding("FILE", f"the source is files ({policy.name})", slices_file_list), sharded
@@ -145,11 +146,10 @@ def _choose(dataset, extended, may_slice_file_list: bool) -> tuple[Sharding, tf.
             "Provide at least one file per worker and avoid transformations that need the whole dataset, or set "
             "auto_shard_policy to DATA."
         )
-    if _file_sources(dataset, file_lists.opens_files)[0]:
-        logging.warning(
-            "Input is sharded by example (DATA), not by file: %s. Only speed is affected: every worker reads all "
-            "files. Set auto_shard_policy to DATA to accept this.",
-            problem,
+    if is_leader and _file_sources(dataset, file_lists.opens_files)[0]:
+        messages.warn_once(
+            f"Input is sharded by example (DATA), not by file: {problem}. Only speed is affected: every worker reads "
+            "all files. Set auto_shard_policy to DATA to accept this."
         )
     return Sharding("DATA", f"AUTO chose rows: {problem}"), dataset
 
@@ -204,7 +204,7 @@ def _slice_file_list(dataset: tf.data.Dataset, extended: Any, policy: Any) -> tu
             return None, problem
         name = compat.dataset_type_name(step).removeprefix("_")
         if name in ("CacheDataset", "AssertCardinalityDataset"):
-            return None, f"`{name}` refers to the examples of all files"
+            return None, f"{messages.stage(name)} refers to the examples of all files"
     names = file_lists.names_of(readers[0])
     if names is None:
         return None, "the file names are not a constant list"
@@ -246,6 +246,8 @@ def _auto_sharded(dataset: tf.data.Dataset, variant: tf.Tensor, extended: Any) -
 def _first_problem(problem, extended) -> str | None:
     payload = json.dumps(problem).encode()
     answers = extended.process_group.all_gather_bytes(payload, name="input/sharding")
+    if len(set(answers)) == 1:
+        return problem
     for worker, answer in enumerate(answers):
         if json.loads(answer) is not None:
             return f"{json.loads(answer)} (on {extended.process_group.task_names[worker]})"
@@ -256,11 +258,11 @@ def _why_indivisible(step, policy) -> str | None:
     """Says why a step gives other rows when each worker does it on files of its own; None where it does not."""
     name = compat.dataset_type_name(step).removeprefix("_")
     if name not in _DIVISIBLE:
-        return f"`{name}` yields different examples when it sees only some of the files"
+        return f"{messages.stage(name)} yields different examples when it sees only some of the files"
     if compat.drops_remainder(step) and policy != _POLICIES.FILE:
-        return f"`{name}` would drop a remainder on each worker"
+        return f"{messages.stage(name)} would drop a remainder on each worker"
     if compat.cache_file(step):
-        return f"`{name}` caches examples in a file, which another worker might read"
+        return f"{messages.stage(name)} caches examples in a file, which another worker might read"
     return None
 
 

@@ -18,7 +18,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.contracts import SourcedDataset
-from tfdist_ext.data import example_shards, seeding, shuffle_races
+from tfdist_ext.data import example_shards, messages, seeding, shuffle_races
 from tfdist_ext.data.preprocessing import costs, deferral, skipping
 from tfdist_ext.data.workers import early_selection, replay_progress
 from tfdist_ext.data.workers.order_history import OrderHistory
@@ -172,9 +172,8 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         )
         order = None if graph is None else seeding.pass_order(early or graph)
         if order is not None and order.unknown is not None:
-            reason = (
-                f"the order of a later pass depends on how `{order.unknown}` reads a step that reshuffles"
-            )
+            stage = messages.stage(order.unknown)
+            reason = f"the order of a later pass depends on how {stage} reads a step that reshuffles"
         if reason is not None:
             logging.info("The chief reads this dataset and sends its batches to the workers: %s.", reason)
             if may_divide and _has_only_tables(dataset):
@@ -233,10 +232,9 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         for dataset in datasets:
             graph, reason = _shippable_graph(dataset)
             if reason is not None:
-                logging.warning(
-                    "The chief reads the datasets of all workers and sends the batches: %s. Only speed is "
-                    "affected. Remove that cause if input is the bottleneck.",
-                    reason,
+                messages.warn_once(
+                    f"The chief reads the datasets of all workers and sends the batches: {reason}. Only speed is "
+                    "affected. Remove that cause if input is the bottleneck."
                 )
                 sources = datasets
                 break

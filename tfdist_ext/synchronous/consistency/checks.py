@@ -14,20 +14,20 @@ from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.collectives import ProcessGroup
-from tfdist_ext.data import fingerprints
+from tfdist_ext.data import fingerprints, messages
 from tfdist_ext.synchronous.consistency import values
 from tfdist_ext.synchronous.consistency.model_state import Item, ModelState
 
 _REMEDIES = {
-    "model_variables": "Build the model from the same code and arguments on every task.",
+    "model_variables": f"Build the model from the same code and arguments on every task. {messages.SAME_SEED}",
     "model_settings": (
         "Use the same arguments, vocabularies, `adapt` data and callbacks on every worker. If the difference is "
-        "intended, pass the layer or table to `strategy.mark_per_worker`."
+        f"intended, pass the layer or table to `strategy.mark_per_worker`. {messages.SAME_SEED}"
     ),
     "model_values": (
         "Load weights before the call, on the chief or on every worker, and run callbacks that change weights or the "
         "learning rate on every worker. If the difference is intended, pass the variable to "
-        "`strategy.mark_per_worker`."
+        f"`strategy.mark_per_worker`. {messages.SAME_SEED}"
     ),
 }
 

@@ -18,7 +18,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.state import pass_order
 from tfdist_ext.contracts import BatchedDataset
-from tfdist_ext.data import batches, example_shards, fingerprints, seeding
+from tfdist_ext.data import augmentation, batches, example_shards, fingerprints, seeding
 from tfdist_ext.data.held_iterator import HeldIterator
 from tfdist_ext.data.replicas import distributed_dataset, early_split, input_agreement
 from tfdist_ext.data.replicas.replica_values import PerReplicaBatch
@@ -116,11 +116,14 @@ class _Reader:
         self.length = owner.cardinality
         # A pass can be counted through without reading it if the order of later ones does not depend on that.
         self.skipping = pass_order.Skipping.READ if owner.calls_python else pass_order.skipping(dataset)[0]
-        # Part of each step's digest, so that workers with different vocabularies fail.
-        self.salt = zlib.crc32(input_agreement.describe_tables(dataset).encode())
         source = dataset if self.early is None else self.early.source
+        self.compared = augmentation.comparison(source)
+        # Part of each step's digest, so that workers with different vocabularies or sources fail.
+        self.salt = zlib.crc32((input_agreement.describe_tables(dataset) + self.compared.source).encode())
         self.spec = source.element_spec
-        self._reopen, self._same_each_pass = seeding.order_of_seed(source, seed, extended.worker_index)
+        self._reopen, self._same_each_pass = seeding.order_of_seed(
+            source, seed, extended.worker_index, same_draws=not self.compared.positions
+        )
         self._dataset: tf.data.Dataset | None = None
         self._num_passes = 0
         self.feed = Feed()
@@ -149,7 +152,7 @@ class _Reader:
         raw = self.feed.dataset((self.spec, self.active_spec))
         num_replicas = self.num_local * self.num_workers
         return early_split.local_pipeline(
-            self.early, raw, self.replica_ids, num_replicas, is_elastic=True
+            self.early, raw, self.replica_ids, num_replicas, self.compared, is_elastic=True
         ).prefetch(2)
 
 
@@ -188,7 +191,8 @@ class Pass:
 
     def fingerprint(self) -> str:
         """Identifies the current batch; raises `StopIteration` at the end."""
-        return f"{self._reader.salt} {fingerprint_of(self._window.get(self._index))}"
+        compared = self._reader.compared.select(self._window.get(self._index))
+        return f"{self._reader.salt} {fingerprint_of(compared)}"
 
     def advance(self) -> None:
         """Moves past the current batch, whose step is committed."""
@@ -291,13 +295,14 @@ class StepInput:
             reader.salt,
             is_preprocessed,
         )
+        self._compared = reader.compared
         self.batch_size, self.batch_spec = reader.batch_size, reader.batch_spec
         functions = () if reader.early is None else reader.early.functions()
         self.preprocessing_graphs = [function.function.graph for function in functions]
         self.spec = (
             reader.preprocessing.element_spec if is_preprocessed else (reader.spec, reader.active_spec)
         )
-        self.key = repr((self.spec, self._salt, self.batch_size))
+        self.key = repr((self.spec, self._salt, self.batch_size, self._compared.positions))
 
     def distribute(self, element: Any) -> Any:
         """Returns the `PerReplicaBatch` of each component."""
@@ -307,7 +312,7 @@ class StepInput:
         else:
             batch, active = element
             parts, rows = batches.split_over_replicas(batch, self._replica_ids, active.shape[0], None, active)
-            digest = batches.digest(batch)
+            digest = self._compared.digest(batch)
         digest = (digest + self._salt) % 2**16
         return tf.nest.map_structure(
             lambda *values: None if values[0] is None else PerReplicaBatch(values, rows, digest), *parts
