@@ -329,6 +329,7 @@ py_library(
         ":cluster",
         ":collectives",
         ":compat",
+        ":data",
         ":keras_seams",
         ":loop",
         ":strategies",

@@ -47,6 +47,7 @@ class Start:
     ):
         self._state, self._participants, self._epochs = state, participants, epochs
         self.restored, self.record, self._is_skipped = found.restored, found.record, found.is_skipped
+        self._warnings = found.warnings
         self._model: keras.Model = state.model
         self._python: dict[str, Any] = {} if found.restored is None else found.restored.python
         self._stopped_metrics: list[Any] | None = None
@@ -96,7 +97,10 @@ class Start:
             self._skip_epochs(dataset)
         elif self.restored is not None:
             self._resume(reading, dataset)
-        if not self.is_complete:  # Frees the files that were sent to this worker.
+
+    def release(self, reading: EpochReading) -> None:
+        """Frees the files that were sent to this worker, unless the end of the call needs them."""
+        if not self.is_complete:
             self.restored, self._python = None, self._python if reading.on_begin else {}
 
     def _put_back(self) -> list[str]:
@@ -113,13 +117,20 @@ class Start:
         passes = [] if record is None else record.passes
         if self.restored is not None:
             self.restored.go_to_input(position)
+            if state.fit_input is not None:
+                state.fit_input.load(self._python.get("fit_input"), None)
             if record is None:
                 passes = ((self._python["input"] or {}).get("asked") or [])[position.num_opened :]
-        position.skip_fit(dataset, passes, may_postpone=state.calls.ahead is None)
+        position.skip_fit(dataset, passes, may_postpone=state.calls.ahead is None and state.fit_input is None)
         self._model.stop_training = record.is_stopped if record else self._python.get("stopped", False)
         if record is not None and not self._python.get("callbacks"):
             self._model.history.epoch, self._model.history.history = copy.deepcopy(record.history)
-        if not self._is_skipped:
+
+    def explain(self) -> None:
+        """Logs why a call trains nothing."""
+        for warning in self._warnings:
+            logging.warning("%s", warning)
+        if self.is_complete and not self._is_skipped:
             self._explain_end()
 
     def _explain_end(self) -> None:
@@ -139,7 +150,7 @@ class Start:
                 "it, pass `keras_callback(continue_stopped=True)`.",
                 step, python["epoch"], self._epochs,
             )  # fmt: skip
-        elif changes := self._changes_of_input():
+        elif changes := self.changes_of_input():
             logging.warning(
                 "This `fit` trains nothing, although its input has changed (%s): the checkpoint of step %d is the end "
                 "of these %d epochs. To train on the new input, raise `epochs` or choose another directory.",
@@ -152,7 +163,8 @@ class Start:
                 step, self._epochs,
             )  # fmt: skip
 
-    def _changes_of_input(self) -> str:
+    def changes_of_input(self) -> str:
+        """Describes how the input differs from that of the restored checkpoint."""
         assert self._state.position is not None
         if (saved := (self._python["input"] or {}).get("description")) is None:
             return ""
@@ -178,7 +190,12 @@ class Start:
         compat.set_first_epoch(self._model, python["epoch"])
         if python["input"] is None:
             return
-        resumed = resumed_input.adapted(python, state.position, dataset, self._participants)
+        is_python = state.fit_input is not None and state.fit_input.is_python
+        resumed = resumed_input.adapted(
+            python, state.position, dataset, self._participants, is_verified=is_python
+        )
+        if state.fit_input is not None:
+            state.fit_input.load(python.get("fit_input"), resumed)
         self.restored.go_to_input(state.position, resumed)
         reading.first_step, reading.batches_of_pass = resumed.first_step, resumed.batches_of_pass
         reading.doubts_length = resumed.doubts_length

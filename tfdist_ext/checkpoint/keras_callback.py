@@ -21,7 +21,7 @@ from tfdist_ext.checkpoint.fit_start import Start
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.format.failed_runs import why_failed
 from tfdist_ext.checkpoint.policies.keep_policies import metrics_of
-from tfdist_ext.checkpoint.state import epoch_reading, fit_numbers, log_files
+from tfdist_ext.checkpoint.state import epoch_reading, fit_input, fit_numbers, log_files
 from tfdist_ext.checkpoint.state.callback_states import CallbackStates
 from tfdist_ext.checkpoint.state.epoch_reading import EpochReading
 from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinishedFit
@@ -48,6 +48,7 @@ class CheckpointCallback(ParticipatingCallback):
     def __init__(self, manager: Any, *, continue_stopped: bool = False):
         super().__init__()
         epochs.track_input_with(epoch_reading.track)
+        epochs.track_input_with(fit_input.track_validation)
         self._manager = manager
         self._continue_stopped = continue_stopped
         self._has_warned = False
@@ -79,9 +80,11 @@ class CheckpointedFit(Participant):
 
     Attributes:
         state: The state that is saved.
+        states_class: Saves the other callbacks.
     """
 
     stage = Stage.CHECKPOINTS
+    states_class = CallbackStates
     _start: Start
     _reading: EpochReading
     _states: CallbackStates
@@ -113,11 +116,12 @@ class CheckpointedFit(Participant):
         """Restores the checkpoint of this call, and then goes to its step as if no `on_train_begin` had run."""
         manager, state, callbacks = self._manager, self.state, list(self._list.callbacks)
         _require_state_of(self._model, state)
-        position = state.position
-        assert position is not None
+        position = state.follow_fit()
         dataset = position.begin_fit()
         self._reading = position.reading = EpochReading(position, lambda: _applied(self._model))
         self._reading.on_step_end = self._after_step
+        if state.fit_input is not None:
+            self._reading.reopening = state.fit_input.reopening
         self._num_passes_before = position.num_opened
         state.stopped_within = None
         state.ends_fit = False
@@ -129,8 +133,8 @@ class CheckpointedFit(Participant):
         if fit_numbers.begin(state, manager.directory.path, manager.participants, **numbers):
             manager.resumer.begin_phase()
         start = manager.resumer.begin_fit(self._params["epochs"])
-        self._states = state.callbacks = CallbackStates(
-            callbacks, own=[self._callback], baselines=state.callback_baselines
+        self._states = state.callbacks = self.states_class(
+            callbacks, [self._callback], state.callback_baselines
         )
         self._start = Start(
             state, manager.participants, start, self._params["epochs"], self._callback._continue_stopped
@@ -140,11 +144,26 @@ class CheckpointedFit(Participant):
         self._states.begun()
         manager.leadership.lock_if_elastic_leader(manager)
         self._start.after_callbacks(self._reading)
+        self.explain_start(self._start)
+        self._start.release(self._reading)
+
+    def explain_start(self, start: Start) -> None:
+        """Logs what the user must know about the start of the call."""
+        start.explain()
+
+    def saves_final_state(self) -> bool:
+        """Returns whether the end of the call is saved even if no save is due."""
+        return True
 
     def epoch_begins(self, epoch: int) -> None:
         """Notes the epoch."""
         compat.set_first_epoch(self._model, 0)
         self.state.epoch, self.state.batch = epoch, self._reading.first_step
+
+    def step_begins(self, step: int) -> None:
+        """See `FitInput.step_begins`."""
+        if self.state.fit_input is not None:
+            self.state.fit_input.step_begins()
 
     def step_ended(self) -> None:
         """Notes that a step was done; at the end of data of unknown length Keras begins one that is not."""
@@ -166,7 +185,7 @@ class CheckpointedFit(Participant):
         if not self._reading.has_begun:
             raise ValueError(
                 "`fit` does not read the dataset of the TrainingState, so its position cannot be saved. Pass "
-                "`state.dataset`, or a tf.data transformation of it, to `fit`."
+                "`state.dataset`, or a tf.data transformation of it, to `fit`, or create the state without a dataset."
             )
 
     def _after_step(self, num_steps: int) -> None:
@@ -208,8 +227,9 @@ class CheckpointedFit(Participant):
         manager, state = self._manager, self.state
         state.calls.finished[state.fit - 1 :] = [self._record(is_saved=True)]
         state.ends_fit = True
-        if len(state.calls.saved_steps()) == _MANY_FITS and not object_graph.matches(
-            EARLIER_FITS, state.allow_missing
+        if (
+            not object_graph.matches(EARLIER_FITS, state.allow_missing)
+            and len(state.calls.saved_steps()) == _MANY_FITS
         ):
             logging.warning(
                 "%s keeps the final state of each of %d calls of `fit`, so that a restart can repeat the code between "
@@ -218,7 +238,11 @@ class CheckpointedFit(Participant):
             )  # fmt: skip
 
         def save() -> None:
-            manager.save(state.step, logs)
+            if self.saves_final_state():
+                manager.save(state.step, logs)
+            elif not manager.save_if_due(state.step, logs):
+                state.calls.finished[-1] = self._record(is_saved=False)
+                return
             manager.leadership.confirm_save(lambda: manager.save(state.step, logs))
 
         if not compat.changes_at_train_end(self._model, self._list.callbacks):
@@ -273,6 +297,8 @@ class CheckpointedFit(Participant):
             assert state.position is not None
             state.position.reading = state.callbacks = state.stopped_within = self._save_at_end = None
             state.ends_fit = False
+            if state.fit_input is not None:
+                state.fit_input.close()
             self._has_final_state = start.restored is not None
             manager.ending.held = start.restored = None
         fit_numbers.end(state, manager.directory.path)
@@ -313,9 +339,4 @@ def _require_state_of(model: keras.Model, state: TrainingState) -> None:
         raise ValueError(
             "The callback's TrainingState belongs to a different model than the one that `fit` trains. Create it "
             "with `TrainingState(model=model, dataset=...)`."
-        )
-    if state.position is None:
-        raise ValueError(
-            "`fit` cannot resume within an epoch without the input position. Pass the dataset to TrainingState and "
-            "`state.dataset` to `fit`."
         )

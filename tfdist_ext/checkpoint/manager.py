@@ -288,7 +288,9 @@ class TrainingCheckpointManager:
         return sorted({record.step for record in self.directory.records() if record.problem is None})
 
     def keras_callback(self, *, continue_stopped: bool = False):
-        """Returns a callback for `model.fit(state.dataset, callbacks=[...])` that restores and saves.
+        """Returns a callback for `model.fit(..., callbacks=[...])` that restores and saves.
+
+        If the state has a dataset, `fit` must read `state.dataset`.
 
         Args:
             continue_stopped: Whether a restart continues a run that a callback had stopped, such as a time limit. By

@@ -132,7 +132,8 @@ def prepare_for_fit(state: TrainingState, restored: Restored) -> None:
         _read_variables(state, restored.path, restored.python, _before_end(restored.python, lambda key: None))
     if "after_end" in restored.python:
         _load_streams(state, restored.python)
-    if UNBUILT_METRICS in restored.notes:  # They are built once `fit` has preprocessed its dataset.
+    # They are built once `fit` has its input, and has preprocessed it.
+    if UNBUILT_METRICS in restored.notes or state.fit_input is not None:
         variables, prefix = state.variables(), os.path.join(restored.path, SHARED)
         graphs = variables.graph, snapshot.saved_graph(prefix)
         others = [

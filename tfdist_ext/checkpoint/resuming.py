@@ -29,11 +29,13 @@ class FitStart:
         restored: The checkpoint of this call that was restored, or None.
         is_skipped: Whether the script had run beyond this call.
         record: The call's record, if it had finished.
+        warnings: What a user of the checkpoint callback must know about a skipped call.
     """
 
     restored: Restored | None = None
     is_skipped: bool = False
     record: Record = None
+    warnings: tuple[str, ...] = ()
 
 
 class Resumer:
@@ -138,10 +140,13 @@ class Resumer:
         """Restores what belongs to the call that is starting."""
         state, calls, number = self._state, self._state.calls, self._state.fit
         explicit, self._explicit = self._explicit, None
-        place = Place.of(explicit.python) if explicit else self._newest() if calls.may_resume else None
+        place = Place.of(explicit.python) if explicit else None
+        if place is None and calls.may_resume:
+            place = calls.ahead or self._newest()
         is_first_skip, calls.ahead = calls.ahead is None, None
         if place is None or (place.fit < number and (place.fit or number > 1)):
-            if explicit is not None and (saved := explicit.python["input"]) is not None:
+            saved = explicit.python["input"] if explicit and state.dataset is not None else None
+            if explicit is not None and saved is not None:
                 new_pass = resumed_input.ResumedInput(state=saved, within=False, first_step=0)
                 explicit.go_to_input(state.position, new_pass)
             return FitStart()
@@ -186,31 +191,32 @@ class Resumer:
 
     def _skip(self, place: Place, epochs: int, *, is_first: bool) -> FitStart:
         number, record = self._state.fit, place.record_of(self._state.fit)
+        warnings = []
         if is_first:
-            logging.warning(
-                "Resuming: step %d belongs to call %d of `fit`, so the calls before it are skipped.",
-                place.step, place.fit,
-            )  # fmt: skip
+            warnings.append(
+                f"Resuming: step {place.step} belongs to call {place.fit} of `fit`, so the calls before it are skipped."
+            )
         if record is not None and record.epochs != epochs:
-            logging.warning(
-                "Call %d of `fit` finished with epochs=%d and later training builds on it, so epochs=%d has no "
-                "effect. To train it further, call `restore_or_initialize(%d)` before the first `fit`.",
-                number, record.epochs, epochs, record.step,
-            )  # fmt: skip
+            warnings.append(
+                f"Call {number} of `fit` finished with epochs={record.epochs} and later training builds on it, so "
+                f"epochs={epochs} has no effect. To train it further, call `restore_or_initialize({record.step})` "
+                "before the first `fit`."
+            )
         restored = None if record is None else self._restore_end(number, record, fit=number)
         if record is None or (not record.is_saved and record.step != self._state.step):
-            logging.warning(
-                "Call %d of `fit` is skipped, but its final state%s not saved, because it failed or ran under an "
-                "earlier release. Code that reads them before call %d starts gets other values than before.",
-                number, " and History were" if record is None else " was", place.fit,
-            )  # fmt: skip
+            missing = "state and History were" if record is None else "state was"
+            warnings.append(
+                f"Call {number} of `fit` is skipped, but its final {missing} not saved, because it failed or ran under "
+                f"an earlier release. Code that reads them before call {place.fit} starts gets other values than "
+                "before."
+            )
         if restored is None and is_first and number == 1:
             # The closest state that exists, in case the script ends before the call that saved it.
             with contextlib.suppress(errors.CheckpointMismatchError):
                 self._read(self._selection(self._step))
         if record is not None:
             self._state.step = record.step
-        return FitStart(restored, True, record)
+        return FitStart(restored, True, record, tuple(warnings))
 
     def _restore_end(self, number: int, record: FinishedFit, *, fit: int | None) -> Restored | None:
         if not record.is_saved:

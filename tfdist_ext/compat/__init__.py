@@ -31,7 +31,7 @@ from tfdist_ext.compat.checkpoints import (
     variables_in_containers,
 )
 from tfdist_ext.compat.cpu_runtime import requested_bytes_per_pack, uses_onednn
-from tfdist_ext.compat.dataset_adapters import PyDatasetAdapter
+from tfdist_ext.compat.dataset_adapters import AdapterCalls, PyDatasetAdapter
 from tfdist_ext.compat.dataset_seeds import (
     has_no_seed,
     is_unseeded_random,
@@ -143,6 +143,7 @@ from tfdist_ext.compat.graphs import (
     tracing_inner_functions_anew,
 )
 from tfdist_ext.compat.keras_loops import (
+    build_by_training,
     changes_at_train_end,
     function_of_steps,
     is_default_callback,
@@ -285,6 +286,7 @@ from tfdist_ext.compat.remote import (
     update_cluster,
     whole_server_def,
 )
+from tfdist_ext.compat.running_fit import RunningFit, undistributed
 from tfdist_ext.compat.sharded_variables import (
     CustomShardedVariable,
     current_component,

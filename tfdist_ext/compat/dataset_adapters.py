@@ -1,17 +1,19 @@
-"""Separates the order, the loading and the conversion of batches in Keras' `PyDataset` adapter."""
+"""Separates the order, the loading and the conversion of batches in Keras' adapters of Python input."""
 
 from __future__ import annotations
 
 import contextlib
 import copy
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import keras
 import tensorflow as tf
 from keras.src.trainers.data_adapters import py_dataset_adapter
 from tensorflow.python.data.util import structure
+
+from tfdist_ext.compat.keras_optimizers import replaced
 
 
 class _Selection(keras.utils.PyDataset):
@@ -48,6 +50,10 @@ class PyDatasetAdapter(py_dataset_adapter.PyDatasetAdapter):
 
     def generate(self) -> Iterator[Any]:
         """Yields the batches of one pass."""
+        raise NotImplementedError
+
+    def indices(self) -> Iterator[int]:
+        """Yields the indices of the batches of one pass."""
         raise NotImplementedError
 
     def get_tf_dataset(self) -> tf.data.Dataset:
@@ -95,3 +101,46 @@ class PyDatasetAdapter(py_dataset_adapter.PyDatasetAdapter):
             selection.is_cancelled = True
             # Draining takes at least 0.1 s, and never ends once the interpreter has stopped daemon threads.
             enqueuer.stop(drain_queue_and_join=bool(remaining) and not sys.is_finalizing())
+
+
+class AdapterCalls:
+    """The calls through which Keras reads a `PyDataset` or a generator.
+
+    Args:
+        adapter: Keras' adapter of the data.
+
+    Attributes:
+        open_pass: Returns an iterator over the batches of a pass; for a `PyDatasetAdapter`, over their indices.
+        end_epoch: Notifies the data of the end of an epoch.
+        passes_depend_on_each_other: Whether a pass starts where the previous one has stopped.
+    """
+
+    def __init__(self, adapter: Any) -> None:
+        self._adapter = adapter
+        self._has_epochs = isinstance(adapter, py_dataset_adapter.PyDatasetAdapter)
+        self._method, self.passes_depend_on_each_other = "generator", True
+        if self._has_epochs:
+            is_infinite, has_queue = adapter.py_dataset.num_batches is None, adapter.enqueuer is not None
+            self._method = f"_{'in' * is_infinite}finite_{'enqueuer_' * has_queue}generator"
+            self.passes_depend_on_each_other = is_infinite and has_queue
+        if isinstance(adapter, PyDatasetAdapter):
+            self._method = "indices"
+        self.open_pass: Callable[[], Iterator[Any]] = getattr(adapter, self._method)
+        self._begin_epoch, self.end_epoch = adapter.on_epoch_begin, adapter.on_epoch_end
+
+    def redirect(
+        self, open_pass: Callable[[], Iterator[Any]], begin: Callable[[], None], end: Callable[[], None]
+    ) -> None:
+        """Makes Keras call other functions. A generator is not notified of epochs."""
+        setattr(self._adapter, self._method, open_pass)
+        if self._has_epochs:
+            self._adapter.on_epoch_begin, self._adapter.on_epoch_end = begin, end
+
+    def begin_epoch(self, *, loads_ahead: bool = True) -> None:
+        """Notifies the data of a new epoch. With `loads_ahead`, its workers start before a pass is read."""
+        with contextlib.nullcontext() if loads_ahead else replaced(self._adapter, enqueuer=None):
+            self._begin_epoch()
+
+    def abandon_epoch(self) -> None:
+        """Lets an epoch begin although the previous one has not ended."""
+        self._adapter._within_epoch = False

@@ -151,6 +151,25 @@ def changes_at_train_end(model, callbacks) -> bool:
     )
 
 
+def build_by_training(model: keras.Model, specs: object) -> None:
+    """Creates the variables that the first step creates in a model without a strategy, as far as that succeeds.
+
+    A model with `run_eagerly` is trained on zeros, so its variables must be restored afterwards.
+    """
+    if model._distribute_strategy is not None:
+        return  # `fit` has built it.
+    specs = keras.tree.map_structure(lambda spec: None if isinstance(spec, tf.OptionalSpec) else spec, specs)
+    # If variables are missing afterwards, the restore names them.
+    with contextlib.suppress(Exception):
+        if not model.run_eagerly:
+            tf.function(model.train_step).get_concrete_function(specs)
+            return
+        zeros = keras.tree.map_structure(
+            lambda spec: spec and tf.zeros([size or 2 for size in spec.shape], spec.dtype), specs
+        )
+        model.train_step(zeros)
+
+
 def show_metrics_without_steps(model) -> Callable[[], None]:
     """Has `fit` take the logs of an epoch without steps from the metrics, until the function returned is called."""
     original = model._get_metrics_result_or_logs

@@ -28,6 +28,14 @@ class ParticipatingCallback(keras.callbacks.Callback, abc.ABC):
         """Returns the participant for one `fit`, given the list that contains this callback."""
 
 
+class CallbackListener(Participant):
+    """A participant of `fit` that adds others once the callbacks are known."""
+
+    def participants(self, callbacks: keras.callbacks.CallbackList) -> Iterable[Participant]:
+        """Returns further participants. Their `running` contexts are not entered."""
+        return ()
+
+
 class LoopCallbacks(keras.callbacks.CallbackList):
     """Forwards every event to the loop's own `CallbackList`, which may be a subclass that the user passed.
 
@@ -41,6 +49,8 @@ class LoopCallbacks(keras.callbacks.CallbackList):
         loop.callbacks = callbacks
         if loop.kind == "fit":
             loop.add(_participants_of(callbacks, loop.model))
+            for listener in [one for one in loop.participants if isinstance(one, CallbackListener)]:
+                loop.add(listener.participants(callbacks))
         for name in _FORWARDED:
             setattr(self, name, getattr(callbacks, name))
 

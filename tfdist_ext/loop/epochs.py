@@ -38,6 +38,29 @@ class Reader:
         return epochs.steps_per_epoch or epochs.batches_per_pass
 
 
+class WrappingReader(Reader):
+    """Reads like another reader."""
+
+    def __init__(self, inner: Reader):
+        self.inner = inner
+
+    def prepare(self, arguments: dict[str, Any]) -> None:
+        """See `Reader`."""
+        self.inner.prepare(arguments)
+
+    def attach(self, epochs: Epochs) -> None:
+        """See `Reader`."""
+        self.inner.attach(epochs)
+
+    def executions(self, epochs: Epochs) -> Iterator[Execution]:
+        """See `Reader`."""
+        return self.inner.executions(epochs)
+
+    def num_steps(self, epochs: Epochs) -> int | None:
+        """See `Reader`."""
+        return self.inner.num_steps(epochs)
+
+
 class ReadingParticipant(Participant):
     """The participant of a strategy, which also provides the readers of its loop."""
 
@@ -56,6 +79,7 @@ class Epochs(compat.EpochIterator):
     """Takes the place of Keras' epoch iterator, and leaves all decisions to a `Reader`.
 
     Attributes:
+        reader: The reader. It can be replaced by one that wraps it until the first epoch begins.
         given: The `x` that the loop received.
         first_step: The step at which the epoch begins. It is 0 unless a checkpoint was saved within the epoch.
         may_save_iterator: Whether checkpoints contain the state of the dataset's iterator.
@@ -66,27 +90,27 @@ class Epochs(compat.EpochIterator):
         loop = loops.current()
         loop = loop if loop is not None and loop.strategy is distribute_strategy else None
         participant = loop and loop.find(ReadingParticipant)
-        self._reader = participant.new_reader() if participant else Reader()
+        self.reader = participant.new_reader() if participant else Reader()
         for track in _trackers:
-            self._reader = track(self._reader, self.given)
-        self._reader.prepare(kwargs)
+            self.reader = track(self.reader, self.given)
+        self.reader.prepare(kwargs)
         super().__init__(distribute_strategy, *args, **kwargs)
-        self._reader.attach(self)
+        self.reader.attach(self)
         if loop is not None:
             loop.on_success.callback(self.close)
 
     @property
     def num_batches(self) -> int | None:
         """See `Reader.num_steps`."""
-        return self._reader.num_steps(self)
+        return self.reader.num_steps(self)
 
     def passes(self) -> Iterable[Any]:
         """See `Reader.passes`."""
-        return self._reader.passes(self)
+        return self.reader.passes(self)
 
     def executions(self) -> Iterator[Execution]:
         """See `Reader.executions`."""
-        return self._reader.executions(self)
+        return self.reader.executions(self)
 
 
 @functools.cache

@@ -61,6 +61,11 @@ def folder_name(kind: str, step: int, attempt: str) -> str:
     return name
 
 
+def model_folder(number: int) -> str:
+    """Returns the subdirectory in which `tfdist-ext train` saves the n-th model that a script trains."""
+    return f"model-{number}"
+
+
 def parse_name(name: str) -> tuple[str, int, str] | None:
     """Reads a name.
 

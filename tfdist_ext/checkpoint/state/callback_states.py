@@ -9,7 +9,7 @@ it may come of what was restored.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import keras
@@ -77,13 +77,19 @@ class CallbackStates:
         self._callbacks = dict(zip(_names(kept), kept, strict=True))
         baselines = {} if baselines is None else baselines
         for callback in kept:
-            baselines.setdefault(id(callback), (callback, _attributes(callback)))
+            baselines.setdefault(id(callback), (callback, _attributes(callback, self.is_saved_otherwise)))
         self._first = {name: baselines[id(callback)][1] for name, callback in self._callbacks.items()}
         self._begun = self._first
 
+    def is_saved_otherwise(self, value: object) -> bool:
+        """Returns whether a subclass saves the value of an attribute."""
+        return False
+
     def begun(self) -> None:
         """Notes what the callbacks are after all `on_train_begin`."""
-        self._begun = {name: _attributes(callback) for name, callback in self._callbacks.items()}
+        self._begun = {
+            name: _attributes(callback, self.is_saved_otherwise) for name, callback in self._callbacks.items()
+        }
 
     def state(self) -> dict[str, Any]:
         """Returns the state by name of the callback, as plain data."""
@@ -118,7 +124,7 @@ class CallbackStates:
     def _unchanged(self, name: str, saved: dict[str, Any]) -> dict[str, Any]:
         """Returns what the run that was saved had left as it was, and something has changed here meanwhile."""
         callback = self._callbacks[name]
-        first, now = self._first[name].texts, _attributes(callback).texts
+        first, now = self._first[name].texts, _attributes(callback, self.is_saved_otherwise).texts
         return {
             attribute: plain_data.loads(first[attribute])
             for attribute, text in now.items()
@@ -141,7 +147,7 @@ class CallbackStates:
         callback = self._callbacks[name]
         if hasattr(callback, "state_dict"):
             return {"kind": "state_dict", "state": callback.state_dict()}
-        changed = self._changed(name, _attributes(callback))
+        changed = self._changed(name, _attributes(callback, self.is_saved_otherwise))
         values = {attribute: getattr(callback, attribute) for attribute in changed}
         return {
             "kind": "changed",
@@ -166,7 +172,7 @@ class CallbackStates:
         return Piece(name=piece, captured=True, reason="the attributes that `fit` changed")
 
     def _not_captured(self, name: str, callback: Any) -> list[str]:
-        now, begun = _attributes(callback), self._begun[name]
+        now, begun = _attributes(callback, self.is_saved_otherwise), self._begun[name]
         reasons = []
         if now.unwritable:
             unwritable = ", ".join(f"`{attribute}`" for attribute in now.unwritable)
@@ -209,10 +215,10 @@ def _names(callbacks: Sequence[Any]) -> list[str]:
     ]
 
 
-def _attributes(callback: Any) -> Attributes:
+def _attributes(callback: Any, is_excluded: Callable[[object], bool]) -> Attributes:
     found = Attributes({}, {}, [])
     for name, value in vars(callback).items():
-        if of_others(callback, name):
+        if of_others(callback, name) or is_excluded(value):
             continue
         if is_reference(value):
             found.references[name] = value

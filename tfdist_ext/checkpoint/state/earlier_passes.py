@@ -33,23 +33,33 @@ def open_at(dataset: Any, num_batches: int) -> tuple[Any, int]:
     return (iter(dataset), 0) if iterator is None else (iterator, num_batches - 1)
 
 
-def replay(dataset: Any, pipeline: Any, passes: Sequence[int]) -> None:
+def replay(
+    dataset: Any,
+    pipeline: Any,
+    passes: Sequence[int],
+    between: Callable[[int], None] = lambda done: None,
+    *,
+    is_quiet: bool = False,
+) -> None:
     """Opens passes, and reads as much of them as the order of later ones depends on.
 
     Args:
         dataset: The dataset to open.
         pipeline: The user's dataset from which it was created.
         passes: For each pass, the number of batches that were requested.
+        between: Called with the number of replayed passes, before the first and after each.
+        is_quiet: Whether to omit the warning of a slow replay.
     """
     how, step = skipping(pipeline)
-    if how == Skipping.READ and passes:
+    if how == Skipping.READ and passes and not is_quiet:
         logging.warning(
             "Replaying the %d earlier passes, because the order of the next one depends on how far they were "
             "read (%s). This only slows down the resume; no action is needed.",
             len(passes),
             step,
         )
-    for number in passes:
+    between(0)
+    for num_done, number in enumerate(passes, 1):
         wanted = {Skipping.OPENED: 0, Skipping.BEGUN: min(1, number), Skipping.READ: number}[how]
         # A dataset that reshuffles generates the order of a pass when it is opened.
         iterator, skipped = open_at(dataset, wanted)
@@ -59,6 +69,7 @@ def replay(dataset: Any, pipeline: Any, passes: Sequence[int]) -> None:
             progress = Progress(wanted)
             for done, _ in enumerate(itertools.islice(iterator, wanted - skipped), skipped):
                 progress.report(done)
+        between(num_done)
 
 
 @dataclasses.dataclass

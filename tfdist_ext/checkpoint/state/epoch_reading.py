@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
 from collections.abc import Callable, Iterable, Iterator
@@ -14,7 +15,7 @@ from tfdist_ext import compat
 from tfdist_ext.checkpoint.state.executions import Executions
 from tfdist_ext.checkpoint.state.input_position import ITERATOR, InputPosition
 from tfdist_ext.contracts import ResumablePass, position_of
-from tfdist_ext.loop.epochs import Epochs, Execution, Reader
+from tfdist_ext.loop.epochs import Epochs, Execution, Reader, WrappingReader
 
 
 class EpochReading:
@@ -31,6 +32,7 @@ class EpochReading:
         doubts_length: Whether `batches_of_pass` was restored for input that may have grown unnoticed.
         on_begin: Called when the first step is about to be read, after all `on_epoch_begin`; or None.
         on_step_end: Called with a number of steps when they are done and all callbacks have been told; or None.
+        reopening: Returns a context in which an interrupted pass is opened and read up to its position.
     """
 
     def __init__(self, position: InputPosition, applied: Callable[[], int | None] = lambda: None):
@@ -39,6 +41,7 @@ class EpochReading:
         self.first_step = 0
         self.on_begin: Any = None
         self.on_step_end: Any = None
+        self.reopening: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self._untold_steps = 0
         self._executions = Executions(applied)
         # Batches of a pass as Keras has counted them; it opens another iterator at the end of a pass once it knows.
@@ -143,7 +146,8 @@ class EpochReading:
 
     def _resume_within(self, epochs) -> None:
         """Has Keras go on with an iterator that stands where it stood."""
-        iterator = self.position.open(epochs.dataset)
+        with self.reopening():
+            iterator = self.position.open(epochs.dataset)
         if (
             not self.position.num_batches
         ):  # The input has ended before the position, and the epoch starts over.
@@ -155,30 +159,28 @@ class EpochReading:
             self._prepared = iterator
 
 
-class _TrackedReader(Reader):
+class _TrackedReader(WrappingReader):
     """Reads like another reader, and keeps a position up to date."""
 
     def __init__(self, inner: Reader, position: InputPosition):
-        self._inner, self._position = inner, position
+        super().__init__(inner)
+        self._position = position
 
     def prepare(self, arguments: dict[str, Any]) -> None:
         arguments["x"] = self._position.pipeline_for_keras(arguments["x"])
-        self._inner.prepare(arguments)
+        self.inner.prepare(arguments)
 
     def attach(self, epochs: Epochs) -> None:
         self._position.distributed_by_keras = epochs.dataset
         epochs.may_save_iterator = self._position.requested_how == ITERATOR
-        self._inner.attach(epochs)
+        self.inner.attach(epochs)
 
     def passes(self, epochs: Epochs) -> Iterable[Any]:
         return _Passes(self._position, epochs)
 
     def executions(self, epochs: Epochs) -> Iterator[Execution]:
-        reading, original = self._position.reading, self._inner.executions
+        reading, original = self._position.reading, self.inner.executions
         return original(epochs) if reading is None else reading.enumerate(epochs, original)
-
-    def num_steps(self, epochs: Epochs) -> int | None:
-        return self._inner.num_steps(epochs)
 
 
 @dataclasses.dataclass
@@ -193,6 +195,12 @@ class _Passes:
             return self.position.reading.open(self.epochs)
         self.position.count_opening()
         return iter(self.epochs.dataset)
+
+
+def track_from_now(epochs: Epochs, position: InputPosition) -> None:
+    """Keeps a position up to date with a loop that has not begun to read."""
+    position.distributed_by_keras = epochs.dataset
+    epochs.reader = _TrackedReader(epochs.reader, position)
 
 
 def track(reader: Reader, data: object) -> Reader:

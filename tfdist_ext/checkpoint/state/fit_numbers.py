@@ -95,7 +95,7 @@ def _follows(
     model: keras.Model = state.model
     # A restore by the script has replaced the weights, so they do not show a change.
     if not state.step and on_any_worker(
-        latest.optimizer() is not model.optimizer or latest.sample != _sample(model)
+        latest.optimizer() is not model.optimizer or latest.sample != sample_of_weights(model)
     ):
         return True
     differs = data.differs_from(latest.data)
@@ -113,7 +113,7 @@ def _follows(
 def end(state: TrainingState, directory: str) -> None:
     """Notes what a call that has finished leaves behind."""
     latest = _latest[state.model][directory]
-    latest.step, latest.sample = state.step, _sample(state.model)
+    latest.step, latest.sample = state.step, sample_of_weights(state.model)
 
 
 def calls_so_far(state: TrainingState, directory: str) -> FitCalls:
@@ -122,7 +122,7 @@ def calls_so_far(state: TrainingState, directory: str) -> FitCalls:
     return latest.calls if latest and not state.fit and latest.calls.ahead is not None else state.calls
 
 
-def _sample(model: keras.Model) -> list[str]:
+def sample_of_weights(model: keras.Model) -> list[str]:
     """Returns fingerprints of the optimizer's scalars, such as the learning rate, and of a few small weights."""
     scalars = [
         variable for variable in getattr(model.optimizer, "variables", ())[:4] if not len(variable.shape)

@@ -50,6 +50,7 @@ class InputPosition:
         how: "replay" or "iterator"; "replay" if TensorFlow cannot restore the iterator.
         requested_how: The argument `how`.
         on_first_pass: Called before training opens its first pass, or None.
+        between_passes: Called with the number of passes so far, around each one that a resume replays or reopens.
         num_opened: Iterators opened so far.
         num_batches: Batches taken from the last of them.
         observers: Functions that get each batch that a custom loop takes.
@@ -73,6 +74,7 @@ class InputPosition:
         self._given_to_keras = dataset
         self._has_several_pipelines = self._has_reordering_pipeline = False
         self.on_first_pass: Callable[[], None] | None = None
+        self.between_passes: Callable[[int], None] = lambda num_opened: None
         self.num_opened = 0
         self.num_batches = 0
         self.observers: list[Any] = []
@@ -131,7 +133,7 @@ class InputPosition:
     def _follow(self, pipeline: tf.data.Dataset) -> None:
         self.pipeline = pipeline
         self._description = None
-        self._variables = _captured_variables([*pipelines_of(self.plain), *pipelines_of(pipeline)])
+        self._variables = captured_variables([*pipelines_of(self.plain), *pipelines_of(pipeline)])
         self.how = self.requested_how
         if self.how == ITERATOR and (reason := why_replay_is_needed(pipeline)):
             self.how = REPLAY
@@ -192,6 +194,11 @@ class InputPosition:
         self._layout = state.get("layout", {"legacy_order": not is_in_order})
         self._restored_layout = None if self._layout is None else (self._layout, state["how"] == ITERATOR)
 
+    def close(self) -> None:
+        """Releases the open pass."""
+        self._note_local_reads()
+        self._iterator, self.between_passes = None, lambda num_opened: None
+
     def unload(self) -> None:
         """Undoes `load`."""
         self._resume = self._layout = self._restored_layout = None
@@ -213,6 +220,7 @@ class InputPosition:
         self._resume, self._iterator, self.num_batches = None, None, state.get("num_batches", 0)
         self._adopt_layout(dataset)
         self._at_first_opening = state.get("variables_at_first_opening") or self._at_first_opening
+        num_before = self.num_opened
         self.num_opened += len(passes)
         self._asked += passes
         pipeline, variables, first = (
@@ -223,9 +231,11 @@ class InputPosition:
 
         def replay() -> None:
             earlier_passes.run_postponed(pipeline)
-            _assign(variables, first)
-            earlier_passes.replay(dataset, pipeline, passes)
-            _assign(variables, state.get("variables", {}))
+            assign_variables(variables, first)
+            earlier_passes.replay(
+                dataset, pipeline, passes, lambda done: self.between_passes(num_before + done)
+            )
+            assign_variables(variables, state.get("variables", {}))
 
         if may_postpone and skipping(pipeline)[0] == Skipping.READ:
             earlier_passes.postpone(pipeline, replay)
@@ -268,6 +278,7 @@ class InputPosition:
         self._epoch_of_pass = self._current_epoch()
         self._description = self.description  # Files can change while they are read.
         if self._resume is not None and (iterator := self._reopen(dataset)) is not None:
+            self.between_passes(self.num_opened)
             return iterator
         self._at_opening = self._values()
         if self._at_first_opening is None:
@@ -297,13 +308,15 @@ class InputPosition:
         ended = within and (is_whole or state.get("has_ended", False))
         # What a cache keeps was made of these.
         self._at_first_opening = state.get("variables_at_first_opening") or None
-        _assign(self._variables, self._at_first_opening or {})
+        assign_variables(self._variables, self._at_first_opening or {})
         asked, until = state.get("asked") or [], state["num_opened"] - (within and not ended)
         passes = [asked[number] if number < len(asked) else 0 for number in range(self.num_opened, until)]
-        earlier_passes.replay(dataset, self.pipeline, passes)
+        earlier_passes.replay(
+            dataset, self.pipeline, passes, lambda done: self.between_passes(self.num_opened + done)
+        )
         self._asked += passes
         self.num_opened += len(passes)
-        _assign(self._variables, state["variables"])
+        assign_variables(self._variables, state["variables"])
         if ended:
             self._at_opening, self.num_batches = state["variables_at_opening"], state["num_batches"]
             return iter(())
@@ -363,7 +376,7 @@ class InputPosition:
         """Opens the pass that was being read, where it was."""
         saved_iterator = state["how"] == ITERATOR and restore_iterator is not None
         if not saved_iterator:
-            _assign(self._variables, state["variables_at_opening"])
+            assign_variables(self._variables, state["variables_at_opening"])
         self._at_opening = state["variables_at_opening"]
         self.num_opened, self.num_batches = self.num_opened + 1, state["num_batches"]
         self._index_of_iterator = len(self._asked)
@@ -397,7 +410,8 @@ class InputPosition:
         return {name: variable.numpy() for name, variable in self._variables.items()}
 
 
-def _assign(variables: dict[str, tf.Variable], values: dict[str, Any]) -> None:
+def assign_variables(variables: dict[str, tf.Variable], values: dict[str, Any]) -> None:
+    """Assigns the values that have the name and the shape of a variable."""
     for name, value in values.items():
         if name in variables and variables[name].shape == value.shape:
             variables[name].assign(value)
@@ -459,7 +473,7 @@ def _counting_kind(kind: Any) -> type:
     return type(kind.__name__, (kind, CountedDataset), {"__iter__": iterate, "__module__": kind.__module__})
 
 
-def _captured_variables(pipelines: list[tf.data.Dataset]) -> dict[str, tf.Variable]:
+def captured_variables(pipelines: list[tf.data.Dataset]) -> dict[str, tf.Variable]:
     """Returns the variables that functions of a dataset use, such as the state of a random generator."""
     found = {id(variable): variable for one in pipelines for _, variable in compat.dataset_variables(one)}
     return {f"{number}": variable for number, variable in zip(itertools.count(), found.values())}

@@ -49,7 +49,12 @@ class ResumedInput:
 
 
 def adapted(
-    python: Mapping[str, Any], position: InputPosition, dataset: Any, participants: Participants
+    python: Mapping[str, Any],
+    position: InputPosition,
+    dataset: Any,
+    participants: Participants,
+    *,
+    is_verified: bool = False,
 ) -> ResumedInput:
     """Returns where reading continues. Runs on every worker.
 
@@ -58,6 +63,7 @@ def adapted(
         position: The position to load the result into.
         dataset: What training iterates over.
         participants: The workers, which all make the same decision.
+        is_verified: Whether the caller compares Python input with that of the checkpoint.
     """
     state, within, first_step = python["input"], python["within"], python["batch"]
     current = position.description
@@ -74,6 +80,10 @@ def adapted(
         for one in participants.gather(own, "input changes", stream="restore")
         for key, text in one.items()
     }
+    if not changes and is_verified:
+        return ResumedInput(
+            state=state, within=within, first_step=first_step, batches_of_pass=python["batches_of_pass"]
+        )
     if not changes:
         doubt = (
             _UNCHECKED

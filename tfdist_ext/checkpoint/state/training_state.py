@@ -7,6 +7,7 @@ a variable. `TrainingState` finds the rest, and says what it could not capture.
 from __future__ import annotations
 
 import contextlib
+import warnings
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,6 +20,7 @@ from tfdist_ext.checkpoint.format.manifest import Piece
 from tfdist_ext.checkpoint.state import log_files, random_streams, saved_optimizers
 from tfdist_ext.checkpoint.state.callback_states import Baselines, CallbackStates
 from tfdist_ext.checkpoint.state.fit_calls import FitCalls
+from tfdist_ext.checkpoint.state.fit_input import FitInput
 from tfdist_ext.checkpoint.state.held_variables import Variable, held_optimizers, held_variables
 from tfdist_ext.checkpoint.state.input_piece import input_piece
 from tfdist_ext.checkpoint.state.input_position import REPLAY, InputPosition
@@ -37,6 +39,8 @@ class TrainingState:
         model: Keras model; its optimizer, metrics, seed generators and layers' variables are found. None for a loop
             without one.
         dataset: What training reads: a `tf.data.Dataset` or a distributed dataset. Use `state.dataset` in its place.
+            Without one, the checkpoint callback tracks whatever `fit` reads: arrays, a dataset, a `PyDataset` or a
+            generator.
         input_position: How to restore the input position: "replay" skips the consumed batches and requires a
             reproducible order; "iterator" saves the `tf.data` iterator and its buffers, if the pipeline supports it.
         optimizer: Optimizer of a loop without `model.compile`.
@@ -87,6 +91,7 @@ class TrainingState:
         )
         self.dataset = None if self.position is None else self.position.dataset
         self.step = self.epoch = self.batch = self.fit = 0
+        self.fit_input: FitInput | None = None
         self.calls = FitCalls()
         self.ends_fit = False
         self.stopped_within: dict[str, Any] | None = None
@@ -98,6 +103,7 @@ class TrainingState:
         for name, value in objects.items():
             self._add(name, value)
         self._variables: VariableList | None = None
+        self._built_for: FitInput | None = None
         self._found: tuple = ()
         self._trained_keys: dict[str, list[str]] | None = None
 
@@ -119,6 +125,17 @@ class TrainingState:
                 "tf.random.Generator), a Keras metric, or have `state_dict` and `load_state_dict`; received "
                 f"{type(value).__name__}."
             )
+
+    def follow_fit(self) -> InputPosition:
+        """Returns the position of the `fit` that is starting. Without a dataset, each call has its own."""
+        if self.position is None or self.dataset is None:
+            self.fit_input = FitInput(lambda: self.epoch)
+            self.position = self.fit_input.position
+        return self.position
+
+    def forget_fit(self) -> None:
+        """Releases the input and the callbacks of the last `fit` of a state that has no dataset."""
+        self.position = self.fit_input = self._built_for = self.callbacks = None
 
     @property
     def participants(self) -> participants.Participants:
@@ -163,6 +180,9 @@ class TrainingState:
         is_custom = optimizer is not None and not saved_optimizers.has_stock_step(self.model)
         with compat.replaced(optimizer, built=True) if is_custom else contextlib.nullcontext():
             self._build_model()
+        if self.fit_input is not None and not compat.is_built(self.model):
+            compat.build_by_training(self.model, batch_spec_of(self.fit_input.position.pipeline))
+            self._built_for = None
         optimizers = held_optimizers(self.model, self.variable_objects())
         # With `allow_missing`, the model may have changed, and `build` then covers all its trainable variables.
         flexible = self._optimizers() if self.allow_missing else []
@@ -174,16 +194,19 @@ class TrainingState:
 
     def _build_model(self) -> None:
         model = self.model
-        if model is None or compat.is_built(model):
+        if model is None or compat.is_built(model) or (self._built_for and self._built_for is self.fit_input):
             return
+        self._built_for = self.fit_input
         dataset = None if self.position is None else self.position.pipeline
         specs = batch_spec_of(dataset)
         try:
-            with self.strategy.scope():
+            with self.strategy.scope(), warnings.catch_warnings():
+                warnings.filterwarnings("ignore", ".*unbuilt state")
                 compat.build_from_batch(model, keras.tree.map_structure(_symbol, specs))
         except (RuntimeError, ValueError, TypeError, AttributeError) as error:
             # A model that a custom loop calls, or one whose train_step knows its parts, needs no more than these.
-            if not all(layer.built for layer in [model, *model.layers]):
+            # Within `fit`, the step has built all that it uses.
+            if self.fit_input is None and not all(layer.built for layer in [model, *model.layers]):
                 raise ValueError(
                     f"Model `{model.name}` is not built, so it has no variables to save or restore. Build it "
                     "(`model.build(input_shape)`), or pass `dataset=` so that it can be built from its batches."
@@ -261,6 +284,7 @@ class TrainingState:
             "batches_of_pass": self._batches_of_pass(),
             "stopped": bool(getattr(self.model, "stop_training", False)),
             "input": None if self.position is None else self.position.state(),
+            "fit_input": None if self.fit_input is None else self.fit_input.state(),
             "random": random_streams.state_of_process(),
             "callbacks": None if self.callbacks is None else self.callbacks.state(),
             "objects": self.objects_state(),

@@ -104,7 +104,11 @@ class ShardedPyDataset(compat.PyDatasetAdapter):
             if plan != plans[0]:
                 problem = f"is read differently ({plans[0]}; {plan})"
                 self._fail(problem, (0, rank), (plans[0], plan), "Use the same dataset and arguments")
-        if length is None:
+        return self.indices()
+
+    def indices(self) -> Iterator[int]:
+        """Returns the indices of the batches of a new pass."""
+        if self.py_dataset.num_batches is None:
             return itertools.count(self._num_yielded if self.continues_across_passes else 0)
         return iter(self.order())
 

@@ -1,0 +1,1 @@
+"""Tests of scripts that were written for one process."""

@@ -1,0 +1,219 @@
+"""Tracks what one `fit` reads, for a training state that was given no dataset."""
+
+from __future__ import annotations
+
+import contextlib
+import types
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+import keras
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext import compat
+from tfdist_ext.checkpoint.state import input_changes, python_objects
+from tfdist_ext.checkpoint.state.epoch_reading import track_from_now
+from tfdist_ext.checkpoint.state.input_position import REPLAY, InputPosition
+from tfdist_ext.checkpoint.state.python_input import Call, PythonInput
+from tfdist_ext.checkpoint.state.resumed_input import ResumedInput
+from tfdist_ext.checkpoint.state.validation_passes import ValidationPasses
+from tfdist_ext.contracts import position_of
+from tfdist_ext.data.preprocessing.skipping import Progress
+from tfdist_ext.loop.epochs import Epochs, Execution, Reader, WrappingReader
+
+_TRAINING, _VALIDATION, _SET_UP = "training", "validation", "set_up"
+_PYTHON_DATA = (keras.utils.PyDataset, types.GeneratorType)
+_DATASETS = (tf.data.Dataset, tf.distribute.DistributedDataset)
+
+# By Keras' iterator of the training data.
+_tracked: weakref.WeakKeyDictionary[Epochs, weakref.ref[FitInput]] = weakref.WeakKeyDictionary()
+
+
+class FitInput:
+    """The training and validation data of the `fit` whose callbacks are starting.
+
+    Args:
+        current_epoch: Returns the epoch of the training state.
+
+    Attributes:
+        position: The position in the training data, counted from the start of the call.
+        is_python: Whether the training data is a `PyDataset` or a generator.
+    """
+
+    def __init__(self, current_epoch: Callable[[], int]) -> None:
+        fit = self._fit = compat.RunningFit.current()
+        assert fit is not None
+        epochs: Epochs = fit.epochs
+        self.position = InputPosition(_pipeline(epochs), REPLAY, current_epoch)
+        track_from_now(epochs, self.position)
+        self.is_python = isinstance(epochs.given, _PYTHON_DATA)
+        self._calls: list[Call] = []
+        self._python = {
+            name: PythonInput(name, data, self._calls)
+            for name, data in ((_TRAINING, epochs.given), (_VALIDATION, fit.validation_data))
+            if isinstance(data, _PYTHON_DATA)
+        }
+        if self.is_python:
+            self._python[_TRAINING].follow(epochs.data_adapter)
+        self._validation: ValidationPasses | None = None
+        self._generators_at_opening: dict[str, Any] = {}
+        self._final_state: dict[str, Any] | None = None
+        _tracked[epochs] = weakref.ref(self)
+
+    def close(self) -> None:
+        """Releases the iterators when the call has ended."""
+        self._final_state = self.state()
+        self._fit, self._python, self._validation = None, {}, None
+        self.position.close()
+
+    def step_begins(self) -> None:
+        """Notes the global random state at the start of a pass over a dataset that calls Python functions."""
+        if not self.position.num_batches and not self.is_python and self.position.description.is_opaque:
+            self._generators_at_opening = python_objects.generator_states(python_objects.global_generators())
+
+    @contextlib.contextmanager
+    def reopening(self) -> Iterator[None]:
+        """Lets such a dataset draw the numbers of an interrupted pass again. Generators that it does not use stay."""
+        saved = self._generators_at_opening
+        generators = {name: one for name, one in python_objects.global_generators().items() if name in saved}
+        restored = python_objects.generator_states(generators)
+        for name, generator in generators.items():
+            python_objects.set_generator_state(generator, saved[name])
+        yield
+        for name, state in python_objects.generator_states(generators).items():
+            if state == saved[name]:
+                python_objects.set_generator_state(generators[name], restored[name])
+
+    def validation_reader(self, reader: Reader, data: object) -> Reader:
+        """Wraps the reader of the validation data. Arrays are not shuffled, so they have no state."""
+        if not isinstance(data, _PYTHON_DATA + _DATASETS):
+            return reader
+        python = self._python.get(_VALIDATION)
+        self._calls.append(Call(_VALIDATION, _SET_UP, {} if python is None else python.generator_states()))
+
+        def attach(epochs: Epochs) -> ValidationPasses:
+            if python is not None:
+                python.follow(epochs.data_adapter)
+            self._validation = ValidationPasses(epochs, _pipeline(epochs), self.position)
+            return self._validation
+
+        return _ValidationReader(reader, attach)
+
+    def state(self) -> dict[str, Any]:
+        """Returns what is saved in addition to the `position`, as plain data."""
+        if self._final_state is not None:
+            return self._final_state
+        with contextlib.ExitStack() as stack:
+            for source in self._python.values():
+                stack.enter_context(source.paused())
+            python = {name: source.state() for name, source in self._python.items()}
+            calls = [
+                dict(vars(call))
+                for call in self._calls
+                if call.action == _SET_UP or self._python[call.source].needs(call)
+            ]
+        validation = None if self._validation is None else self._validation.state()
+        return {
+            "calls": calls,
+            "python": python,
+            "validation": validation,
+            "generators_at_opening": self._generators_at_opening,
+        }
+
+    def load(self, state: Mapping[str, Any] | None, resumed: ResumedInput | None) -> None:
+        """Brings the inputs to a saved state, except that the `position` replays its own passes.
+
+        Args:
+            state: The result of `state`, or None if the checkpoint has none.
+            resumed: Where training continues, or None if the call had finished.
+        """
+        assert self._fit is not None
+        if state is None:
+            return
+        self._generators_at_opening = state["generators_at_opening"]
+        sources = {name: source for name, source in self._python.items() if name in state["python"]}
+        has_validation = isinstance(self._fit.validation_data, _PYTHON_DATA + _DATASETS)
+        calls = [Call(**call) for call in state["calls"]]
+        calls = [one for one in calls if (has_validation if one.action == _SET_UP else one.source in sources)]
+        for name, source in sources.items():
+            source.begin_replay(
+                state["python"][name], calls, _num_used(resumed) if name == _TRAINING else None
+            )
+        self._repeat(
+            [call for call in calls if call.action == _SET_UP or sources[call.source].is_repeated(call)]
+        )
+        self._calls[:] = calls
+        for name, source in sources.items():
+            is_within_epoch = name == _TRAINING and resumed is not None and resumed.first_step > 0
+            if not source.end_replay(state["python"][name], is_within_epoch=is_within_epoch):
+                logging.log_first_n(
+                    logging.WARNING,
+                    "The %s data yields other batches than before the restart, so the resumed run is not exact. Either "
+                    "the data has changed, or it is not reproducible: it uses an unseeded random generator, or draws "
+                    "random numbers on several threads.",
+                    1,
+                    name,
+                )
+            source.set_generator_states(state["python"][name]["generators"])
+        if self._validation is not None and state["validation"] is not None:
+            self._validation.load(state["validation"])
+            self.position.between_passes = self._validation.replay
+
+    def _repeat(self, calls: list[Call]) -> None:
+        assert self._fit is not None
+        progress, done = Progress(sum(call.count for call in calls)), 0
+        for call in calls:
+            if call.action != _SET_UP:
+                for _ in self._python[call.source].repeat(call):
+                    done += 1
+                    progress.report(done)
+                continue
+            if _VALIDATION in self._python:
+                self._python[_VALIDATION].set_generator_states(call.generators)
+            self._fit.set_up_validation()
+
+
+class _ValidationReader(WrappingReader):
+    """Reads like another reader, and counts the passes."""
+
+    _passes: ValidationPasses
+
+    def __init__(self, inner: Reader, attach: Callable[[Epochs], ValidationPasses]) -> None:
+        super().__init__(inner)
+        self._attach = attach
+
+    def attach(self, epochs: Epochs) -> None:
+        self.inner.attach(epochs)
+        self._passes = self._attach(epochs)
+
+    def passes(self, epochs: Epochs) -> Iterable[Any]:
+        return self._passes
+
+    def executions(self, epochs: Epochs) -> Iterator[Execution]:
+        return self._passes.counted(self.inner.executions(epochs))
+
+
+def track_validation(reader: Reader, data: object) -> Reader:
+    """Wraps the reader of the validation data of a `fit` that has a `FitInput`."""
+    fit = compat.RunningFit.current() if _tracked else None
+    reference = None if fit is None else _tracked.get(fit.epochs)
+    owner = None if reference is None else reference()
+    return reader if owner is None else owner.validation_reader(reader, data)
+
+
+def _pipeline(epochs: Epochs) -> Any:
+    """Returns the user's dataset, or else the one that Keras has created."""
+    if not isinstance(epochs.given, _DATASETS):
+        return compat.undistributed(epochs.dataset)
+    other = position_of(epochs.given)
+    return epochs.given if other is None else other.plain
+
+
+def _num_used(resumed: ResumedInput | None) -> int | None:
+    """Returns how many of the first batches of the interrupted pass were trained on; None if none continues."""
+    if resumed is None or not resumed.within or not resumed.state["num_batches"]:
+        return None
+    leases = resumed.state["leases"]
+    return resumed.state["num_batches"] if leases is None else input_changes.num_leading_batches(leases)

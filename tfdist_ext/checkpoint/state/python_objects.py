@@ -1,0 +1,145 @@
+"""Finds the random generators and the other changing state of a `PyDataset`."""
+
+from __future__ import annotations
+
+import collections
+import itertools
+import numbers
+import random
+import sys
+import types
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.checkpoint.format import plain_data
+from tfdist_ext.data import fingerprints
+
+_MAX_DEPTH, _NUM_SAMPLED_ITEMS, _NUM_SAMPLED_NUMBERS = 4, 16, 1021
+_LIBRARIES = sys.stdlib_module_names | {"absl", "keras", "numpy", "pandas", "tensorflow", "tfdist_ext"}
+
+
+def is_generator(value: object) -> bool:
+    """Returns whether a value is a random generator of Python or NumPy that has a state."""
+    return isinstance(value, np.random.Generator | np.random.RandomState) or type(value) is random.Random
+
+
+def global_generators() -> dict[str, Any]:
+    """Returns the generators of the process by name. Eager `tf.random` operations take their seeds from one."""
+    found = {"python": random, "numpy": np.random, "tensorflow": compat.operation_seeds()}
+    return {name: generator for name, generator in found.items() if generator is not None}
+
+
+def generator_state(generator: Any) -> Any:
+    """Returns the state of a generator as plain data that `==` can compare."""
+    if generator is random or isinstance(generator, random.Random):
+        return generator.getstate()
+    if isinstance(generator, np.random.Generator):
+        return plain_data.dumps(generator.bit_generator.state).decode()
+    return plain_data.dumps(generator.get_state(legacy=False)).decode()
+
+
+def generator_states(generators: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the `generator_state` of each generator."""
+    return {name: generator_state(generator) for name, generator in generators.items()}
+
+
+def set_generator_state(generator: Any, state: Any) -> None:
+    """Restores the result of `generator_state`."""
+    if generator is random or isinstance(generator, random.Random):
+        generator.setstate(state)
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = plain_data.loads(state)
+    else:
+        generator.set_state(plain_data.loads(state))
+
+
+class Contents:
+    """A sample of what an object holds, and of the global and enclosed variables that its methods use.
+
+    Attributes:
+        generators: The random generators, by a path that is the same in every run of a program.
+        has_iterator: Whether it holds an iterator, whose progress cannot be seen.
+        fingerprint: A fingerprint of the sampled values, without the generators.
+    """
+
+    def __init__(self, owner: object) -> None:
+        self.generators: dict[str, Any] = {}
+        self.has_iterator = False
+        self._seen: dict[int, object] = {}
+        self._parts: list[bytes] = []
+        for name, value in [("self", owner), *_used_by_methods(type(owner))]:
+            self._visit(name, value, _MAX_DEPTH)
+        self.fingerprint = fingerprints.of_bytes(b"\0".join(self._parts))
+
+    def _visit(self, path: str, value: Any, depth: int) -> None:
+        if isinstance(value, numbers.Number | np.generic):
+            self._parts.append(f"{path}={value}".encode())
+        elif isinstance(value, str | bytes):
+            self._parts.append(ascii(value[-64:]).rpartition("/")[2].encode())  # Files may have moved.
+        elif id(value) not in self._seen:
+            self._seen[id(value)] = value
+            if is_generator(value):
+                self.generators[path] = value
+            elif isinstance(value, Iterator):
+                self.has_iterator = True
+            elif isinstance(value, np.ndarray) and value.dtype.kind not in "OSU":
+                self._parts.append(value.flat[:: 1 + value.size // _NUM_SAMPLED_NUMBERS].tobytes())
+            elif depth:
+                for name, member in _members(value):
+                    self._visit(f"{path}/{name}", member, depth - 1)
+
+
+def _members(value: Any) -> list[tuple[object, object]]:
+    library = str(type(value).__module__).partition(".")[0]
+    if isinstance(value, keras.Layer):
+        seeds = [variable for variable in value.variables if variable.name == "seed_generator_state"]
+        return [(number, seed.numpy()) for number, seed in enumerate(seeds)]
+    if isinstance(value, keras.random.SeedGenerator | tf.random.Generator):
+        return [("state", value.state.numpy())]
+    if library == "pandas" and type(value).__name__ in ("DataFrame", "Series"):
+        return [("values", value.iloc[:: 1 + len(value) // _NUM_SAMPLED_ITEMS].to_numpy())]
+    if isinstance(value, np.ndarray):
+        return list(enumerate(value.flat[:: 1 + value.size // _NUM_SAMPLED_ITEMS]))
+    if isinstance(value, dict | list | tuple | collections.deque):
+        items = list(value.values() if isinstance(value, dict) else value)
+        return [("length", len(items)), *enumerate(items[:: 1 + len(items) // _NUM_SAMPLED_ITEMS])]
+    if isinstance(value, set):
+        return [("length", len(value))]
+    is_searched = library not in _LIBRARIES or isinstance(value, types.SimpleNamespace)
+    return (
+        sorted(vars(value).items())
+        if is_searched and type(value).__dictoffset__ and not isinstance(value, type)
+        else []
+    )
+
+
+def _used_by_methods(kind: type) -> Iterator[tuple[str, object]]:
+    own = [base for base in kind.__mro__ if base.__module__.partition(".")[0] not in _LIBRARIES]
+    pending = [member for base in own for member in vars(base).values()]
+    seen = set()
+    for function in pending:
+        if isinstance(function, types.FunctionType) and function not in seen:
+            seen.add(function)
+            for name, value in _variables_of(function).items():
+                if isinstance(value, types.FunctionType) and value.__module__ == function.__module__:
+                    pending.append(value)
+                yield f"{function.__name__}/{name}", value
+
+
+def _variables_of(function: types.FunctionType) -> Mapping[str, object]:
+    codes = [function.__code__]
+    for code in codes:
+        codes += [constant for constant in code.co_consts if isinstance(constant, types.CodeType)]
+    names = itertools.chain.from_iterable(code.co_names for code in codes)
+    found = {name: function.__globals__[name] for name in names if name in function.__globals__}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        try:
+            found[name] = cell.cell_contents
+        except ValueError:  # It has not been assigned yet.
+            continue
+    return found

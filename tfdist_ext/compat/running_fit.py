@@ -1,0 +1,57 @@
+"""Exposes the inputs of a running `fit`, which Keras keeps in local variables and does not pass to callbacks."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+import keras
+import tensorflow as tf
+from keras.src.backend.tensorflow import trainer as keras_trainer
+
+
+class RunningFit:
+    """The inputs of one call of Keras' `fit`.
+
+    Attributes:
+        epochs: The epoch iterator of the training data.
+        validation_data: The `x` of the validation data, or None.
+    """
+
+    def __init__(self, variables: dict[str, Any]) -> None:
+        self.epochs = variables["epoch_iterator"]
+        self.validation_data = variables.get("val_x")
+        self._model: keras.Model = variables["self"]
+        self._arguments = {
+            "y": variables.get("val_y"),
+            "sample_weight": variables.get("val_sample_weight"),
+            "batch_size": variables["validation_batch_size"] or variables["batch_size"],
+            "steps_per_epoch": variables["validation_steps"],
+        }
+
+    @classmethod
+    def current(cls) -> RunningFit | None:
+        """Returns this thread's innermost Keras loop, if it is a `fit` that has set up its training data."""
+        frame = inspect.currentframe()
+        while frame is not None:
+            name = frame.f_code.co_name
+            if frame.f_globals is vars(keras_trainer) and name in ("fit", "evaluate", "predict"):
+                return cls(frame.f_locals) if name == "fit" and "epoch_iterator" in frame.f_locals else None
+            frame = frame.f_back
+        return None
+
+    def set_up_validation(self) -> None:
+        """Creates the epoch iterator of the validation data, as Keras does before the first validation."""
+        self._model._eval_epoch_iterator = keras_trainer.TFEpochIterator(
+            x=self.validation_data,
+            distribute_strategy=self._model.distribute_strategy,
+            steps_per_execution=self._model.steps_per_execution,
+            shuffle=False,
+            **self._arguments,
+        )
+
+
+def undistributed(dataset: Any) -> Any:
+    """Returns the dataset that one of TensorFlow's own strategies has distributed; any other argument is returned."""
+    original = getattr(dataset, "_original_dataset", None)
+    return original if isinstance(original, tf.data.Dataset) else dataset

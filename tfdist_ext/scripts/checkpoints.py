@@ -1,0 +1,147 @@
+"""Makes every `fit` of a script resumable.
+
+Each model gets a checkpoint manager and a subdirectory, numbered in the order of the models' first calls of `fit`. A
+restart runs the script from the top. Calls that had finished restore their final states instead of training.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import threading
+from collections.abc import Iterator
+
+import keras
+
+from tfdist_ext import errors
+from tfdist_ext.checkpoint.format import layout
+from tfdist_ext.checkpoint.keras_callback import CheckpointCallback
+from tfdist_ext.checkpoint.policies.save_policies import EverySeconds, EverySteps, SavePolicy
+from tfdist_ext.keras_seams import trainer
+from tfdist_ext.loop import loop as loops
+from tfdist_ext.loop.callbacks import CallbackListener, nested
+from tfdist_ext.loop.participant import Participant, Stage
+from tfdist_ext.scripts.callback_objects import reshuffles
+from tfdist_ext.scripts.model_checkpoints import ModelCheckpoints, Warnings
+
+DEFAULT_SECONDS = 300.0
+_ATTRIBUTE = "_tfdist_ext_checkpoints"
+_script: _Script | None = None
+
+
+def resume_every_fit(
+    directory: str, *, every_steps: int | None = None, every_seconds: float | None = None
+) -> None:
+    """Saves checkpoints in every later `fit` of this thread, and resumes from those that exist.
+
+    Runs on: every process that runs the script, after the same `keras.utils.set_random_seed` in every run. A second
+    call starts over, as a restart does.
+
+    Checkpoints are also saved at the end of each `fit` and on SIGTERM. Without an interval, they are saved every
+    `DEFAULT_SECONDS`.
+
+    Args:
+        directory: A directory or an `fsspec` URL.
+        every_steps: The number of steps between checkpoints.
+        every_seconds: The time between checkpoints.
+
+    Raises:
+        ValueError: An interval is not positive.
+    """
+    global _script
+    policy: SavePolicy = EverySeconds(DEFAULT_SECONDS if every_seconds is None else every_seconds)
+    if every_steps is not None:
+        policy = EverySteps(every_steps) if every_seconds is None else EverySteps(every_steps) | policy
+    # The script may change the working directory.
+    _script = _Script(directory.rstrip("/") if "://" in directory else os.path.abspath(directory), policy)
+    _install()
+
+
+@functools.cache
+def _install() -> None:
+    trainer.join_every_loop(lambda loop: () if _script is None else _script.participants(loop))
+
+
+class _Script:
+    """The checkpoints of one run of a script."""
+
+    def __init__(self, directory: str, policy: SavePolicy) -> None:
+        self.warnings = Warnings()
+        self._directory, self._policy = directory, policy
+        self._thread = os.getpid(), threading.get_ident()
+        self._num_models = 0
+
+    def participants(self, loop: loops.Loop) -> list[Participant]:
+        """Returns what takes part in a loop that is about to start."""
+        if loop.kind not in ("fit", "train_on_batch"):
+            if loop.is_within_fit and not loop.is_validation and reshuffles(loop.arguments.get("x")):
+                self.warnings.once(
+                    f"A callback calls `{loop.kind}` on a dataset that is shuffled in each pass. Checkpoints do not "
+                    "count these passes, so a resumed run reads that dataset in another order.",
+                    "passes of callbacks",
+                )
+            return []
+        if (os.getpid(), threading.get_ident()) != self._thread:
+            self.warnings.once(
+                "Training on other threads or in child processes is not checkpointed, because its order can change. "
+                "A restart repeats it."
+            )
+        elif loops.current() is not None:
+            self.warnings.once(
+                f"`{loop.kind}` is called inside a callback, where it is not checkpointed. If it trains another model "
+                "that later epochs depend on, a resumed run is not exact."
+            )
+        elif loop.kind == "train_on_batch":
+            self.warnings.once(
+                "`train_on_batch` is not checkpointed: a restart repeats these steps from the beginning. Only `fit` "
+                "resumes."
+            )
+        else:
+            return [_Fit(self, loop.model)]
+        return []
+
+    def checkpoints_of(self, model: keras.Model) -> ModelCheckpoints:
+        """Returns the checkpoints of a model. The model holds them, so that both are freed together."""
+        owner, checkpoints = vars(model).get(_ATTRIBUTE, (None, None))
+        if owner is not self:
+            self._num_models += 1
+            name = layout.model_folder(self._num_models)
+            checkpoints = ModelCheckpoints(model, self._directory, name, self._policy, self.warnings)
+            vars(model)[_ATTRIBUTE] = self, checkpoints
+        return checkpoints
+
+
+class _Fit(CallbackListener):
+    """Adds checkpoints to one `fit`, unless it has its own."""
+
+    stage = Stage.CHECKPOINTS
+
+    def __init__(self, script: _Script, model: keras.Model) -> None:
+        self._script, self._model = script, model
+        self._checkpoints: ModelCheckpoints | None = None
+
+    def participants(self, callbacks: keras.callbacks.CallbackList) -> list[Participant]:
+        kinds = CheckpointCallback, keras.callbacks.BackupAndRestore
+        if any(isinstance(callback, kinds) for callback in nested([callbacks])):
+            self._script.warnings.once(
+                "A `fit` of this script has its own checkpoint callback or `BackupAndRestore`, so `--checkpoints` does "
+                "not apply to it."
+            )
+            return []
+        self._checkpoints = self._script.checkpoints_of(self._model)
+        return [self._checkpoints.participant(callbacks)]
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException:
+            if self._checkpoints is not None:
+                # The script may go on, so the lock and the handler of SIGTERM are released.
+                with contextlib.suppress(errors.TfdistError):
+                    self._checkpoints.manager.wait()
+            raise
+        finally:
+            if self._checkpoints is not None:
+                self._checkpoints.manager.state.forget_fit()

@@ -1,0 +1,210 @@
+"""The checkpoints of one model of a script whose author knows nothing of the checkpoint manager.
+
+What the manager's callback reports as an error, or with advice on its own arguments, becomes a warning in the terms
+of the script.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import keras
+from absl import logging
+
+from tfdist_ext import errors
+from tfdist_ext.checkpoint.fit_start import Start
+from tfdist_ext.checkpoint.format.manifest import CheckpointRecord, Piece, newest_first
+from tfdist_ext.checkpoint.keras_callback import CheckpointCallback, CheckpointedFit
+from tfdist_ext.checkpoint.manager import TrainingCheckpointManager
+from tfdist_ext.checkpoint.policies.save_policies import SavePolicy
+from tfdist_ext.checkpoint.state import fit_numbers
+from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS
+from tfdist_ext.checkpoint.state.training_state import TrainingState
+from tfdist_ext.scripts.callback_objects import CallbackObjects
+
+# The final states of a model's first calls are kept: as many as fit into the bytes, within these bounds.
+FINAL_STATES_BYTES, MIN_FINAL_STATES, MAX_FINAL_STATES = 2 << 30, 10, 200
+
+
+class Warnings:
+    """Logs each warning of a script once."""
+
+    def __init__(self) -> None:
+        self._topics: set[str] = set()
+
+    def is_new(self, topic: str) -> bool:
+        """Returns whether nothing has been logged on a topic."""
+        return topic not in self._topics
+
+    def once(self, message: str, topic: str = "") -> None:
+        """Logs a message, unless one on its topic has been logged. By default the message is the topic."""
+        if self.is_new(topic or message):
+            self._topics.add(topic or message)
+            logging.warning("%s", message)
+
+
+class ModelCheckpoints:
+    """Saves and restores all calls of `fit` on one model.
+
+    Args:
+        model: The model.
+        directory: The directory of the script.
+        name: The model's subdirectory.
+        policy: When to save.
+        warnings: The warnings of the script.
+
+    Attributes:
+        manager: The manager of the subdirectory.
+    """
+
+    def __init__(
+        self, model: keras.Model, directory: str, name: str, policy: SavePolicy, warnings: Warnings
+    ) -> None:
+        self.directory, self.warnings = directory, warnings
+        self.keep, self.first_weights = _Keep(), _FirstWeights()
+        state = _State(model, warnings, self.first_weights)
+        self.manager = TrainingCheckpointManager(state, f"{directory}/{name}", save=policy, keep=self.keep)
+
+    def participant(self, callbacks: keras.callbacks.CallbackList) -> CheckpointedFit:
+        """Returns the participant of the `fit` that has these callbacks."""
+        callback = CheckpointCallback(self.manager)
+        callback.set_model(self.manager.state.model)
+        callback.set_params(callbacks.params)
+        return _CheckpointedFit(self, callback, callbacks)
+
+
+class _State(TrainingState):
+    """A state that saves what it can."""
+
+    def __init__(self, model: keras.Model, warnings: Warnings, first_weights: _FirstWeights) -> None:
+        super().__init__(model, allow_missing=[EARLIER_FITS], first_weights=first_weights)
+        self._warnings = warnings
+
+    def require_complete(self) -> list[Piece]:
+        pieces = self.pieces()
+        for piece in pieces:
+            if not piece.captured:
+                kind, _, name = piece.name.partition("/")
+                what = {
+                    "input": "the order of the training data",
+                    "random": "the random numbers of the training step",
+                    "callbacks": f"the state of the callback `{name}`",
+                }.get(kind, f"`{piece.name}`")
+                self._warnings.once(
+                    f"Checkpoints cannot hold {what}, so a resumed run may differ from an uninterrupted one: "
+                    f"{piece.reason}.",
+                    what,
+                )
+        return pieces
+
+
+@dataclasses.dataclass
+class _FirstWeights:
+    """Fingerprints of the weights and the learning rate with which a call started, here and in its checkpoint."""
+
+    current: list[str] = dataclasses.field(default_factory=list)
+    saved: list[str] | None = None
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"sample": self.current if self.saved is None else self.saved}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.saved = state["sample"]
+
+    @property
+    def have_changed(self) -> bool:
+        # Another strategy may build the model at another time.
+        return self.saved is not None and len(self.saved) == len(self.current) and self.saved != self.current
+
+
+@dataclasses.dataclass
+class _Keep:
+    """Keeps the final states of the first calls, the newest checkpoint, and a spare one while a call is running."""
+
+    num_final_states: int = MAX_FINAL_STATES
+
+    def keeps(self, records: Sequence[CheckpointRecord]) -> set[int]:
+        newest = newest_first(records)
+        finals = [record for record in newest if 0 < (record.ended_fit or 0) <= self.num_final_states]
+        return {record.step for record in [*finals, *newest[: 1 if finals[:1] == newest[:1] else 2]]}
+
+
+class _CheckpointedFit(CheckpointedFit):
+    states_class = CallbackObjects
+
+    def __init__(
+        self, owner: ModelCheckpoints, callback: CheckpointCallback, callbacks: keras.callbacks.CallbackList
+    ) -> None:
+        super().__init__(callback, callbacks)
+        self._owner = owner
+
+    @contextlib.contextmanager
+    def beginning(self) -> Iterator[None]:
+        weights = self._owner.first_weights
+        weights.current, weights.saved = fit_numbers.sample_of_weights(self._model), None
+        self._step_before = self.state.step
+        try:
+            with super().beginning():
+                yield
+        except errors.CheckpointMismatchError as error:
+            differences = [line for line in str(error).splitlines() if line.startswith("  ")]
+            raise errors.CheckpointMismatchError(
+                f"The checkpoints in {self._owner.directory} do not match the model `{self._model.name}`, so the "
+                "script has changed since they were saved:\n"
+                + "\n".join(differences[:5] or [f"  {error}"])
+                + f"\nUndo the change to resume. To start a new run, delete {self._owner.directory} or pass another "
+                "directory to `--checkpoints`."
+            ) from None
+
+    def saves_final_state(self) -> bool:
+        model, keep = self._model, self._owner.keep
+        variables = [*model.variables, *getattr(model.optimizer, "variables", ())]
+        num_bytes = 4 * sum(math.prod(variable.shape) for variable in variables)
+        affordable = FINAL_STATES_BYTES // max(1, num_bytes)
+        keep.num_final_states = min(MAX_FINAL_STATES, max(MIN_FINAL_STATES, affordable))
+        if self.state.fit > keep.num_final_states:
+            self._owner.warnings.once(
+                f"To limit disk use, checkpoints keep the final weights of only the first {keep.num_final_states} "
+                "calls of `fit` on one model. After a restart, code between the later calls that are skipped sees "
+                "older weights.",
+                "many calls",
+            )
+        return self.state.fit <= keep.num_final_states
+
+    def explain_start(self, start: Start) -> None:
+        once, directory = self._owner.warnings.once, self._owner.directory
+        new_run = f"To start a new run, delete {directory} or pass another directory to `--checkpoints`."
+        call = f"Call {self.state.fit} of `fit` on the model `{self._model.name}`"
+        if not start.is_complete:
+            if start.restored is not None:
+                once(f"Resuming from {directory}: step {self.state.step} of the model `{self._model.name}`.")
+        elif start.restored is None and (start.record is None or start.record.step != self._step_before):
+            once(
+                f"{call} is skipped, but its final weights are not in {directory}. Until a later call restores its "
+                "checkpoint, the script sees older weights than in the first run.",
+                "missing weights",
+            )
+        else:
+            once(
+                f"Calls of `fit` that had finished are restored from {directory} instead of trained. {new_run}"
+            )
+        if start.is_complete and start.record is not None and start.record.epochs != self._params["epochs"]:
+            once(
+                f"{call} had finished with epochs={start.record.epochs}, so epochs={self._params['epochs']} has no "
+                f"effect. {new_run}"
+            )
+        if start.restored is not None and self._owner.warnings.is_new("missing weights"):
+            changes = [start.changes_of_input() if start.is_complete else ""]
+            changes.append(
+                "the initial weights or the learning rate" * self._owner.first_weights.have_changed
+            )
+            if any(changes):
+                once(
+                    f"{call} is restored from its checkpoint, which does not reflect changes in "
+                    f"{', '.join(filter(None, changes))}. {new_run}",
+                    "changes",
+                )
