@@ -13,6 +13,7 @@ import numpy as np
 import pandas as pd
 import tensorflow as tf
 
+import tfdist_ext
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
 from tfdist_ext.scripts import checkpoints
 
@@ -33,7 +34,9 @@ class Interruption(keras.callbacks.Callback):
             raise InterruptedError
 
 
-def run(program, directory=None, last_step=None, every_steps=1, uses_manager=False, **arguments):
+def run(
+    program, directory=None, last_step=None, every_steps=1, uses_manager=False, strategy=None, **arguments
+):
     """Runs a program from its seed; returns its result, or None if it was interrupted after `last_step` steps."""
     keras.utils.clear_session(free_memory=False)
     keras.utils.set_random_seed(5)
@@ -53,7 +56,10 @@ def run(program, directory=None, last_step=None, every_steps=1, uses_manager=Fal
     if directory and not uses_manager:
         checkpoints.resume_every_fit(str(directory), every_steps=every_steps)
     try:
-        with contextlib.suppress(InterruptedError):
+        with (
+            contextlib.suppress(InterruptedError),
+            strategy.scope() if strategy else contextlib.nullcontext(),
+        ):
             result = program(callbacks, **arguments)
             return {
                 "result": result,
@@ -61,6 +67,7 @@ def run(program, directory=None, last_step=None, every_steps=1, uses_manager=Fal
             }
     finally:
         checkpoints._script = None
+        tf.random.set_seed(None)  # Other tests expect a process that was never seeded.
         for manager in managers.values():
             manager.wait()
 
@@ -232,7 +239,7 @@ INPUTS = [
 ]  # fmt: skip
 
 
-# --- several calls and other models ------------------------------------------------------------------------------------
+# --- several calls and other models -----------------------------------------------------------------------------------
 def phases(callbacks):
     data = examples().shuffle(48).batch(BATCH)
     peeked = next(iter(data))[0].numpy()
@@ -363,20 +370,13 @@ def many_calls(callbacks):
     ]
 
 
-# --- on a cluster ------------------------------------------------------------------------------------------------------
-def check_on_workers(names, directory, last_steps):
-    import tfdist_ext
-
-    with tfdist_ext.MultiWorkerMirroredStrategy().scope():
-        for name in names:
-            check(globals()[name], f"{directory}/{name}", last_steps)
+# --- on a cluster -----------------------------------------------------------------------------------------------------
+def check_on_workers(name, directory, **options):
+    check(globals()[name], directory, [9], strategy=tfdist_ext.MultiWorkerMirroredStrategy(), **options)
 
 
-def check_on_servers(names, directory, last_steps):
-    import tfdist_ext
-    from tfdist_ext.update_policies import Synchronous
-
+def check_on_servers(names, directory, **options):
     cluster = tfdist_ext.cluster.in_process(num_workers=2, num_ps=1)
-    with tfdist_ext.ParameterServerStrategy(cluster, update_policy=Synchronous()).scope():
-        for name in names:
-            check(globals()[name], f"{directory}/{name}", last_steps)
+    strategy = tfdist_ext.ParameterServerStrategy(cluster, update_policy=tfdist_ext.Synchronous())
+    for name in names:
+        check(globals()[name], f"{directory}/{name}", [5], strategy=strategy, **options)

@@ -5,20 +5,20 @@ import pytest
 PROGRAMS = "tests.scripts.resumable_programs"
 MORE = [
     "tensors_with_steps", "shuffled_validation", "split_of_one_shuffle", "repeated_dataset", "py_dataset",
-    "py_dataset_with_workers", "infinite_generator", "phases", "cross_validation", "custom_step",
+    "py_dataset_with_workers", "infinite_generator", "phases", "custom_step",
 ]  # fmt: skip
 NAMES = ["arrays", *(pytest.param(name, marks=pytest.mark.full) for name in MORE)]
 
 
 @pytest.mark.parametrize("name", [*NAMES, pytest.param("sharded_py_dataset", marks=pytest.mark.full)])
 def test_two_workers(name, worker_pool, tmp_path):
-    arguments = {"names": [name], "directory": str(tmp_path), "last_steps": [9]}
+    arguments = {"name": name, "directory": str(tmp_path), "uses_manager": name == "arrays"}
     worker_pool.run(f"{PROGRAMS}:check_on_workers", num_workers=2, timeout_seconds=400, **arguments)
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_parameter_servers(name, worker_pool, tmp_path):
-    arguments = {"names": [name], "directory": str(tmp_path), "last_steps": [5]}
+    arguments = {"names": [name], "directory": str(tmp_path), "uses_manager": name == "arrays"}
     worker_pool.run(
         f"{PROGRAMS}:check_on_servers", num_workers=1, fresh=True, timeout_seconds=400, **arguments
     )

@@ -7,10 +7,12 @@ import json
 import os
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
+from tfdist_ext.checkpoint.format import layout
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory, Directory
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
+from tfdist_ext.checkpoint.stores.object_store import FsspecStore
 from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.errors import CheckpointError
 from tfdist_ext.launch.inspect_report import Inspected, as_json, details, overview
@@ -28,18 +30,38 @@ def main(argv: Sequence[str]) -> int:
     arguments = _parser().parse_args(list(argv))
     try:
         directory = open_directory(arguments.directory)
-        records = _wanted(directory, arguments.step)
+        wanted = _wanted_of_models(directory, arguments.step) or [
+            (directory, _wanted(directory, arguments.step))
+        ]
     except (CheckpointError, ValueError) as error:
         sys.stderr.write(f"tfdist-ext inspect: {error}\n")
         return 2
-    checked = [
-        Inspected(record, _problem_of(directory, record, deep=arguments.verify), arguments.verify)
-        for record in records
-    ]
-    # Training may have deleted one meanwhile; that is no problem of the checkpoint.
-    found = [one for one in checked if one.problem is None or directory.has(one.record)]
+    found = {place.path: _inspected(place, records, deep=arguments.verify) for place, records in wanted}
     sys.stdout.write(_text(directory, found, arguments))
-    return 1 if any(one.problem is not None for one in found) else 0
+    return 1 if any(one.problem is not None for ones in found.values() for one in ones) else 0
+
+
+def _inspected(directory: Directory, records: Sequence[CheckpointRecord], *, deep: bool) -> list[Inspected]:
+    checked = [Inspected(record, _problem_of(directory, record, deep=deep), deep) for record in records]
+    # Training may have deleted one meanwhile; that is no problem of the checkpoint.
+    return [one for one in checked if one.problem is None or directory.has(one.record)]
+
+
+def _wanted_of_models(
+    directory: Directory, step: int | None
+) -> list[tuple[Directory, list[CheckpointRecord]]]:
+    """Returns the checkpoints in the subdirectories that `tfdist-ext train` writes."""
+    if directory.records() or (directory.is_local and not os.path.isdir(directory.path)):
+        return []
+    names = os.listdir(directory.path) if directory.is_local else FsspecStore(directory.path).sizes()
+    folders = layout.model_folders(name.partition("/")[0] for name in names)
+    places = [open_directory(f"{directory.path}/{folder}") for folder in folders]
+    found = [(place, [one for one in place.records() if step in (None, one.step)]) for place in places]
+    if places and step is not None and not any(records for _, records in found):
+        raise CheckpointError(
+            f"{directory.path} holds no checkpoint of step {step}. Omit --step to list all."
+        )
+    return [(place, records) for place, records in found if records]
 
 
 def _problem_of(directory: Directory, record: CheckpointRecord, *, deep: bool) -> str | None:
@@ -71,16 +93,26 @@ def _hint(path: str) -> str:
     return ""
 
 
-def _text(directory: Directory, found: Sequence[Inspected], arguments: argparse.Namespace) -> str:
+def _text(
+    directory: Directory, found: Mapping[str, Sequence[Inspected]], arguments: argparse.Namespace
+) -> str:
     now = time.time()
     if arguments.json:
-        rows = [as_json(one, now, with_details=arguments.step is not None) for one in found]
+        rows = [
+            as_json(one, now, with_details=arguments.step is not None)
+            for ones in found.values()
+            for one in ones
+        ]
         return (
             json.dumps({"directory": directory.path, "checkpoints": rows}, indent=1, allow_nan=False) + "\n"
         )
     if arguments.step is None:
-        return "\n".join(overview(found, now)) + "\n"
-    return "\n\n".join("\n".join(details(one, now)) for one in found) + "\n"
+        blocks = [
+            [f"{path}:"] * (path != directory.path) + overview(ones, now) for path, ones in found.items()
+        ]
+    else:
+        blocks = [details(one, now) for ones in found.values() for one in ones]
+    return "\n\n".join(map("\n".join, blocks)) + "\n"
 
 
 def _parser() -> argparse.ArgumentParser:

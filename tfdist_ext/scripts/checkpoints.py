@@ -13,11 +13,13 @@ import threading
 from collections.abc import Iterator
 
 import keras
+import tensorflow as tf
 
-from tfdist_ext import errors
+from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.format import layout
 from tfdist_ext.checkpoint.keras_callback import CheckpointCallback
 from tfdist_ext.checkpoint.policies.save_policies import EverySeconds, EverySteps, SavePolicy
+from tfdist_ext.cluster import resolve
 from tfdist_ext.keras_seams import trainer
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.callbacks import CallbackListener, nested
@@ -106,10 +108,19 @@ class _Script:
         owner, checkpoints = vars(model).get(_ATTRIBUTE, (None, None))
         if owner is not self:
             self._num_models += 1
-            name = layout.model_folder(self._num_models)
+            name = layout.model_folder(self._num_models, _lone_task(model))
             checkpoints = ModelCheckpoints(model, self._directory, name, self._policy, self.warnings)
             vars(model)[_ATTRIBUTE] = self, checkpoints
         return checkpoints
+
+
+def _lone_task(model: keras.Model) -> str:
+    """Returns the name of this task if it trains a model separately from the chief, and otherwise an empty string."""
+    of_cluster = tf.distribute.MultiWorkerMirroredStrategy, tf.distribute.ParameterServerStrategy
+    if isinstance(compat.strategy_of(model), of_cluster):
+        return ""
+    cluster = resolve()
+    return "" if cluster.is_chief else str(cluster.task)
 
 
 class _Fit(CallbackListener):

@@ -15,7 +15,7 @@ from typing import Any
 import keras
 from absl import logging
 
-from tfdist_ext import errors
+from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.fit_start import Start
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord, Piece, newest_first
 from tfdist_ext.checkpoint.keras_callback import CheckpointCallback, CheckpointedFit
@@ -117,8 +117,10 @@ class _FirstWeights:
 
     @property
     def have_changed(self) -> bool:
+        if self.saved is None or compat.global_seed() is None:
+            return False
         # Another strategy may build the model at another time.
-        return self.saved is not None and len(self.saved) == len(self.current) and self.saved != self.current
+        return len(self.saved) == len(self.current) and self.saved != self.current
 
 
 @dataclasses.dataclass

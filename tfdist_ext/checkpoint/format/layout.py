@@ -15,12 +15,14 @@ from __future__ import annotations
 import os
 import re
 import secrets
+from collections.abc import Iterable
 
 from tfdist_ext.checkpoint.format.file_system import FileSystem, remove_tree
 from tfdist_ext.checkpoint.format.manifest import FILE_NAME, CheckpointRecord, Manifest
 from tfdist_ext.errors import CheckpointError
 
 _NAME = re.compile(r"(checkpoint|\.draft|\.deleted)-(\d{10,})-([0-9A-Za-z]{1,64})")
+_MODEL = re.compile(r"model-(\d+)(-[a-z]+-\d+)?")
 SET_ASIDE = "not-finite"
 COMMITTED, DRAFT, DELETED = "checkpoint", ".draft", ".deleted"
 
@@ -61,9 +63,20 @@ def folder_name(kind: str, step: int, attempt: str) -> str:
     return name
 
 
-def model_folder(number: int) -> str:
-    """Returns the subdirectory in which `tfdist-ext train` saves the n-th model that a script trains."""
-    return f"model-{number}"
+def model_folder(number: int, task: str = "") -> str:
+    """Returns the subdirectory in which `tfdist-ext train` saves the n-th model that a script trains.
+
+    Args:
+        number: Counted from 1.
+        task: The name of a task other than the chief that trains its own copy of the model.
+    """
+    return f"model-{number}-{task.replace(':', '-')}".removesuffix("-")
+
+
+def model_folders(names: Iterable[str]) -> list[str]:
+    """Returns the names that are results of `model_folder`, in order."""
+    matches = filter(None, map(_MODEL.fullmatch, set(names)))
+    return [match[0] for match in sorted(matches, key=lambda match: (int(match[1]), match[0]))]
 
 
 def parse_name(name: str) -> tuple[str, int, str] | None:

@@ -148,12 +148,10 @@ class FitInput:
         for name, source in sources.items():
             is_within_epoch = name == _TRAINING and resumed is not None and resumed.first_step > 0
             if not source.end_replay(state["python"][name], is_within_epoch=is_within_epoch):
-                logging.log_first_n(
-                    logging.WARNING,
+                logging.warning(
                     "The %s data yields other batches than before the restart, so the resumed run is not exact. Either "
                     "the data has changed, or it is not reproducible: it uses an unseeded random generator, or draws "
                     "random numbers on several threads.",
-                    1,
                     name,
                 )
             source.set_generator_states(state["python"][name]["generators"])

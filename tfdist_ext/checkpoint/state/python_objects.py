@@ -31,6 +31,10 @@ def is_generator(value: object) -> bool:
 def global_generators() -> dict[str, Any]:
     """Returns the generators of the process by name. Eager `tf.random` operations take their seeds from one."""
     found = {"python": random, "numpy": np.random, "tensorflow": compat.operation_seeds()}
+    # Under `tfdist-ext train`, NumPy generators without a seed take one from a generator that the workers share.
+    entropy = vars(np.random.bit_generator).get("randbits")
+    if isinstance(entropy, types.BuiltinMethodType) and is_generator(entropy.__self__):
+        found["entropy"] = entropy.__self__
     return {name: generator for name, generator in found.items() if generator is not None}
 
 
