@@ -519,6 +519,11 @@ unit_test(
 )
 
 unit_test(
+    name = "scripts_test",
+    deps = [":launch"],
+)
+
+unit_test(
     name = "sharding_test",
     deps = [
         ":layers",

@@ -19,7 +19,7 @@ def test_help_imports_no_heavy_dependency():
     assert not imported & {"tensorflow", "keras", "numpy", "zmq", "rich"}
 
 
-@pytest.mark.parametrize("name", ["run", "doctor", "inspect"])
+@pytest.mark.parametrize("name", ["train", "run", "doctor", "inspect"])
 def test_the_launcher_leaves_tensorflow_alone(name):
     code = (
         f"import sys\nfrom tfdist_ext.launch import command\n"

@@ -1,0 +1,184 @@
+"""`tfdist-ext train` runs a script as Python does, and its workers take turns."""
+
+import json
+import re
+import sys
+
+import pytest
+
+from tests.scripts import jobs
+
+pytestmark = pytest.mark.usefixtures("preloaded_python")
+
+MODEL = """
+import json, os, random, sys
+import keras, numpy as np, tensorflow as tf
+RANK = json.loads(os.environ.get("TF_CONFIG", '{"task": {"index": 0}}'))["task"]["index"]
+x = np.linspace(0, 1, 16, dtype="float32").reshape(8, 2)
+def note(text):
+    with open("notes", "a") as file:
+        print(RANK, text, file=file)
+def new_model():
+    model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
+    model.compile("sgd", "mse")
+    return model
+def fit(model):
+    model.fit(x, x[:, :1], verbose=0)
+    return model.distribute_strategy.num_replicas_in_sync
+"""
+
+
+def script(folder, source):
+    (folder / "parts.py").write_text(MODEL)
+    return jobs.write(folder, source)
+
+
+def notes(folder):
+    return (folder / "notes").read_text().splitlines()
+
+
+def test_arguments_imports_and_traceback_are_those_of_python(tmp_path):
+    (tmp_path / "src").mkdir()
+    jobs.write(tmp_path / "src", "def divide(number):\n    return number / 0\n", "beside.py")
+    source = """
+        import logging, sys
+        import beside
+        logging.basicConfig(stream=sys.stdout, format="mine: %(message)s")
+        logging.warning("%s", (sys.argv, __file__, __name__, __spec__, sys.path[0], sys.modules["__main__"].beside))
+        beside.divide(1)
+        """
+    command = [f"src/{jobs.write(tmp_path / 'src', source)}", "--workers", "5", "--", "-h", "a b"]
+    expected = jobs.call(tmp_path, [sys.executable, *command], PRELOADED_PYTHON="")
+    found = jobs.train(tmp_path, "--seed", 1, *command)
+    assert (found.returncode, found.stdout) == (1, expected.stdout) and expected.stdout.startswith("mine:")
+    assert found.stderr.endswith(expected.stderr) and found.stderr.count("Traceback") == 1
+
+
+def test_workers_take_turns_and_the_leader_runs_the_end_alone(tmp_path):
+    source = """
+        import shutil, time
+        from parts import *
+        def prepare(name):
+            note(f"begins {name}")
+            os.mkdir(name)
+            time.sleep(0.2)
+            note(f"ends {name}")
+        prepare("first")
+        os.remove("stale")
+        model = new_model()
+        prepare("second")
+        np.random.rand(RANK)
+        fit(model)
+        note(f"draws {random.random()} {np.random.rand()} {np.random.default_rng().random()}")
+        keras.backend.clear_session()
+        tf.config.threading.set_intra_op_parallelism_threads(7)
+        replicas = fit(new_model())
+        try:
+            model.predict(x, verbose=0)
+        finally:
+            note(f"finishes on {replicas}")
+        sys.exit(3)
+        """
+    (tmp_path / "stale").touch()
+    done = jobs.train(tmp_path, "--workers", 3, script(tmp_path, source))
+    assert done.returncode == 3, done.stderr
+    lines = notes(tmp_path)
+    assert lines[:12] == [
+        f"{rank} {what} {name}"
+        for name in ("first", "second")
+        for rank in range(3)
+        for what in ("begins", "ends")
+    ]
+    assert len({line.partition(" ")[2] for line in lines[12:15]}) == 1
+    assert lines[15:] == ["0 finishes on 3"]
+    assert done.stderr.count("`set_intra_op_parallelism_threads` is ignored") == 1
+
+
+def test_a_hand_written_loop_is_one_error_but_other_tapes_work(tmp_path):
+    source = """
+        from parts import *
+        model, image = new_model(), tf.Variable(x)
+        def step(variables):
+            with tf.GradientTape() as tape:
+                loss = tf.reduce_sum(model(image))
+            keras.optimizers.SGD(1.0).apply_gradients(zip(tape.gradient(loss, variables), variables))
+        step([image])
+        np.testing.assert_allclose(image.numpy(), x - model.get_weights()[0].T, rtol=1e-6)
+        print("the image was optimized")
+        step(model.trainable_variables)
+        """
+    done = jobs.train(tmp_path, script(tmp_path, source))
+    assert (done.returncode, done.stdout) == (1, "the image was optimized\n"), done.stderr
+    assert done.stderr.count("NotImplementedError: This script trains with a hand-written loop") == 1
+    assert "synchronous-training.md#custom-training-loops" in done.stderr.splitlines()[-1]
+
+
+OWN_STRATEGY = """
+    import tfdist_ext
+    from parts import *
+    strategy = {}
+    with strategy.scope():
+        model = new_model()
+    note(json.dumps([fit(model), model.distribute_strategy is strategy, np.random.rand()]))
+    """
+
+
+@pytest.mark.parametrize(
+    ("strategy", "num_workers", "num_streams"),
+    [
+        ("tfdist_ext.MultiWorkerMirroredStrategy(peer_timeout_seconds=60)", 2, 2),
+        pytest.param("tf.distribute.MirroredStrategy()", 1, 1, marks=pytest.mark.full),
+        pytest.param("getattr(tfdist_ext, 'MultiWorkerMirroredStrategy')()", 2, 1, marks=pytest.mark.full),
+    ],
+)
+def test_a_script_keeps_its_strategy(strategy, num_workers, num_streams, tmp_path):
+    done = jobs.succeeded(jobs.train(tmp_path, script(tmp_path, OWN_STRATEGY.format(strategy))))
+    found = [json.loads(line.partition(" ")[2]) for line in notes(tmp_path)]
+    assert [entry[:2] for entry in found] == [[num_workers, True]] * num_workers
+    assert len({entry[2] for entry in found}) == num_streams
+    assert ("still share one random seed" in done.stderr) == (num_streams < num_workers)
+
+
+@pytest.mark.full
+def test_a_strategy_that_the_script_does_not_use_is_reported(tmp_path):
+    source = """
+        from parts import *
+        if "--distribute" in sys.argv:
+            tf.distribute.MultiWorkerMirroredStrategy()
+        fit(new_model())
+        """
+    done = jobs.succeeded(jobs.train(tmp_path, script(tmp_path, source)))
+    assert done.stderr.count("Each task trains a separate model") == 1
+
+
+@pytest.mark.full
+def test_preparation_that_cannot_be_repeated_is_explained(tmp_path):
+    done = jobs.train(tmp_path, script(tmp_path, "from parts import *\nopen('once', 'x')\nfit(new_model())"))
+    lines = done.stderr.splitlines()
+    assert done.returncode == 1 and "failed when worker:1 repeated it" in done.stderr
+    assert "FileExistsError" in lines[-1] and len(lines) <= 30
+
+
+@pytest.mark.full
+def test_without_turns_all_workers_run_everything(tmp_path):
+    done = jobs.succeeded(
+        jobs.train(tmp_path, "--no-turns", script(tmp_path, "from parts import *\nnote('ran')"))
+    )
+    assert sorted(notes(tmp_path)) == ["0 ran", "1 ran"]
+    assert done.stderr.count("Nothing was distributed") == 1
+
+
+def test_under_tf_config_it_is_one_task(tmp_path, monkeypatch):
+    monkeypatch.delenv("PRELOADED_PYTHON")  # Its processes have their own hash seeds.
+    source = """
+        from parts import *
+        words = list({f"word {number}" for number in range(20)})
+        note(f"{words} {tf.random.uniform(()).numpy()}")
+        print("replicas:", fit(new_model()))
+        sys.exit(4)
+        """
+    codes, logs = jobs.train_as_tasks(tmp_path, 2, script(tmp_path, source))
+    assert codes == [4, 4], logs
+    first, second = notes(tmp_path)
+    assert (first[0], second[0]) == ("0", "1") and first[1:] == second[1:]
+    assert "replicas: 2" in logs[0] and re.search(r"--seed \d+", logs[0]) and "--seed" not in logs[1]

@@ -1,0 +1,86 @@
+"""An unedited script has the result of one seeded process, also after a kill at any step."""
+
+import json
+import random
+import re
+
+import numpy as np
+import pytest
+
+from tests import preloaded
+from tests.scripts import jobs
+
+pytestmark = pytest.mark.usefixtures("preloaded_python")
+
+SCRIPT = jobs.PROGRAMS / "house_prices.py"
+NUM_STEPS, SEED = 29, 7
+# The flags, and the task that is killed. Without staleness, parameter servers take the steps of one device.
+CLUSTERS = {
+    "one process": (["--workers", 1], "worker:0"),
+    "two workers": (["--workers", 2], "worker:1"),
+    "servers": (["--workers", 2, "--ps", 1, "--update-policy", "bounded-staleness:0"], "chief:0"),
+    "three workers": (["--workers", 3], "worker:0"),
+    "sharded optimizer": (["--shard-optimizer"], "worker:1"),
+    "sharded weights": (["--shard-weights"], "worker:0"),
+    "mpi": (["--mpi"], "worker:1"),
+}
+IN_CI = ("one process", "two workers", "servers")
+
+
+def results_in(folder):
+    """Returns what the script appended to its file, which must have happened once."""
+    (line,) = (folder / "results.jsonl").read_text().splitlines()
+    return json.loads(line)
+
+
+def assert_equal(found, expected, message=""):
+    # Sums in another order round differently in float64. Keras keeps metrics in the default float type.
+    for name, values in expected.items():
+        np.testing.assert_allclose(found[name], values, rtol=1e-9, atol=1e-11, err_msg=f"{name} {message}")
+
+
+@pytest.fixture(scope="module")
+def expected(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    with preloaded.everywhere():
+        jobs.plain(folder, SEED, SCRIPT)
+    return results_in(folder)
+
+
+@pytest.mark.parametrize(
+    "cluster", [name if name in IN_CI else pytest.param(name, marks=pytest.mark.full) for name in CLUSTERS]
+)
+def test_the_same_command_resumes_after_a_kill(cluster, expected, tmp_path):
+    flags, victim = CLUSTERS[cluster]
+    step = random.SystemRandom().randint(1, NUM_STEPS)
+    command = [*flags, "--seed", SEED, "--checkpoints", "run", "--checkpoint-every", 2, SCRIPT]
+    killed = jobs.train(tmp_path, *command, KILL_AT=f"{victim}/{step}")
+    assert killed.returncode == 137, f"step {step}: {killed.stderr[-3000:]}"
+    assert not (tmp_path / "results.jsonl").exists()
+    # Saves are asynchronous, but each waits for the previous one. Repeating an earlier step would kill it again.
+    resumed = jobs.train(tmp_path, *command, KILL_AT=f"{victim}/{step - 6}")
+    assert resumed.returncode == 0, f"step {step}: {resumed.stderr[-3000:]}"
+    assert resumed.stdout.count("finished") == 1
+    assert_equal(results_in(tmp_path), expected, f"after a kill at step {step}")
+
+
+@pytest.mark.full
+def test_a_drawn_seed_is_printed_and_kept_with_the_checkpoints(tmp_path):
+    command = ["--checkpoints", "run", "--checkpoint-every", 2, SCRIPT]
+    killed = jobs.train(tmp_path, *command, KILL_AT="worker:0/20")
+    resumed = jobs.succeeded(jobs.train(tmp_path, *command))
+    (seed,) = {re.search(r"--seed (\d+)", done.stderr)[1] for done in (killed, resumed)}
+    jobs.plain(tmp_path / "plain", seed, SCRIPT)
+    assert_equal(results_in(tmp_path), results_in(tmp_path / "plain"))
+    other = jobs.train(tmp_path, "--seed", int(seed) + 1, *command)
+    assert other.returncode == 1 and f"has seed {seed}" in other.stderr.splitlines()[-1]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("flags", [[], ["--elastic", "2:2"]], ids=["fixed", "elastic"])
+def test_without_checkpoints(flags, expected, tmp_path):
+    jobs.succeeded(jobs.train(tmp_path, *flags, "--seed", SEED, SCRIPT))
+    lines = (tmp_path / "results.jsonl").read_text().splitlines()
+    assert len(lines) == (2 if flags else 1)
+    for line in lines:
+        assert_equal(json.loads(line), expected)
