@@ -9,6 +9,7 @@ import pytest
 
 from tests import preloaded
 from tests.scripts import jobs
+from tests.tiers import short
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
@@ -24,7 +25,6 @@ CLUSTERS = {
     "sharded weights": (["--shard-weights"], "worker:0"),
     "mpi": (["--mpi"], "worker:1"),
 }
-IN_CI = ("one process", "two workers", "servers")
 
 
 def results_in(folder):
@@ -47,9 +47,7 @@ def expected(tmp_path_factory):
     return results_in(folder)
 
 
-@pytest.mark.parametrize(
-    "cluster", [name if name in IN_CI else pytest.param(name, marks=pytest.mark.full) for name in CLUSTERS]
-)
+@pytest.mark.parametrize("cluster", short(["one process", "two workers", "servers"], CLUSTERS))
 def test_the_same_command_resumes_after_a_kill(cluster, expected, tmp_path):
     flags, victim = CLUSTERS[cluster]
     step = random.SystemRandom().randint(1, NUM_STEPS)
@@ -84,3 +82,23 @@ def test_without_checkpoints(flags, expected, tmp_path):
     assert len(lines) == (2 if flags else 1)
     for line in lines:
         assert_equal(json.loads(line), expected)
+
+
+@pytest.fixture(scope="module")
+def expected_eager_results(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    with preloaded.everywhere():
+        jobs.plain(folder, SEED, jobs.PROGRAMS / "eager_code.py")
+    return results_in(folder)
+
+
+@pytest.mark.parametrize("cluster", short(["two workers"], ["two workers", "servers", "one process"]))
+def test_code_outside_fit_has_the_results_of_one_process(cluster, expected_eager_results, tmp_path):
+    jobs.succeeded(
+        jobs.train(tmp_path, *CLUSTERS[cluster][0], "--seed", SEED, jobs.PROGRAMS / "eager_code.py")
+    )
+    found = results_in(tmp_path)
+    assert [
+        value for value in [*found.values(), *expected_eager_results.values()] if isinstance(value, str)
+    ] == []
+    assert_equal(found, expected_eager_results)

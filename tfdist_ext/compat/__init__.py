@@ -234,6 +234,7 @@ from tfdist_ext.compat.lasting_scope import (
     before_setting_distribution,
     exit_without_unwinding,
     ignore_late_configuration,
+    run_as_without_scope,
 )
 from tfdist_ext.compat.loop_classes import EpochIterator, use_epoch_iterator, wrap_callback_lists
 from tfdist_ext.compat.model_parallel import (

@@ -15,6 +15,7 @@ from keras.src.backend.common import global_state
 from keras.src.distribution import distribution_lib
 from tensorflow.python.distribute import distribute_lib
 from tensorflow.python.eager import context
+from tensorflow.python.saved_model import load
 
 from tfdist_ext.compat import patches
 
@@ -67,6 +68,31 @@ def ignore_late_configuration(report: Callable[[str], None]) -> None:
         patches.replace(context.Context, name, functools.partial(wrap, name))
     for name in ("intra_op_parallelism_threads", "inter_op_parallelism_threads"):
         patches.replace_property(context.Context, name, functools.partial(wrap_setter, f"set_{name}"))
+
+
+def run_as_without_scope(applies: Callable[[], bool]) -> None:
+    """Makes functions that fail in a scope, outside its replicas, act as without a strategy while `applies()`."""
+
+    def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            if not applies():
+                return original(*args, **kwargs)
+            distribute_lib._push_per_thread_mode(distribute_lib._get_default_replica_mode())
+            try:
+                return original(*args, **kwargs)
+            finally:
+                distribute_lib._pop_per_thread_mode()
+
+        return call
+
+    for owner, name in (
+        (tf.GradientTape, "gradient"),
+        (tf.GradientTape, "watch"),
+        (tf.nn, "compute_average_loss"),
+        (tf.nn, "scale_regularization_loss"),
+        (load._WrapperFunction, "_call_flat"),
+    ):
+        patches.replace(owner, name, wrap, layer=-1)
 
 
 def before_setting_distribution(call: Callable[[Any], None]) -> None:

@@ -30,6 +30,7 @@ from tensorflow.python.framework import auto_control_deps, constant_op, ops
 from tensorflow.python.framework import function as framework_function
 from tensorflow.python.ops import gen_math_ops
 from tensorflow.python.ops.ragged import ragged_math_ops
+from tensorflow.python.saved_model import load as saved_model_loading
 
 from tfdist_ext import errors
 from tfdist_ext.compat import keras_state, versions
@@ -247,6 +248,11 @@ TABLE: tuple[Patch, ...] = (
     Patch(
         tf.distribute.StrategyExtended, "__init__", "self, container_strategy",
         "A script that creates a strategy leaves the scope of the one that was created for it.",
+    ),
+    Patch(tf.GradientTape, "watch", "self, tensor", "The script can inspect gradients of variables in the scope."),
+    Patch(
+        saved_model_loading._WrapperFunction, "_call_flat", "self, args, captured_inputs",
+        "The script can call a SavedModel that it has loaded in the scope.",
     ),
     *_all(
         eager_context.Context, "set_visible_devices set_memory_growth set_logical_device_configuration", "self, ...",

@@ -59,6 +59,7 @@ class WholeScript:
         compat.around_graph_resets(self._outside_of_scope)
         compat.before_new_strategies(self._hand_over)
         compat.ignore_late_configuration(_warn_of_late_configuration)
+        compat.run_as_without_scope(self._is_script_code)
         trainer.join_every_loop(self._participants)
         optimizers.check_updates_outside_of_steps(self._reject_training_loop)
 
@@ -99,6 +100,9 @@ class WholeScript:
         finally:
             if was_in_scope:
                 self.enter_scope()
+
+    def _is_script_code(self) -> bool:
+        return self.is_in_scope and hooks.hooks_outside_of_replicas() is not None
 
     def _hand_over(self) -> None:
         if self._has_handed_over or next(loops.running(), None) is not None:
