@@ -181,4 +181,4 @@ def test_under_tf_config_it_is_one_task(tmp_path, monkeypatch):
     assert codes == [4, 4], logs
     first, second = notes(tmp_path)
     assert (first[0], second[0]) == ("0", "1") and first[1:] == second[1:]
-    assert "replicas: 2" in logs[0] and re.search(r"--seed \d+", logs[0]) and "--seed" not in logs[1]
+    assert "replicas: 2" in logs[0] and re.search(r"--seed \d+", logs[0]) and logs[1] == ""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pathlib
 from collections.abc import Mapping
 
 from absl import logging
@@ -11,12 +10,6 @@ from tfdist_ext.cluster import environment, slurm
 
 SHARE = "TFDIST_EXT_GPU_SHARE"
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
-
-
-def has_driver(environ: Mapping[str, str] | None = None) -> bool:
-    """Returns whether this host has an NVIDIA GPU that is not hidden, without importing TensorFlow."""
-    is_hidden = environment.variable(VISIBLE_DEVICES, environ) in ("", "-1")
-    return not is_hidden and any(pathlib.Path("/dev").glob("nvidia[0-9]*"))
 
 
 def share_variable(index: int, num_tasks: int, inherited: Mapping[str, str]) -> dict[str, str]:

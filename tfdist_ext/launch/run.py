@@ -100,7 +100,10 @@ def launch(
         parser.error(str(error))
     if problem := problem_with(command):
         parser.error(problem)
-    job = LocalJob(inherited, secret_of_job(), num_threads=arguments.threads, settings=settings, announce=say)
+    announce = (lambda text: None) if as_one_process else say
+    job = LocalJob(
+        inherited, secret_of_job(), num_threads=arguments.threads, settings=settings, announce=announce
+    )
     uses_mpi = arguments.mpi or _has_tuned_mpi(settings, bounds)
     try:
         mpi = LocalMpi(command, job.plan, shape) if uses_mpi else None
@@ -112,13 +115,13 @@ def launch(
             if bounds is None:
                 code = Supervisor(
                     started, functools.partial(plan, shape), rules=rules, restart_rules=restart_rules,
-                    log_dir=log_dir, cpus_of=job.cpus_of,
+                    log_dir=log_dir, cpus_of=job.cpus_of, as_one_process=as_one_process,
                 ).run()  # fmt: skip
             else:
                 folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="tfdist_ext-"))
                 code = ElasticSupervisor(
                     started, LocalHosts(plan, pathlib.Path(folder)), shape=shape, bounds=bounds, rules=rules,
-                    restart_rules=restart_rules, log_dir=log_dir, cpus_of=job.cpus_of,
+                    restart_rules=restart_rules, log_dir=log_dir, cpus_of=job.cpus_of, as_one_process=as_one_process,
                 ).run()  # fmt: skip
     except OSError as error:
         say(f"cannot start {command[0]!r}: {error}")

@@ -16,12 +16,13 @@ import traceback
 from collections.abc import Sequence
 
 from tfdist_ext import builds, errors
-from tfdist_ext.cluster import ClusterSpecification, elastic_launch, environment, gpus, mpirun, slurm
+from tfdist_ext.cluster import ClusterSpecification, elastic_launch, environment, gpu_hardware, mpirun, slurm
 from tfdist_ext.cluster.resolver import from_environment
 from tfdist_ext.cluster.tpu_chips import find_tpu
 from tfdist_ext.launch import run, train_flags
 from tfdist_ext.launch.defaults import given
 from tfdist_ext.launch.supervision.output import say
+from tfdist_ext.scripts.output import show_once
 from tfdist_ext.scripts.request import Request
 from tfdist_ext.scripts.source import Script
 
@@ -100,7 +101,7 @@ def _start_tasks(
     shapes_job = arguments.chief or arguments.elastic or arguments.settings or arguments.mpi
     needs_workers = shapes_job or arguments.shard_optimizer or arguments.shard_weights
     # One process uses all accelerators of a host.
-    prefers_one = script.is_for_one_process or gpus.has_driver() or find_tpu()[0] is not None
+    prefers_one = script.is_for_one_process or gpu_hardware.expects_gpu() or find_tpu()[0] is not None
     if given(arguments.workers) is None and prefers_one and not needs_workers:
         arguments.workers = 1
     command = [*_TASK, f"--drawn-seed={secrets.randbelow(2**31)}", *argv]
@@ -139,6 +140,9 @@ def _run_task(parser: argparse.ArgumentParser, arguments: argparse.Namespace, sc
         if cluster.task.type == "evaluator" and not script.strategies:
             say(f"the evaluator has nothing to do, because {script.path} creates no strategy")
             return 0
+        # Any elastic worker can become the leader.
+        if arguments.drawn_seed is None and not elastic_launch.requested():
+            show_once(str(cluster.task), cluster.is_chief or cluster.task.type == "evaluator")
         environment.set_variable(environment.KERAS_BACKEND, "tensorflow")
         from tfdist_ext.scripts.task import Task
 

@@ -138,6 +138,9 @@ class VariablePlacer:
             number = table.num_shards or self._num_ps
             partitioner = tf.distribute.experimental.partitioners.FixedShardsPartitioner(number)
         task = self._least_loaded(self._num_needed()) if self._task is None else self._task
+        if initial is None:  # `tf.saved_model.load` assigns the value later.
+            with tf.device(device_of_task(task)):
+                return next_creator(**kwargs)
         source = _InitialRows(initial, kwargs.get("dtype"), task)
         kwargs.update(dtype=source.dtype)
         if source.shape.num_elements() == 1 and self._task is None:

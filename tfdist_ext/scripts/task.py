@@ -74,8 +74,8 @@ class Task:
             is_given=request.is_seed_given,
             directory=request.checkpoints,
         )
-        if not request.is_seed_given and cluster.is_chief:
-            sys.stderr.write(f"[tfdist-ext] using --seed {seed}\n")
+        if cluster.is_chief:
+            sys.stderr.write(f"[tfdist-ext] {_describe(strategy, cluster)}, --seed {seed}\n")
         self._whole = whole_script.WholeScript(strategy, seed, takes_turns=request.takes_turns)
         self._whole.enter_scope()
         keras.utils.set_random_seed(seed)
@@ -123,6 +123,16 @@ class Task:
                 "of a multi-worker strategy."
             )
         return ()
+
+
+def _describe(strategy: tf.distribute.Strategy, cluster: ClusterSpecification) -> str:
+    if cluster.has_parameter_servers:
+        counts = {"worker": len(cluster.jobs["worker"]), "parameter server": len(cluster.jobs["ps"])}
+    elif cluster.world_size > 1:
+        counts = {"worker": cluster.world_size}
+    else:
+        counts = {"worker": 1, "device": strategy.num_replicas_in_sync}
+    return ", ".join(f"{count} {name}{'s' * (count > 1)}" for name, count in counts.items())
 
 
 @functools.cache

@@ -108,7 +108,7 @@ def test_a_syntax_error_is_shown_as_python_shows_it(folder, capsys):
     ],
 )
 def test_the_default_tasks(line, has_gpus, workers, chief, folder, monkeypatch):
-    monkeypatch.setattr(train.gpus, "has_driver", lambda: has_gpus)
+    monkeypatch.setattr(train.gpu_hardware, "expects_gpu", lambda: has_gpus)
     monkeypatch.setattr(run, "launch", lambda parser, arguments, *rest, **options: arguments)
     arguments = train.main(line.split())
     assert (arguments.workers, arguments.chief) == (workers, chief)
