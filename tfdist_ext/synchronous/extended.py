@@ -15,7 +15,7 @@ from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.collectives import StreamAbandoned
-from tfdist_ext.data.replicas import datasets_of_functions, distributed_dataset
+from tfdist_ext.data.replicas import datasets_of_functions, distributed_dataset, leaders_batches
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
 from tfdist_ext.synchronous import custom_loops, local_devices
@@ -74,6 +74,8 @@ class SynchronousExtended(_Extended):
     features: Sequence[StepFeature] = ()
     shards_optimizer = False
     shards_weights = False
+    # Whether Python input is known to be meant as the same on all workers, so that the leader's batches can be used.
+    follows_leaders_input = False
     # Whether workers can be absent, and a step that loses one is repeated.
     regroups = False
     # Whether the job may continue on another number of workers.
@@ -322,6 +324,8 @@ class SynchronousExtended(_Extended):
     def _experimental_distribute_dataset(self, dataset, options):
         _refuse_per_replica_pipelines(options)
         distributed = distributed_dataset.from_global_dataset(dataset, self._container_strategy())
+        if self.follows_leaders_input:
+            distributed = leaders_batches.follow(dataset, distributed, self._container_strategy())
         distributed.source_datasets = [dataset]
         distributed.fetch_to_device = options is not None and options.experimental_fetch_to_device
         return distributed

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Iterator
 from typing import Any
@@ -13,7 +14,9 @@ from tfdist_ext import events
 from tfdist_ext.contracts import position_of
 from tfdist_ext.data.replicas import sharded_py_dataset
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
+from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.epochs import Epochs, Execution, Reader
+from tfdist_ext.synchronous.generator_position import GeneratorPosition
 
 # An epoch that covers the data this many times gets a warning.
 _LONG_EPOCH = 1.5
@@ -25,6 +28,8 @@ class ReplicaReader(Reader):
     def __init__(self, strategy: tf.distribute.Strategy):
         self._strategy = strategy
         self._sharded: sharded_py_dataset.ShardedPyDataset | None = None
+        self._generator: GeneratorPosition | None = None
+        self._aligns_after_loop = False
 
     def prepare(self, arguments: dict[str, Any]) -> None:
         """See `Reader`."""
@@ -46,13 +51,23 @@ class ReplicaReader(Reader):
         if self._sharded is not None and epochs.steps_per_epoch and epochs.steps_per_epoch > 0:
             num_executions = math.ceil(epochs.steps_per_epoch / epochs.steps_per_execution)
             self._sharded.batches_per_epoch = num_executions * epochs.steps_per_execution
+        extended = self._strategy.extended
+        if inspect.isgenerator(epochs.given) and extended.num_workers > 1 and not extended.regroups:
+            self._generator = GeneratorPosition(epochs.data_adapter, extended.process_group)
 
     def executions(self, epochs: Epochs) -> Iterator[Execution]:
         """See `Reader`."""
         if isinstance(epochs.dataset, DistributedDataset) and epochs.dataset.length_varies:
             # Keras would end this epoch after as many steps as the first one had.
             epochs.batches_per_pass = epochs.data_adapter.num_batches
+        if self._generator is not None and not self._aligns_after_loop and (loop := loops.current()):
+            self._aligns_after_loop = True
+            loop.on_success.callback(self._align, self._generator)
         return super().executions(epochs)
+
+    def _align(self, generator: GeneratorPosition) -> None:
+        self._aligns_after_loop = False
+        generator.align()
 
 
 def warn_of_long_epochs(epochs: Epochs) -> None:
