@@ -10,6 +10,7 @@ package(default_visibility = ["//visibility:private"])
 py_library(
     name = "base",
     srcs = [
+        "tfdist_ext/after_import.py",
         "tfdist_ext/builds.py",
         "tfdist_ext/contracts.py",
         "tfdist_ext/deprecated.py",

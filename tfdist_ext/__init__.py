@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from tfdist_ext import builds, deprecated, keras_import, lazy
+from tfdist_ext import after_import, builds, deprecated, keras_import, lazy
 from tfdist_ext.run_records.recording import listener
 
 if TYPE_CHECKING:
@@ -124,6 +124,12 @@ def __dir__() -> list[str]:
     return [*_own_names(), *_FROM_TENSORFLOW]
 
 
+def _protect_downloads(keras: object) -> None:
+    from tfdist_ext.cluster import downloads
+
+    downloads.install_in_a_cluster()
+
+
 def __getattr__(name: str) -> Any:
     """Loads a public name when it is first used (PEP 562)."""
     try:
@@ -137,3 +143,4 @@ def __getattr__(name: str) -> Any:
 deprecated.install_import_paths()
 deprecated.add_module_aliases(__name__)
 keras_import.install()
+after_import.call("keras", _protect_downloads)

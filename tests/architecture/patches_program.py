@@ -48,6 +48,7 @@ def use_everything():
         model.compile("sgd", "mse")
     model.fit(data, verbose=0)
     tfdist_ext.MirroredStrategy(["CPU:0"])
+    tfdist_ext.MultiWorkerMirroredStrategy()
     model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
     state = tfdist_ext.checkpoint.TrainingState(model=model, dataset=data)
     with tempfile.TemporaryDirectory() as folder:

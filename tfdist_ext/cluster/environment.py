@@ -6,6 +6,7 @@ The only file of the package that touches environment variables. Arguments beat 
 from __future__ import annotations
 
 import os
+import tempfile
 from collections.abc import Mapping
 
 TF_CONFIG = "TF_CONFIG"
@@ -96,6 +97,12 @@ def keeps_freed_memory(environ: Mapping[str, str] | None = None) -> bool:
         ValueError: The value is not 1, true, 0, false or empty.
     """
     return not (variable(KEEP_FREED_MEMORY, environ) or "").strip() or _is_on(KEEP_FREED_MEMORY, environ)
+
+
+def keras_home() -> str:
+    """Returns the directory of Keras' downloads, or its substitute if that cannot be written."""
+    home = os.path.expanduser(variable("KERAS_HOME") or "~/.keras")
+    return home if os.access(home, os.W_OK) else os.path.join(tempfile.gettempdir(), ".keras")
 
 
 def prefers_xla(environ: Mapping[str, str] | None = None) -> bool:

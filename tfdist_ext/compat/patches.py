@@ -104,6 +104,7 @@ _CONFIGURED = (
     "A script under `tfdist-ext train` or `DataParallel` may configure devices after they were set up."
 )
 _DISTRIBUTED = "Keras ignores a distribution on TensorFlow. Importing this package wraps the entry points."
+_DOWNLOADED = "Several tasks may download to one path. In a cluster, importing this package wraps it."
 _ADAPTED = "Workers that adapt to the same examples in different orders get the same state."
 _PLACED = "The devices of operations are chosen while a function is traced."
 
@@ -147,6 +148,8 @@ TABLE: tuple[Patch, ...] = (
     *_all(keras_state.keras_saving, "save_model save_weights_only", "model, filepath, ...", _STAGED),
     Patch(keras_state.keras_h5_saving, "save_model_to_hdf5", "model, filepath, ...", _STAGED),
     *_all(keras_state.keras_saving.H5IOStore, "__init__ close", "self, ...", _STAGED),
+    Patch(keras_state.keras_files, "urlretrieve", "url, filename, ...", _DOWNLOADED),
+    Patch(keras_state.keras_files, "extract_archive", "file_path, path, archive_format", _DOWNLOADED),
     Patch(keras_state.keras_files, "makedirs", "path", _STAGED),
     Patch(keras.Model, "export", "self, filepath, format, ...", _STAGED),
     Patch(keras_state.saved_model_saving, "save_and_return_nodes", "obj, export_dir, ...", _STAGED),

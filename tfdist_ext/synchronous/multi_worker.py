@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat
-from tfdist_ext.cluster import elastic_launch, environment, mpi_session, mpirun
+from tfdist_ext.cluster import downloads, elastic_launch, environment, mpi_session, mpirun
 from tfdist_ext.cluster.gpus import take_own_gpus
 from tfdist_ext.cluster.resolver import resolve_workers
 from tfdist_ext.collectives import TopK
@@ -106,6 +106,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
     ):
         compat.check_versions()
         self.train_keras_models()
+        downloads.install()
         communication_options = _checked_options(communication_options)
         self.transfer_dtype = _checked_transfer_dtype(transfer_dtype, compression)
         request = _request(all_reduce, communication_options, compression, transfer_dtype)
