@@ -328,6 +328,10 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         """Number of parameter servers of the cluster."""
         return self._num_ps
 
+    def leader_first(self) -> contextlib.AbstractContextManager[None]:
+        """Returns a context without effect, since only the chief runs the script; see the synchronous strategies."""
+        return contextlib.nullcontext()
+
     def run(self, fn, args=(), kwargs=None, options=None):
         """See `tf.distribute.Strategy.run`. In a scheduled step, updates follow the update policy."""
         is_scheduled = replica_state.current_replica() is not None

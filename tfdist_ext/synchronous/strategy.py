@@ -19,7 +19,7 @@ from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.keras_seams import fused_updates
 from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.step import packing, replica_state
-from tfdist_ext.synchronous import features, keras_loop
+from tfdist_ext.synchronous import features, keras_loop, leader_first
 from tfdist_ext.synchronous.consistency import model_state
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
 
@@ -44,6 +44,33 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
         can change at any step, and there is none before the first Keras loop.
         """
         return self.extended.should_checkpoint if self.elastic_job is None else self.elastic_job.is_leader
+
+    def leader_first(self) -> contextlib.AbstractContextManager[None]:
+        """Returns a context whose block the leader runs first, and then each other worker, one at a time.
+
+        Use it to download, unpack or delete files. The block starts when all workers have reached it, may take hours,
+        and ends when all have run it. It should skip work that is done already, because workers may share a file
+        system. It must not create variables in the scope, train or otherwise communicate.
+
+        Elastic workers that regroup in place do not wait for each other. Those that share Keras' directory run the
+        block one at a time in any order, and a restarted one runs it while the others train.
+
+        Runs on: every worker.
+
+        Raises:
+            PeerInputError: The block raised an exception on another worker.
+            RuntimeError: The block communicates with other workers.
+
+        Example:
+            >>> import tfdist_ext
+            >>> with tfdist_ext.MultiWorkerMirroredStrategy().leader_first():
+            ...     print("preparing")
+            preparing
+        """
+        if self.elastic_job is not None:
+            return leader_first.in_any_order()
+        group = self.process_group
+        return contextlib.nullcontext() if group is None else leader_first.in_order(group)
 
     def train_keras_models(self) -> None:
         """Has Keras' loops ask this strategy; called when it is made."""
