@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 
 from tfdist_ext.cluster import elastic_launch, mpirun
 from tfdist_ext.cluster import environment as environment_lib
-from tfdist_ext.launch import machine, report
+from tfdist_ext.launch import lone_training, machine, report
 from tfdist_ext.launch.defaults import Default, given
 from tfdist_ext.launch.local_hosts import LocalHosts
 from tfdist_ext.launch.local_job import LocalJob
@@ -70,7 +70,8 @@ def main(argv: Sequence[str]) -> int:
     """
     parser = _parser()
     arguments, command = parse_with_command(parser, argv)
-    return launch(parser, arguments, command, {})
+    variables = {} if arguments.mpi else lone_training.variables(environment_lib.inherited())
+    return launch(parser, arguments, command, variables)
 
 
 def launch(

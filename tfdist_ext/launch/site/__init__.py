@@ -1,0 +1,1 @@
+"""A directory for the PYTHONPATH of tasks; see `tfdist_ext.launch.lone_training`."""
