@@ -15,7 +15,8 @@ from collections.abc import Iterator, Sequence
 from types import FrameType
 
 from tfdist_ext.cluster import environment
-from tfdist_ext.launch import machine, mpi
+from tfdist_ext.launch import machine, mpi, run, train_flags
+from tfdist_ext.launch.defaults import given
 from tfdist_ext.launch.run import parse_with_command, positive, problem_with
 from tfdist_ext.launch.supervision.output import say
 from tfdist_ext.launch.tuning import settings_file, table
@@ -27,7 +28,10 @@ from tfdist_ext.launch.tuning.trial import PythonCommand, run_trial
 
 _EPILOG = """\
 Each trial starts the script anew and times its first `fit`, without its callbacks and validation. Code before that
-`fit` runs in every trial, including any writes; code after it never runs. Checkpoints are neither read nor written.
+`fit` runs in every trial, including any writes; code after it never runs. Checkpoints are never written.
+
+  tfdist-ext tune -- tfdist-ext train train.py
+  tfdist-ext train --settings tuned.json train.py
 
   tfdist-ext tune -- python train.py
   tfdist-ext run --settings tuned.json -- python train.py
@@ -46,9 +50,12 @@ def main(argv: Sequence[str]) -> int:
     parser = _parser()
     arguments, command = parse_with_command(parser, argv)
     try:
-        if problem := problem_with(command, parser.prog):
+        if (of_train := _arguments_of_train(command)) is not None:
+            arguments.workers = _workers_of_train(of_train, arguments.workers)
+        elif problem := problem_with(command, parser.prog):
             raise ValueError(problem)
-        trials = _Trials(PythonCommand.of(command), arguments.seconds, arguments.max_seconds)
+        python = PythonCommand.of(command) if of_train is None else PythonCommand.of_train(of_train)
+        trials = _Trials(python, arguments.seconds, arguments.max_seconds)
         _check_output(arguments.output)
     except (ValueError, OSError) as error:
         parser.error(str(error))
@@ -84,6 +91,31 @@ def main(argv: Sequence[str]) -> int:
     return _write(arguments.output, tuned, command)
 
 
+def _arguments_of_train(command: Sequence[str]) -> list[str] | None:
+    """Returns what follows `tfdist-ext train`, or None for another command."""
+    for position, word in enumerate(command):
+        is_launcher = pathlib.PurePath(word).name in ("tfdist-ext", "tfdist_ext.launch.command")
+        if is_launcher and command[position + 1 : position + 2] == ["train"] and position in (0, 2):
+            return list(command[position + 2 :])
+    return None
+
+
+def _workers_of_train(argv: Sequence[str], num_workers: int | None) -> int | None:
+    """Returns the number of workers to tune for, given the arguments of `train` and the value of --workers."""
+    parser = argparse.ArgumentParser(prog="tfdist-ext train", usage=argparse.SUPPRESS, allow_abbrev=False)
+    train_flags.add_flags(parser)
+    run.add_flags(parser)
+    flags = parser.parse_args(argv)
+    if flags.ps:
+        raise ValueError("`tune` supports only synchronous training. Remove --ps")
+    if flags.settings is not None:
+        raise ValueError("`tune` chooses the settings. Remove --settings from the `train` command")
+    of_train = given(flags.workers)
+    if of_train is not None and num_workers not in (None, of_train + flags.chief):
+        raise ValueError("`tune` and `train` have different --workers. Remove one of them")
+    return num_workers if of_train is None else of_train + flags.chief
+
+
 def _check_output(path: pathlib.Path) -> None:
     if (
         path.is_dir()
@@ -108,9 +140,9 @@ def _write(path: pathlib.Path, tuned: settings_file.Tuned, command: Sequence[str
     except OSError as error:
         say(f"cannot write to {path}: {error.strerror}. The choice was {tuned.settings}")
         return 1
-    say(
-        f"wrote {path}. Use it with: {shlex.join(['tfdist-ext', 'run', '--settings', str(path), '--', *command])}"
-    )
+    of_train, flag = _arguments_of_train(command), ["--settings", str(path)]
+    use = ["run", *flag, "--", *command] if of_train is None else ["train", *flag, *of_train]
+    say(f"wrote {path}. Use it with: {shlex.join(['tfdist-ext', *use])}")
     return 0
 
 
@@ -177,7 +209,7 @@ def _raising_on_signals() -> Iterator[None]:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tfdist-ext tune",
-        usage="tfdist-ext tune [flags] -- python SCRIPT [ARGUMENTS]",
+        usage="tfdist-ext tune [flags] -- (python | tfdist-ext train) SCRIPT [ARGUMENTS]",
         description="Finds the fastest CPU runtime settings for a training script on this machine.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,

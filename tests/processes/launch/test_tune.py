@@ -88,6 +88,58 @@ def test_a_finished_job_is_tuned_without_changing_its_files():
     assert json.loads(after.pop("tuned.json"))["format"] == 1 and after == before
 
 
+SAVING_JOB = """
+with tfdist_ext.MultiWorkerMirroredStrategy().scope():
+    model = build()
+state = tfdist_ext.checkpoint.TrainingState(model, data())
+saving = {"save": tfdist_ext.checkpoint.EverySteps(2), "keep": tfdist_ext.checkpoint.LatestN(9)}
+manager = tfdist_ext.checkpoint.TrainingCheckpointManager(state, "checkpoints", **saving)
+"""
+FIT = "model.fit(state.dataset, epochs=2, shuffle=False, callbacks=[manager.keras_callback()])"
+
+
+@pytest.mark.parametrize(
+    ("restore", "num_workers"),
+    [
+        ("assert manager.restore_or_initialize(4).step == model.optimizer.iterations == 4", 2),
+        pytest.param("assert manager.restore_or_initialize(manager.steps()[-1]).step == 10", 1, marks=full),
+        pytest.param("if manager.restore_or_initialize(): raise SystemExit", 1, marks=full),
+        pytest.param(
+            "manager.restore_or_initialize(4); manager.save(99, wait=True); assert manager.steps() == [99]",
+            2,
+            marks=full,
+        ),
+    ],
+    ids=["given step", "newest step", "skips finished work", "saves"],
+)
+def test_a_trial_reads_the_checkpoints_and_writes_elsewhere(preloaded_python, restore, num_workers):
+    write(MODEL + SAVING_JOB + FIT)
+    subprocess.run(COMMAND[1:], check=True, capture_output=True, timeout=DEADLINE_SECONDS)
+    write(f"{MODEL}{SAVING_JOB}{restore}\n{FIT}")
+    before = files()
+    result = trial(num_workers=num_workers)
+    assert isinstance(result, Measurement), result
+    assert files() == before
+
+
+@full
+def test_a_plain_script_is_tuned_through_the_train_command():
+    write(MODEL + "build().fit(data().filter(lambda x, y: True), epochs=2)")
+    train = ["train", "--workers", "2", "--checkpoints", "checkpoints", "train.py"]
+    tune = [*LAUNCHER, "tune", "--seconds", "0.2", "--", "tfdist-ext", *train]
+    done = subprocess.run(tune, capture_output=True, text=True, timeout=900)
+    assert done.returncode == 0 and sorted(files()) == ["train.py", "tuned.json"], done
+    follow_up = done.stderr.rpartition("Use it with: ")[2].split()
+    assert follow_up == ["tfdist-ext", "train", "--settings", "tuned.json", *train[1:]]
+    subprocess.run([*LAUNCHER, *follow_up[1:]], check=True, capture_output=True, timeout=600)
+    before = files()
+    result = run_trial(
+        PythonCommand.of_train(train[1:]), Settings(num_workers=2), seconds=0.2, timeout_seconds=600
+    )
+    assert isinstance(result, Measurement) and result.batch_size == 8, result
+    assert "checkpoints/seed.json" in before and files() == before
+
+
 @full
 @pytest.mark.parametrize(
     ("source", "settings", "expected"),

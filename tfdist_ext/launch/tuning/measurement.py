@@ -12,6 +12,8 @@ import time
 from typing import NoReturn
 
 _NUM_WINDOWS = 8
+# Files in the folder of a trial: it is to see no checkpoints, and it has read one.
+HIDE_CHECKPOINTS, READ_CHECKPOINT = "hide-checkpoints", "read-checkpoint"
 MIN_WINDOWS = 4
 # The first call traces the step, and the next ones fill caches and drain the input that was prefetched meanwhile.
 _WARMUP_CALLS, _WARMUP_FRACTION = 3, 1 / 3

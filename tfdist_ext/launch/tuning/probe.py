@@ -8,20 +8,19 @@ Each is made when the script imports its module, because scripts set environment
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import hashlib
-import importlib.abc
-import importlib.machinery
 import os
 import pathlib
 import runpy
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from types import ModuleType
+from collections.abc import Sequence
 from typing import Any, NoReturn
 
+from tfdist_ext import after_import
 from tfdist_ext.cluster import environment
-from tfdist_ext.launch.tuning.measurement import Failure, ResultFile
+from tfdist_ext.launch.tuning.measurement import HIDE_CHECKPOINTS, READ_CHECKPOINT, Failure, ResultFile
 
 _CUSTOM_LOOP = (
     "the script trains in a custom loop, and `tune` measures only `fit` of Keras 3. Write a settings file by hand, "
@@ -30,34 +29,20 @@ _CUSTOM_LOOP = (
 _PARAMETER_SERVERS = "the script uses parameter servers, and `tune` supports only synchronous training"
 
 
-class _AfterImport(importlib.abc.MetaPathFinder):
-    """Calls a function with each of some modules, once it has been executed."""
+class _Readable:
+    """The reading methods of a manager's real directory, or of its stand-in once the script has saved there."""
 
-    def __init__(self, hooks: Mapping[str, Callable[[Any], None]]):
-        self._hooks = hooks
+    def __init__(self, real: Any, scratch: Any, marker: pathlib.Path):
+        self.real, self._scratch, self._marker = real, scratch, marker
 
-    def install(self) -> None:
-        sys.meta_path.insert(0, self)
-        for name in self._hooks.keys() & sys.modules.keys():
-            self._hooks[name](sys.modules[name])
-
-    def find_spec(
-        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> importlib.machinery.ModuleSpec | None:
-        if name not in self._hooks:
-            return None
-        specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if finder is not self)
-        spec: Any = next(filter(None, specs), None)
-        if spec is not None and spec.loader is not None:
-            execute = spec.loader.exec_module
-
-            def execute_and_hook(module: ModuleType) -> None:
-                execute(module)
-                if module.__name__ == name:  # A loader can serve several modules.
-                    self._hooks[name](module)
-
-            spec.loader.exec_module = execute_and_hook
-        return spec
+    def __getattr__(self, name: str) -> Any:
+        if name not in ("check", "has", "is_local", "look", "newest_first", "path", "records"):
+            raise AttributeError(name)
+        if self._scratch.records():
+            return getattr(self._scratch, name)
+        if name == "check":
+            self._marker.touch()
+        return getattr(self.real, name)
 
 
 class _Probe:
@@ -68,16 +53,13 @@ class _Probe:
         self._is_in_fit = False
 
     def install(self) -> None:
-        _AfterImport(
-            {
-                "keras": self._measure_fit,
-                "tensorflow": self._guard_tensorflow,
-                "tf_keras": self._reject_keras_2,
-                "tfdist_ext.checkpoint.manager": self._redirect_checkpoints,
-                "tfdist_ext.parameter_server.strategy": self._reject_parameter_servers,
-                "tfdist_ext.run_records.recording.run_record": self._redirect_records,
-            }
-        ).install()
+        after_import.call("keras", self._measure_fit)
+        after_import.call("tensorflow", self._guard_tensorflow)
+        after_import.call("tf_keras", self._reject_keras_2)
+        after_import.call("tfdist_ext.checkpoint.manager", self._redirect_checkpoints)
+        after_import.call("tfdist_ext.parameter_server.strategy", self._reject_parameter_servers)
+        after_import.call("tfdist_ext.run_records.recording.run_record", self._redirect_records)
+        after_import.call("tfdist_ext.scripts.task", self._drop_script_checkpoints)
 
     def _reject(self, reason: str) -> NoReturn:
         self._result.end_with(Failure(reason))
@@ -127,9 +109,42 @@ class _Probe:
         module.ParameterServerStrategy.__init__ = lambda *args, **kwargs: self._reject(_PARAMETER_SERVERS)
 
     def _redirect_checkpoints(self, module: Any) -> None:
-        """Gives every manager an empty directory, so that a finished or running job is measured like a new one."""
-        original = module.open_directory
-        module.open_directory = lambda path: original(self._scratch(path))
+        """Makes every manager write to an empty directory. It reads the real one, unless the trial hides that."""
+        open_directory, resumer, join = module.open_directory, module.Resumer, module.joining.join
+        readable: dict[str, _Readable] = {}
+
+        def open_scratch(path: Any) -> Any:
+            scratch = open_directory(self._scratch(path))
+            real = scratch if (self._folder.parent / HIDE_CHECKPOINTS).exists() else open_directory(path)
+            readable[scratch.path] = _Readable(real, scratch, self._folder.parent / READ_CHECKPOINT)
+            return scratch
+
+        def create_resumer(state: Any, participants: Any, directory: Any, *args: Any) -> Any:
+            return resumer(state, participants, readable[directory.path], *args)
+
+        def join_like_real(participants: Any, directory: str) -> Any:
+            # For an object store, this writes nothing and makes the chief read for all workers.
+            real = readable[directory].real
+            return join(participants, directory if real.is_local else real.path)
+
+        def steps(manager: Any) -> list[int]:
+            return sorted({one.step for one in readable[manager.directory.path].records() if not one.problem})
+
+        module.open_directory, module.Resumer, module.joining.join = (
+            open_scratch,
+            create_resumer,
+            join_like_real,
+        )
+        module.TrainingCheckpointManager.steps = steps
+
+    def _drop_script_checkpoints(self, module: Any) -> None:
+        """Makes `tfdist-ext train` ignore --checkpoints, so that no `fit` is skipped and no seed is stored."""
+        original = module.Task.__init__
+
+        def create(task: Any, script: Any, request: Any, *args: Any) -> None:
+            original(task, script, dataclasses.replace(request, checkpoints=None), *args)
+
+        module.Task.__init__ = create
 
     def _redirect_records(self, module: Any) -> None:
         original = module.RunRecord.__init__

@@ -22,6 +22,7 @@ from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.keras_seams import fused_updates, hooks
 from tfdist_ext.launch.tuning.measurement import MIN_WINDOWS, Failure, Measurement, RateWindows, ResultFile
 from tfdist_ext.launch.tuning.settings import set_by_user
+from tfdist_ext.scripts import whole_script
 
 # The mean size of this many batches stands for all. A partial batch after them changes it by 3% at most.
 _NUM_COUNTED_BATCHES = 32
@@ -52,6 +53,8 @@ def run(
     try:
         if problem := _problem_with(model):
             result.end_with(Failure(problem))
+        if whole_script.current is not None and whole_script.current.turns is not None:
+            whole_script.current.turns.stop()  # Counting batches needs all workers at once.
         fit = super(keras.Model, model).fit
         arguments = inspect.signature(fit).bind(*args, **kwargs).arguments
         limit = max(_NUM_COUNTED_BATCHES, 2 * model.steps_per_execution)

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 import pathlib
 import re
 import shutil
 import signal
+import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from tfdist_ext.cluster import environment
 from tfdist_ext.launch.local_job import LocalJob
@@ -21,7 +23,13 @@ from tfdist_ext.launch.plan import JobShape
 from tfdist_ext.launch.run import secret_of_job
 from tfdist_ext.launch.supervision.children import Child, Guard
 from tfdist_ext.launch.supervision.decisions import ending
-from tfdist_ext.launch.tuning.measurement import Failure, Measurement, ResultFile
+from tfdist_ext.launch.tuning.measurement import (
+    HIDE_CHECKPOINTS,
+    READ_CHECKPOINT,
+    Failure,
+    Measurement,
+    ResultFile,
+)
 from tfdist_ext.launch.tuning.settings import Settings
 
 _PROBE = "tfdist_ext.launch.tuning.probe"
@@ -36,10 +44,22 @@ class PythonCommand:
     Attributes:
         interpreter: Python with its options.
         program: A script, or `-m` and a module, with the arguments.
+        variables: Environment variables that the program needs.
     """
 
     interpreter: list[str]
     program: list[str]
+    variables: Mapping[str, str] = dataclasses.field(default_factory=dict)
+
+    @classmethod
+    def of_train(cls, arguments: Sequence[str]) -> PythonCommand:
+        """Returns the command of one task of `tfdist-ext train` with these arguments."""
+        # Without a fixed hash seed, the task would replace its process, and with it the probe.
+        hash_seed = environment.variable("PYTHONHASHSEED") or ""
+        variables = {"PYTHONHASHSEED": hash_seed if hash_seed.isdecimal() else "0"}
+        return cls(
+            [sys.executable], ["-m", "tfdist_ext.launch.train", "--drawn-seed=0", *arguments], variables
+        )
 
     @classmethod
     def of(cls, command: Sequence[str]) -> PythonCommand:
@@ -90,10 +110,35 @@ def run_trial(
         timeout_seconds: The limit for the whole trial, including the script's start.
         on_wait: Called several times per second.
     """
-    job = LocalJob(environment.inherited(), secret_of_job(), settings=settings)
     deadline = time.monotonic() + timeout_seconds
+    attempt = functools.partial(_attempt, command, settings, seconds, deadline, on_wait)
+    with tempfile.TemporaryDirectory(prefix="tfdist_ext-tune-") as name:
+        folder = pathlib.Path(name)
+        result = attempt(folder)
+        if (
+            isinstance(result, Failure)
+            and (folder / READ_CHECKPOINT).exists()
+            and time.monotonic() < deadline
+        ):
+            # A job that has finished may skip its training, so it is measured like a new one.
+            (fresh := folder / "again").mkdir()
+            (fresh / HIDE_CHECKPOINTS).touch()
+            if isinstance(again := attempt(fresh), Measurement):
+                return again
+    return result
+
+
+def _attempt(
+    command: PythonCommand,
+    settings: Settings,
+    seconds: float,
+    deadline: float,
+    on_wait: Callable[[], None],
+    folder: pathlib.Path,
+) -> Measurement | Failure:
+    job = LocalJob({**environment.inherited(), **command.variables}, secret_of_job(), settings=settings)
+    timeout_seconds = deadline - time.monotonic()
     with contextlib.ExitStack() as stack:
-        folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tfdist_ext-tune-")))
         guard = stack.enter_context(contextlib.closing(Guard()))
         shape, workers = JobShape(num_workers=settings.num_workers), []
         mpi = stack.enter_context(LocalMpi([], job.plan, shape)) if settings.uses_mpi else None
