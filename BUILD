@@ -465,7 +465,11 @@ unit_test(
 
 unit_test(
     name = "compat_test",
-    deps = [":compat"],
+    deps = [
+        ":cluster",
+        ":compat",
+        ":loop",
+    ],
 )
 
 unit_test(

@@ -29,6 +29,8 @@ GPU_GROWTH = "TF_FORCE_GPU_ALLOW_GROWTH"
 NATIVE_LOG_LEVEL = "TF_CPP_MIN_LOG_LEVEL"
 # Set by a launcher that shows the output of the leader only.
 FOLLOWS_LEADER = "TFDIST_EXT_FOLLOWS_LEADER"
+# "record:DESCRIPTOR" or "replay:DESCRIPTOR": the file through which such a launcher's tasks share standard input.
+INPUT_RECORD = "TFDIST_EXT_INPUT_RECORD"
 # Folder of this machine for checkpoints that are not in their store yet.
 SPILL = "TFDIST_EXT_SPILL"
 # Seconds that tasks wait for each other at the start, where the program does not say.

@@ -37,6 +37,8 @@ _NODE_DETAILS = re.compile(
     re.MULTILINE,
 )
 _DEFINITION = re.compile(r"^Detected at node .*\n(?:  File .*\n)*", re.MULTILINE)
+# A line that raises on purpose, or passes a call on to Keras, which has removed its own frames.
+_DELIBERATE = re.compile(r"^raise\b|\b(?:original|function|_inner\.\w+)\(")
 _HINT = "  [Frames of tfdist_ext are hidden; `keras.config.disable_traceback_filtering()` shows them]\n"
 
 
@@ -103,7 +105,9 @@ def _graph_message(message: str) -> str:
 
 def _filtered(text: str, choose: Callable[[list[_Frame]], list[str]]) -> str:
     """Replaces each stack in a text with the parts that `choose` returns for it."""
-    parts, frames, end = [], [], 0
+    parts: list[str] = []
+    frames: list[_Frame] = []
+    end = 0
     for found in _FRAME.finditer(text):
         if found.start() > end:
             parts += [*(choose(frames) if frames else ()), text[end : found.start()]]
@@ -123,7 +127,7 @@ def _unexplained(frames: list[_Frame]) -> list[str]:
     inner = list(itertools.takewhile(lambda frame: not frame.is_users, reversed(frames)))
     origin = next((frame for frame in inner if frame.is_ours), None)
     kept = list(_without_package(frames, keeps_callees=True))
-    if origin is None or origin.source.startswith("raise") or _is_in_keras(inner[0]):
+    if origin is None or _DELIBERATE.search(origin.source) or _is_in_keras(inner[0]):
         return [frame.text for frame in kept]
     return [
         _HINT + frame.text if frame is origin else frame.text

@@ -85,13 +85,32 @@ def test_the_leaders_streams_are_unchanged_and_the_others_add_what_it_lacks(star
     assert "2/2 worker:1" in (tmp_path / "worker-1.log").read_text()
 
 
+def test_all_tasks_read_the_same_input_and_leave_what_the_script_does_not_read(start, tmp_path):
+    job = start("""
+        from tfdist_ext.scripts import standard_input
+        standard_input.share()
+        with open(task, "w") as file:
+            json.dump([input(), len(sys.stdin.read()), sys.stdin.read()], file)
+    """)
+    assert finish(job, b"Ada\n" + b"x" * 200_000) == (0, "", "")
+    assert [(tmp_path / f"worker:{index}").read_text() for index in range(3)] == ['["Ada", 200000, ""]'] * 3
+    (tmp_path / "lines").write_text("unread")
+    with (tmp_path / "lines").open("rb", buffering=0) as lines:
+        job = start("from tfdist_ext.scripts import standard_input; standard_input.share()", stdin=lines)
+        assert (finish(job), lines.read()) == ((0, "", ""), b"unread")
+
+
 def test_the_leader_sees_the_terminal_and_its_prompt_appears_before_the_answer(start):
     terminal, inner = os.openpty()
     termios.tcsetwinsize(inner, (30, 111))
     body = """
+        from tfdist_ext.scripts import standard_input
+        standard_input.share()
         if leads:
-            print("size", os.get_terminal_size(1).columns, sys.stderr.isatty())
-            print("hello", input("name? "))
+            print("size", os.get_terminal_size(1).columns, sys.stderr.isatty() and sys.stdin.isatty())
+        name = input("name? ")
+        assert name == "Ada"
+        print("hello", name)
     """
     job = start(body, stdin=inner, stdout=inner, stderr=inner)
     os.close(inner)
@@ -145,6 +164,18 @@ def test_the_failure_of_another_worker_is_last_and_its_victims_are_silent(start,
     result, _, errors = finish(job)
     assert (result, errors.splitlines()[-1], errors.count(last)) == (code, last, 1)
     assert "PeerLostError" not in errors
+
+
+def test_another_workers_error_is_shown_if_the_leader_only_exits(start):
+    job = start("""
+        if task == "worker:1":
+            note_pid(task)
+            raise ValueError("bad")
+        await_exit("worker:1")
+        sys.exit(4) if leads else stay()
+    """)
+    code, _, errors = finish(job)
+    assert (code, errors.splitlines()[-1]) == (4, "[worker:1] ValueError: bad")
 
 
 def test_a_lost_peer_is_shown_once_if_nothing_explains_it(start):

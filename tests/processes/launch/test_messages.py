@@ -32,6 +32,8 @@ def test_a_warning_is_shown_as_often_as_one_task_prints_it_and_other_lines_alway
     assert messages.add("b", [*WARNING, "mine"], 0) == [("b", "mine")]
     assert texts(messages.add("b", WARNING, 0)) == WARNING
     assert messages.add("a", WARNING, 0) == []
+    messages.forget("a")
+    assert messages.add("a", WARNING, 0) == []
 
 
 def test_messages_that_differ_only_in_times_and_process_ids_are_equal():
@@ -57,7 +59,7 @@ def test_a_traceback_that_the_tasks_survive_is_shown_once_with_each_different_me
 def test_the_cause_is_the_error_that_is_no_consequence():
     messages = Messages()
     messages.add("victim", traceback(LOST), 0)
-    assert messages.cause("victim") == "victim"
+    assert messages.cause("victim", 1) == "victim"
     chained = [
         *traceback(LOST),
         "",
@@ -65,7 +67,7 @@ def test_the_cause_is_the_error_that_is_no_consequence():
         "",
     ]
     messages.add("culprit", [*chained, *traceback("ValueError: two"), "lines"], 0)
-    assert messages.cause("victim") == "culprit"
+    assert messages.cause("victim", 1) == "culprit"
     assert messages.last_words("culprit", 0) == ["ValueError: two", "lines"]
 
 

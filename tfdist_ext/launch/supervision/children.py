@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Protocol
 
+from tfdist_ext.cluster.environment import INPUT_RECORD
 from tfdist_ext.launch.supervision import guard as guard_lib
 from tfdist_ext.launch.supervision import native_logs
 from tfdist_ext.launch.supervision.output import LineAssembler, LogFile, Printer
@@ -37,12 +38,14 @@ class Attachment:
 
     Attributes:
         take: Called with a descriptor, 1 or 2, and its bytes, which are empty at the end. False closes that stream.
+        input_record: The descriptor of a file that all tasks inherit; see `scripts/standard_input.py`.
         reads_input: Whether the task inherits standard input.
         is_merged: Whether standard output shares the channel of standard error.
         terminals: The descriptors that are pseudoterminals, of the size of the launcher's own.
     """
 
     take: Callable[[int, bytes], bool]
+    input_record: int
     reads_input: bool = False
     is_merged: bool = False
     terminals: Collection[int] = ()
@@ -121,6 +124,9 @@ class Child:
         self._lock = threading.Lock()
         self._ended = False
         self._guard = guard
+        if attachment is not None:
+            role = "record" if attachment.reads_input else "replay"
+            environment = {**environment, INPUT_RECORD: f"{role}:{attachment.input_record}"}
         readers, writers = {}, {}
         with contextlib.ExitStack() as ours, contextlib.ExitStack() as theirs, _running_on(cpus):
             for descriptor in (2,) if attachment and attachment.is_merged else (1, 2):
@@ -135,6 +141,7 @@ class Child:
                 stdin=None if attachment and attachment.reads_input else subprocess.DEVNULL,
                 stdout=writers.get(1, writers[2]),
                 stderr=writers[2],
+                pass_fds=[attachment.input_record] if attachment else [],
                 start_new_session=True,
             )
             ours.pop_all()

@@ -6,6 +6,7 @@ import collections
 import os
 import re
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable
@@ -17,6 +18,8 @@ from tfdist_ext.launch.supervision.messages import VICTIM_TRACEBACK, Messages, S
 from tfdist_ext.launch.supervision.output import LineAssembler, PrefixedPrinter, Printer
 
 _LAUNCHER = "tfdist-ext"
+# Tasks that start together normally wait this long for each other.
+_BRIEF_WAIT = re.compile(rb"\[tfdist-ext\] waiting for .* \(\d s\)\n")
 
 
 class _Forward:
@@ -60,6 +63,9 @@ class Console:
         """Shows a line of the launcher about a step that a single process would not have."""
         self.say(text)
 
+    def close(self) -> None:
+        """Releases what the tasks have shared."""
+
     def tick(self) -> None:
         """Shows the lines that have waited long enough."""
         with self._lock:
@@ -99,7 +105,7 @@ class Console:
             has_history: Whether the launcher has just listed the attempts.
         """
         with self._lock:
-            cause = self._messages.cause(name)
+            cause = self._messages.cause(name, code)
             error, words = (
                 self._messages.errors.get(cause),
                 self._messages.last_words(cause, time.monotonic()),
@@ -152,11 +158,13 @@ class OneProcessConsole(Console):
         self._is_one_file = _is_one_file()
         self._is_merged = self._is_one_file and not can_change_leader
         self._is_within_line = False
+        self._first_leader: str | None = None
+        self._input_record = tempfile.TemporaryFile()  # noqa: SIM115
 
     def begin_attempt(self, leader: str) -> None:
         """See `Console`."""
         super().begin_attempt(leader)
-        self.leader = leader
+        self.leader = self._first_leader = leader
 
     def attachment(self, name: str) -> Attachment:
         """See `Console`. One channel for both streams keeps their order where the user sees them together."""
@@ -164,13 +172,18 @@ class OneProcessConsole(Console):
         may_lead = is_leader or self._can_change_leader
         return Attachment(
             take=lambda descriptor, data: self._take(name, descriptor, data),
-            reads_input=is_leader,
+            input_record=self._input_record.fileno(),
+            reads_input=name == self._first_leader,
             is_merged=is_leader and self._is_merged,
             terminals=[descriptor for descriptor in (1, 2) if may_lead and os.isatty(descriptor)],
         )
 
     def narrate(self, text: str) -> None:
         """See `Console`."""
+
+    def close(self) -> None:
+        """See `Console`."""
+        self._input_record.close()
 
     def task_left(self, name: str) -> None:
         """See `Console`."""
@@ -182,7 +195,12 @@ class OneProcessConsole(Console):
         if descriptor == 1 and elastic_launch.LEADER_MARK in data:
             before, _, data = data.rpartition(elastic_launch.LEADER_MARK)
             self._take(name, descriptor, before.replace(elastic_launch.LEADER_MARK, b""))
-            self.leader = name
+            with self._lock:
+                if name != self.leader:
+                    self._show(self._messages.release(name))
+                self.leader = name
+        if descriptor == 2 and data and not (data := _BRIEF_WAIT.sub(b"", data)):
+            return True
         if name != self.leader:
             if descriptor == 2:
                 assembler = self._assemblers[name]

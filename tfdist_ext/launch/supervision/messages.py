@@ -90,6 +90,7 @@ class Messages:
         self._as_one_process = as_one_process
         self._counts: collections.OrderedDict[str, collections.Counter[str]] = collections.OrderedDict()
         self._waiting: collections.deque[tuple[float, str, list[str]]] = collections.deque()
+        self._num_exits: collections.Counter[str] = collections.Counter()
         self._lines_left: int | None = None
 
     def add(self, name: str, lines: Sequence[str], time: float) -> Shown:
@@ -145,7 +146,11 @@ class Messages:
             self._lines_left = _LINES_WHILE_STOPPING
 
     def forget(self, name: str) -> None:
-        """Drops the error of a task that restarts."""
+        """Drops the error of a task that has left. What its successor repeats is not shown again."""
+        self._num_exits[name] += 1
+        self._drop_error(name)
+
+    def _drop_error(self, name: str) -> None:
         self.errors.pop(name, None)
         self._last_words.pop(name, None)
 
@@ -156,11 +161,16 @@ class Messages:
         self._waiting.clear()
         self._lines_left = None
 
-    def cause(self, name: str) -> str:
-        """Returns the task whose error explains the failure of this one."""
-        if name not in self.errors or not self.errors[name].is_consequence:
+    def cause(self, name: str, code: int) -> str:
+        """Returns the task whose error explains why this one ended with a return code."""
+        error = self.errors.get(name)
+        # A program can catch the loss of a peer, and then exit or raise an error of its own.
+        if code < 0 or (error is not None and not any(map(_CONSEQUENCE.match, error.lines))):
             return name
-        return next((task for task, e in self.errors.items() if e.is_held and not e.is_consequence), name)
+        return next(
+            (task for task, e in self.errors.items() if e.is_held and task != name and not e.is_consequence),
+            name,
+        )
 
     def last_words(self, name: str, time: float) -> list[str]:
         """Returns what a task gave as the reason for its exit: an exception, or a line such as that of `sys.exit`."""
@@ -179,7 +189,7 @@ class Messages:
             return True
         if error is not None and error.is_held:
             return False
-        self.forget(name)
+        self._drop_error(name)
         if is_server_exit or _TRACEBACK.match(first):
             self.errors[name] = Error(list(message), time, is_held)
             return True
@@ -213,8 +223,9 @@ class Messages:
         self._counts.move_to_end(key)
         if len(self._counts) > _MAX_REMEMBERED:
             self._counts.popitem(last=False)
-        is_new = counts[name] == max(counts.values(), default=0)
-        counts[name] += 1
+        process = f"{name} {self._num_exits[name]}"
+        is_new = counts[process] == max(counts.values(), default=0)
+        counts[process] += 1
         return is_new
 
     def _within_limit(self, name: str, lines: list[str]) -> Shown:

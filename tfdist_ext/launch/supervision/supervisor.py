@@ -141,6 +141,7 @@ class Supervisor:
             for child in self._children.values():
                 child.send_signal(signal.SIGKILL)
             self._guard.close()
+            self._console.close()
             for signum, handler in previous.items():
                 signal.signal(signum, handler)
 
