@@ -6,6 +6,7 @@ of the page does not see say what the blocks need:
     <!-- program FLAGS -->          a new process from here on; FLAGS are those of `tfdist-ext run`, none for one task
     <!-- setup ...code... -->       code that runs before the next block
     <!-- file NAME ...text... -->   a file in the folder where programs and commands run
+    <!-- save NAME -->              the next block is such a file, and no program
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ _PARTS = re.compile(
     r"<!-- program(?P<program>[^\n]*?) -->"
     r"|<!-- setup\n(?P<setup>.*?)\n-->"
     r"|<!-- file (?P<name>\S+)\n(?P<file>.*?)\n-->"
+    r"|<!-- save (?P<saved_name>\S+) -->\s+```python\n(?P<saved>.*?)\n```$"
     r"|^```(?P<language>[a-z-]*)\n(?P<block>.*?)\n```$",
     re.DOTALL | re.MULTILINE,
 )
@@ -77,6 +79,8 @@ def read(path: pathlib.Path) -> Page:
             open_program.source += part["setup"] + "\n"
         elif part["file"] is not None:
             page.files[part["name"]] = part["file"] + "\n"
+        elif part["saved"] is not None:
+            page.files[part["saved_name"]] = part["saved"] + "\n"
         else:
             page.languages.append(part["language"])
             if part["language"] == "python":
