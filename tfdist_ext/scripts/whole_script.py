@@ -55,6 +55,8 @@ class WholeScript:
         self._scope: contextlib.AbstractContextManager[object] | None = None
         self._has_handed_over = False
         self._preparing = contextlib.ExitStack()
+        if group is not None:
+            strategy.extended.follows_leaders_input = True
         current = self
         compat.around_graph_resets(self._outside_of_scope)
         compat.before_new_strategies(self._hand_over)
