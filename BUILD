@@ -334,6 +334,7 @@ py_library(
         ":keras_seams",
         ":loop",
         ":strategies",
+        ":synchronous",
         ":update_policies",
     ],
 )

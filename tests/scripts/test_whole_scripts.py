@@ -1,5 +1,6 @@
 """An unedited script has the result of one seeded process, also after a kill at any step."""
 
+import functools
 import json
 import random
 import re
@@ -7,7 +8,6 @@ import re
 import numpy as np
 import pytest
 
-from tests import preloaded
 from tests.scripts import jobs
 from tests.tiers import short
 
@@ -40,11 +40,21 @@ def assert_equal(found, expected, message=""):
 
 
 @pytest.fixture(scope="module")
-def expected(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("plain")
-    with preloaded.everywhere():
-        jobs.plain(folder, SEED, SCRIPT)
-    return results_in(folder)
+def expected_of(tmp_path_factory):
+    """Returns the results of a script in one seeded process."""
+
+    @functools.cache
+    def run(script):
+        folder = tmp_path_factory.mktemp("plain")
+        jobs.plain(folder, SEED, script)
+        return results_in(folder)
+
+    return run
+
+
+@pytest.fixture
+def expected(expected_of, preloaded_python):
+    return expected_of(SCRIPT)
 
 
 @pytest.mark.parametrize("cluster", short(["one process", "two workers", "servers"], CLUSTERS))
@@ -84,21 +94,19 @@ def test_without_checkpoints(flags, expected, tmp_path):
         assert_equal(json.loads(line), expected)
 
 
-@pytest.fixture(scope="module")
-def expected_eager_results(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("plain")
-    with preloaded.everywhere():
-        jobs.plain(folder, SEED, jobs.PROGRAMS / "eager_code.py")
-    return results_in(folder)
-
-
 @pytest.mark.parametrize("cluster", short(["two workers"], ["two workers", "servers", "one process"]))
-def test_code_outside_fit_has_the_results_of_one_process(cluster, expected_eager_results, tmp_path):
-    jobs.succeeded(
-        jobs.train(tmp_path, *CLUSTERS[cluster][0], "--seed", SEED, jobs.PROGRAMS / "eager_code.py")
-    )
-    found = results_in(tmp_path)
-    assert [
-        value for value in [*found.values(), *expected_eager_results.values()] if isinstance(value, str)
-    ] == []
-    assert_equal(found, expected_eager_results)
+def test_code_outside_fit_has_the_results_of_one_process(cluster, expected_of, tmp_path):
+    script = jobs.PROGRAMS / "eager_code.py"
+    jobs.succeeded(jobs.train(tmp_path, *CLUSTERS[cluster][0], "--seed", SEED, script))
+    found, expected = results_in(tmp_path), expected_of(script)
+    assert [value for value in [*found.values(), *expected.values()] if isinstance(value, str)] == []
+    assert_equal(found, expected)
+
+
+@pytest.mark.parametrize(
+    "cluster", short(["two workers"], ["two workers", "sharded optimizer", "sharded weights", "mpi"])
+)
+def test_repeated_ids_have_the_effect_that_they_have_in_keras(cluster, expected_of, tmp_path):
+    script = jobs.PROGRAMS / "embeddings.py"
+    jobs.succeeded(jobs.train(tmp_path, *CLUSTERS[cluster][0], "--seed", SEED, script))
+    assert_equal(results_in(tmp_path), expected_of(script))

@@ -19,6 +19,7 @@ from tfdist_ext.loop.participant import Participant, Stage
 from tfdist_ext.scripts import turns as turns_lib
 from tfdist_ext.scripts.seeds import SharedRandomness
 from tfdist_ext.scripts.turns import Turns
+from tfdist_ext.synchronous.gradients.routes import Occurrences
 
 PORTING_GUIDE = "docs/guides/synchronous-training.md#custom-training-loops"
 
@@ -57,6 +58,8 @@ class WholeScript:
         self._preparing = contextlib.ExitStack()
         if group is not None:
             strategy.extended.follows_leaders_input = True
+        if hooks.is_synchronous(strategy) and self.is_distributed:
+            strategy.extended.added_routes = [Occurrences(strategy.extended.groups.data)]
         current = self
         compat.around_graph_resets(self._outside_of_scope)
         compat.before_new_strategies(self._hand_over)

@@ -76,6 +76,8 @@ class SynchronousExtended(_Extended):
     shards_weights = False
     # Whether Python input is known to be meant as the same on all workers, so that the leader's batches can be used.
     follows_leaders_input = False
+    # They precede `gradient_routes`.
+    added_routes: Sequence[Route] = ()
     # Whether workers can be absent, and a step that loses one is repeated.
     regroups = False
     # Whether the job may continue on another number of workers.

@@ -36,7 +36,11 @@ class GradientPath:
 
     def __init__(self, extended: Any, optimizer: keras.Optimizer | None):
         self._optimizer, self._devices = optimizer, extended.worker_devices
-        self._routes: Sequence[Route] = [Largest(extended.gather_replicas), *extended.gradient_routes]
+        self._routes: Sequence[Route] = [
+            Largest(extended.gather_replicas),
+            *extended.added_routes,
+            *extended.gradient_routes,
+        ]
         is_one_cpu = len(self._devices) == 1 and not local_devices.num_gpus_among(self._devices)
         can_start = (is_one_cpu and self._routes[-1].can_start) or extended.shards_weights
         self._ring: HostCollectives | None = (

@@ -14,11 +14,11 @@ from tfdist_ext.collectives import local
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.rounded_sums import Encoded, RoundedSums
-from tfdist_ext.sharding import exchange
+from tfdist_ext.sharding import exchange, sparse_gradients
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.step import overwritten
 from tfdist_ext.synchronous.gradients.compressed_sums import CompressedSums
-from tfdist_ext.synchronous.tables.variable import full_partition, local_part
+from tfdist_ext.synchronous.tables.variable import full_partition, local_part, table_over_workers
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -121,6 +121,28 @@ class Largest(Route):
         largest = tf.reduce_max(self._gather_replicas([packed])[0], 0)
         shapes = [tf.TensorShape(variable.shape) for variable in _variables(terms)]
         return list(map(tf.reshape, tf.split(largest, [shape.num_elements() for shape in shapes]), shapes))
+
+
+class Occurrences(Route):
+    """Concatenates the sparse gradients of replicated tables without summing repeated IDs, as Keras on one device.
+
+    Args:
+        host: The collectives of the workers, or None for one process.
+    """
+
+    def __init__(self, host: HostCollectives | None):
+        self._host = host
+
+    def takes(self, term: Term) -> bool:
+        """See `Route`."""
+        if term.variable is None or not isinstance(term.parts[0], tf.IndexedSlices):
+            return False
+        return table_over_workers(term.variable) is None and not sparse_gradients.is_summed(term.variable)
+
+    def sum(self, terms: Sequence[Term], step: Step) -> Sequence[Value]:
+        """See `Route`."""
+        own = [local.sum_replicas(term.parts) for term in terms]
+        return own if self._host is None else self._host.gather_rows(own, f"{step.name}/occurrences")
 
 
 class Rounded(Route):
