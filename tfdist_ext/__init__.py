@@ -142,5 +142,5 @@ def __getattr__(name: str) -> Any:
 
 deprecated.install_import_paths()
 deprecated.add_module_aliases(__name__)
-keras_import.install()
+after_import.call("keras.distribution", keras_import.prepare_distribution)
 after_import.call("keras", _protect_downloads)

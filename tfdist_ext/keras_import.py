@@ -4,38 +4,8 @@ from __future__ import annotations
 
 import functools
 import importlib
-import importlib.abc
-import importlib.machinery
 import sys
-import types
-from collections.abc import Sequence
 from typing import Any
-
-_MODULE = "keras.distribution"
-
-
-def install() -> None:
-    """Prepares the module now, or when it is imported."""
-    if _MODULE in sys.modules:
-        _prepare(sys.modules[_MODULE])
-    else:
-        sys.meta_path.insert(0, _Finder())
-
-
-class _Finder(importlib.abc.MetaPathFinder):
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: types.ModuleType | None = None
-    ) -> importlib.machinery.ModuleSpec | None:
-        spec = importlib.machinery.PathFinder.find_spec(fullname, path) if fullname == _MODULE else None
-        if spec is not None and type(spec.loader) is importlib.machinery.SourceFileLoader and spec.origin:
-            spec.loader = _Loader(fullname, spec.origin)
-        return spec
-
-
-class _Loader(importlib.machinery.SourceFileLoader):
-    def exec_module(self, module: types.ModuleType) -> None:
-        super().exec_module(module)
-        _prepare(module)
 
 
 def _implementation() -> Any:
@@ -45,8 +15,8 @@ def _implementation() -> Any:
     return importlib.import_module("tfdist_ext.scripts.keras_distribution")
 
 
-def _prepare(module: Any) -> None:
-    """Wraps the entry points, so that their first use loads the implementation."""
+def prepare_distribution(module: Any) -> None:
+    """Wraps the entry points of `keras.distribution`, so that their first use loads the implementation."""
     if not {"initialize", "DataParallel", "ModelParallel"} <= vars(module).keys():
         return
     original = module.initialize

@@ -15,7 +15,7 @@ from tfdist_ext import compat
 from tfdist_ext.cluster import ClusterSpecification, environment
 from tfdist_ext.keras_seams import trainer
 from tfdist_ext.loop.loop import Loop
-from tfdist_ext.scripts import seeds, whole_script
+from tfdist_ext.scripts import checkpoints, seeds, shared_warnings, standard_input, whole_script
 from tfdist_ext.scripts.request import Request
 from tfdist_ext.scripts.source import Script
 from tfdist_ext.strategies import strategy_from_environment
@@ -37,6 +37,7 @@ class Task:
         self._script, self._request, self._cluster = script, request, cluster
         self._whole: whole_script.WholeScript | None = None
         self._exit_code = 0
+        standard_input.share()
         handlers = list(python_logging.root.handlers)
         if script.strategies:
             self._keep_own_strategy()
@@ -44,8 +45,6 @@ class Task:
             self._distribute()
         trainer.join_every_loop(self._check_loop)
         if request.checkpoints is not None:
-            from tfdist_ext.scripts import checkpoints
-
             checkpoints.resume_every_fit(
                 request.checkpoints, every_steps=request.every_steps, every_seconds=request.every_seconds
             )
@@ -77,6 +76,7 @@ class Task:
         if cluster.is_chief:
             sys.stderr.write(f"[tfdist-ext] {_describe(strategy, cluster)}, --seed {seed}\n")
         self._whole = whole_script.WholeScript(strategy, seed, takes_turns=request.takes_turns)
+        shared_warnings.compare_warnings(whole_script.fixed_group(strategy))
         self._whole.enter_scope()
         keras.utils.set_random_seed(seed)
 

@@ -7,16 +7,11 @@ run it, in the order of `turn_order`, and all meet for the collective. Having su
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
-import os
 import socket
 import threading
-import time
 from collections.abc import Iterator
 from typing import Any
-
-from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.collectives import ProcessGroup
@@ -151,32 +146,3 @@ class Turns:
             with contextlib.suppress(errors.CollectiveError):
                 self._group.barrier("exit", _STREAM, _EXIT_SECONDS)
         compat.exit_without_unwinding(code)
-
-
-@contextlib.contextmanager
-def locked(path: str) -> Iterator[None]:
-    """Holds an exclusive lock on an existing file, which stays unchanged. The lock ends with the process."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    # NFS locks only files that are open for writing.
-    with open(path, "r+b" if os.access(path, os.W_OK) else "rb") as file:
-        while True:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError:
-                if time.monotonic() > deadline:
-                    raise errors.StartupTimeoutError(
-                        f"Another worker has been preparing {path} for {TIMEOUT_SECONDS:g} s. Check its log."
-                    ) from None
-                time.sleep(0.1)
-            except OSError as error:
-                logging.warning(
-                    "Cannot lock %s, so elastic workers prepare at the same time: %s", path, error
-                )
-                break
-        try:
-            yield
-        finally:
-            # Closing is not enough if the script has forked.
-            with contextlib.suppress(OSError):
-                fcntl.flock(file, fcntl.LOCK_UN)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import hashlib
+import os
 from collections.abc import Iterator, Sequence
 
 import keras
@@ -11,12 +13,12 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.cluster import environment, file_locks
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.contracts import savable
 from tfdist_ext.keras_seams import hooks, optimizers, trainer
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.participant import Participant, Stage
-from tfdist_ext.scripts import turns as turns_lib
 from tfdist_ext.scripts.seeds import SharedRandomness
 from tfdist_ext.scripts.turns import Turns
 from tfdist_ext.synchronous.gradients.routes import Occurrences
@@ -88,7 +90,9 @@ class WholeScript:
     def prepare_alone(self, script: str) -> None:
         """Makes elastic workers, which start at any time, run up to their first Keras loop one at a time."""
         if _is_elastic(self.strategy):
-            self._preparing.enter_context(turns_lib.locked(script))
+            name = hashlib.sha256(os.fsencode(script)).hexdigest()[:16]
+            path = os.path.join(environment.keras_home(), f".script-{name}.lock")
+            self._preparing.enter_context(file_locks.locked(path))
 
     def leave_scope(self) -> None:
         """Undoes `enter_scope`."""
