@@ -106,7 +106,11 @@ class _Probe:
         )
 
     def _reject_parameter_servers(self, module: Any) -> None:
-        module.ParameterServerStrategy.__init__ = lambda *args, **kwargs: self._reject(_PARAMETER_SERVERS)
+        kind = module.ParameterServerStrategy
+        # `strategy_from_environment` reads the signature.
+        kind.__init__ = functools.wraps(kind.__init__)(
+            lambda *args, **kwargs: self._reject(_PARAMETER_SERVERS)
+        )
 
     def _redirect_checkpoints(self, module: Any) -> None:
         """Makes every manager write to an empty directory. It reads the real one, unless the trial hides that."""
