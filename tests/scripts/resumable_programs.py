@@ -72,15 +72,15 @@ def run(
             manager.wait()
 
 
-def check(program, directory, last_steps, **options):
+def check(program, directory, last_steps, compare=np.testing.assert_equal, **options):
     """Asserts that interrupted runs end bit for bit like the plain one, and repeat only the interrupted steps."""
     expected, num_steps, trained = run(program, **options), Interruption.num_steps, 0
     for last_step in last_steps:
         assert run(program, directory, last_step, **options) is None
         trained += last_step - 1
-    np.testing.assert_equal(run(program, directory, **options), expected)
+    compare(run(program, directory, **options), expected)
     assert trained + Interruption.num_steps == num_steps
-    np.testing.assert_equal(run(program, directory, **options), expected)
+    compare(run(program, directory, **options), expected)
     assert Interruption.num_steps == 0
 
 
@@ -232,7 +232,56 @@ def dataset_from_a_generator(callbacks):
     return fitted(callbacks, data.apply(tf.data.experimental.assert_cardinality(6)).prefetch(2))
 
 
+class Endless(keras.utils.PyDataset):
+    num_batches = None
+
+    def __getitem__(self, index):
+        return next(batches(np.random.default_rng(index)))
+
+
+def infinite_py_dataset(callbacks):
+    return fitted(callbacks, Endless(), steps_per_epoch=5, validation_data=Endless(), validation_steps=2)
+
+
+def infinite_py_dataset_with_workers(callbacks):
+    return fitted(callbacks, Endless(workers=2), steps_per_epoch=5)
+
+
+class Fixed(Shuffled):
+    def on_epoch_end(self):
+        pass
+
+
+def pass_of_several_epochs(callbacks):
+    return fitted(callbacks, Fixed(noise=0.1), steps_per_epoch=3, epochs=6, shuffle=True)
+
+
+SHARED = {}
+
+
+class UsingGlobals(Fixed):
+    def __getitem__(self, index):
+        return next(batches(SHARED["generator"]))
+
+
+def py_dataset_with_a_global_generator(callbacks):
+    SHARED["generator"] = np.random.default_rng(2)
+    return [fitted(callbacks, UsingGlobals()), SHARED["generator"].random()]
+
+
+def finite_generator(callbacks):
+    return fitted(callbacks, batches(np.random, 14), epochs=1, validation_data=batches(np.random, 3))
+
+
+def sparse_matrix(callbacks):
+    model = keras.Sequential([keras.Input((3,), sparse=True), keras.layers.Dense(1)])
+    model.compile("sgd", "mse")
+    return fitted(callbacks, tf.sparse.from_dense(X), Y, model=model, batch_size=BATCH, shuffle=True)
+
+
 INPUTS = [
+    infinite_py_dataset, infinite_py_dataset_with_workers, pass_of_several_epochs, py_dataset_with_a_global_generator,
+    finite_generator, sparse_matrix,
     arrays, tensors_with_steps, frames_in_a_dictionary, shuffled_validation, split_of_one_shuffle, repeated_dataset,
     py_dataset, py_dataset_with_own_generator, py_dataset_with_workers, py_dataset_with_a_counter, infinite_generator,
     generator_that_uses_numpy, dataset_from_a_generator,
@@ -326,6 +375,21 @@ def unbuilt_model_on_ragged_input(callbacks):
     return fitted(callbacks, tf.data.Dataset.from_tensor_slices((x, Y)).batch(BATCH), model=model)
 
 
+def eager_model_in_a_callback_list(callbacks):
+    class Eager(keras.Model):
+        def __init__(self):
+            super().__init__()
+            self.head, self.unused = keras.layers.Dense(1), keras.layers.Dense(1)
+
+        def call(self, x):
+            return self.head(x * float(x.numpy().std() > -1))
+
+    model = Eager()
+    model.compile("adam", "mse", metrics=["mae"], run_eagerly=True)
+    listed = keras.callbacks.CallbackList(callbacks(model), add_history=True, model=model)
+    return outcome(model, model.fit(X, Y, BATCH, epochs=3, callbacks=listed))
+
+
 class Averaging(keras.callbacks.Callback):
     """Holds a model, a variable, a dataset, a random generator, and a list that belongs to the program."""
 
@@ -333,6 +397,7 @@ class Averaging(keras.callbacks.Callback):
         super().__init__()
         self.losses, self.generator, self.data = losses, np.random.default_rng(3), examples().batch(48)
         self.average, self.count = network(), tf.Variable(0)
+        self.test_set, self.table = (np.zeros((300, 300)), Y), pd.DataFrame({"name": ["a"]})
 
     def on_epoch_end(self, epoch, logs=None):
         self.count.assign_add(1)
@@ -375,8 +440,13 @@ def check_on_workers(name, directory, **options):
     check(globals()[name], directory, [9], strategy=tfdist_ext.MultiWorkerMirroredStrategy(), **options)
 
 
-def check_on_servers(names, directory, **options):
+def assert_equal_but_for_evaluation(actual, expected):
+    # Evaluation on parameter servers adds up to six float32 results in the order of their arrival. Logs are floats.
+    for one, other in zip(keras.tree.flatten(actual), keras.tree.flatten(expected), strict=True):
+        np.testing.assert_allclose(one, other, rtol=1e-6 if isinstance(one, float) else 0)
+
+
+def check_on_servers(name, directory, **options):
     cluster = tfdist_ext.cluster.in_process(num_workers=2, num_ps=1)
     strategy = tfdist_ext.ParameterServerStrategy(cluster, update_policy=tfdist_ext.Synchronous())
-    for name in names:
-        check(globals()[name], f"{directory}/{name}", [5], strategy=strategy, **options)
+    check(globals()[name], directory, [5], assert_equal_but_for_evaluation, strategy=strategy, **options)

@@ -6,14 +6,31 @@ import pytest
 from tests.scripts import resumable_programs as programs
 from tfdist_ext.checkpoint import TrainingCheckpointManager, TrainingState
 
-IN_CI = (programs.arrays, programs.py_dataset)
+IN_CI = (programs.py_dataset,)
 
 
 @pytest.mark.parametrize(
     "program", [pytest.param(one, marks=() if one in IN_CI else pytest.mark.full) for one in programs.INPUTS]
 )
-def test_a_script_resumes_within_and_between_epochs(program, tmp_path):
+def test_a_script_resumes_within_and_between_epochs(program, tmp_path, caplog):
     programs.check(program, tmp_path, [4, 4, 6])
+    assert (
+        "Resuming from" in caplog.text
+        and "other batches" not in caplog.text
+        and "changes in" not in caplog.text
+    )
+
+
+@pytest.mark.full
+def test_several_steps_per_execution(tmp_path):
+    def program(callbacks):
+        model = programs.network()
+        model.compile("adam", "mse", steps_per_execution=2)
+        return programs.fitted(
+            callbacks, programs.Shuffled(noise=0.1), model=model, validation_data=programs.Shuffled()
+        )
+
+    programs.check(program, tmp_path, [5])
 
 
 @pytest.mark.full

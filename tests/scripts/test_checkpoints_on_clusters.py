@@ -18,7 +18,7 @@ def test_two_workers(name, worker_pool, tmp_path):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_parameter_servers(name, worker_pool, tmp_path):
-    arguments = {"names": [name], "directory": str(tmp_path), "uses_manager": name == "arrays"}
+    arguments = {"name": name, "directory": str(tmp_path), "uses_manager": name == "arrays"}
     worker_pool.run(
         f"{PROGRAMS}:check_on_servers", num_workers=1, fresh=True, timeout_seconds=400, **arguments
     )

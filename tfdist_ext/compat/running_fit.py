@@ -20,6 +20,7 @@ class RunningFit:
 
     def __init__(self, variables: dict[str, Any]) -> None:
         self.epochs = variables["epoch_iterator"]
+        self._num_epochs = variables["epochs"]
         self.validation_data = variables.get("val_x")
         self._model: keras.Model = variables["self"]
         self._arguments = {
@@ -39,6 +40,10 @@ class RunningFit:
                 return cls(frame.f_locals) if name == "fit" and "epoch_iterator" in frame.f_locals else None
             frame = frame.f_back
         return None
+
+    def callback_params(self) -> dict[str, int | None]:
+        """Returns the numbers of epochs and steps, which Keras does not give to a `CallbackList` of the caller."""
+        return {"epochs": self._num_epochs, "steps": self.epochs.num_batches}
 
     def set_up_validation(self) -> None:
         """Creates the epoch iterator of the validation data, as Keras does before the first validation."""

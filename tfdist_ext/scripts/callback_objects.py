@@ -3,36 +3,49 @@
 from __future__ import annotations
 
 import dataclasses
+import zlib
 from collections.abc import Sequence
 from typing import Any
 
 import keras
+import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.format.manifest import Piece
 from tfdist_ext.checkpoint.state import python_objects
 from tfdist_ext.checkpoint.state.callback_attributes import VARIABLES, is_of_keras, of_others
 from tfdist_ext.checkpoint.state.callback_states import Baselines, CallbackStates
+from tfdist_ext.contracts import Stateful
 from tfdist_ext.data import fingerprints
 
 _OWNERS = (keras.Layer, keras.metrics.Metric, keras.optimizers.Optimizer)
 _GENERATORS = (keras.random.SeedGenerator, tf.random.Generator)
 _HELD = (*VARIABLES, *_OWNERS, *_GENERATORS, keras.utils.PyDataset, tf.data.Dataset)
+_LARGE_SIZE = 1 << 16
 
 
 class CallbackObjects(CallbackStates):
     """Also saves the variables and random generators that custom callbacks hold, and restores them in place.
 
-    So are lists and dictionaries that a callback has filled, because the script may share them.
+    Lists and dictionaries that a callback has filled are restored in place too, because the script may share them.
     """
 
     def __init__(self, callbacks: Sequence[Any], own: Sequence[Any], baselines: Baselines) -> None:
+        # Examples that a callback holds, such as its test set, are too large to compare as text.
+        self._data = {
+            id(value): (value, fingerprint)
+            for callback in callbacks
+            if not is_of_keras(callback)
+            for value in vars(callback).values()
+            if (fingerprint := _fingerprint_of_data(value))
+        }
         super().__init__(callbacks, own, baselines)
         self._custom = {
-            name: callback
-            for name, callback in self._callbacks.items()
-            if not is_of_keras(callback) and not hasattr(callback, "state_dict")
+            name: one
+            for name, one in self._callbacks.items()
+            if not is_of_keras(one) and not self.has_state_dict(one)
         }
         self._containers = {
             name: {key: value for key, value in vars(callback).items() if type(value) in (list, dict)}
@@ -46,7 +59,20 @@ class CallbackObjects(CallbackStates):
 
     def is_saved_otherwise(self, value: object) -> bool:
         """See `CallbackStates`."""
-        return bool(_held(value))
+        is_unchanged_data = id(value) in self._data and self._data[id(value)][1] == _fingerprint_of_data(
+            value
+        )
+        return is_unchanged_data or bool(_held(value))
+
+    def has_state_dict(self, callback: Any) -> bool:
+        """See `CallbackStates`. One that is meant for another kind of checkpoint is ignored."""
+        if not isinstance(callback, Stateful):
+            return False
+        try:
+            plain_data.encode(callback.state_dict())
+        except TypeError:
+            return False
+        return True
 
     def state(self) -> dict[str, Any]:
         """See `CallbackStates`."""
@@ -147,6 +173,24 @@ def _parts(callback: keras.callbacks.Callback) -> dict[str, Any]:
     trained = [*model.variables, *model.metrics_variables, *getattr(model.optimizer, "variables", ())]
     ids = {id(one) for variable in trained for one in (variable, compat.stored(variable))}
     return {path: part for path, part in found.items() if id(part) not in ids}
+
+
+def _fingerprint_of_data(value: object) -> list[str]:
+    """Returns fingerprints of large or non-numeric arrays, or of a tuple of them; an empty list for anything else."""
+    items = value if isinstance(value, tuple) else [value]
+    if not all(isinstance(item, np.ndarray | tf.Tensor) or python_objects.is_table(item) for item in items):
+        return []
+    arrays = [np.asarray(item) for item in items]
+    if not any(array.size > _LARGE_SIZE or array.dtype.hasobject for array in arrays) and not any(
+        map(python_objects.is_table, items)
+    ):
+        return []
+    return [
+        python_objects.Contents(array).fingerprint
+        if array.dtype.hasobject
+        else f"{zlib.crc32(np.ascontiguousarray(array).view(np.uint8))}"
+        for array in arrays
+    ]
 
 
 def _fingerprint(part: Any) -> object:

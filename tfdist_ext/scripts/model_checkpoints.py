@@ -73,7 +73,9 @@ class ModelCheckpoints:
         """Returns the participant of the `fit` that has these callbacks."""
         callback = CheckpointCallback(self.manager)
         callback.set_model(self.manager.state.model)
-        callback.set_params(callbacks.params)
+        fit = compat.RunningFit.current()
+        assert fit is not None
+        callback.set_params(fit.callback_params())
         return _CheckpointedFit(self, callback, callbacks)
 
 
@@ -164,8 +166,11 @@ class _CheckpointedFit(CheckpointedFit):
 
     def saves_final_state(self) -> bool:
         model, keep = self._model, self._owner.keep
+        if self.state.fit <= MIN_FINAL_STATES:
+            return True
         variables = [*model.variables, *getattr(model.optimizer, "variables", ())]
-        num_bytes = 4 * sum(math.prod(variable.shape) for variable in variables)
+        own = 4 * sum(math.prod(filter(None, variable.shape)) for variable in variables)
+        num_bytes = self._manager.participants.gather(own, "size of the model")[0]
         affordable = FINAL_STATES_BYTES // max(1, num_bytes)
         keep.num_final_states = min(MAX_FINAL_STATES, max(MIN_FINAL_STATES, affordable))
         if self.state.fit > keep.num_final_states:

@@ -85,6 +85,10 @@ class CallbackStates:
         """Returns whether a subclass saves the value of an attribute."""
         return False
 
+    def has_state_dict(self, callback: Any) -> bool:
+        """Returns whether a callback defines its own state."""
+        return hasattr(callback, "state_dict")
+
     def begun(self) -> None:
         """Notes what the callbacks are after all `on_train_begin`."""
         self._begun = {
@@ -145,7 +149,7 @@ class CallbackStates:
 
     def _state_of(self, name: str) -> dict[str, Any]:
         callback = self._callbacks[name]
-        if hasattr(callback, "state_dict"):
+        if self.has_state_dict(callback):
             return {"kind": "state_dict", "state": callback.state_dict()}
         changed = self._changed(name, _attributes(callback, self.is_saved_otherwise))
         values = {attribute: getattr(callback, attribute) for attribute in changed}
@@ -160,7 +164,7 @@ class CallbackStates:
 
     def _piece(self, name: str, callback: Any) -> Piece:
         piece = f"callbacks/{name}"
-        if hasattr(callback, "state_dict"):
+        if self.has_state_dict(callback):
             return Piece(name=piece, captured=True, reason="its state_dict()")
         reasons = self._not_captured(name, callback)
         if reasons:

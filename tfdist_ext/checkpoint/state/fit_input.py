@@ -57,6 +57,7 @@ class FitInput:
         }
         if self.is_python:
             self._python[_TRAINING].follow(epochs.data_adapter)
+            self.position.may_skip_preprocessing = False
         self._validation: ValidationPasses | None = None
         self._generators_at_opening: dict[str, Any] = {}
         self._final_state: dict[str, Any] | None = None

@@ -51,6 +51,7 @@ class InputPosition:
         requested_how: The argument `how`.
         on_first_pass: Called before training opens its first pass, or None.
         between_passes: Called with the number of passes so far, around each one that a resume replays or reopens.
+        may_skip_preprocessing: Whether a resume tries to skip batches without preprocessing them.
         num_opened: Iterators opened so far.
         num_batches: Batches taken from the last of them.
         observers: Functions that get each batch that a custom loop takes.
@@ -75,6 +76,7 @@ class InputPosition:
         self._has_several_pipelines = self._has_reordering_pipeline = False
         self.on_first_pass: Callable[[], None] | None = None
         self.between_passes: Callable[[int], None] = lambda num_opened: None
+        self.may_skip_preprocessing = True
         self.num_opened = 0
         self.num_batches = 0
         self.observers: list[Any] = []
@@ -386,9 +388,8 @@ class InputPosition:
             self.num_batches if leases is None else sum(shard["position"] for shard in leases["shards"])
         )
         # An iterator that is saved must have the structure of the one that will be restored.
-        iterator, skipped = earlier_passes.open_at(
-            dataset, 0 if ITERATOR in (self.how, state["how"]) else num_read
-        )
+        may_skip = self.may_skip_preprocessing and ITERATOR not in (self.how, state["how"])
+        iterator, skipped = earlier_passes.open_at(dataset, num_read if may_skip else 0)
         self._iterator = iterator
         if isinstance(iterator, ResumablePass):
             if leases is None:

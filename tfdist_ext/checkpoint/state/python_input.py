@@ -74,6 +74,9 @@ class PythonInput:
         self._replayed: dict[int, Iterator[Any]] = {}
         self._resumed: tuple[int, Iterator[Any], Iterator[Any]] | None = None
         self._unused: list[Any] = []
+        self._last_reads: dict[int, Call] = {}
+        self._continued: int | None = None
+        self._num_used = self._num_loaded = 0
         self._is_in_epoch = self._skips_begin = False
 
     def follow(self, adapter: object) -> None:
@@ -188,7 +191,7 @@ class PythonInput:
         """
         self._num_passes, self._needed_passes = state["num_passes"], set(state["needed_passes"])
         self._continued = None if num_used is None else self._num_passes - 1
-        self._num_used, self._num_loaded = num_used or 0, 0
+        self._num_used = num_used or 0
         own = [call for call in calls if call.source == self._name and call.action == READ]
         self._last_reads = {call.number: call for call in own}
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import collections
-import itertools
+import dis
+import functools
 import numbers
 import random
 import sys
@@ -26,6 +27,11 @@ _LIBRARIES = sys.stdlib_module_names | {"absl", "keras", "numpy", "pandas", "ten
 def is_generator(value: object) -> bool:
     """Returns whether a value is a random generator of Python or NumPy that has a state."""
     return isinstance(value, np.random.Generator | np.random.RandomState) or type(value) is random.Random
+
+
+def is_table(value: object) -> bool:
+    """Returns whether a value is a `DataFrame` or a `Series` of pandas, which need not be installed."""
+    return type(value).__name__ in ("DataFrame", "Series") and type(value).__module__.startswith("pandas")
 
 
 def global_generators() -> dict[str, Any]:
@@ -105,7 +111,7 @@ def _members(value: Any) -> list[tuple[object, object]]:
         return [(number, seed.numpy()) for number, seed in enumerate(seeds)]
     if isinstance(value, keras.random.SeedGenerator | tf.random.Generator):
         return [("state", value.state.numpy())]
-    if library == "pandas" and type(value).__name__ in ("DataFrame", "Series"):
+    if is_table(value):
         return [("values", value.iloc[:: 1 + len(value) // _NUM_SAMPLED_ITEMS].to_numpy())]
     if isinstance(value, np.ndarray):
         return list(enumerate(value.flat[:: 1 + value.size // _NUM_SAMPLED_ITEMS]))
@@ -135,11 +141,15 @@ def _used_by_methods(kind: type) -> Iterator[tuple[str, object]]:
                 yield f"{function.__name__}/{name}", value
 
 
+@functools.lru_cache(maxsize=1024)
+def _global_names(code: types.CodeType) -> tuple[str, ...]:
+    names = [one.argval for one in dis.get_instructions(code) if one.opname == "LOAD_GLOBAL"]
+    nested = [constant for constant in code.co_consts if isinstance(constant, types.CodeType)]
+    return (*names, *(name for inner in nested for name in _global_names(inner)))
+
+
 def _variables_of(function: types.FunctionType) -> Mapping[str, object]:
-    codes = [function.__code__]
-    for code in codes:
-        codes += [constant for constant in code.co_consts if isinstance(constant, types.CodeType)]
-    names = itertools.chain.from_iterable(code.co_names for code in codes)
+    names = _global_names(function.__code__)
     found = {name: function.__globals__[name] for name in names if name in function.__globals__}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         try:
