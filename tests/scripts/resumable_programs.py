@@ -437,7 +437,14 @@ def many_calls(callbacks):
 
 # --- on a cluster -----------------------------------------------------------------------------------------------------
 def check_on_workers(name, directory, **options):
-    check(globals()[name], directory, [9], strategy=tfdist_ext.MultiWorkerMirroredStrategy(), **options)
+    check(
+        globals()[name],
+        directory,
+        [9],
+        every_steps=4,
+        strategy=tfdist_ext.MultiWorkerMirroredStrategy(),
+        **options,
+    )
 
 
 def assert_equal_but_for_evaluation(actual, expected):
@@ -449,4 +456,12 @@ def assert_equal_but_for_evaluation(actual, expected):
 def check_on_servers(name, directory, **options):
     cluster = tfdist_ext.cluster.in_process(num_workers=2, num_ps=1)
     strategy = tfdist_ext.ParameterServerStrategy(cluster, update_policy=tfdist_ext.Synchronous())
-    check(globals()[name], directory, [5], assert_equal_but_for_evaluation, strategy=strategy, **options)
+    check(
+        globals()[name],
+        directory,
+        [5],
+        assert_equal_but_for_evaluation,
+        every_steps=4,
+        strategy=strategy,
+        **options,
+    )

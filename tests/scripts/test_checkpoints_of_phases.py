@@ -8,7 +8,7 @@ from tests.scripts import resumable_programs as programs
 @pytest.mark.parametrize(
     "program",
     [
-        programs.phases,
+        pytest.param(programs.phases, marks=pytest.mark.full),
         pytest.param(programs.cross_validation, marks=pytest.mark.full),
         pytest.param(programs.interleaved_models_with_a_shared_layer, marks=pytest.mark.full),
         pytest.param(programs.custom_step, marks=pytest.mark.full),
@@ -19,6 +19,10 @@ from tests.scripts import resumable_programs as programs
 )
 def test_every_call_resumes(program, tmp_path):
     programs.check(program, tmp_path, [9, 7])
+
+
+def test_a_later_phase_resumes(tmp_path):
+    programs.check(programs.phases, tmp_path, [9], every_steps=4)
 
 
 @pytest.mark.full

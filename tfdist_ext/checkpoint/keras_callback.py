@@ -84,7 +84,7 @@ class CheckpointedFit(Participant):
     """
 
     stage = Stage.CHECKPOINTS
-    states_class = CallbackStates
+    states_class: type[CallbackStates] = CallbackStates
     _start: Start
     _reading: EpochReading
     _states: CallbackStates

@@ -188,7 +188,7 @@ def _fingerprint_of_data(value: object) -> list[str]:
     return [
         python_objects.Contents(array).fingerprint
         if array.dtype.hasobject
-        else f"{zlib.crc32(np.ascontiguousarray(array).view(np.uint8))}"
+        else f"{zlib.crc32(np.ascontiguousarray(array).view(np.uint8).data)}"
         for array in arrays
     ]
 
