@@ -96,9 +96,9 @@ def test_nothing_is_loaded_beyond_the_epoch(worker_pool):
 
 
 @pytest.mark.parametrize("on_chief", [False, pytest.param(True, marks=full)])
-def test_without_the_option_every_worker_loads_all_and_logs_it(worker_pool, on_chief):
+def test_without_the_option_every_worker_loads_all_and_the_leader_logs_it(worker_pool, on_chief):
     results = worker_pool.run(count_calls, length=3, per_worker=[{"opts_in": on_chief}, {"opts_in": False}])
-    assert results == [([0, 1, 2] * 2, True)] * 2
+    assert results == [([0, 1, 2] * 2, True), ([0, 1, 2] * 2, False)]
 
 
 def fit_on_unsuitable_data(fault):
