@@ -102,6 +102,8 @@ def _start_tasks(
     needs_workers = shapes_job or arguments.shard_optimizer or arguments.shard_weights
     # One process uses all accelerators of a host.
     prefers_one = script.is_for_one_process or gpu_hardware.expects_gpu() or find_tpu()[0] is not None
+    # A generated Slurm job with one task.
+    prefers_one |= bool(environment.variable(environment.SLURM_JOBS))
     if given(arguments.workers) is None and prefers_one and not needs_workers:
         arguments.workers = 1
     command = [*_TASK, f"--drawn-seed={secrets.randbelow(2**31)}", *argv]

@@ -41,8 +41,8 @@ class FileChanges:
         self._has_written = False
         self._notices_writes = notices_writes
         self._written_bytes: int | None = None
-        for module, name, *details in _CALLS:
-            setattr(module, name, self._repeatable(getattr(module, name), name, *details))
+        for module, name, num_paths, repeated, inverse in _CALLS:
+            setattr(module, name, self._repeatable(getattr(module, name), name, num_paths, repeated, inverse))
         if notices_writes:
             sys.addaudithook(self._audit)
 

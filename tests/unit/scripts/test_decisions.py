@@ -112,3 +112,9 @@ def test_the_default_tasks(line, has_gpus, workers, chief, folder, monkeypatch):
     monkeypatch.setattr(run, "launch", lambda parser, arguments, *rest, **options: arguments)
     arguments = train.main(line.split())
     assert (arguments.workers, arguments.chief) == (workers, chief)
+
+
+def test_a_generated_slurm_job_of_one_task_has_one_worker(folder, monkeypatch):
+    monkeypatch.setenv("TFDIST_EXT_SLURM_JOBS", "worker=1")
+    monkeypatch.setattr(run, "launch", lambda parser, arguments, *rest, **options: arguments)
+    assert train.main(["plain.py"]).workers == 1
