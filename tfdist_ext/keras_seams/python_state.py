@@ -66,7 +66,9 @@ class Snapshot:
         with contextlib.ExitStack() as stack:
             if operations is not None:
                 stack.callback(operations.setstate, operations.getstate())
-            for module, private in ((random, random.Random(0)), (np.random, np.random.RandomState(0))):
+            # `RandomState(0)` would take entropy, which a script's generators without a seed may share.
+            legacy = np.random.RandomState(np.random.MT19937(0))
+            for module, private in ((random, random.Random(0)), (np.random, legacy)):
                 names = [name for name in dir(private) if name in vars(module) and not name.startswith("_")]
                 draws = {
                     n: functools.partial(self._draw, vars(module)[n], getattr(private, n)) for n in names
