@@ -150,6 +150,7 @@ def test_training_that_is_left_alone(tmp_path, warned):
 
 @pytest.mark.full
 def test_many_calls_keep_a_bounded_number_of_checkpoints(tmp_path, warned, monkeypatch):
+    monkeypatch.setattr(model_checkpoints, "MIN_FINAL_STATES", 1)
     monkeypatch.setattr(model_checkpoints, "MAX_FINAL_STATES", 2)
     expected = run(programs.many_calls)
     assert run(programs.many_calls, tmp_path, 14, every_steps=3) is None
