@@ -11,6 +11,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
+import secrets
 from collections.abc import Callable
 from typing import Any
 
@@ -210,5 +211,5 @@ def agreed_seed(group: Any) -> int:
 
 
 def fresh_seed() -> np.ndarray:
-    """Returns a vector of one random seed."""
-    return np.random.SeedSequence().generate_state(1).astype(np.int64)
+    """Returns a vector of one random seed, without NumPy's own entropy, which the workers of a script share."""
+    return np.random.SeedSequence(secrets.randbits(128)).generate_state(1).astype(np.int64)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import secrets
 from collections.abc import Callable, Iterator
 
 import numpy as np
@@ -64,7 +65,7 @@ def agreed_permutation_seed():
         return None
 
     def draw():
-        own = np.random.SeedSequence().generate_state(2).astype(np.int64)
+        own = np.random.SeedSequence(secrets.randbits(128)).generate_state(2).astype(np.int64)
         return group.broadcast(own, name="input/permutation", stream="input/permutation")
 
     return draw
