@@ -90,7 +90,7 @@ def test_collectives_of_different_communicators_are_ordered(name, worker_pool):
 
 
 def test_independent_launches_follow_each_other_also_across_a_branch():
-    group = mock.Mock(task_names=["worker:0"], rank=0, size=1)
+    group = mock.Mock(task_names=["worker:0"], rank=0, size=1, observers=[])
     host, watchdog = HostCollectives(group, 1024, pytest.fail), Watchdog(group, 60.0)
     watchdog._stop()
 
