@@ -11,7 +11,8 @@ def test_one_device(seed, tmp_path):
     scripts.check(seed, "one device", tmp_path)
 
 
-@pytest.mark.parametrize("seed", short([107], range(100, 115)))
+@pytest.mark.parametrize("seed", range(100, 115))
+@pytest.mark.full
 def test_two_workers(seed, worker_pool, tmp_path):
     worker_pool.run(scripts.check, timeout_seconds=300, seed=seed, where="two workers", folder=str(tmp_path))
 

@@ -202,6 +202,7 @@ def test_a_new_state_for_an_unchanged_model_continues_the_epochs(tmp_path):
     assert job.manager.steps() == [12]
 
 
+@pytest.mark.full
 def test_a_phase_that_starts_from_the_best_checkpoint_resumes(tmp_path):
     def script(job, *interrupts):
         job.manager.keep_policy = LatestN(4)

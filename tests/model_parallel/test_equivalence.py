@@ -37,7 +37,7 @@ CASES = {
 reference = functools.cache(functools.partial(programs.run, None))
 
 
-@pytest.mark.parametrize("name", short(["zero everything", "tensor dropout"], CASES))
+@pytest.mark.parametrize("name", short(["zero everything"], CASES))
 def test_fit_evaluate_and_predict(name, worker_pool):
     strategy, options, of_workers = CASES[name]
     expected = reference(**options)
@@ -60,6 +60,7 @@ def test_fit_evaluate_and_predict(name, worker_pool):
         pytest.param("bfloat16", TENSOR | ZERO, FOUR, marks=pytest.mark.full),
     ],
 )
+@pytest.mark.full
 def test_sharding_does_not_change_16_bit_transfer(dtype, layout, of_workers, worker_pool):
     model = "transformer" if "tensor" in layout else "convolutions"
     options = {"model": model, "optimizer": of_workers.get("optimizer", "adam")}

@@ -7,10 +7,12 @@ MORE = [
     "tensors_with_steps", "shuffled_validation", "split_of_one_shuffle", "repeated_dataset", "py_dataset",
     "py_dataset_with_workers", "infinite_generator", "phases", "custom_step",
 ]  # fmt: skip
-NAMES = ["arrays", *(pytest.param(name, marks=pytest.mark.full) for name in MORE)]
+NAMES = ["arrays", *MORE]
+
+pytestmark = pytest.mark.full
 
 
-@pytest.mark.parametrize("name", [*NAMES, pytest.param("sharded_py_dataset", marks=pytest.mark.full)])
+@pytest.mark.parametrize("name", [*NAMES, "sharded_py_dataset"])
 def test_two_workers(name, worker_pool, tmp_path):
     arguments = {"name": name, "directory": str(tmp_path), "uses_manager": name == "arrays"}
     worker_pool.run(f"{PROGRAMS}:check_on_workers", num_workers=2, timeout_seconds=400, **arguments)

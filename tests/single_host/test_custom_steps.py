@@ -77,6 +77,7 @@ def test_steps_that_use_the_static_batch_size(loss, is_parallel, caplog):
     assert len(warnings(caplog)) == (not is_parallel)
 
 
+@pytest.mark.full
 def test_a_step_that_changes_between_traces_runs_on_one_replica(caplog):
     def make():
         calls = itertools.count(1)

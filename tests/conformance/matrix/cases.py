@@ -182,7 +182,7 @@ BATCH_WIDE_LOSSES = {
     ),
     "weighted custom __call__": Case(lambda: custom.compiled(custom.RatioOfSums()), weighted(fractions)),
     "weighted in-batch negatives": Case(
-        partial(custom.compiled, custom.in_batch_negatives), weighted(fractions), ci=(WORKERS,)
+        partial(custom.compiled, custom.in_batch_negatives), weighted(fractions)
     ),
     **variants("loss", lambda loss: custom.compiled(loss()), custom.COMPILED_LOSSES, data=fractions),
     **variants(

@@ -87,9 +87,8 @@ def test_a_worker_that_starts_in_a_fit_and_misses_its_end_restores_that(tmp_path
         assert_both_equal_plain_keras(workers, reference)
 
 
-@pytest.mark.parametrize(
-    "moment", ["epoch 1", *(pytest.param(one, marks=full) for one in ("step 16", "epoch 0", "epoch 4"))]
-)
+@pytest.mark.parametrize("moment", ["epoch 1", "step 16", "epoch 0", "epoch 4"])
+@pytest.mark.full
 def test_a_new_leader_continues_the_logs(tmp_path, moment):
     faults, rejoins = {f"worker:0 {moment}": "SIGKILL"}, moment != "epoch 4"
     with Workers(

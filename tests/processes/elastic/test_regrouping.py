@@ -66,6 +66,7 @@ def test_too_few_workers_exit_with_a_named_error_and_the_job_resumes(tmp_path, r
             assert_close(result, reference(**STANDARD))
 
 
+@pytest.mark.full
 def test_too_few_workers_wait_for_one_to_return(tmp_path, reference):
     faults = {"worker:0 evaluation 3": "SIGKILL"}
     with Workers(tmp_path, 2, **STANDARD, elastic={"min_workers": 2}, faults=faults) as workers:
@@ -147,6 +148,7 @@ def test_sigterm_ends_one_worker_with_a_checkpoint_and_then_a_waiting_one(tmp_pa
         ),
     ],
 )
+@pytest.mark.full
 def test_a_late_worker_catches_up(tmp_path, reference, program):
     settings = {"program": program, "epochs": 12}
     with Workers(tmp_path, 3, **settings, elastic={"min_workers": 2}, start_grace_seconds=0) as workers:

@@ -157,6 +157,7 @@ def test_a_stopped_worker_is_cut_off_its_batch_goes_to_another_and_what_it_sends
     assert cluster.run("count_when_all_are_back") == [1.0]
 
 
+@pytest.mark.full
 def test_a_worker_that_is_stopped_while_functions_are_new_is_cut_off_too(cluster):
     arguments = {"signum": int(signal.SIGSTOP), "worker_timeout_seconds": 5.0, "at": 0}
     facts = cluster.run("lose_workers", policy="Asynchronous", victims=[1], returns=[], **arguments)
@@ -196,6 +197,7 @@ def test_a_stopped_ps_is_waited_for_and_named(cluster):
     assert (facts["total"]["applied"], facts["total"]["lost"]) == (20, 0)
 
 
+@pytest.mark.full
 @pytest.mark.full
 def test_the_chief_ends_by_itself_though_a_worker_was_stopped_and_nobody_has_noticed():
     with Cluster(spare=False) as cluster:

@@ -52,6 +52,7 @@ def test_a_new_run_in_a_folder_that_is_not_empty_keeps_its_own(tmp_path):
     assert newest(tmp_path) == (5, 5)
 
 
+@pytest.mark.full
 def test_the_callback_does_not_undo_a_restore_by_hand(tmp_path):
     jobs.fit(jobs.manager(tmp_path, save=EverySteps(1), keep=LatestN(99)), epochs=2)
     again = jobs.manager(tmp_path, save=EverySteps(500), keep=LatestN(99))

@@ -211,6 +211,7 @@ def test_early_stopping_keeps_the_sign_of_min_delta(tmp_path, kind, cuts):
 
 
 @pytest.mark.parametrize("cuts", CUTS)
+@pytest.mark.full
 def test_a_plateau_keeps_the_sign_of_min_delta(tmp_path, cuts):
     # Epochs 3, 5 and 7 of eight halve it.
     assert epochs_and_rate(tmp_path, plateau, cuts) == (8, 0.125)
