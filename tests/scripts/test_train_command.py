@@ -113,6 +113,21 @@ def test_a_hand_written_loop_is_one_error_but_other_tapes_work(tmp_path):
     assert "synchronous-training.md#custom-training-loops" in done.stderr.splitlines()[-1]
 
 
+def test_predictions_use_the_leaders_arrays(tmp_path):
+    source = """
+        from parts import *
+        model = new_model()
+        kernel, bias = model.get_weights()
+        for predict in (model.predict, model.predict_on_batch):
+            np.testing.assert_allclose(predict(tf.constant(x + RANK)), x @ kernel + bias, atol=1e-6)
+        print("they are the leader's")
+        model.predict(x[RANK:])
+        """
+    done = jobs.train(tmp_path, script(tmp_path, source))
+    assert "they are the leader's" in done.stdout, done.stderr
+    assert done.returncode == 1 and "passed different inputs" in done.stderr
+
+
 OWN_STRATEGY = """
     import tfdist_ext
     from parts import *

@@ -19,6 +19,7 @@ from tfdist_ext.contracts import savable
 from tfdist_ext.keras_seams import hooks, optimizers, trainer
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.participant import Participant, Stage
+from tfdist_ext.scripts import leaders_arrays
 from tfdist_ext.scripts.seeds import SharedRandomness
 from tfdist_ext.scripts.turns import Turns
 from tfdist_ext.synchronous.gradients.routes import Occurrences
@@ -60,6 +61,7 @@ class WholeScript:
         self._preparing = contextlib.ExitStack()
         if group is not None:
             strategy.extended.follows_leaders_input = True
+            leaders_arrays.use_in_predictions(strategy, group)
         if hooks.is_synchronous(strategy) and self.is_distributed:
             strategy.extended.added_routes = [Occurrences(strategy.extended.groups.data)]
         current = self
