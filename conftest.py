@@ -53,6 +53,13 @@ def reset_global_state():
         keras.backend.clear_session(free_memory=False)
 
 
+@pytest.fixture(autouse=True)
+def forget_retracing():
+    """Keeps TensorFlow's retracing warning independent of earlier tests, whose traces of the same code it counts."""
+    if functions := sys.modules.get("tensorflow.python.eager.polymorphic_function.polymorphic_function"):
+        functions._frequent_tracing_detector_manager._detectors.clear()
+
+
 def pytest_addoption(parser):
     """Adds `--tier`."""
     parser.addoption(

@@ -198,7 +198,6 @@ def test_a_stopped_ps_is_waited_for_and_named(cluster):
 
 
 @pytest.mark.full
-@pytest.mark.full
 def test_the_chief_ends_by_itself_though_a_worker_was_stopped_and_nobody_has_noticed():
     with Cluster(spare=False) as cluster:
         assert cluster.run("train_and_stop_a_worker") == [1.0]
