@@ -26,7 +26,7 @@ _STARTS_A_PROGRAM = frozenset(["os.posix_spawn", "os.spawn", "os.system", "subpr
 
 
 class FileChanges:
-    """The changes of the current turn. Creating it wraps the functions of `_CALLS` for the rest of the process.
+    """The changes of the current turn. Creating it wraps `shutil.move` and `_CALLS` for the rest of the process.
 
     A call such as `os.mkdir` fails when a second worker repeats it. It succeeds instead if the leader made the same
     call successfully in its own turn, so that all workers take the same path through the script.
@@ -43,6 +43,7 @@ class FileChanges:
         self._written_bytes: int | None = None
         for module, name, num_paths, repeated, inverse in _CALLS:
             setattr(module, name, self._repeatable(getattr(module, name), name, num_paths, repeated, inverse))
+        shutil.move = self._repeatable_move(shutil.move)
         if notices_writes:
             sys.addaudithook(self._audit)
 
@@ -85,6 +86,28 @@ class FileChanges:
             if original in supported:
                 supported.add(call)
         return call
+
+    def _repeatable_move(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        """A repeated move of a directory would otherwise put a second copy inside the first."""
+
+        @functools.wraps(original)
+        def move(src: Any, dst: Any, *args: Any, **kwargs: Any) -> Any:
+            calls = self._calls
+            if calls is None:
+                return original(src, dst, *args, **kwargs)
+            inside = os.path.join(dst, os.path.basename(os.path.abspath(src)))
+            for target in (dst, inside):
+                if _digest("move", (src, dst, target)) in self._of_leader and os.path.lexists(target):
+                    if os.path.isdir(src) and not os.path.islink(src):
+                        shutil.rmtree(src)
+                    elif os.path.lexists(src):
+                        original(src, target, *args, **kwargs)
+                    return target
+            target = original(src, dst, *args, **kwargs)
+            calls.add(_digest("move", (src, dst, target)))
+            return target
+
+        return move
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open":

@@ -12,7 +12,7 @@ from tfdist_ext.scripts import file_changes
 @pytest.fixture
 def changes(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    for module, name, *_ in file_changes._CALLS:
+    for module, name, *_ in [*file_changes._CALLS, (shutil, "move")]:
         monkeypatch.setattr(module, name, getattr(module, name))
     for name in ("supports_dir_fd", "supports_fd", "supports_follow_symlinks"):
         monkeypatch.setattr(os, name, set(getattr(os, name)))
@@ -38,6 +38,24 @@ def test_the_leaders_changes_can_be_repeated(changes):
     changes.end()
     with pytest.raises(FileExistsError):
         prepare()
+
+
+@pytest.mark.parametrize("unpacks_again", [True, False])
+def test_repeated_moves_leave_the_files_of_one_process(changes, unpacks_again):
+    def prepare(unpacks):
+        os.makedirs("all", exist_ok=True)
+        for name in ("images/1.jpg", "texts/1.txt", "labels.csv") * unpacks:
+            pathlib.Path("unpacked", name).parent.mkdir(parents=True, exist_ok=True)
+            pathlib.Path("unpacked", name).touch()
+        moves = {"images": "data", "texts": "all", "labels.csv": "all"}
+        targets = [shutil.move(f"unpacked/{source}", target) for source, target in moves.items()]
+        return targets, sorted(pathlib.Path().rglob("*"))
+
+    changes.begin()
+    expected = prepare(True)
+    changes.begin(changes.end())
+    assert prepare(unpacks_again) == expected
+    assert expected[0] == ["data", "all/texts", "all/labels.csv"]
 
 
 def test_all_workers_find_the_same_new_directory(changes):
