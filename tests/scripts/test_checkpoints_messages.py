@@ -61,6 +61,35 @@ def test_state_that_cannot_be_saved_is_named_once_and_training_resumes(tmp_path,
     assert Interruption.num_steps == 9 - 4
 
 
+def test_state_outside_a_callback_is_named(tmp_path, warned):
+    losses, log, random, unchanged = [], [], np.random.default_rng(0), [1, 2]
+    weight, shuffled = tf.Variable(0.0), programs.examples().shuffle(48)
+
+    class Sharing(keras.callbacks.Callback):
+        def __init__(self):
+            super().__init__()
+            self.log = log
+
+        def on_train_batch_end(self, batch, logs):
+            log.append(unchanged[0])
+            self.model.stop_training = False
+
+    class Outside(keras.callbacks.Callback):
+        def on_train_batch_end(self, batch, logs):
+            self.model.best = logs["loss"]
+            weight.assign(random.random())
+            next(iter(shuffled))
+
+    def program(callbacks):
+        collecting = keras.callbacks.LambdaCallback(on_train_batch_end=lambda _, logs: losses.append(logs))
+        return short(callbacks, more=[collecting, Sharing(), Outside()])
+
+    run(program, tmp_path)
+    assert len(warned("`LambdaCallback`")) == len(warned("it uses `losses`, which")) == 1
+    assert len(warned("it uses `model.best`, `random`, `shuffled`, `weight`, which")) == 1
+    assert len(warned()) == 2
+
+
 def test_a_changed_model_is_one_error_and_other_changes_are_warnings(tmp_path, warned):
     run(short, tmp_path)
     assert not warned()

@@ -141,7 +141,7 @@ class CheckpointedFit(Participant):
         )
         self._start.before_callbacks(callbacks, dataset)
         yield
-        self._states.begun()
+        self._states.begun(list(state.variable_objects().values()))
         manager.leadership.lock_if_elastic_leader(manager)
         self._start.after_callbacks(self._reading)
         self.explain_start(self._start)

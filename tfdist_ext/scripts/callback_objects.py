@@ -64,6 +64,10 @@ class CallbackObjects(CallbackStates):
         )
         return is_unchanged_data or bool(_held(value))
 
+    def is_restored_in_place(self, value: object) -> bool:
+        """See `CallbackStates`."""
+        return type(value) in (list, dict) or bool(_held(value))
+
     def has_state_dict(self, callback: Any) -> bool:
         """See `CallbackStates`. One that is meant for another kind of checkpoint is ignored."""
         if not isinstance(callback, Stateful):
@@ -119,23 +123,15 @@ class CallbackObjects(CallbackStates):
         pieces = {piece.name: piece for piece in super().pieces()}
         for name, callback in self._custom.items():
             for key, value in vars(callback).items():
-                if any(map(reshuffles, _held(value))):
+                if any(map(python_objects.reshuffles, _held(value))):
                     reason = f"its dataset `{key}` is shuffled in each pass, and its passes are not counted"
                     piece = pieces[f"callbacks/{name}"]
                     pieces[piece.name] = dataclasses.replace(piece, captured=False, reason=reason)
         return list(pieces.values())
 
-
-def reshuffles(data: object) -> bool:
-    """Returns whether reading a dataset changes the order of its next pass."""
-
-    # A cache keeps the order of the pass that filled it.
-    def inputs(node: tf.data.Dataset) -> list[tf.data.Dataset]:
-        return [] if compat.dataset_type_name(node) == "CacheDataset" else compat.dataset_inputs(node)
-
-    return isinstance(data, tf.data.Dataset) and any(
-        map(compat.differs_by_pass, compat.dataset_nodes(data, inputs))
-    )
+    def report_outside_state(self, name: str, reason: str) -> Piece:
+        """See `CallbackStates`. The script's warnings name each piece once."""
+        return Piece(name=f"callbacks/{name}", captured=False, reason=reason)
 
 
 def _held(value: object) -> list[Any]:

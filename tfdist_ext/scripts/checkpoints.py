@@ -19,12 +19,12 @@ from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.format import layout
 from tfdist_ext.checkpoint.keras_callback import CheckpointCallback
 from tfdist_ext.checkpoint.policies.save_policies import EverySeconds, EverySteps, SavePolicy
+from tfdist_ext.checkpoint.state.python_objects import reshuffles
 from tfdist_ext.cluster import resolve
 from tfdist_ext.keras_seams import trainer
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.callbacks import CallbackListener, nested
 from tfdist_ext.loop.participant import Participant, Stage
-from tfdist_ext.scripts.callback_objects import reshuffles
 from tfdist_ext.scripts.model_checkpoints import ModelCheckpoints, Warnings
 
 DEFAULT_SECONDS = 300.0

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import keras
+from absl import logging
 
 from tfdist_ext import deprecated
 from tfdist_ext.checkpoint.format import plain_data
@@ -28,6 +29,7 @@ from tfdist_ext.checkpoint.state.callback_attributes import (
     why_no_state,
     without_sign,
 )
+from tfdist_ext.checkpoint.state.outside_state import OutsideState
 
 # They say how one fit is shown.
 _SHOWS_ONLY = (
@@ -80,17 +82,35 @@ class CallbackStates:
             baselines.setdefault(id(callback), (callback, _attributes(callback, self.is_saved_otherwise)))
         self._first = {name: baselines[id(callback)][1] for name, callback in self._callbacks.items()}
         self._begun = self._first
+        self._watched = [one for one in callbacks if one not in own and not self.has_state_dict(one)]
+        self._outside: dict[str, OutsideState] = {}
 
     def is_saved_otherwise(self, value: object) -> bool:
         """Returns whether a subclass saves the value of an attribute."""
+        return False
+
+    def is_restored_in_place(self, value: object) -> bool:
+        """Returns whether other references to the value of an attribute see the restored state."""
         return False
 
     def has_state_dict(self, callback: Any) -> bool:
         """Returns whether a callback defines its own state."""
         return hasattr(callback, "state_dict")
 
-    def begun(self) -> None:
-        """Notes what the callbacks are after all `on_train_begin`."""
+    def report_outside_state(self, name: str, reason: str) -> Piece | None:
+        """Warns once about state that a callback keeps outside its attributes, or returns a piece that says so."""
+        del self._outside[name]
+        logging.warning("Some state of the callback `%s` starts over after a restart: %s.", name, reason)
+        return None
+
+    def begun(self, saved: Sequence[object] = ()) -> None:
+        """Notes what the callbacks are after all `on_train_begin`; `saved` has the other objects of checkpoints."""
+        held = [value for callback in self._callbacks.values() for value in vars(callback).values()]
+        saved = [*saved, *filter(self.is_restored_in_place, held)]
+        self._outside = {
+            name: OutsideState(callback, saved)
+            for name, callback in zip(_names(self._watched), self._watched, strict=True)
+        }
         self._begun = {
             name: _attributes(callback, self.is_saved_otherwise) for name, callback in self._callbacks.items()
         }
@@ -101,7 +121,13 @@ class CallbackStates:
 
     def pieces(self) -> list[Piece]:
         """Says of each callback whether it can be saved as it is now."""
-        return [self._piece(name, callback) for name, callback in self._callbacks.items()]
+        pieces = {name: self._piece(name, callback) for name, callback in self._callbacks.items()}
+        for name, outside in list(self._outside.items()):
+            if changed := ", ".join(f"`{one}`" for one in outside.changed()):
+                reason = f"it uses {changed}, which can change while training; keep that in an attribute of a callback"
+                if piece := self.report_outside_state(name, reason):
+                    pieces[name] = piece
+        return list(pieces.values())
 
     def load(self, state: dict[str, Any]) -> list[str]:
         """Gives the callbacks their state back.

@@ -1,4 +1,4 @@
-"""Finds the random generators and the other changing state of a `PyDataset`."""
+"""Finds the random generators and the other changing state of a `PyDataset` or a callback."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import numbers
 import random
 import sys
 import types
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import keras
@@ -32,6 +32,18 @@ def is_generator(value: object) -> bool:
 def is_table(value: object) -> bool:
     """Returns whether a value is a `DataFrame` or a `Series` of pandas, which need not be installed."""
     return type(value).__name__ in ("DataFrame", "Series") and type(value).__module__.startswith("pandas")
+
+
+def reshuffles(data: object) -> bool:
+    """Returns whether reading a dataset changes the order of its next pass."""
+
+    # A cache keeps the order of the pass that filled it.
+    def inputs(node: tf.data.Dataset) -> list[tf.data.Dataset]:
+        return [] if compat.dataset_type_name(node) == "CacheDataset" else compat.dataset_inputs(node)
+
+    return isinstance(data, tf.data.Dataset) and any(
+        map(compat.differs_by_pass, compat.dataset_nodes(data, inputs))
+    )
 
 
 def global_generators() -> dict[str, Any]:
@@ -82,7 +94,7 @@ class Contents:
         self.has_iterator = False
         self._seen: dict[int, object] = {}
         self._parts: list[bytes] = []
-        for name, value in [("self", owner), *_used_by_methods(type(owner))]:
+        for name, value in [("self", owner), *used_by(own_methods(type(owner)))]:
             self._visit(name, value, _MAX_DEPTH)
         self.fingerprint = fingerprints.of_bytes(b"\0".join(self._parts))
 
@@ -128,12 +140,19 @@ def _members(value: Any) -> list[tuple[object, object]]:
     )
 
 
-def _used_by_methods(kind: type) -> Iterator[tuple[str, object]]:
+def own_methods(kind: type) -> list[types.FunctionType]:
+    """Returns the methods of a class that do not come from a library."""
     own = [base for base in kind.__mro__ if base.__module__.partition(".")[0] not in _LIBRARIES]
-    pending = [member for base in own for member in vars(base).values()]
-    seen = set()
+    return [
+        member for base in own for member in vars(base).values() if isinstance(member, types.FunctionType)
+    ]
+
+
+def used_by(functions: Iterable[types.FunctionType]) -> Iterator[tuple[str, object]]:
+    """Yields the global and enclosed variables of functions, and of those that they call in their modules."""
+    pending, seen = list(functions), set()
     for function in pending:
-        if isinstance(function, types.FunctionType) and function not in seen:
+        if function not in seen:
             seen.add(function)
             for name, value in _variables_of(function).items():
                 if isinstance(value, types.FunctionType) and value.__module__ == function.__module__:
