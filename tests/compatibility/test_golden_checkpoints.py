@@ -9,11 +9,12 @@ from typing import Any
 import numpy as np
 import pytest
 
+from tests.tiers import short
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.testing import WorkerPool
 
 GOLDEN = pathlib.Path(__file__).parent / "golden"
-pytestmark = pytest.mark.parametrize("release", sorted(path.name for path in GOLDEN.iterdir()))
+RELEASES = sorted(path.name for path in GOLDEN.iterdir())
 
 
 def resume(
@@ -40,6 +41,7 @@ def resume(
     return results, expected
 
 
+@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("setup", ["one_device", "two_workers", "parameter_servers"])
 def test_a_resumed_run_matches_the_uninterrupted_run(
     release: str, setup: str, worker_pool: WorkerPool, tmp_path: pathlib.Path
@@ -53,6 +55,7 @@ def test_a_resumed_run_matches_the_uninterrupted_run(
             np.testing.assert_allclose(result["history"][key], expected["history"][key], rtol=0, atol=2e-6)
 
 
+@pytest.mark.parametrize("release", short(["71c41f2"], RELEASES))
 def test_either_default_of_late_resumes_with_one_update_per_batch(
     release: str, worker_pool: WorkerPool, tmp_path: pathlib.Path
 ) -> None:
@@ -74,6 +77,7 @@ def train_after_a_callback_on_worker_1(**arguments):
     return golden_programs.train(**arguments)
 
 
+@pytest.mark.parametrize("release", short(["71c41f2"], RELEASES))
 def test_workers_resume_alike_whether_a_checkpoint_callback_or_a_strategy_came_first(
     release, worker_pool, tmp_path
 ):

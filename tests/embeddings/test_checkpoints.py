@@ -72,7 +72,7 @@ def test_verify_resume():
     assert_resumes_exactly(programs.make_state, 2, 3, num_workers=2)
 
 
-@pytest.mark.parametrize("job", short(["2 workers", "3 shards"], JOBS))
+@pytest.mark.parametrize("job", short(["3 shards"], JOBS))
 def test_checkpoints_move_between_jobs(run, trained, tmp_path, job):
     source, expected, _ = trained
     for number, options in enumerate([JOBS[job], {"where": "one device"}, JOBS[job], JOBS["2 workers"]]):

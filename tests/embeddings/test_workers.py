@@ -45,6 +45,7 @@ def count_collectives():
     return counts
 
 
+@pytest.mark.full
 def test_messages_do_not_grow_with_the_number_of_tables(worker_pool):
     expected = [{"all_to_all": 3, "all_reduce": 1}] * 2 + [{"all_gather": 1, "all_reduce": 1}]
     assert worker_pool.run(count_collectives, timeout_seconds=240) == [expected] * 2

@@ -127,12 +127,14 @@ def test_each_day_is_trained_and_resumed(kind, tmp_path):
     check(kind, tmp_path)
 
 
-@pytest.mark.parametrize("kind", short(["one_generator"], KINDS))
+@pytest.mark.full
+@pytest.mark.parametrize("kind", KINDS)
 def test_numbered_epochs(kind, tmp_path):
     check(kind, tmp_path, numbered=True)
 
 
-@pytest.mark.parametrize("numbered", short([False], [False, True]))
+@pytest.mark.full
+@pytest.mark.parametrize("numbered", [False, True])
 def test_a_restore_before_each_day(numbered, tmp_path):
     check("arrays", tmp_path, restores=True, numbered=numbered)
 

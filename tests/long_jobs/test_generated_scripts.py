@@ -17,7 +17,8 @@ def test_two_workers(seed, worker_pool, tmp_path):
     worker_pool.run(scripts.check, timeout_seconds=300, seed=seed, where="two workers", folder=str(tmp_path))
 
 
-@pytest.mark.parametrize("seed", short([207], range(200, 215)))
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(200, 215))
 def test_parameter_servers(seed, chiefs, tmp_path):
     arguments = {"seed": seed, "where": "parameter servers", "folder": str(tmp_path)}
     chiefs.run(scripts.check, num_workers=1, timeout_seconds=300, **arguments)

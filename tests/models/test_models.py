@@ -9,7 +9,7 @@ from tests.models import comparison, running
 from tests.models.catalog import LAYOUTS, PROGRAMS
 from tests.processes.multi_worker.agreement import assert_identical
 
-CI = ("hard_negatives", "vae")
+CI = (("hard_negatives", "workers"), ("vae", "rounds"))
 
 
 def cells(names, ci=()):
@@ -17,7 +17,9 @@ def cells(names, ci=()):
         is_missing = PROGRAMS[name].module == "transformers" and not importlib.util.find_spec("keras_hub")
         skip = pytest.mark.skipif(is_missing, reason="Needs keras-hub; run `.ci/full models`.")
         for layout in LAYOUTS:
-            yield pytest.param(name, layout, marks=[skip, pytest.mark.ci if name in ci else pytest.mark.full])
+            yield pytest.param(
+                name, layout, marks=[skip, pytest.mark.ci if (name, layout) in ci else pytest.mark.full]
+            )
 
 
 @pytest.fixture(scope="module")

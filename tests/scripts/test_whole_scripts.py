@@ -57,7 +57,7 @@ def expected(expected_of, preloaded_python):
     return expected_of(SCRIPT)
 
 
-@pytest.mark.parametrize("cluster", short(["one process", "two workers", "servers"], CLUSTERS))
+@pytest.mark.parametrize("cluster", short(["two workers", "servers"], CLUSTERS))
 def test_the_same_command_resumes_after_a_kill(cluster, expected, tmp_path):
     flags, victim = CLUSTERS[cluster]
     step = random.SystemRandom().randint(1, NUM_STEPS)

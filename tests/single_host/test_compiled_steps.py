@@ -125,12 +125,14 @@ def through_an_unbounded_loop(model, x, y):
     return tf.reduce_mean((output - y) ** 2)
 
 
+@pytest.mark.full
 def test_a_loop_that_xla_cannot_differentiate_runs_outside_of_it():
     loss = through_an_unbounded_loop
     run = oracle.train(oracle.mirrored(2), lambda: custom.by_hand(loss, jit_compile=True), regression())
     oracle.assert_same_run(run, oracle.train(None, lambda: custom.by_hand(loss), regression()))
 
 
+@pytest.mark.full
 def test_large_gradients_of_an_empty_replica_are_masked():
     def build():
         layers = keras.layers

@@ -152,7 +152,11 @@ def logs_of_masked_rows(strategy, metric, batch_size, weighted):
 
 @pytest.mark.parametrize("weighted", short([True], [False, True]))
 @pytest.mark.parametrize(
-    ("metric", "batch_size"), [(relative_to_mean, 4), (mean_of_batch, 1), (root_of_mean, 1)]
+    ("metric", "batch_size"),
+    [
+        (relative_to_mean, 4),
+        *(pytest.param(one, 1, marks=pytest.mark.full) for one in (mean_of_batch, root_of_mean)),
+    ],
 )
 def test_metrics_of_masked_and_weighted_rows_that_depend_on_others(metric, batch_size, weighted):
     one, two = (
@@ -161,6 +165,7 @@ def test_metrics_of_masked_and_weighted_rows_that_depend_on_others(metric, batch
     np.testing.assert_allclose(two, one, rtol=1e-12)
 
 
+@pytest.mark.full
 def test_a_number_for_a_batch_of_weighted_rows_is_refused_as_by_keras():
     with pytest.raises(ValueError):  # Shapes that do not fit.
         logs_of_masked_rows(None, root_of_mean, 4, weighted=True)
@@ -178,6 +183,7 @@ def test_more_labels_than_examples_fail_as_on_one_device():
         oracle.train(oracle.mirrored(2), make, data)
 
 
+@pytest.mark.full
 def test_a_batch_known_to_be_smaller_than_the_replicas():
     def make():
         inputs = keras.Input((3,))

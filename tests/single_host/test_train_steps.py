@@ -16,6 +16,7 @@ def dense(units, **arguments):
     return keras.layers.Dense(units, **arguments)
 
 
+@pytest.mark.full
 def test_the_in_place_path_is_announced_once(caplog):
     caplog.set_level("INFO", logger="absl")
     oracle.train(oracle.mirrored(2), gan, oracle.batched(oracle.regression_data(13), 4), evaluates=False)
@@ -69,6 +70,7 @@ class GeneratorNoise(keras.layers.Layer):
         return x + self.generator.normal(tf.shape(x), dtype=x.dtype) if training else x
 
 
+@pytest.mark.full
 def test_generator_state_is_one_on_all_replicas_after_ragged_batches():
     def make():
         return [GeneratorNoise(), dense(1)]

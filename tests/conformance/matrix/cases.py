@@ -122,14 +122,14 @@ OPTIMIZERS = {
         "optimizer",
         models.dense_model,
         models.OPTIMIZERS,
-        {"ema": (MIRRORED,), "loss_scale": (MIRRORED,), "accumulation": (WORKERS,)},
+        {"loss_scale": (MIRRORED,), "accumulation": (WORKERS,)},
         train=fit,
     ),
     **variants(
         "custom optimizer",
         custom.with_optimizer,
         custom.OWN_OPTIMIZERS,
-        {"own apply in a MultiOptimizer": (MIRRORED, WORKERS)},
+        {"own apply in a MultiOptimizer": (WORKERS,)},
         train=fit,
     ),
     **variants(
@@ -155,22 +155,23 @@ REDUCTIONS = {
         "weighted reduction",
         models.with_reduction,
         models.LOSSES,
-        {"sum": (MIRRORED,), "mean_with_sample_weight": ("workers 3", ROUNDS)},
+        {"sum": (MIRRORED,), "mean_with_sample_weight": (ROUNDS,)},
         data=weighted(regression),
     ),
     **variants("reduction", models.with_reduction, models.LOSSES),
     **variants("compiled compute_average_loss", plain, models.AVERAGE_LOSSES, {"global size": (MIRRORED,)}),
-    "ignored class": Case(partial(models.classifier, ignore_class=0), three_classes, ci=(ROUNDS,)),
+    "ignored class": Case(partial(models.classifier, ignore_class=0), three_classes),
     "regularizer and sum of weights": Case(
         partial(models.classifier, reduction="mean_with_sample_weight"), weighted(three_classes)
     ),
     "regularizers and add_loss": Case(models.regularized, ci=(MIRRORED,)),
-    "add_loss of a sum": Case(partial(models.around, custom.SumsUp), ci=(MIRRORED,)),
+    "add_loss of a sum": Case(partial(models.around, custom.SumsUp)),
     "several outputs": Case(models.several_outputs, models.several_outputs_data, ci=(MIRRORED,)),
     "stateful metrics": Case(
         models.with_stateful_metrics,
         labelled(lambda x, index: (x[:, :1] > 0).astype("int32")),
-        ci=("mirrored 3",),
+        ci=(MIRRORED,),
+        full=("mirrored 3",),
     ),
 }
 
@@ -189,7 +190,7 @@ BATCH_WIDE_LOSSES = {
         "batch-wide metrics",
         models.with_batch_wide_metrics,
         {"mse": "mse", "in-batch negatives": custom.in_batch_negatives, "sum": custom.sum_over_batch_size},
-        {"mse": (MIRRORED,), "in-batch negatives": (ROUNDS,)},
+        {"in-batch negatives": (ROUNDS,)},
         data=fractions,
     ),
     # Its exponents are of order 100 (gamma 80), which amplifies rounding by that factor.
@@ -200,7 +201,6 @@ BATCH_WIDE_LOSSES = {
         "two outputs",
         lambda mixture: models.two_outputs(*mixture),
         models.MIXTURES,
-        {"a mean and Dice": (MIRRORED,)},
         data=models.two_outputs_data,
     ),
 }
@@ -209,9 +209,7 @@ CUSTOM_STEPS = {
     "compute_loss in the logs": Case(partial(models.built, models.ComputeLossInLogs), full=("workers 2x2",)),
     "custom mean": Case(partial(models.built, models.HandMadeLoss)),
     "mean teacher": Case(partial(models.built, models.MeanTeacher), ci=(MIRRORED,), serial=(SEQUENTIAL,)),
-    "custom compute_loss": Case(
-        partial(models.built, custom.OwnComputeLoss, loss=None), ci=(MIRRORED, ROUNDS)
-    ),
+    "custom compute_loss": Case(partial(models.built, custom.OwnComputeLoss, loss=None), ci=(ROUNDS,)),
     "GAN": Case(models.gan, train=fit, serial=SERVERS, ci=(MIRRORED,), full=("mirrored 3", COLLECTIVES)),
     **variants(
         "step",
@@ -219,7 +217,6 @@ CUSTOM_STEPS = {
         custom.STEP_LOSSES,
         {
             "ratio of sums": (WORKERS, ROUNDS),
-            "mean and sum": (MIRRORED,),
             "sum over the batch size": (WORKERS,),
         },
         train=fit,
@@ -240,21 +237,20 @@ CUSTOM_STEPS = {
         "step that logs its size",
         partial(models.logging_step, logs_of=models.log_with_rows),
         models.STEP_LOSSES,
-        {"sum plus a mean": (MIRRORED,)},
         train=fit,
     ),
     **variants(
         "scaled step",
         models.logging_step,
         models.SCALED_LOSSES,
-        {"compute_average_loss": (MIRRORED, ROUNDS)},
+        {"compute_average_loss": (ROUNDS,)},
         train=fit,
     ),
     **variants(
         "two optimizers scale",
         custom.two_optimizers,
         {name: name for name in ("one loss for both", "the first", "the second", "each", "none")},
-        {"one loss for both": (WORKERS,), "the first": (MIRRORED,)},
+        {"one loss for both": (WORKERS,)},
         train=fit,
     ),
     **variants(
@@ -277,9 +273,7 @@ CUSTOM_STEPS = {
     "mean over gathered examples": Case(
         partial(custom.with_collective, custom.COLLECTIVES["all_gather of both sides"]), train=fit
     ),
-    "summed in-batch negatives": Case(
-        partial(models.built, models.SummedRetrieval, loss=None), train=fit, ci=(ROUNDS,)
-    ),
+    "summed in-batch negatives": Case(partial(models.built, models.SummedRetrieval, loss=None), train=fit),
 }
 
 DIVIDING = (MIRRORED, WORKERS, ROUNDS)
@@ -289,14 +283,14 @@ ANALYZED_STEPS = {
         "analyzed",
         analyzed.step,
         analyzed.PARALLEL_LOSSES,
-        {"per token": (WORKERS, ROUNDS), "gather": (MIRRORED,), "masked mean": (MIRRORED,)},
+        {"per token": (WORKERS,), "gather": (MIRRORED,)},
         train=fit,
     ),
     **variants(
         "analyzed",
         analyzed.step,
         analyzed.SEVERAL_EXCHANGES,
-        {"all_gather with offsets": ("mirrored 3",), "centered outputs": (MIRRORED, ROUNDS)},
+        {"all_gather with offsets": ("mirrored 3",), "centered outputs": (ROUNDS,)},
         train=fit,
         serial=(ROUNDS,),
     ),
@@ -316,7 +310,7 @@ ANALYZED_STEPS = {
         "analyzed",
         lambda update: analyzed.step(update=update),
         analyzed.AVERAGES,
-        {"trainable averaged copy": (MIRRORED,), "scheduled average": (ROUNDS,)},
+        {"trainable averaged copy": (MIRRORED,)},
         train=fit,
         serial=(SEQUENTIAL,),
     ),
@@ -324,7 +318,7 @@ ANALYZED_STEPS = {
         "analyzed",
         lambda update: analyzed.step(update=update),
         analyzed.SERIAL_ON_SERVERS,
-        {"sharpness-aware": (MIRRORED,), "logged weights": (ROUNDS,)},
+        {"sharpness-aware": (MIRRORED,)},
         train=fit,
         serial=SERVERS,
     ),
@@ -349,7 +343,7 @@ ANALYZED_STEPS = {
     "analyzed: mixed bags": Case(
         partial(analyzed.bags, True), analyzed.bags_data, oracle.batched, serial=DIVIDING
     ),
-    "boundary: loss reads the model": Case(boundary.reads_the_model, ci=(MIRRORED,)),
+    "boundary: loss reads the model": Case(boundary.reads_the_model),
     "boundary: loss reads the model after a collective": Case(
         partial(boundary.reads_the_model, centers=True), serial=(ROUNDS,)
     ),

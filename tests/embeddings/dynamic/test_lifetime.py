@@ -95,7 +95,8 @@ def test_resuming_on_any_job_equals_the_whole_run(run, trained, tmp_path, job):
             np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-12)
 
 
-@pytest.mark.parametrize("job", short(["one device"], JOBS))
+@pytest.mark.full
+@pytest.mark.parametrize("job", JOBS)
 def test_a_larger_capacity_continues_as_if_it_had_always_been_there(run, tmp_path, job):
     whole = run(train, folder=str(tmp_path), capacity=700, where="one device")[0]
     assert whole["evictions"] == 0

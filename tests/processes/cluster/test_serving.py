@@ -209,6 +209,7 @@ def test_p12_a_killed_worker_serves_again_at_its_address_and_a_clean_end_gives_0
         assert "ends with exit code" not in ps.text + worker.text
 
 
+@pytest.mark.full
 def test_an_exception_of_the_chief_is_told_also_when_a_worker_hangs():
     with Job(chief=1, worker=2) as job:
         worker, stopped, chief = job.start("worker", 0), job.start("worker", 1), job.start("chief")

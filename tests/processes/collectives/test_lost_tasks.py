@@ -104,6 +104,7 @@ def test_stopped_task_is_noticed_after_the_timeout(mode):
             assert facts.startswith("worker:1 ")
 
 
+@pytest.mark.full
 def test_task_that_holds_the_python_lock_is_not_lost():
     with running(2, "busy") as tasks:
         assert [last_line(task)[0] for task in tasks] == ["fine", "fine"]

@@ -71,6 +71,7 @@ def assert_both_equal_plain_keras(workers, reference):
     assert [row["epoch"] for row in rows_of(workers.directory)] == ["0", "0", "1", "2", "3"]
 
 
+@pytest.mark.full
 def test_a_restarted_worker_reads_the_weights_of_a_skipped_fit_from_a_checkpoint(tmp_path, reference):
     with Workers(tmp_path, 2, **ANCHORED, **TWO, saves=True) as workers:
         restart_second_worker(workers)

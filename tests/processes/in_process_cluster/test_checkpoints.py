@@ -49,9 +49,9 @@ def test_c15_other_numbers_of_workers_lose_and_repeat_no_row(request, tmp_path, 
     ("kind", "steps_per_epoch", "cuts"),
     [
         pytest.param("chief", None, (9, 30), marks=pytest.mark.full),
-        ("merged", None, (5, 9)),
+        pytest.param("merged", None, (5, 9), marks=pytest.mark.full),
         ("function", None, (9, 40)),
-        ("unknown", None, (9, 30)),
+        pytest.param("unknown", None, (9, 30), marks=pytest.mark.full),
         ("repeated", 16, (20,)),
     ],
 )

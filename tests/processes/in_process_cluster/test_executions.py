@@ -99,6 +99,7 @@ def test_an_error_of_a_step_reaches_fit_and_the_cluster_stays_usable(chief):
     assert updates == 12
 
 
+@pytest.mark.full
 def test_callbacks_see_whole_executions_and_can_use_the_workers(chief):
     result = chief(programs.with_callbacks)
     assert result["seen"] == list(range(3, 25, 3))

@@ -13,6 +13,7 @@ def test_f3_what_knows_a_variable_before_training_sees_it_trained(chief):
         assert seen == pytest.approx(right, rel=1e-12), kind
 
 
+@pytest.mark.full
 def test_f3_h19_the_table_of_placement_is_where_the_variables_are(chief):
     """Adam keeps two slots for each variable. New variables lie largest first, 16 weights of 8 bytes on each ps."""
     result = chief(programs.places)
@@ -34,5 +35,6 @@ def test_a_further_ps_is_used_once_those_before_it_are_full(chief):
     }
 
 
+@pytest.mark.full
 def test_h15_models_are_freed_with_their_graphs(chief):
     assert chief(programs.models_that_are_deleted) == (0, 0)

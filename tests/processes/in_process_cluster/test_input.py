@@ -86,6 +86,7 @@ def test_h7_the_chief_keeps_a_bounded_number_of_batches(chief):
     assert result["bounded 1, drop"][3] > 0 and result["one backup"][3] > 0
 
 
+@pytest.mark.full
 def test_h28_models_that_were_never_called_or_have_nothing_to_train_do_as_on_one_device(chief):
     result = chief(input_programs.as_on_one_device)
     assert result.keys() == input_programs.AS_ONE_DEVICE.keys()
@@ -94,6 +95,7 @@ def test_h28_models_that_were_never_called_or_have_nothing_to_train_do_as_on_one
         assert not isinstance(alone, str), name
 
 
+@pytest.mark.full
 def test_arrays_begin_anew_where_keras_knows_their_end(chief):
     """As on one device: a pass has four batches; an epoch of three is followed by what is left of it."""
     expected = {"4": [4, 4, 4, 4], "2": [2, 2, 2, 2], "3": [3, 1, 3, 1]}

@@ -1,10 +1,13 @@
 """Training whose workers somebody else takes for a while goes on where it was; nothing is lost."""
 
+import pytest
+
 from tests.processes.in_process_cluster import interrupting_programs as programs
 
 _STEPS = {"synchronous": 24}
 
 
+@pytest.mark.full
 def test_f2_what_is_on_its_way_survives_whoever_takes_the_workers(chief):
     """24 rows twice, each moving its own weight by 1; a batch of zeros moves nothing and counts as a step."""
     result = chief(programs.while_training)

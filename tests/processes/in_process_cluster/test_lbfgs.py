@@ -86,6 +86,7 @@ def test_batch_normalization_has_the_statistics_of_the_last_step(chief):
     assert seen == pytest.approx(reached, rel=1e-9)
 
 
+@pytest.mark.full
 def test_no_gradient_is_computed_for_what_rounding_would_hide(chief):
     """A parabola: a few steps, and then at most one line search that finds nothing."""
     (iterations, gradients, reason), (no_iteration, one_gradient, flat) = chief(lbfgs_programs.ends)

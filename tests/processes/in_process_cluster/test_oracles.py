@@ -157,6 +157,7 @@ def test_cached_variables_are_fetched_every_three_steps_and_counted_as_stale(chi
     assert sum(count for age, count in ages.items() if age >= 2) >= 8
 
 
+@pytest.mark.full
 def test_copies_of_large_variables_are_kept_too(chief):
     """12 batches in copies for 3: 4 fetches, and up to one more a worker where its last copy was too old."""
     result = chief(programs.large_kernel, fetch_every_steps=3)

@@ -72,6 +72,7 @@ def test_a_ps_that_does_not_see_the_directory_is_read_a_bounded_part_at_a_time(c
         assert num_bytes <= 200 or num_tensors == 1
 
 
+@pytest.mark.full
 def test_a_copy_is_one_call_a_ps_and_what_is_changed_later_is_not_in_it(chief):
     result = chief(restore_programs.copied_while_training_goes_on)
     assert result["changed"]

@@ -54,6 +54,7 @@ def test_p2_a_hundred_scheduled_steps_count_a_hundred(chief):
     assert np.mean(result["losses"][-10:]) < np.mean(result["losses"][:10])
 
 
+@pytest.mark.full
 def test_p2_tensorflows_own_coordinator_counts_a_hundred_as_well(chief):
     result = chief(programs.scheduled_steps, stock=True)
     assert result["iterations"] == 100

@@ -62,6 +62,7 @@ def test_further_arguments_of_an_optimizer_reach_the_servers(chief, name):
     assert chief(programs.with_further_arguments, name=name) < TOLERANCE
 
 
+@pytest.mark.full
 def test_h4_one_optimizer_of_two_models_works_or_is_refused_as_on_one_device(chief):
     result = chief(programs.one_for_two_models)
     for distributed, alone in zip(*result["shared"], strict=True):

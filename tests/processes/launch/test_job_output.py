@@ -138,6 +138,7 @@ def test_a_worker_without_a_launcher_reports_a_lost_peer_once(explicit):
     assert lines[-1].startswith("tfdist_ext.errors.PeerLostError: worker:0 ")
 
 
+@pytest.mark.full
 def test_workers_without_a_launcher_show_a_shared_warning_once(tmp_path):
     (tmp_path / "task.py").write_text(COMPARING)
     leader, other = without_launcher([sys.executable, str(tmp_path / "task.py"), "warning", "worker:1"])

@@ -4,6 +4,7 @@ import gc
 
 import keras
 import numpy as np
+import pytest
 
 from tests.processes.multi_worker.agreement import linear_model, make_strategy, pairs
 from tfdist_ext import compat
@@ -38,5 +39,6 @@ def objects_of_fifty_epochs():
     return counts[1] - counts[0]
 
 
+@pytest.mark.full
 def test_epochs_keep_no_objects(worker_pool):
     assert max(worker_pool.run(objects_of_fifty_epochs)) < 50  # Fewer than one per epoch.

@@ -31,6 +31,7 @@ def rows_of_every_kind(distributed):
     return runs, predictions
 
 
+@pytest.mark.full
 def test_h1_h3_ragged_and_sparse_rows(worker_pool):
     ((expected, predicted),) = worker_pool.run(rows_of_every_kind, num_workers=1, distributed=False)
     for runs, predictions in worker_pool.run(rows_of_every_kind, num_workers=2, distributed=True):

@@ -8,6 +8,7 @@ import signal
 import pytest
 
 from tests.processes.parameter_server.cluster import Cluster
+from tests.tiers import short
 
 # 120 rows in batches of 2.
 NUM_BATCHES = 60
@@ -38,7 +39,7 @@ def check_each_row_once(facts, policy):
     assert sum(facts["applied"].values()) == NUM_BATCHES
 
 
-@pytest.mark.parametrize("policy", STEPS)
+@pytest.mark.parametrize("policy", short(["BoundedStaleness", "Synchronous"], STEPS))
 def test_a_killed_worker_comes_back_and_works_and_every_row_is_applied_once(cluster, policy):
     # TF#7767.
     cluster.begin("lose_workers", policy=policy, victims=[1], returns=[1])
@@ -52,6 +53,7 @@ def test_a_killed_worker_comes_back_and_works_and_every_row_is_applied_once(clus
     assert {("worker_lost", "worker:1"), ("worker_returned", "worker:1")} <= set(facts["events"])
 
 
+@pytest.mark.full
 def test_with_both_workers_dead_training_waits_says_for_whom_and_goes_on_with_one(cluster):
     cluster.begin("lose_workers", policy="Synchronous", victims=[0, 1], returns=[])
     cluster.wait_for("signalled 0 1")
@@ -66,7 +68,7 @@ def test_with_both_workers_dead_training_waits_says_for_whom_and_goes_on_with_on
     cluster.restart("worker", 1)
 
 
-@pytest.mark.parametrize("moment", ["held", "delivered"])
+@pytest.mark.parametrize("moment", short(["delivered"], ["held", "delivered"]))
 def test_the_batch_of_a_set_that_died_with_its_worker_is_computed_again(cluster, moment):
     cluster.begin("lose_a_worker_with_its_set", moment=moment)
     cluster.wait_for("signalled 1")
@@ -134,7 +136,10 @@ def test_a_fault_of_the_user_is_raised_once_with_its_own_text_and_training_can_g
     assert not [line for line in cluster.chief_lines() if "trying again" in line or " is lost" in line]
 
 
-@pytest.mark.parametrize(("policy", "rows_a_step"), [("one push a step", 2), ("Synchronous", 4)])
+@pytest.mark.parametrize(
+    ("policy", "rows_a_step"),
+    [("one push a step", 2), pytest.param("Synchronous", 4, marks=pytest.mark.full)],
+)
 def test_nothing_is_applied_while_callbacks_run(cluster, policy, rows_a_step):
     # 48 rows a epoch.
     seen = cluster.run("watch_the_fences", policy=policy)
@@ -172,11 +177,13 @@ def test_the_chiefs_threads_run_while_it_sends_something_to_a_stopped_worker(clu
     assert cluster.run("send_to_a_stopped_worker", what=what) == 3.0
 
 
+@pytest.mark.full
 def test_a_worker_rejoins_only_after_its_abandoned_calls_have_ended(cluster, tmp_path):
     found = cluster.run("rejoin_after_the_call", module="rejoining", path=str(tmp_path / "pipe"))
     assert found == {"rejoined_during_the_call": False, "read": 3.0}
 
 
+@pytest.mark.full
 def test_a_context_aborted_by_a_very_late_call_is_replaced_at_the_first_failure(cluster, tmp_path):
     found = cluster.run("rejoin_during_the_call", module="rejoining", path=str(tmp_path / "pipe"))
     assert found["error"].startswith("Cleanup ")
@@ -205,6 +212,7 @@ def test_the_chief_ends_by_itself_though_a_worker_was_stopped_and_nobody_has_not
         assert (cluster.exit_code("worker", 0), cluster.exit_code("ps", 0)) == (0, 0)
 
 
+@pytest.mark.full
 def test_the_chief_ends_by_itself_though_a_worker_is_stopped(cluster):
     """The last test: it ends the cluster."""
     arguments = {"signum": int(signal.SIGSTOP), "worker_timeout_seconds": 5.0}

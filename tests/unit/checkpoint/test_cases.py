@@ -109,6 +109,7 @@ def test_an_epoch_goes_on_with_its_next_batch_and_shows_all_its_steps(tmp_path, 
     assert "8/10" in shown and "10/10" in shown and "/20" not in shown and "Epoch 2/3" in shown
 
 
+@pytest.mark.full
 def test_the_second_run_does_the_epochs_that_are_left(tmp_path):
     assert jobs.fit(jobs.manager(tmp_path, save=EverySteps(10)), jobs.Interrupt(epochs=5), epochs=10) is None
     seen = jobs.Seen()

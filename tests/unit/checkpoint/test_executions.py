@@ -117,7 +117,7 @@ def test_a_short_last_execution_counts_as_the_steps_that_it_had(tmp_path):
         pytest.param({"kind": TwoOptimizers, "length": "unknown", "cut": 8}, marks=pytest.mark.full),
         pytest.param({"execution": 5, "cut": 7}, marks=pytest.mark.full),
         # An epoch of 9 steps is three executions of four; the sixth has but two left, the seventh begins a pass.
-        {"steps_per_epoch": 9, "epochs": 4, "cut": 8},
+        pytest.param({"steps_per_epoch": 9, "epochs": 4, "cut": 8}, marks=pytest.mark.full),
         pytest.param({"execution": 50, "cut": 1}, marks=pytest.mark.full),
     ],
     ids=["unknown length", "two applications a step", "five", "epochs of nine", "more than there are"],
@@ -134,7 +134,10 @@ def test_a_run_that_is_cut_is_the_run_that_was_not(tmp_path, arguments):
         assert checkpoints.state.step == iterations == counts.sum()
 
 
-@pytest.mark.parametrize("first, second", [(1, 4), (4, 3), pytest.param(3, 1, marks=pytest.mark.full)])
+@pytest.mark.parametrize(
+    "first, second",
+    [(1, 4), pytest.param(4, 3, marks=pytest.mark.full), pytest.param(3, 1, marks=pytest.mark.full)],
+)
 def test_another_number_of_steps_in_an_execution_reads_each_row_once(tmp_path, first, second):
     trained(tmp_path, cut=6, epochs=2, execution=first)
     counts, iterations, checkpoints = trained(tmp_path, epochs=2, execution=second)

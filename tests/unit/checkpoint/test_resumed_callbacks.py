@@ -149,6 +149,7 @@ def test_what_begins_change_is_as_without_the_cut(tmp_path, kind, ours_first):
         np.testing.assert_array_equal(found, expected)
 
 
+@pytest.mark.full
 def test_changes_of_the_program_between_its_restore_and_fit_stay(tmp_path):
     results(tmp_path, FirstBatchesOfAnEpoch, True, cut=6, epochs=1)
     checkpoints = jobs.manager(tmp_path, linear())
@@ -249,6 +250,7 @@ def test_a_setting_of_keras_that_training_changes_is_named(tmp_path):
         jobs.fit(jobs.manager(tmp_path, linear()), Grows("loss"))
 
 
+@pytest.mark.full
 def test_a_callback_that_two_fits_share_keeps_what_the_first_left(tmp_path):
     class Once(keras.callbacks.Callback):
         def __init__(self):
