@@ -154,6 +154,12 @@ def test_a_script_keeps_its_strategy(strategy, num_workers, num_streams, tmp_pat
     assert ("still share one random seed" in done.stderr) == (num_streams < num_workers)
 
 
+def test_a_strategy_for_one_process_gets_one_worker(tmp_path):
+    source = "def main():\n    tf.distribute.MirroredStrategy()\nopen('once', 'x')"
+    done = jobs.succeeded(jobs.train(tmp_path, "--workers", "2", script(tmp_path, source)))
+    assert done.stderr.count("starting 1 worker instead of 2") == 1 and (tmp_path / "once").exists()
+
+
 @pytest.mark.full
 def test_a_strategy_that_the_script_does_not_use_is_reported(tmp_path):
     source = """

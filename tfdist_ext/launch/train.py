@@ -106,6 +106,13 @@ def _start_tasks(
     prefers_one |= bool(environment.variable(environment.SLURM_JOBS))
     if given(arguments.workers) is None and prefers_one and not needs_workers:
         arguments.workers = 1
+    elif script.is_for_one_process and arguments.workers > 1 and not needs_workers:
+        # Further workers would train their own models, and race for the script's files.
+        say(
+            f"starting 1 worker instead of {arguments.workers}, because {script.path} creates a "
+            f"`{min(script.strategies)}`, which uses one process. Remove the strategy to train on several workers"
+        )
+        arguments.workers = 1
     command = [*_TASK, f"--drawn-seed={secrets.randbelow(2**31)}", *argv]
     variables = {} if _has_hash_seed() else {_HASH_SEED: "0"}
     return run.launch(parser, arguments, command, variables, as_one_process=True)
