@@ -226,6 +226,7 @@ from tfdist_ext.compat.keras_state import (
     reopen_summary_writers,
     saved_model_saving,
     saving_with_orbax_if,
+    sort_exported_variables,
 )
 from tfdist_ext.compat.large_variables import reads_in_slices, slice_transfers_if_large, transferred
 from tfdist_ext.compat.lasting_scope import (

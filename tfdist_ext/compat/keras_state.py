@@ -24,6 +24,18 @@ saved_model_saving = save
 _BOOKKEEPING = ("_self_", "_compile", "_functional", "_nodes", "_operations", "_tfdist", "_tracked")
 
 
+def sort_exported_variables(exported: object) -> None:
+    """Orders the variables of a Keras export by their creation. Keras' order depends on memory addresses."""
+
+    def creation(variable: tf.Variable) -> tuple[int, str]:
+        name, _, number = str(variable._unique_id).rpartition("_")
+        return int(number) if number.isdecimal() else -1, name
+
+    variables = getattr(exported, "_all_variables", None)
+    if isinstance(variables, list) and all(isinstance(variable, tf.Variable) for variable in variables):
+        exported._all_variables = sorted(variables, key=creation)  # type: ignore[attr-defined]
+
+
 def attribute_values(owner: object) -> list[tuple[str, object]]:
     """Returns the attributes of an object by name, without those that Keras and TensorFlow derive from others."""
     return [item for item in sorted(vars(owner).items()) if not item[0].startswith(_BOOKKEEPING)]

@@ -58,6 +58,8 @@ def _staging(original: _Function) -> _Function:
         # An existing file may be the leader's, and the weights of any model may have been copied from a trained one.
         if (not is_unrelated or tf.io.gfile.exists(os.fspath(path))) and _is_catching_up(path):
             return None
+        # A worker that loads an export while another replaces it reads files of both, so they must agree.
+        compat.sort_exported_variables(saved)
         with staged_files.staged(os.fspath(path)) as private:
             call.arguments[parameter] = private
             token = _is_staging.set(True)

@@ -271,3 +271,22 @@ def test_a_worker_that_is_catching_up_saves_only_new_files_of_plain_models(monke
     np.testing.assert_equal(
         keras.models.load_model(tmp_path / "new.keras").get_weights(), plain.get_weights()
     )
+
+
+def export_separately(directory):
+    strategy = make_strategy()
+    with strategy.scope():
+        keras.utils.set_random_seed(1)
+        layers = [keras.layers.Dense(2, bias_initializer="random_normal") for _ in range(5)]
+        model = keras.Sequential([keras.Input((2,)), *layers])
+    path = f"{directory}/{strategy.process_group.rank}"
+    model.export(path, verbose=False)
+    reader = tf.train.load_checkpoint(f"{path}/variables/variables")
+    names = [name for name in reader.get_variable_to_shape_map() if name.endswith("VARIABLE_VALUE")]
+    return {name: reader.get_tensor(name).tolist() for name in names}
+
+
+def test_workers_export_their_variables_under_the_same_keys(worker_pool, tmp_path):
+    """A worker that loads an export while another replaces it can get the graph of one and the values of the other."""
+    first, second = worker_pool.run(export_separately, directory=str(tmp_path))
+    assert len(first) >= 10 and first == second
