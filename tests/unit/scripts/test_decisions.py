@@ -103,7 +103,8 @@ def test_a_syntax_error_is_shown_as_python_shows_it(folder, capsys):
         ("plain.py", False, 2, False),
         ("plain.py", True, 1, False),
         ("own.py", False, 1, False),
-        ("--workers 2 own.py", True, 2, False),
+        ("--workers 2 own.py", True, 1, False),
+        ("--workers 2 plain.py", True, 2, False),
         ("--ps 1 plain.py", True, 2, True),
     ],
 )

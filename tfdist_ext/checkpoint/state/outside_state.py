@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import types
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -58,12 +59,12 @@ class OutsideState:
 
 def _fingerprint(value: Any) -> object:
     """Returns None for a value without state, and a new object for one whose progress cannot be seen."""
-    if python_objects.reshuffles(value) or (isinstance(value, Iterator) and not hasattr(value, "write")):
+    if python_objects.reshuffles(value) or (isinstance(value, Iterator) and not isinstance(value, io.IOBase)):
         return object()
     if isinstance(value, VARIABLES):
         # The local copy, because reading a distributed variable can be a collective.
         stored = compat.stored(value) if isinstance(value, keras.Variable) else value
-        local = getattr(stored, "values", [stored])[0]
+        local = stored.values[0] if isinstance(stored, tf.distribute.DistributedValues) else stored
         is_small = (local.shape.num_elements() or 0) <= _MAX_VARIABLE_SIZE
         return fingerprints.of_tensor(tf.convert_to_tensor(local)) if is_small else None
     if is_reference(value) or isinstance(value, _SAVED_OR_TOO_LARGE):
