@@ -38,6 +38,7 @@ class FileChanges:
     def __init__(self, *, notices_writes: bool):
         self._calls: set[str] | None = None
         self._of_leader: frozenset[str] = frozenset()
+        self._moved_from: dict[str, Any] = {}
         self._has_written = False
         self._notices_writes = notices_writes
         self._written_bytes: int | None = None
@@ -61,7 +62,10 @@ class FileChanges:
     def end(self) -> list[str]:
         """Ends the turn, and returns digests of its successful calls."""
         calls, self._calls, self._of_leader = self._calls, None, frozenset()
-        return list(calls or ())
+        # A repeated move discards its source, which is safe only if the repetition has created it.
+        kept = {digest for digest, source in self._moved_from.items() if os.path.lexists(source)}
+        self._moved_from = {}
+        return list((calls or set()) - kept)
 
     def _repeatable(
         self, original: Callable[..., None], name: str, num_paths: int, repeated: type[OSError], inverse: str
@@ -104,7 +108,9 @@ class FileChanges:
                         original(src, target, *args, **kwargs)
                     return target
             target = original(src, dst, *args, **kwargs)
-            calls.add(_digest("move", (src, dst, target)))
+            digest = _digest("move", (src, dst, target or dst))  # A move onto itself returns None.
+            calls.add(digest)
+            self._moved_from[digest] = os.path.abspath(src)
             return target
 
         return move

@@ -58,6 +58,19 @@ def test_repeated_moves_leave_the_files_of_one_process(changes, unpacks_again):
     assert expected[0] == ["data", "all/texts", "all/labels.csv"]
 
 
+@pytest.mark.parametrize("moves", [[("data", "data")], [("data", "old"), ("new", "data")]])
+def test_a_repeated_move_deletes_nothing_that_the_leader_left(changes, moves):
+    for name in ("data", "new"):
+        os.mkdir(name)
+        pathlib.Path(name, f"{name}.txt").touch()
+    changes.begin()
+    for source, target in moves:
+        shutil.move(source, target)
+    changes.begin(changes.end())
+    shutil.move(*moves[0])
+    assert sorted(path.name for path in pathlib.Path().rglob("*.txt")) == ["data.txt", "new.txt"]
+
+
 def test_all_workers_find_the_same_new_directory(changes):
     def new_run():
         for number in range(9):
