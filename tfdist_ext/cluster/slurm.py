@@ -97,8 +97,7 @@ def own_gpus(num_gpus: int, environ: Mapping[str, str] | None = None) -> range |
             SLURM_STEP_TASKS_PER_NODE.
 
     Returns:
-        Their numbers, or None where there is nothing to share out: another task sees others, or there are fewer GPUs
-        than tasks.
+        Their numbers, or None to keep all. With fewer GPUs than tasks, the tasks take one each in turn.
 
     Example:
         >>> environ = {"SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "3", "SLURM_GPUS_ON_NODE": "4",
@@ -111,10 +110,10 @@ def own_gpus(num_gpus: int, environ: Mapping[str, str] | None = None) -> range |
         return None
     counts = _counts(_read(environ, "SLURM_STEP_TASKS_PER_NODE"))
     num_tasks = counts[min(_number(environ, "SLURM_NODEID"), len(counts) - 1)]
-    share = num_gpus // num_tasks
-    if num_tasks == 1 or not share:
+    share = max(1, num_gpus // num_tasks)
+    if share >= num_gpus:
         return None
-    first = _number(environ, "SLURM_LOCALID") * share
+    first = _number(environ, "SLURM_LOCALID") * share % num_gpus
     return range(first, first + share)
 
 

@@ -78,9 +78,11 @@ class Request:
 
 
 def protection(
-    backend: str, cluster: ClusterSpecification, secret: str | None, insecure: bool
+    backend: str, cluster: ClusterSpecification, secret: str | None, insecure: bool, is_final: bool = True
 ) -> tuple[str | None, bool]:
     """Returns the `secret` and `insecure` of the process group, from the strategy's arguments and the environment.
+
+    Unless `is_final`, the workers may still fall back to the ring, so with a secret they may connect to decide that.
 
     Raises:
         AuthenticationError: The backend would send unencrypted gradients to another host without permission.
@@ -88,7 +90,11 @@ def protection(
     is_trusted = insecure or environment.trusts_network()
     exposed = [a for task, a in cluster.members if task in cluster.training_tasks and not is_loopback(a)]
     if backend in _UNENCRYPTED:
-        _check_unencrypted(_UNENCRYPTED[backend], [] if is_trusted else exposed, secret)
+        has_secret = bool(secret or environment.cluster_secret())
+        if is_final or not has_secret:
+            # Launchers generate a secret for every job, also on one host.
+            expects_encryption = bool(secret) or (has_secret and bool(exposed))
+            _check_unencrypted(_UNENCRYPTED[backend], [] if is_trusted else exposed, expects_encryption)
     elif insecure and secret:
         return secret, insecure  # The process group rejects the contradiction.
     secret = secret or environment.cluster_secret()
@@ -97,14 +103,14 @@ def protection(
     return secret, is_trusted and not secret
 
 
-def _check_unencrypted(name: str, exposed: list[str], secret: str | None) -> None:
+def _check_unencrypted(name: str, exposed: list[str], expects_encryption: bool) -> None:
     if exposed:
         raise errors.AuthenticationError(
             f"{name}, which sum gradients here, neither encrypt nor authenticate traffic with {exposed[0]}, and a "
             f"cluster secret does not protect them. On a network that you trust, set {environment.TRUSTED_NETWORK}=1 "
             'or pass `insecure=True`. Otherwise pass `all_reduce="ring"`, which uses the secret.'
         )
-    if secret or environment.cluster_secret():
+    if expects_encryption:
         logging.warning(
             "The cluster secret does not protect gradients: %s send them unencrypted. Results are not affected. Use "
             '`all_reduce="ring"` to encrypt them.',

@@ -16,7 +16,7 @@ from tfdist_ext.cluster.resolver import resolve_workers
 from tfdist_ext.collectives import TopK
 from tfdist_ext.elastic.options import Elastic
 from tfdist_ext.sharding.worker_layout import Layout
-from tfdist_ext.synchronous import backends, process_groups, tensorflow_collectives
+from tfdist_ext.synchronous import backends, process_groups, tensorflow_collectives, worker_gpus
 from tfdist_ext.synchronous.elastic import setup as elastic_setup
 from tfdist_ext.synchronous.elastic.extended import ElasticExtended
 from tfdist_ext.synchronous.elastic.hooks import ElasticHooks
@@ -39,11 +39,12 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             ClusterSpecification`. By default TF_CONFIG, else the tasks of `mpirun` or `srun`, else one task.
         communication_options: `tf.distribute.experimental.CommunicationOptions`. `bytes_per_pack` is the size of a
             message (by default TFDIST_EXT_BUCKET_BYTES, else 4 MiB), `timeout_seconds` the deadline of a collective
-            (600 by default); `implementation=NCCL` chooses `all_reduce="tensorflow"`, where `AUTO` means NCCL on
-            physical GPUs.
+            (600 by default); `implementation=NCCL` chooses `all_reduce="tensorflow"`, where `AUTO` means NCCL if
+            each replica has a physical GPU of its own.
         all_reduce: The all-reduce implementation: "ring" (this package's), "tensorflow" (TensorFlow's collectives,
             configured by `communication_options`) or "mpi" (through mpi4py). None selects TFDIST_EXT_ALL_REDUCE, else
-            "tensorflow" on GPUs, else "mpi" under `mpirun` without TF_CONFIG, else "ring".
+            "tensorflow" if all workers have GPUs and share none, else "mpi" under `mpirun` without TF_CONFIG, else
+            "ring".
         compression: `tfdist_ext.TopK` sends the largest entries of each gradient and carries the rest over to later
             steps, which changes the results. Requires the ring or MPI, and has no effect with one task.
         transfer_dtype: "bfloat16" or "float16" rounds gradients for transfer and adds them in float32, which changes
@@ -67,8 +68,8 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             detected immediately.
 
     Raises:
-        ValueError: An argument is invalid, or more than one of `compression`, `transfer_dtype` and TensorFlow's
-            collectives is requested.
+        ValueError: An argument is invalid, more than one of `compression`, `transfer_dtype` and TensorFlow's
+            collectives is requested, or NCCL is requested for replicas that share a GPU.
         ClusterSpecError: TF_CONFIG describes no usable cluster, or MPI does not have one rank for each worker.
         ImportError: MPI is required, and mpi4py or the MPI library is missing.
         StartupTimeoutError: A task did not start in time.
@@ -120,11 +121,15 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             mpirun.job_of(cluster) is not None,
             bool(tf.config.get_visible_devices("GPU")),
         )
-        backend = request.choose(num_workers=cluster.world_size, has_gpus=has_gpus, is_of_mpirun=is_of_mpirun)
-        secret, insecure = backends.protection(backend, cluster, cluster_secret, insecure)
+        choose = functools.partial(request.choose, num_workers=cluster.world_size, is_of_mpirun=is_of_mpirun)
+        backend, fallback = choose(has_gpus=has_gpus), choose(has_gpus=False)
+        protect = functools.partial(
+            backends.protection, cluster=cluster, secret=cluster_secret, insecure=insecure
+        )
+        secret, is_open = protect(backend, is_final=backend == fallback)
         options = process_groups.Options(
             secret=secret,
-            insecure=insecure,
+            insecure=is_open,
             on_mismatch=on_mismatch,
             start_timeout_seconds=start_timeout_seconds,
             peer_timeout_seconds=peer_timeout_seconds,
@@ -144,6 +149,20 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
                 "`transfer_dtype`": transfer_dtype,
             },
         )
+        if elastic is None and cluster.world_size > 1:
+            if backend == backends.TENSORFLOW:
+                tensorflow_collectives.TensorFlowCollectivesExtended.check_usable(cluster)
+            elif backend == backends.MPI:
+                mpi_session.check_usable()
+            decision = worker_gpus.agree(
+                process_groups.join(cluster, fallback, options).group, backend, request
+            )
+            if backend != fallback:
+                backend = backend if decision.uses_tensorflow else fallback
+                if backend != backends.RING:
+                    protect(backend)
+            if backend == backends.TENSORFLOW and not decision.allows_nccl:
+                communication_options = _without_nccl(communication_options)
         join = functools.partial(_join, backend, options, layout, shard_optimizer, shard_weights)
         self._collective_key_base = next_collective_key_base()
         extended: MultiWorkerExtended
@@ -232,6 +251,11 @@ def _join(
         mpi=uses_mpi,
     )
     return membership.over_mpi(options) if uses_mpi else membership
+
+
+def _without_nccl(options: compat.CommunicationOptions) -> compat.CommunicationOptions:
+    ring = tf.distribute.experimental.CommunicationImplementation.RING
+    return compat.CommunicationOptions(options.bytes_per_pack, options.timeout_seconds, ring)
 
 
 def _request(

@@ -56,12 +56,6 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
         shard_optimizer: bool = False,
         shard_weights: bool = False,
     ):
-        runtime = self.shared_runtime
-        if runtime is not None and (runtime.cluster != cluster or runtime.watchdog.failure):
-            raise RuntimeError(
-                "TensorFlow's collectives cannot be restarted after a failure or for another cluster. Restart the "
-                'process, or use `all_reduce="ring"`.'
-            )
         self._timeout_seconds = options.timeout_seconds or process_groups.DEFAULT_TIMEOUT_SECONDS
         options = compat.CommunicationOptions(options.bytes_per_pack, None, select_implementation(options))
         super().__init__(
@@ -81,6 +75,16 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
         if self._host is not None:
             self._cross_device_ops = self._host_cross_device_ops = self._all_reduce
         self.backend = describe_collectives(options, self.worker_devices)
+
+    @classmethod
+    def check_usable(cls, cluster: ClusterSpecification) -> None:
+        """Raises `RuntimeError` if this process cannot use TensorFlow's collectives with a cluster."""
+        runtime = cls.shared_runtime
+        if runtime is not None and (runtime.cluster != cluster or runtime.watchdog.failure):
+            raise RuntimeError(
+                "TensorFlow's collectives cannot be restarted after a failure or for another cluster. Restart the "
+                'process, or use `all_reduce="ring"`.'
+            )
 
     def _operations_among(self, host: HostCollectives, number: int) -> tf.distribute.CrossDeviceOps:
         """Returns collectives over the first device of each worker of a group, under a key of that group alone."""

@@ -189,6 +189,7 @@ def gpu_task(place, node, *, on_host="4", counts="2(x2)", tasks="4"):
         (gpu_task(1, 0, on_host="5"), [2, 3]),
         # Fewer GPUs than tasks, and none that Slurm knows of.
         (gpu_task(0, 0, on_host="1"), None),
+        (gpu_task(3, 0, on_host="2", counts="4", tasks="4"), [1]),
         (gpu_task(0, 0, on_host=""), None),
         ({}, None),
     ],
@@ -205,12 +206,12 @@ def test_gpus_that_slurm_has_shared_out_are_left_alone():
 
 
 @hypothesis.given(st.integers(1, 8), st.integers(1, 16))
-def test_no_gpu_belongs_to_two_tasks(num_tasks, num_gpus):
+def test_tasks_share_a_gpu_only_if_there_are_too_few(num_tasks, num_gpus):
     shares = [
         own_gpus(num_gpus, gpu_task(place, 0, on_host=str(num_gpus), counts=str(num_tasks), tasks="9"))
         for place in range(num_tasks)
     ]
     taken = [gpu for share in shares if share is not None for gpu in share]
-    assert len(taken) == len(set(taken)) and set(taken) <= set(range(num_gpus))
+    assert len(set(taken)) == min(len(taken), num_gpus) and set(taken) <= set(range(num_gpus))
     # All or none, and each the same.
     assert len({None if share is None else len(share) for share in shares}) == 1
