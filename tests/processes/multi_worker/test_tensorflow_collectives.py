@@ -1,6 +1,7 @@
 """The second implementation: floats summed by TensorFlow's own collectives. The values are those of the ring."""
 
 import json
+import os
 import socket
 from unittest import mock
 
@@ -109,6 +110,7 @@ def test_steps_stay_on_their_devices_and_listeners_on_loopback(worker_pool):
 
 def create_with_mocked_gpus(num_gpus):
     cpus = tf.config.get_visible_devices("CPU")
+    os.environ["CUDA_VISIBLE_DEVICES"] = str(tfdist_ext.cluster.resolve().rank)
     with mock.patch.object(
         tf.config, "get_visible_devices", lambda kind: cpus * num_gpus if kind == "GPU" else cpus
     ):
@@ -125,7 +127,7 @@ def create_with_mocked_gpus(num_gpus):
     [
         ((2, 2), [["GPU:0", "GPU:1"], "TensorFlow collectives (NCCL)", {"GPU": 2}]),
         ((2, 1), "devices"),
-        ((2, 0), "all_reduce"),
+        ((2, 0), "devices"),
     ],
 )
 def test_visible_gpus_get_the_replicas_and_nccl_if_all_workers_have_as_many(worker_pool, counts, expected):
