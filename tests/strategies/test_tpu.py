@@ -1,6 +1,8 @@
 """A TPU that is missing or does not fit is explained; full-state checkpoints work under TensorFlow's TPUStrategy."""
 
+import importlib.util
 import socket
+import tempfile
 
 import keras
 import numpy as np
@@ -8,8 +10,11 @@ import pytest
 import tensorflow as tf
 
 import tfdist_ext
+from tests import tiers
 from tests.strategies import tpu_stand_in
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
+from tfdist_ext.launch import selftest_checks
+from tfdist_ext.optimizers import RowWiseAdagrad
 from tfdist_ext.strategies import tpu_connection
 
 VERSIONS = {"tensorflow": "2.21.0", "tensorflow-tpu": None}
@@ -86,9 +91,10 @@ def assert_same_bits(model, other):
 
 
 @pytest.mark.full
-def test_fit_that_crashed_on_a_tpu_goes_on_bit_for_bit(monkeypatch, tmp_path):
-    strategy = tpu_stand_in.make_strategy(monkeypatch)
-    assert isinstance(strategy, tf.distribute.TPUStrategy) and strategy.num_replicas_in_sync == 4
+@pytest.mark.parametrize("num_cores", [1, 4])
+def test_fit_that_crashed_on_a_tpu_goes_on_bit_for_bit(monkeypatch, tmp_path, num_cores):
+    strategy = tpu_stand_in.make_strategy(monkeypatch, num_cores)
+    assert isinstance(strategy, tf.distribute.TPUStrategy) and strategy.num_replicas_in_sync == num_cores
     expected = train(strategy, tmp_path / "whole")
     # The tenth batch is in the middle of the second epoch; the last checkpoint is of step 8.
     train(strategy, tmp_path / "crashed", crash_after=10)
@@ -97,13 +103,14 @@ def test_fit_that_crashed_on_a_tpu_goes_on_bit_for_bit(monkeypatch, tmp_path):
     assert_same_bits(resumed, expected)
     for variable in resumed.trainable_variables:
         copies = [copy.numpy() for copy in variable.value.values]
-        assert len(copies) == 4 and all((copy == copies[0]).all() for copy in copies)
+        assert len(copies) == num_cores and all((copy == copies[0]).all() for copy in copies)
 
 
 @pytest.mark.parametrize("other", ["one_device", "mirrored"])
+@pytest.mark.parametrize("num_cores", [1, 4])
 @pytest.mark.full
-def test_the_state_of_a_tpu_is_restored_elsewhere(monkeypatch, tmp_path, other):
-    trained = train(tpu_stand_in.make_strategy(monkeypatch), tmp_path)
+def test_the_state_of_a_tpu_is_restored_elsewhere(monkeypatch, tmp_path, other, num_cores):
+    trained = train(tpu_stand_in.make_strategy(monkeypatch, num_cores), tmp_path)
     elsewhere = (
         tf.distribute.get_strategy()
         if other == "one_device"
@@ -127,6 +134,54 @@ def test_the_state_of_one_device_is_restored_on_a_tpu(monkeypatch, tmp_path):
     assert_same_bits(model, trained)
     model.fit(make_dataset(), epochs=1, shuffle=False, verbose=0)
     assert int(keras.ops.convert_to_numpy(model.optimizer.iterations)) == 24
+
+
+@pytest.mark.ci
+def test_a_single_chip_trains_like_one_device(monkeypatch, tmp_path):
+    expected = train(tf.distribute.get_strategy(), tmp_path / "one device")
+    assert_same_bits(train(tpu_stand_in.make_strategy(monkeypatch, 1), tmp_path / "chip"), expected)
+
+
+@pytest.mark.full
+def test_a_single_chip_passes_the_checks_of_selftest(monkeypatch, tmp_path):
+    strategy = tpu_stand_in.make_strategy(monkeypatch, 1)
+    assert "equal one device" in selftest_checks.equality(strategy)
+    assert "resumed at step" in selftest_checks.resume(strategy, str(tmp_path))
+
+
+@pytest.mark.full
+def test_the_notebook_runs_on_a_single_chip(monkeypatch, tmp_path, capsys):
+    strategy = tpu_stand_in.make_strategy(monkeypatch, 1)
+    monkeypatch.setattr(tfdist_ext, "strategy_from_environment", lambda: strategy)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    for name, value in {"TPU_NAME": "stand-in", "MPLBACKEND": "agg", "TF_CPP_MIN_LOG_LEVEL": "3"}.items():
+        monkeypatch.setenv(name, value)
+    from tests.notebooks import execution
+
+    installation, *cells = execution.code_cells(execution.read(execution.NOTEBOOKS["colab_tpu"]))
+    assert "%pip" in installation.source
+    exec("\n".join(cell.source for cell in cells), {"find_spec": importlib.util.find_spec})
+    result = capsys.readouterr().out.splitlines()[-1]
+    assert result.startswith("A TPU was used. 8 epochs on 1 TPU core and 3 on one CPU")
+
+
+@pytest.mark.parametrize("num_cores", tiers.short([4], [1, 4]))
+def test_row_wise_adagrad_sums_repeated_ids_as_on_one_device(monkeypatch, num_cores):
+    ids = np.array([1, 1, 2, 1, 5, 5, 2, 0] * 2)
+
+    def trained(strategy, dtype):
+        with strategy.scope():
+            table = keras.layers.Embedding(7, 3, weights=np.arange(21.0).reshape(7, 3) / 21, dtype=dtype)
+            model = keras.Sequential([keras.Input((), dtype="int32"), table])
+            model.compile(RowWiseAdagrad(0.5), keras.losses.MeanSquaredError(dtype=dtype), jit_compile=False)
+        data = tf.data.Dataset.from_tensor_slices((ids, np.ones((16, 3), dtype)))
+        model.fit(data.batch(8, drop_remainder=True), shuffle=False, verbose=0)
+        return model.get_weights()[0]
+
+    expected = trained(tf.distribute.get_strategy(), "float64")
+    # Two steps on values near 1, each with a few float32 roundings of 6e-8.
+    found = trained(tpu_stand_in.make_strategy(monkeypatch, num_cores), "float32")
+    np.testing.assert_allclose(found, expected, rtol=0, atol=1e-6)
 
 
 def test_an_environment_with_a_tpu_gets_its_strategy(monkeypatch):

@@ -46,7 +46,10 @@ class RowWiseAdagrad(compat.ExtensibleAdagrad, sparse_gradients.RowWise):
             return super().add_variable_from_reference(reference_variable, name, initializer)
 
     def clip_with(self, clip: Callable[[list[Any]], list[Any]], gradients: list[Any]) -> list[Any]:
-        """Sums the gradients of repeated IDs, and clips them without making them dense."""
+        """Sums the gradients of repeated IDs, and clips them without making them dense, except on TPUs."""
+        if isinstance(tf.distribute.get_strategy(), tf.distribute.TPUStrategy):
+            # The number of distinct IDs is not a static shape, and the TPU's all-reduce needs dense gradients anyway.
+            gradients = [tf.convert_to_tensor(gradient) for gradient in gradients]
         return sparse_gradients.clipped(self, clip, gradients)
 
     def update_step(
