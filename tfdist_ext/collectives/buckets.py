@@ -6,6 +6,10 @@ from collections.abc import Sequence
 
 from tfdist_ext.collectives.buffer_pool import ALIGNMENT_BYTES
 
+# Large enough that the number of messages costs little, small enough that a large model's first message leaves while
+# the rest of the backward pass runs. On 2 processes of one host, 2, 4 and 8 MiB could not be told apart.
+DEFAULT_BYTES_PER_PACK = 4 * 1024 * 1024
+
 # Segments start at multiples of the alignment, so that TensorFlow takes each one over without a copy.
 
 
@@ -50,6 +54,22 @@ def plan_buckets(
         if bytes_per_pack and size >= bytes_per_pack:
             del open_buckets[dtype]
     return buckets
+
+
+def plan_packs(dtypes: Sequence[str], num_bytes: Sequence[int], bytes_per_pack: int) -> list[list[int]]:
+    """Like `plan_buckets`, for devices, where joining tensors costs a copy: one that fills a pack is sent alone.
+
+    The packs are in the order in which backpropagation completes them.
+
+    Example:
+        >>> plan_packs(["float32"] * 4, [8, 1, 8, 1], bytes_per_pack=8)
+        [[2], [3, 1], [0]]
+    """
+    kinds = [
+        f"alone {index}" if 0 < bytes_per_pack <= size else dtype
+        for index, (dtype, size) in enumerate(zip(dtypes, num_bytes, strict=True))
+    ]
+    return sorted(plan_buckets(kinds, num_bytes, bytes_per_pack), key=min, reverse=True)
 
 
 def segment_starts(lengths: Sequence[int], item_bytes: int) -> tuple[list[int], int]:

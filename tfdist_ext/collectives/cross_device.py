@@ -54,7 +54,7 @@ class RingAllReduce(tf.distribute.CrossDeviceOps):
             own = [local.sum_duplicate_rows(sums[i]) for i in sorted(sparse)]
             for i, rows in zip(sorted(sparse), self._host.gather_rows(own, f"{name}/rows"), strict=True):
                 sums[i] = rows
-        return [local.sum_duplicate_rows(v) if i in sparse else v for i, v in enumerate(sums)]
+        return [local.sum_rows_in_order(v) if i in sparse else v for i, v in enumerate(sums)]
 
     # --- tf.distribute.CrossDeviceOps ----------------------------------------------------------------------------
     def reduce_implementation(self, reduce_op, per_replica_value, destinations, options):

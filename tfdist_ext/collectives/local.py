@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import tensorflow as tf
 
 
@@ -38,4 +40,22 @@ def sum_duplicate_rows(value: tf.IndexedSlices) -> tf.IndexedSlices:
     """
     unique, positions = tf.unique(value.indices)
     rows = tf.math.unsorted_segment_sum(value.values, positions, tf.shape(unique)[0])
+    return tf.IndexedSlices(rows, unique, value.dense_shape)
+
+
+def sum_rows_in_order(value: tf.IndexedSlices) -> tf.IndexedSlices:
+    """Like `sum_duplicate_rows`, with the same bits on every replica that has the same rows.
+
+    On GPUs, `UnsortedSegmentSum` adds with atomics. The kernel used here sorts the rows instead.
+    """
+    if not (value.dtype.is_floating and tf.config.get_visible_devices("GPU")):
+        with tf.device("/device:CPU:0") if value.dtype.is_complex else contextlib.nullcontext():
+            return sum_duplicate_rows(value)
+    unique, positions = tf.unique(value.indices)
+    rows = tf.raw_ops.SparseSegmentSumGrad(
+        grad=value.values,
+        indices=positions,
+        segment_ids=tf.range(tf.size(positions, tf.int64)),
+        output_dim0=tf.size(unique),
+    )
     return tf.IndexedSlices(rows, unique, value.dense_shape)

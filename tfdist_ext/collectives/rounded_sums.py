@@ -113,7 +113,7 @@ class RoundedSums:
         own = [tf.IndexedSlices(values[i], rows.indices, rows.dense_shape) for i, rows in sparse.items()]
         for i, rows in zip(sparse, self.host.gather_rows(own, f"{sent.name}/rows"), strict=True):
             restored = tf.IndexedSlices(sent.restore(i, rows.values), rows.indices, rows.dense_shape)
-            sums[i] = local.sum_duplicate_rows(restored)
+            sums[i] = local.sum_rows_in_order(restored)
         return sums
 
     def _agree_on_units(

@@ -30,6 +30,7 @@ from tfdist_ext.compat.checkpoints import (
     trained_variables,
     variables_in_containers,
 )
+from tfdist_ext.compat.collective_instances import fixed_instance_key, launch_collective
 from tfdist_ext.compat.cpu_runtime import requested_bytes_per_pack, uses_onednn
 from tfdist_ext.compat.dataset_adapters import AdapterCalls, PyDatasetAdapter
 from tfdist_ext.compat.dataset_seeds import (
@@ -265,6 +266,7 @@ from tfdist_ext.compat.operations import (
     is_branch,
     local_update,
     watching_eager_operations,
+    watching_new_operations,
 )
 from tfdist_ext.compat.ordering import explicit_order, order_by_device
 from tfdist_ext.compat.patches import TensorFlowTrainer, replace, replace_property

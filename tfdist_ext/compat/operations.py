@@ -8,7 +8,7 @@ import functools
 import inspect
 import re
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
 import tensorflow as tf
@@ -146,6 +146,21 @@ def watching_eager_operations(note: Callable[[str, Sequence[Any]], None]) -> Ite
     def callback(kind: str, inputs: Sequence[Any], *_: Any, graph: tf.Graph | None = None, **__: Any) -> None:
         if graph is None:
             note(kind, inputs)
+
+    op_callbacks.add_op_callback(callback)
+    try:
+        yield
+    finally:
+        op_callbacks.remove_op_callback(callback)
+
+
+@contextlib.contextmanager
+def watching_new_operations(kinds: Container[str], note: Callable[[tf.Operation], None]) -> Iterator[None]:
+    """Calls a function with each operation of some types that this thread adds to a graph, also within branches."""
+
+    def callback(kind: str, *_: Any, op_name: str | None = None, graph: tf.Graph | None = None) -> None:
+        if graph is not None and kind in kinds:
+            note(graph.get_operation_by_name(op_name))
 
     op_callbacks.add_op_callback(callback)
     try:

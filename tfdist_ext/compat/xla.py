@@ -38,9 +38,9 @@ def mark_for_xla(op: tf.Operation) -> None:
 def _compilable_types() -> frozenset[str]:
     with tf.init_scope():  # XLA registers its kernels when it is first used.
         tf.function(lambda x: x + x, jit_compile=True, autograph=False)(tf.constant(0.0))
-    return frozenset(
-        k.op for k in kernels.get_all_registered_kernels().kernel if k.device_type == "XLA_CPU_JIT"
-    )
+    known = {k.op for k in kernels.get_all_registered_kernels().kernel if k.device_type == "XLA_CPU_JIT"}
+    # XLA's own collectives have no deadline, and are not ordered with the others.
+    return frozenset(kind for kind in known if not kind.startswith("Collective"))
 
 
 def operations_without_xla_kernel(graph: tf.Graph) -> list[str]:

@@ -35,9 +35,9 @@ def apply(optimizer, gradients, variables, method: str = "apply") -> None:
         variables: Keras variables.
         method: The `OptimizerCall` of the step, or the name of the method that it called.
     """
-    # One replica keeps the exact bits of plain Keras.
-    is_distributed = _communicates(tf.distribute.get_strategy())
-    with after(gradients), fused_updates.fusing(optimizer) if is_distributed else contextlib.nullcontext():
+    # One replica keeps the exact bits of plain Keras, and XLA fuses by itself.
+    fuses = _communicates(tf.distribute.get_strategy()) and not compat.is_compiling()
+    with after(gradients), fused_updates.fusing(optimizer) if fuses else contextlib.nullcontext():
         with _by_rows(optimizer, gradients, variables) as gradients:
             apply_at_once(optimizer, gradients, variables, method)
 

@@ -63,7 +63,7 @@ class WholeScript:
             strategy.extended.follows_leaders_input = True
             leaders_arrays.use_in_predictions(strategy, group)
         if hooks.is_synchronous(strategy) and self.is_distributed:
-            strategy.extended.added_routes = [Occurrences(strategy.extended.groups.data)]
+            strategy.extended.added_routes = [Occurrences(strategy.extended.gather_rows)]
         current = self
         compat.around_graph_resets(self._outside_of_scope)
         compat.before_new_strategies(self._hand_over)

@@ -14,7 +14,9 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors
-from tfdist_ext.collectives import StreamAbandoned
+from tfdist_ext.cluster import environment
+from tfdist_ext.collectives import StreamAbandoned, buckets
+from tfdist_ext.collectives import local as local_sums
 from tfdist_ext.data.replicas import datasets_of_functions, distributed_dataset, leaders_batches
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
@@ -59,6 +61,11 @@ _VARIABLE_CLASSES = {
 }
 
 
+def pack_bytes(options: compat.CommunicationOptions) -> int:
+    """Returns the size from which gradients are sent: that of the options, of the environment, or the default."""
+    return options.bytes_per_pack or environment.bucket_bytes() or buckets.DEFAULT_BYTES_PER_PACK
+
+
 # A type checker sees the mixins on top of what they are mixed into.
 _Extended: Any = compat.MirroredExtended if TYPE_CHECKING else object
 
@@ -84,6 +91,8 @@ class SynchronousExtended(_Extended):
     may_resize = False
     # The size of the global batch that is being traced, if it is static although those of the replicas are not.
     static_batch_size: int | None = None
+    # The pack size of TensorFlow's collectives if they sum the gradients, else 0.
+    bytes_per_device_pack = 0
     # A short description of the all-reduce implementation.
     backend: str = "local sum"
 
@@ -204,6 +213,11 @@ class SynchronousExtended(_Extended):
             For each value the list of the sum's copies on the local replicas.
         """
         raise NotImplementedError
+
+    def gather_rows(self, per_replica: Sequence[Sequence[tf.IndexedSlices]], name: str) -> Sequence[Any]:
+        """Like `sum_over_replicas` for sparse values, but keeps repeated rows. A result may lack the local copies."""
+        own = list(map(local_sums.sum_replicas, per_replica))
+        return own if self.groups.data is None else self.groups.data.gather_rows(own, name)
 
     @property
     def gradient_routes(self) -> Sequence[Route]:

@@ -8,6 +8,7 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.sharding import sparse_gradients
 
 
 def checked(devices) -> list[str]:
@@ -89,4 +90,8 @@ def _with_slash(name: str) -> str:
 
 def copies(value: Any, devices: Sequence[str]) -> list[Any]:
     """Returns a tensor or `tf.IndexedSlices` on each device."""
-    return [compat.copy_to_device(value, device) for device in devices] if len(devices) > 1 else [value]
+    results = [compat.copy_to_device(value, device) for device in devices] if len(devices) > 1 else [value]
+    if isinstance(value, tf.IndexedSlices) and sparse_gradients.is_distinct(value.indices):
+        for result in results:
+            sparse_gradients.distinct(result.indices)
+    return results

@@ -12,7 +12,7 @@ from tfdist_ext import compat
 from tfdist_ext.collectives import device_sums
 from tfdist_ext.collectives.cross_device import RingAllReduce
 from tfdist_ext.synchronous import local_devices
-from tfdist_ext.synchronous.extended import SynchronousExtended
+from tfdist_ext.synchronous.extended import SynchronousExtended, pack_bytes
 from tfdist_ext.synchronous.gpu_memory import let_memory_grow
 from tfdist_ext.synchronous.strategy import SynchronousStrategy
 
@@ -61,7 +61,10 @@ class MirroredExtended(SynchronousExtended, compat.MirroredExtended):
         super().__init__(container_strategy, devices=devices, cross_device_ops=cross_device_ops)
         self._sums_itself = self._cross_device_ops is self._own_sum
         if len(devices) > 1 and isinstance(self._cross_device_ops, compat.TensorFlowCollectives):
-            self.backend = describe_collectives(self._communication_options, devices)
+            options = self._communication_options
+            self.bytes_per_device_pack = pack_bytes(options)
+            self._communication_options = options.merge(compat.CommunicationOptions(pack_bytes(options)))
+            self.backend = describe_collectives(options, devices)
         elif len(devices) > 1 and not self._sums_itself:
             self.backend = type(self._cross_device_ops).__name__
 

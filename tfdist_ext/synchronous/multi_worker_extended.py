@@ -14,7 +14,6 @@ from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat, errors
-from tfdist_ext.cluster import environment
 from tfdist_ext.collectives.cross_device import RingAllReduce
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.mpi.group import MpiGroup
@@ -24,7 +23,7 @@ from tfdist_ext.sharding import slots
 from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.synchronous import local_devices, texts
 from tfdist_ext.synchronous.consistency import values as variable_values
-from tfdist_ext.synchronous.extended import SynchronousExtended
+from tfdist_ext.synchronous.extended import SynchronousExtended, pack_bytes
 from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.fully_sharded.feature import WeightSharding
 from tfdist_ext.synchronous.fully_sharded.variable import request_sharding
@@ -43,10 +42,6 @@ from tfdist_ext.synchronous.tables.gradient_rows import ByRows
 from tfdist_ext.synchronous.tables.lookups import BatchedLookups
 from tfdist_ext.synchronous.tensor_parallel.feature import TensorParallelism
 from tfdist_ext.synchronous.worker_groups import SharedBatch, WorkerGroups
-
-# Large enough that the number of messages costs little, small enough that a large model's first message leaves while
-# the rest of the backward pass runs. On 2 processes of one host, 2, 4 and 8 MiB could not be told apart.
-_DEFAULT_BYTES_PER_PACK = 4 * 1024 * 1024
 
 
 @dataclasses.dataclass
@@ -99,10 +94,7 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         self._is_chief = cluster.is_chief
         if group is not None:
             self.backend = "MPI" if isinstance(group, MpiGroup) else "tfdist_ext ring"
-            bytes_per_pack = (
-                communication_options.bytes_per_pack or environment.bucket_bytes() or _DEFAULT_BYTES_PER_PACK
-            )
-            world = HostCollectives(group, bytes_per_pack, container_strategy.note_failure)
+            world = HostCollectives(group, pack_bytes(communication_options), container_strategy.note_failure)
             self.groups = WorkerGroups.of(world, layout or Layout())
         if (self.groups.model is not None or shard_weights) and len(self.worker_devices) > 1:
             raise ValueError(

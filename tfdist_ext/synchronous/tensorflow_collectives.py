@@ -14,12 +14,13 @@ from tfdist_ext import compat, errors
 from tfdist_ext.cluster import ClusterSpecification, listeners
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.collectives import ProcessGroup
-from tfdist_ext.collectives.device_sums import Value
+from tfdist_ext.collectives.device_sums import Value, can_gather, gather_on_devices
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.tensorflow_all_reduce import FirstDeviceCollectives, TensorFlowAllReduce
 from tfdist_ext.collectives.watchdog import Watchdog
 from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.synchronous import local_devices, process_groups
+from tfdist_ext.synchronous.extended import pack_bytes
 from tfdist_ext.synchronous.gradients.routes import Exact, Route
 from tfdist_ext.synchronous.mirrored import describe_collectives
 from tfdist_ext.synchronous.multi_worker_extended import MultiWorkerExtended
@@ -57,7 +58,7 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
         shard_weights: bool = False,
     ):
         self._timeout_seconds = options.timeout_seconds or process_groups.DEFAULT_TIMEOUT_SECONDS
-        options = compat.CommunicationOptions(options.bytes_per_pack, None, select_implementation(options))
+        options = compat.CommunicationOptions(pack_bytes(options), None, select_implementation(options))
         super().__init__(
             container_strategy, cluster, options, join, None, None, layout, shard_optimizer, shard_weights
         )
@@ -74,6 +75,7 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
         )
         if self._host is not None:
             self._cross_device_ops = self._host_cross_device_ops = self._all_reduce
+            self.bytes_per_device_pack = options.bytes_per_pack
         self.backend = describe_collectives(options, self.worker_devices)
 
     @classmethod
@@ -128,7 +130,7 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
         return tuple(f"{worker_device}/device:{kind}:{index}" for index in range(count)), kind
 
     def _default_route(self) -> Route:
-        # Nothing starts early, because TensorFlow schedules its own collectives.
+        # TensorFlow starts each collective as soon as its gradients are computed.
         return Exact(self.sum_over_replicas)
 
     @property
@@ -147,6 +149,13 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
         if self._host is None:
             return super().sum_over_replicas(per_replica, name, counts_step)
         return self._all_reduce.sum_on_devices(per_replica, self._communication_options)
+
+    def gather_rows(self, per_replica: Sequence[Sequence[tf.IndexedSlices]], name: str) -> Sequence[Any]:
+        """See `SynchronousExtended.gather_rows`."""
+        if self._host is None or not all(can_gather(parts[0]) for parts in per_replica):
+            return super().gather_rows(per_replica, name)
+        arguments = self._operations, self._communication_options, per_replica, self.worker_devices
+        return self._watchdog.watch(self._host, per_replica, lambda: gather_on_devices(*arguments))
 
 
 def select_implementation(

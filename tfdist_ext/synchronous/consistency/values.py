@@ -45,7 +45,7 @@ def broadcast(variable: tf.Variable, group: ProcessGroup) -> None:
     """Assigns the chief's value to all copies of a numeric variable. Runs on every worker."""
     for rows in _chunks(variable):
         chunk = _from_chief(variable, rows, group)
-        for copy in _copies(variable) if group.rank else ():
+        for copy in _copies(variable)[0 if group.rank else 1 :]:
             with tf.device(copy.device):
                 if rows is None:
                     copy.assign(chunk)

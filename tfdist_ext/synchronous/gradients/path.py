@@ -11,6 +11,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.collectives import buckets
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.graph_walk import producers, reachable
@@ -46,6 +47,7 @@ class GradientPath:
         self._ring: HostCollectives | None = (
             None if tf.executing_eagerly() or not can_start else extended.groups.data
         )
+        self._bytes_per_pack = extended.bytes_per_device_pack
         # The positions of the values in each bucket that has started, and what waits for it.
         self._started: list[tuple[list[int], Finish]] = []
         # The positions whose values `start` has replaced with this worker's parts of the sums.
@@ -83,20 +85,19 @@ class GradientPath:
         """
         self._started, self._finished = [], set()
         if self._ring is None:
+            if self._bytes_per_pack and not tf.executing_eagerly():
+                _compute_by_packs(values[: len(variables)], self._bytes_per_pack)
             return list(values)
         terms = self._terms(variables, ([value] for value in values[: len(variables)]))
         dense = {index: term for index, term in enumerate(terms) if isinstance(term.parts[0], tf.Tensor)}
         route, early = next((pair for pair in self._by_route(dense) if pair[0].can_start), (None, {}))
         positions = list(early)
-        buckets = [
+        planned = [
             [positions[i] for i in bucket] for bucket in self._ring.plan([values[i] for i in positions])
         ]
-        if route is None or len(buckets) < 2 or (only_parts and not route.keeps_parts):
+        if route is None or len(planned) < 2 or (only_parts and not route.keeps_parts):
             return list(values)
-        # TensorFlow runs stateful operations in the order of their creation, so their inputs cannot wait for a bucket.
-        scheduled: set[tf.Operation] = set()
-        operations = values[positions[0]].graph.get_operations()
-        _add_ancestors(scheduled, [op for op in operations if op.op_def.is_stateful])
+        scheduled = _unmovable(values[positions[0]].graph)
         handles: list[tf.Tensor] = []
         values = list(values)
 
@@ -106,12 +107,12 @@ class GradientPath:
                 values[index] = part
             self._finished.update(bucket)
 
-        for number, bucket in enumerate(buckets):
+        for number, bucket in enumerate(planned):
             # Left to itself, the executor computes all input gradients before any weight gradient.
             for op in _add_ancestors(scheduled, [values[index].op for index in bucket]):
                 if handles and op.type.startswith(_EXPENSIVE):
                     compat.run_after(op, handles[-1].op)
-            if bucket is not buckets[-1]:
+            if bucket is not planned[-1]:
                 handle, finish = route.start(
                     [terms[i] for i in bucket], f"gradients/early {number}", not number
                 )
@@ -153,6 +154,32 @@ class GradientPath:
             total if isinstance(total, list) else local_devices.copies(total, self._devices)
             for _, total in sorted(totals.items())
         ]
+
+
+def _compute_by_packs(gradients: Sequence[Value], bytes_per_pack: int) -> None:
+    """Orders backpropagation so that each pack is complete, and its all-reduce can start, before the next is begun."""
+    graph = tf.compat.v1.get_default_graph()
+    dense = [
+        gradient for gradient in gradients if tf.is_symbolic_tensor(gradient) and gradient.graph is graph
+    ]
+    sizes = [(gradient.shape.num_elements() or 0) * gradient.dtype.size for gradient in dense]
+    packs = buckets.plan_packs([gradient.dtype.name for gradient in dense], sizes, bytes_per_pack)
+    scheduled, before = _unmovable(graph) if len(packs) > 1 else set(), None
+    for pack in packs:
+        operations = [dense[index].op for index in pack]
+        for op in _add_ancestors(scheduled, operations):
+            if before is not None and op.type.startswith(_EXPENSIVE):
+                compat.run_after(op, before)
+        if pack is not packs[-1]:
+            with tf.control_dependencies(operations):
+                before = tf.no_op()
+
+
+def _unmovable(graph: tf.Graph) -> set[tf.Operation]:
+    """TensorFlow runs stateful operations in the order of their creation, so their inputs cannot wait for a bucket."""
+    found: set[tf.Operation] = set()
+    _add_ancestors(found, [op for op in graph.get_operations() if op.op_def.is_stateful])
+    return found
 
 
 def _add_ancestors(known: set[tf.Operation], operations: Iterable[tf.Operation]) -> list[tf.Operation]:

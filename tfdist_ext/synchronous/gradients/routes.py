@@ -127,11 +127,11 @@ class Occurrences(Route):
     """Concatenates the sparse gradients of replicated tables without summing repeated IDs, as Keras on one device.
 
     Args:
-        host: The collectives of the workers, or None for one process.
+        gather_rows: See `SynchronousExtended.gather_rows`.
     """
 
-    def __init__(self, host: HostCollectives | None):
-        self._host = host
+    def __init__(self, gather_rows: Callable[..., Sequence[Any]]):
+        self._gather_rows = gather_rows
 
     def takes(self, term: Term) -> bool:
         """See `Route`."""
@@ -141,8 +141,7 @@ class Occurrences(Route):
 
     def sum(self, terms: Sequence[Term], step: Step) -> Sequence[Value]:
         """See `Route`."""
-        own = [local.sum_replicas(term.parts) for term in terms]
-        return own if self._host is None else self._host.gather_rows(own, f"{step.name}/occurrences")
+        return self._gather_rows([term.parts for term in terms], f"{step.name}/occurrences")
 
 
 class Rounded(Route):

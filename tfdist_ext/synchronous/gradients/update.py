@@ -15,21 +15,24 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.collectives import local
 from tfdist_ext.collectives.host_ops import HostCollectives
-from tfdist_ext.keras_seams import known_code, optimizers
+from tfdist_ext.keras_seams import known_code
 from tfdist_ext.sharding import exchange, row_update, slots, sparse_gradients
 from tfdist_ext.sharding.dynamic.table import table_of
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.sparse_gradients import values_of, with_values
 from tfdist_ext.step.capture import Application
 from tfdist_ext.synchronous import sharded_optimizer
+from tfdist_ext.synchronous.gradients import gpu_update
 from tfdist_ext.synchronous.tables.variable import over_workers, table_over_workers
 
 
 def own_part(variable: keras.Variable, gradient: Any) -> Any:
     """Returns this worker's part of a gradient that is the same on all workers."""
     if (table := over_workers(variable)) is None or table.is_fully_sharded:
-        return sparse_gradients.summed(gradient) if sparse_gradients.is_summed(variable) else gradient
+        is_summed = isinstance(gradient, tf.IndexedSlices) and sparse_gradients.is_summed(variable)
+        return local.sum_rows_in_order(gradient) if is_summed else gradient
     dynamic = table_of(variable)
     return sparse_gradients.summed(dynamic.split(gradient)[0] if dynamic else table.partition.take(gradient))
 
@@ -42,7 +45,7 @@ def apply(
     state = [*variables, *(v for inner in inners for v in (*compat.variables_of(inner), *inner.variables))]
     sharded = {id(v): (v, stored) for v in state if (stored := over_workers(v)) is not None}
     if not sharded and not plan:
-        return optimizers.apply(optimizer, _final(gradients, variables), variables, method)
+        return gpu_update.apply(optimizer, _final(gradients, variables), variables, method)
     partitions = {key: stored.partition for key, (_, stored) in sharded.items()}
     partitions |= {key: assignment.slots for key, assignment in plan.items()}
     gathered = {key for key, (_, stored) in sharded.items() if stored.is_fully_sharded}
@@ -65,7 +68,7 @@ def apply(
             check = functools.partial(_is_finite_everywhere, world, optimizer.check_finite)
             stack.enter_context(compat.replaced(optimizer, check_finite=check))
         with world.after_earlier_collectives():
-            optimizers.apply(optimizer, gradients, variables, method)
+            gpu_update.apply(optimizer, gradients, variables, method)
         # Collectives in the optimizer's branches are ordered by the variables that those branches write.
         for first in (own[0] for own in updated.values() if own):
             world.continue_after(tf.reduce_sum(tf.reshape(first, [-1])[:1]))

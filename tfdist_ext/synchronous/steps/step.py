@@ -77,6 +77,11 @@ class Step(DistributedStep):
             logs = extended.call_for_each_replica(self._run_alone, args=(strategy, data))
             marks.end(step_batches.known_rows(data))
             return logs
+        with xla.in_step_of(self.model):
+            return self._run_together(strategy, data)
+
+    def _run_together(self, strategy: tf.distribute.Strategy, data: Any) -> Any:
+        extended, marks = strategy.extended, self.marks
         run = self._capture(strategy, step_batches.as_replica_batches(strategy, data))
         marks.after(run.values)
         if not (self._has_checked_randomness or tf.executing_eagerly()):
@@ -138,13 +143,17 @@ class Step(DistributedStep):
 
         def commit(local: int) -> Any:
             gradients, updates, logged, counts = packed.divide([copies[local] for copies in sums])
-            new_values = packing.new_values(packed.updates, updates, counts[0])
             if (call := packed.application) is not None:
                 update.apply_if(counts[-1] == 0 if packed.is_conditional else None, call, gradients)
-            logs = None if local else packed.logs.resolve(logged, new_values)
-            for variable, value in new_values:
-                variable.assign(value)
-            return logs
+
+            def assign() -> Any:
+                new_values = packing.new_values(packed.updates, updates, counts[0])
+                logs = None if local else packed.logs.resolve(logged, new_values)
+                for variable, value in new_values:
+                    variable.assign(value)
+                return logs
+
+            return xla.compiled_commit(assign)
 
         return extended.update_each_local_replica(commit)[0]
 

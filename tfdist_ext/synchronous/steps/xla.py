@@ -1,10 +1,12 @@
-"""Compiles the forward and backward pass of a replica with XLA. Collectives and the update stay outside."""
+"""Compiles each replica's forward and backward pass with XLA, and on GPUs its commit. Collectives stay outside."""
 
 from __future__ import annotations
 
+import contextlib
+import contextvars
 import functools
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
 
 import keras
 import tensorflow as tf
@@ -13,8 +15,11 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.collectives import watchdog
 from tfdist_ext.keras_seams.hooks import is_synchronous
+from tfdist_ext.synchronous import local_devices
 
 _Compute = Callable[[], list[Any]]
+_Result = TypeVar("_Result")
+_compiles_commit = contextvars.ContextVar("compiles_commit", default=False)
 
 
 def install() -> None:
@@ -31,6 +36,10 @@ def _num_devices(model: keras.Model) -> int:
     return strategy.num_replicas_in_sync * strategy.extended.groups.layout.workers_per_copy
 
 
+def _is_on_gpus(model: keras.Model) -> bool:
+    return local_devices.num_gpus_among(model.distribute_strategy.extended.worker_devices) > 0
+
+
 def _allowing_replicas(original: property) -> property:
     def assign(model: keras.Model, value: bool) -> None:
         if _num_devices(model) > 1:
@@ -43,11 +52,10 @@ def _allowing_replicas(original: property) -> property:
 
 def _auto_as_without_strategy(original: Callable[[keras.Model], bool]) -> Callable[[keras.Model], bool]:
     def resolve(self: keras.Model) -> bool:
-        return (
-            compat.without_strategy(self, lambda: original(self))
-            if _num_devices(self) == 1
-            else original(self)
-        )
+        count = _num_devices(self)
+        if count == 1 or (count and _is_on_gpus(self)):
+            return compat.without_strategy(self, lambda: original(self))
+        return original(self)
 
     return resolve
 
@@ -61,15 +69,15 @@ def compiled(model: keras.Model, compute: _Compute) -> list[Any]:
     """Runs a computation without collectives, as one XLA program if the model asks for that."""
     if not is_requested(model):
         return compute()
-    function = tf.function(compute, jit_compile=True, autograph=False).get_concrete_function()
-    unsupported = compat.operations_without_xla_kernel(function.graph)
-    if not unsupported:
+    function, obstacles = _trace(compute)
+    if not obstacles:
         return function()
     logging.log_first_n(
         logging.WARNING,
         "XLA cannot compile %s in model `%s`, so only the operations around it are compiled. Only speed is affected. "
-        "Move that code into the input pipeline, or pass `jit_compile=False`.",
-        *(1, ", ".join(unsupported), model.name),
+        "Create all variables in the strategy's scope and move other such code into the input pipeline, or pass "
+        "`jit_compile=False`.",
+        *(1, ", ".join(obstacles), model.name),
     )
     return clustered(model, compute)
 
@@ -88,3 +96,40 @@ def clustered(model: keras.Model, compute: _Compute) -> list[Any]:
         if not has_lists and not op.type.startswith(("Collective", "Nccl", "PyFunc", "Placeholder")):
             compat.mark_for_xla(op)
     return results
+
+
+@contextlib.contextmanager
+def in_step_of(model: keras.Model) -> Iterator[None]:
+    """Lets `compiled_commit` compile if the model's step is compiled for GPUs."""
+    token = _compiles_commit.set(is_requested(model) and _is_on_gpus(model))
+    try:
+        yield
+    finally:
+        _compiles_commit.reset(token)
+
+
+def compiles_commit() -> bool:
+    """Returns whether `compiled_commit` would try to compile."""
+    return _compiles_commit.get()
+
+
+def compiled_commit(commit: Callable[[], _Result], otherwise: Callable[[], _Result] | None = None) -> _Result:
+    """Runs a part of a replica's commit as one XLA program if possible, and else runs `otherwise`, or it, uncompiled.
+
+    Clusters are not an option here: they can differ between replicas, and with them the rounding.
+    """
+    if compiles_commit():
+        function, obstacles = _trace(commit)
+        if not obstacles:
+            return function()
+        logging.info("A part of the update runs without XLA, which cannot compile %s.", ", ".join(obstacles))
+    return (otherwise or commit)()
+
+
+def _trace(compute: Callable[[], Any]) -> tuple[Any, list[str]]:
+    """Returns a computation as an XLA function for the current device, and what keeps XLA from compiling it."""
+    function = tf.function(compute, jit_compile=True, autograph=False).get_concrete_function()
+    handles = [tensor for tensor in function.graph.external_captures if tensor.dtype == tf.resource]
+    here, *places = local_devices.short_names([tf.constant(0).device, *(handle.device for handle in handles)])
+    elsewhere = sorted({f"a variable on {place}" for place in places if here and place and place != here})
+    return function, compat.operations_without_xla_kernel(function.graph) or elsewhere
