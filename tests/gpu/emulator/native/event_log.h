@@ -33,7 +33,9 @@ void LogKernel(const Device* device, OpKernel* kernel, OpKernelContext* context)
     bool writes_device = false;
     for (int i = 0; i < kernel->num_outputs(); ++i) writes_device |= kernel->output_memory_types()[i] == DEVICE_MEMORY;
     const char* kind = writes_device || !kernel->num_outputs() ? "op" : "host op";
-    Log(kind, device, kernel->type_string(), kernel->name(), bytes);
+    // A compiled function keeps the type of the operation that calls it.
+    const bool is_program = strstr(typeid(*kernel).name(), "XlaLocalLaunch") != nullptr;
+    Log(is_program ? "op" : kind, device, is_program ? "XlaLaunch" : kernel->type_string(), kernel->name(), bytes);
   }
 }
 
