@@ -13,6 +13,7 @@ py_library(
         "tfdist_ext/after_import.py",
         "tfdist_ext/builds.py",
         "tfdist_ext/contracts.py",
+        "tfdist_ext/daemon_threads.py",
         "tfdist_ext/deprecated.py",
         "tfdist_ext/deprecation.py",
         "tfdist_ext/errors.py",

@@ -7,8 +7,9 @@ often, and all workers of a job wait for the one that it happens to.
 
 from __future__ import annotations
 
-import threading
 import weakref
+
+from tfdist_ext.daemon_threads import DaemonThread
 
 # What a pipeline itself needs in order to end, its last element included: the next pass may share its Python objects.
 _SECONDS = 0.5
@@ -33,7 +34,7 @@ class HeldIterator:
 
     def close(self) -> None:
         """Closes it in a thread of its own, and waits for a moment only."""
-        thread = threading.Thread(target=self._close, name="tfdist_ext closes an iterator", daemon=True)
+        thread = DaemonThread(target=self._close, name="tfdist_ext closes an iterator")
         try:
             thread.start()
         except RuntimeError:  # There are no new threads where the process ends, or has too many.
