@@ -4,6 +4,7 @@
 #pragma once
 
 #include "absl/strings/ascii.h"
+#include "cudnn_rnn.h"
 #include "devices.h"
 #include "tensorflow/compiler/jit/xla_kernel_creator.h"
 #include "tensorflow/core/framework/function.h"
@@ -34,15 +35,16 @@ std::multimap<string, Entry*> cpu_kernels;
 
 struct CpuTwin : Factory {
   OpKernel* Create(OpKernelConstruction* context) override {
+    const string& op = context->def().op();
+    if (op == "CudnnRNNV3" || op == "CudnnRNNBackpropV3") return new CudnnRnn(context);
     Entry* best = nullptr;
-    for (auto [at, end] = cpu_kernels.equal_range(context->def().op()); at != end; ++at) {
+    for (auto [at, end] = cpu_kernels.equal_range(op); at != end; ++at) {
       bool matches = false;
       KernelAttrsMatch(at->second->def, context->def(), &matches).IgnoreError();
       if (matches && (!best || at->second->def.priority() > best->def.priority())) best = at->second;
     }
     if (best) return best->factory->Create(context);
-    context->SetStatus(absl::UnimplementedError(StrCat("EMULATOR: none of ", cpu_kernels.count(context->def().op()),
-                                                       " CPU kernels stands in for ", context->def().op())));
+    context->SetStatus(absl::UnimplementedError(StrCat("EMULATOR: no CPU kernel stands in for ", op)));
     return nullptr;
   }
 };
