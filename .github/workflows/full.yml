@@ -34,6 +34,7 @@ jobs:
           - gcs
           - elastic
           - mpi
+          - gpu
           - extended
     env:
       AREA: ${{ matrix.area }}

@@ -341,6 +341,12 @@ def main(directory):
         run.strategy = tfdist_ext.MultiWorkerMirroredStrategy(
             None, communication, elastic=elastic, **run.settings.get("strategy", {})
         )
+    elif "strategy" in run.settings:
+        run.strategy = tfdist_ext.MultiWorkerMirroredStrategy(**run.settings["strategy"])
+    if "strategy" in run.settings:
+        run.note(
+            "strategy", backend=run.strategy.extended.backend, devices=run.strategy.extended.worker_devices
+        )
     try:
         result = globals()[run.settings["program"]](run)
     except tfdist_ext.TfdistError as error:

@@ -1,0 +1,71 @@
+"""The cases of the equivalence matrix on GPUs equal one CPU device.
+
+Each case runs in one of the main layouts, in rotation, and the first case of each group runs in all layouts.
+`GPU_MATRIX=all` runs every case in every layout.
+"""
+
+import functools
+import itertools
+import os
+
+import pytest
+import tensorflow as tf
+
+import tfdist_ext
+from tests.conformance.matrix import running
+from tests.conformance.matrix.cases import CASES, GROUPS, MIRRORED, WORKERS
+from tests.conformance.places import Place
+from tests.processes.multi_worker.agreement import assert_identical
+from tests.single_host import oracle
+
+pytestmark = [pytest.mark.gpu, pytest.mark.full]
+
+
+def workers(num_workers, num_gpus, all_reduce=None):
+    def make():
+        strategy = tfdist_ext.MultiWorkerMirroredStrategy(all_reduce=all_reduce)
+        assert ("NCCL" in strategy.extended.backend) == (all_reduce is None)
+        return strategy
+
+    return Place("workers", make, num_workers, num_gpus)
+
+
+LAYOUTS = {
+    "one host": Place("one host", lambda: tfdist_ext.MirroredStrategy(), devices=2),
+    "NCCL 2x1": workers(2, 1),
+    "NCCL 2x2": workers(2, 2),
+    "ring 2x2": workers(2, 2, "ring"),
+}
+MAIN_LAYOUTS = ("one host", "NCCL 2x1", "one host", "NCCL 2x2")
+
+
+def cells():
+    in_all = (
+        CASES if os.environ.get("GPU_MATRIX") == "all" else [next(iter(group)) for group in GROUPS.values()]
+    )
+    own = dict(zip(CASES, itertools.cycle(MAIN_LAYOUTS), strict=False))
+    return [(name, layout) for layout in LAYOUTS for name in CASES if name in in_all or own[name] == layout]
+
+
+def run_on_gpus(name, layout):
+    assert len(tf.config.list_physical_devices("GPU")) == LAYOUTS[layout].devices
+    tf.config.experimental.enable_tensor_float_32_execution(False)
+    running.LAYOUTS[layout] = LAYOUTS[layout]
+    return running.run_case(name, layout)
+
+
+@pytest.fixture(scope="module")
+def reference(worker_pool):
+    options = {"num_workers": 1, "timeout_seconds": 240, "layout": "one device"}
+    return functools.cache(lambda name: worker_pool.run(running.run_case, name=name, **options)[0])
+
+
+@pytest.mark.parametrize(("name", "layout"), cells())
+def test_equals_one_cpu_device(gpus, reference, name, layout):
+    place, case = LAYOUTS[layout], CASES[name]
+    shape = {"num_workers": place.num_workers, "gpus_per_worker": place.devices}
+    results = gpus.call(run_on_gpus, **shape, numerics=True, name=name, layout=layout)
+    assert_identical(results)
+    oracle.assert_same_run(results[0], reference(name), case.tolerance)
+    is_serial = (WORKERS if place.num_workers > 1 else MIRRORED) in case.serial
+    assert bool(results[0]["serial"]) == is_serial, results[0]["serial"]
