@@ -391,6 +391,7 @@ py_library(
         ":base",
         ":checkpoint",
         ":cluster",
+        ":collectives",
         ":compat",
         ":data",
         ":diagnostics",

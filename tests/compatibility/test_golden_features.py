@@ -10,7 +10,7 @@ import pytest
 from tests import tiers
 from tests.compatibility.test_golden_phases import train_and_note_warnings
 from tfdist_ext.launch.tuning import settings_file
-from tfdist_ext.launch.tuning.settings import Settings
+from tfdist_ext.launch.tuning.settings import Settings, worker_runtime
 
 GOLDEN = pathlib.Path(__file__).parent / "golden/88a9149"
 NUM_WORKERS = {"raw_ids_workers": 2, "sharded_weights": 2, "phases_sharded": 2}
@@ -65,3 +65,8 @@ def test_a_settings_file_keeps_its_values():
     tuned = settings_file.read(GOLDEN / "tuned.json")
     assert tuned.settings == Settings(num_workers=2)
     assert (tuned.num_cpus, tuned.cpus_per_worker) == (2, 1)
+    # Its `"xla": false` leaves the choice to Keras, and it was tuned on CPUs.
+    assert "TFDIST_EXT_XLA" not in worker_runtime(tuned.settings, 0, inherited={}).variables
+    assert tuned.adapted(2, 2, []) == (tuned.settings, [])
+    settings, (warning,) = tuned.adapted(2, 2, ["T4"])
+    assert settings == tuned.settings and "tuned on CPUs" in warning

@@ -5,6 +5,7 @@ import pytest
 
 import tfdist_ext
 from tfdist_ext.cluster import environment, server
+from tfdist_ext.keras_seams import fused_updates
 
 
 @pytest.mark.parametrize(("value", "num_calls"), [("", 1), ("0", 0)])
@@ -23,6 +24,15 @@ def test_xla_applies_unless_the_script_decides(options, monkeypatch):
         model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
         model.compile("sgd", "mse", **options)
     assert model.jit_compile == (not options)
+
+
+@pytest.mark.parametrize(("jit_compile", "expected"), [("auto", False), (True, True)])
+def test_turning_xla_off_changes_nothing_on_cpus(jit_compile, expected, monkeypatch):
+    monkeypatch.setenv(environment.XLA, "0")
+    with tfdist_ext.MirroredStrategy().scope():
+        model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
+        model.compile("sgd", "mse", jit_compile=jit_compile)
+    assert model.jit_compile == expected and fused_updates.allows_xla(model)
 
 
 def test_the_bucket_size_is_validated():

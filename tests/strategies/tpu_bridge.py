@@ -1,6 +1,6 @@
 """Takes steps of a real `TPUStrategy` through TensorFlow's TPU bridge, and lowers them to HLO, without a TPU.
 
-Only the variables are on CPUs. The wheel has no TPU target, so operations without an MLIR lowering use XLA's CPU kernels.
+Only the variables are on CPUs. The wheel has no TPU target, so XLA's CPU kernels complete the MLIR lowerings.
 A compiler pass can abort its process, so this is a program: `python -m tests.strategies.tpu_bridge CASE:REPLICAS ...`
 prints one line of JSON for each argument.
 """

@@ -107,13 +107,13 @@ def keras_home() -> str:
     return home if os.access(home, os.W_OK) else os.path.join(tempfile.gettempdir(), ".keras")
 
 
-def prefers_xla(environ: Mapping[str, str] | None = None) -> bool:
-    """Returns whether TFDIST_EXT_XLA makes `jit_compile="auto"` mean True.
+def prefers_xla(environ: Mapping[str, str] | None = None) -> bool | None:
+    """Returns what TFDIST_EXT_XLA makes `jit_compile="auto"` mean, or None if it is unset.
 
     Raises:
         ValueError: The value is not 1, true, 0, false or empty.
     """
-    return _is_on(XLA, environ)
+    return _is_on(XLA, environ) if (variable(XLA, environ) or "").strip() else None
 
 
 def bucket_bytes(environ: Mapping[str, str] | None = None) -> int | None:

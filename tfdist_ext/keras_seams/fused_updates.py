@@ -24,6 +24,7 @@ _MAX_ADAM_ELEMENTS = 2**31 - 2**24
 _ELEMENTWISE = ("Adadelta", "Adagrad", "Adam", "Adamax", "Ftrl", "Lion", "Nadam", "RMSprop")
 _allows_xla = contextvars.ContextVar("allows_xla", default=True)
 _models_without_xla: weakref.WeakSet[keras.Model] = weakref.WeakSet()
+_models_with_auto: weakref.WeakSet[keras.Model] = weakref.WeakSet()
 
 
 def note_jit_compile(model: keras.Model, jit_compile: bool | str) -> None:
@@ -31,6 +32,22 @@ def note_jit_compile(model: keras.Model, jit_compile: bool | str) -> None:
     if jit_compile:
         _models_without_xla.discard(model)
     else:
+        _models_without_xla.add(model)
+    (_models_with_auto.add if jit_compile == "auto" else _models_with_auto.discard)(model)
+
+
+def leaves_xla_open(model: keras.Model) -> bool:
+    """Returns whether a model was compiled with `jit_compile="auto"`, and does not run eagerly."""
+    return model in _models_with_auto and not model.run_eagerly
+
+
+def resolve_auto(model: keras.Model, use_xla: bool | None) -> None:
+    """Replaces Keras' choice for `jit_compile="auto"`, unless `use_xla` is None."""
+    if use_xla is None or not leaves_xla_open(model):
+        return
+    model.jit_compile = use_xla
+    # On CPUs, "auto" means False already, and still allows fused updates.
+    if not use_xla and tf.config.get_visible_devices("GPU"):
         _models_without_xla.add(model)
 
 

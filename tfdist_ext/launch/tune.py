@@ -1,4 +1,4 @@
-"""`tfdist-ext tune`: measures a script under several CPU settings, and writes the fastest ones to a file."""
+"""`tfdist-ext tune`: measures a script under several runtime settings, and writes the fastest ones to a file."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tfdist_ext.launch import machine, mpi, run, train_flags
 from tfdist_ext.launch.defaults import given
 from tfdist_ext.launch.run import parse_with_command, positive, problem_with
 from tfdist_ext.launch.supervision.output import say
-from tfdist_ext.launch.tuning import settings_file, table
+from tfdist_ext.launch.tuning import host_gpus, settings_file, table
 from tfdist_ext.launch.tuning.host import this_host
 from tfdist_ext.launch.tuning.measurement import Failure, Measurement
 from tfdist_ext.launch.tuning.search import Search
@@ -64,9 +64,7 @@ def main(argv: Sequence[str]) -> int:
         trials.run, time.monotonic, host, max_seconds=arguments.max_seconds, num_workers=arguments.workers,
         set_by_user=set_by_user(environment.inherited()), has_mpi=mpi.is_installed(),
     )  # fmt: skip
-    say(
-        f"tuning on {host.num_cpus} CPUs for at most {arguments.max_seconds:g} s; keep the host otherwise idle"
-    )
+    say(f"tuning for at most {arguments.max_seconds:g} s; keep the host otherwise idle")
     try:
         with _raising_on_signals():
             search.run()
@@ -85,9 +83,11 @@ def main(argv: Sequence[str]) -> int:
             say(f"  {line}")
         say(f"cannot tune this job: {failure.reason}")
         return 1
+    uses_gpus = search.best.runs[0].num_gpus > 0
     tuned = settings_file.Tuned(
-        settings=search.best.settings, num_cpus=host.num_cpus, processor=machine.processor()
-    )
+        settings=search.best.settings, num_cpus=host.num_cpus, processor=machine.processor(),
+        gpus=host_gpus.names(is_expected=uses_gpus), uses_gpus=uses_gpus,
+    )  # fmt: skip
     return _write(arguments.output, tuned, command)
 
 
@@ -210,7 +210,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tfdist-ext tune",
         usage="tfdist-ext tune [flags] -- (python | tfdist-ext train) SCRIPT [ARGUMENTS]",
-        description="Finds the fastest CPU runtime settings for a training script on this machine.",
+        description="Finds the fastest CPU or GPU settings for a training script on this machine.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,

@@ -144,8 +144,7 @@ class SynchronousHooks:
     def check_compiled(self, model) -> None:
         """See `KerasHooks`."""
         saving.stage_hub_savers()  # KerasHub may have been imported after the strategy was created.
-        if environment.prefers_xla() and fused_updates.allows_xla(model) and not model.run_eagerly:
-            model.jit_compile = True
+        fused_updates.resolve_auto(model, environment.prefers_xla())
 
     def participants(self, loop: Loop) -> list[Participant]:
         """See `KerasHooks`."""

@@ -85,7 +85,7 @@ def test_a_finished_job_is_tuned_without_changing_its_files():
     done = launch("tune", "--seconds", "0.2")
     assert done.returncode == 0 and "baseline" in done.stdout and "failed" not in done.stdout, done
     after = files()
-    assert json.loads(after.pop("tuned.json"))["format"] == 1 and after == before
+    assert json.loads(after.pop("tuned.json"))["format"] == 2 and after == before
 
 
 SAVING_JOB = """

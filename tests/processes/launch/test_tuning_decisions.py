@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tfdist_ext.launch.tuning import settings_file, table
+from tfdist_ext.launch.tuning import host_gpus, settings_file, table
 from tfdist_ext.launch.tuning.host import Host, this_host
 from tfdist_ext.launch.tuning.measurement import Failure, Measurement, RateWindows
 from tfdist_ext.launch.tuning.search import Search
@@ -102,6 +102,86 @@ def test_workers_that_would_exceed_the_memory_are_not_started():
     assert max(one.num_workers for one in tried) == 2 and "4.0 GiB" in text
 
 
+def on_gpus(rate, num_gpus=4, **fields):
+    usual = {"num_gpus": num_gpus, "num_replicas": num_gpus, "uses_xla": True, "gradient_bytes": 2**26}
+    return measured(rate, **usual | fields)
+
+
+def test_gpus_get_both_layouts_and_bucket_sizes_with_and_without_xla():
+    # Only a combination wins, and each step towards it is slower than the baseline.
+    rates = {(4, None, None): 90, (1, False, None): 70, (4, False, None): 80, (4, False, 2**20): 130}
+    search, text, tried = searched(
+        lambda one: on_gpus(rates.get((one.num_workers, one.xla, one.bucket_bytes), 100)), has_mpi=True
+    )
+    assert search.best.settings == Settings(num_workers=4, xla=False, bucket_bytes=2**20)
+    assert "> 4 workers, XLA off*, 1 MiB buckets 130 1.30" in text
+    assert set(tried) == {
+        Settings(num_workers=4),
+        Settings(xla=False),
+        *(Settings(bucket_bytes=size) for size in (None, 2**20, 2**25)),
+        *(Settings(num_workers=4, xla=False, bucket_bytes=size) for size in (None, 2**20, 2**25)),
+    }
+
+
+@pytest.mark.parametrize(
+    ("fields", "others"),
+    [
+        ({"num_gpus": 1}, [Settings(xla=False)]),
+        ({"num_gpus": 1, "uses_xla": False}, [Settings(xla=True)]),
+        ({"has_strategy": False}, []),
+        ({"set_by_script": ["num_workers", "bucket_bytes"]}, [Settings(xla=False)]),
+        ({"set_by_script": ["xla"], "gradient_bytes": 100}, [Settings(num_workers=4)]),
+    ],
+)
+def test_gpu_trials_that_cannot_matter_are_skipped(fields, others):
+    assert searched(lambda one: on_gpus(100, **fields))[2] == [Settings(), *others]
+
+
+def test_a_layout_that_fails_on_gpus_is_not_tried_again():
+    _, _, tried = searched(lambda one: Failure("no") if one.num_workers > 1 else on_gpus(100))
+    assert [one for one in tried if one.num_workers > 1] == [Settings(num_workers=4)] and len(tried) == 7
+
+
+@pytest.mark.parametrize(
+    ("num_gpus", "note"), [(1, "workers share GPUs"), (3, "leave 1 of the 3 GPUs unused")]
+)
+def test_required_workers_that_do_not_fit_the_gpus_are_reported(num_gpus, note):
+    search, text, _ = searched(lambda one: on_gpus(200 / one.num_workers, num_gpus), num_workers=2)
+    assert search.best.settings == Settings(num_workers=2) and note in text
+    assert "One process with all GPUs is 2.00 times as fast" in text
+
+
+@pytest.mark.parametrize(
+    ("version", "stored", "variable"),
+    [(1, False, None), (1, True, "1"), (2, None, None), (2, False, "0"), (2, True, "1")],
+)
+def test_only_format_2_can_turn_xla_off(version, stored, variable, tmp_path):
+    (tmp_path / "tuned.json").write_text(json.dumps({"format": version, "settings": {"xla": stored}}))
+    settings = settings_file.read(tmp_path / "tuned.json").settings
+    assert worker_runtime(settings, 0, host=HOST, inherited={}).variables.get("TFDIST_EXT_XLA") == variable
+
+
+def test_settings_for_other_gpus_are_not_applied_silently(tmp_path, monkeypatch):
+    written = settings_file.Tuned(settings=Settings(num_workers=2), gpus=("T4", "T4"), uses_gpus=True)
+    settings_file.write(tmp_path / "tuned.json", written)
+    tuned = settings_file.read(tmp_path / "tuned.json")
+    assert tuned == written and tuned.adapted(2, 4, ["T4", "T4"]) == (tuned.settings, [])
+    for gpus, found in [(["L4", "L4"], "2 x L4"), (["T4"] * 4, "4 x T4"), ([], "no GPU")]:
+        assert f"tuned on 2 x T4, but this job has {found}." in tuned.adapted(2, 4, gpus)[1][0]
+    with pytest.raises(ValueError, match="2 workers would share. Pass --workers 1"):
+        tuned.adapted(2, 4, ["T4"])
+    assert len(tuned.adapted(1, 4, ["T4"])[1]) == 1
+
+    monkeypatch.setattr(host_gpus, "names", lambda is_expected: ("T4",))
+    assert (
+        "tuned on CPUs, but this job has 1 x T4"
+        in settings_file.Tuned(settings=Settings(), gpus=()).adapted(1, 4)[1][0]
+    )
+    # The script hid the GPU from the trials; and a file without hardware fits everywhere.
+    assert not settings_file.Tuned(settings=Settings(), gpus=("T4",)).adapted(1, 4)[1]
+    assert not settings_file.Tuned(settings=Settings()).adapted(1, 4)[1]
+
+
 def test_rates_exclude_the_warm_up():
     windows = RateWindows(seconds=3)
     for call in range(17):  # Five calls fill 1 s of warm-up, and twelve fill 3 s.
@@ -150,9 +230,11 @@ def test_thread_counts_apply_only_to_the_tuned_share_of_cpus(tmp_path):
     ("document", "message"),
     [
         ([], 'the object "settings"'),
-        ({"format": 2}, "Upgrade tfdist_ext"),
+        ({"format": 3}, "Upgrade tfdist_ext"),
         ({"settings": {"onedn": True}}, "unknown setting 'onedn'"),
         ({"settings": {"xla": "false"}}, "`xla` must be true or false"),
+        ({"format": 2, "settings": {}, "gpus": 2}, "`gpus` must be a list"),
+        ({"format": 2, "settings": {}, "uses_gpus": "no"}, "`uses_gpus` must be true or false"),
         ({"settings": {"num_workers": 0}}, "`num_workers` must be a positive"),
     ],
 )

@@ -30,6 +30,9 @@ class Measurement:
         peak_bytes: Peak resident memory; the sum over the workers.
         gradient_bytes: The size of the trainable variables.
         uses_onednn: Whether oneDNN was on.
+        uses_xla: Whether the model was compiled with XLA.
+        num_gpus: The GPUs that the first worker could choose from, or 0 if it trained on CPUs.
+        num_replicas: The replicas of all workers.
         has_strategy: Whether the model belongs to a strategy of this package.
         set_by_script: Names of the settings that the script decides itself.
     """
@@ -39,6 +42,9 @@ class Measurement:
     peak_bytes: int = 0
     gradient_bytes: int = 0
     uses_onednn: bool = False
+    uses_xla: bool = False
+    num_gpus: int = 0
+    num_replicas: int = 1
     has_strategy: bool = True
     set_by_script: list[str] = dataclasses.field(default_factory=list)
 

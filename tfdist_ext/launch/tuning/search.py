@@ -68,6 +68,10 @@ def worker_counts(num_cpus: int) -> Iterator[int]:
             yield (last := count)
 
 
+def _measured(*rows: Row | None) -> list[Row]:
+    return [row for row in rows if row is not None and not row.failure]
+
+
 class _OutOfTime(Exception):
     pass
 
@@ -121,17 +125,38 @@ class Search:
         self._baseline_seconds = self._clock() - started
         self.fixed.update(result.set_by_script)
         try:
-            self._try(onednn=not result.uses_onednn)
-            self._try(keep_memory=True)
-            if result.has_strategy:
-                self._try(xla=True)
-                self._try_workers()
-                self._try_mpi()
-            self._try_threads()
-            if self.best.settings.num_workers > 1:
-                self._try_buckets(result.gradient_bytes)
+            if not result.num_gpus:
+                self._search_cpus(result)
+            elif result.has_strategy:
+                self._search_gpus(result)
         except _OutOfTime:
             self.ran_out_of_time = True
+
+    def _search_cpus(self, baseline: Measurement) -> None:
+        self._try(onednn=not baseline.uses_onednn)
+        self._try(keep_memory=True)
+        if baseline.has_strategy:
+            self._try(xla=not baseline.uses_xla)
+            self._try_workers()
+            self._try_mpi()
+        self._try_threads()
+        if self.best.settings.num_workers > 1:
+            self._try_buckets(baseline.gradient_bytes)
+
+    def _search_gpus(self, baseline: Measurement) -> None:
+        """Tries combinations, because more workers and smaller buckets can pay off only once XLA is off."""
+        default = [self.best]
+        if self._num_workers is None and baseline.num_gpus > 1:
+            default += _measured(self._try(num_workers=baseline.num_gpus))
+        elif self.best.settings.num_workers > 1:
+            self._try(may_win=False, num_workers=1)
+        other = _measured(*(self._try(start=row, xla=not baseline.uses_xla) for row in default))
+        if baseline.num_replicas > 1:
+            for start in [self._fastest(rows) for rows in (default, other) if rows]:
+                self._try_buckets(baseline.gradient_bytes, start)
+
+    def _fastest(self, rows: list[Row]) -> Row:
+        return self.best if self.best in rows else max(rows, key=lambda row: row.rate)
 
     def _try_workers(self) -> None:
         can_pin = bool(self._host.pinnable_cpus)
@@ -151,7 +176,7 @@ class Search:
         """Tries the fastest workers with MPI, which can beat one process even where the ring does not."""
         several = [row for row in self.rows if row.settings.num_workers > 1 and not row.failure]
         if self._has_mpi and several:
-            row = self.best if self.best in several else max(several, key=lambda row: row.rate)
+            row = self._fastest(several)
             self._try(mpi=True, num_workers=row.settings.num_workers, pin_cores=row.settings.pin_cores)
 
     def _try_threads(self) -> None:
@@ -161,18 +186,18 @@ class Search:
         if share > 2:
             self._try(inter_op_threads=2)
 
-    def _try_buckets(self, gradient_bytes: int) -> None:
+    def _try_buckets(self, gradient_bytes: int, start: Row | None = None) -> None:
         if gradient_bytes > _SMALL_BUCKET_BYTES:
-            self._try(bucket_bytes=_SMALL_BUCKET_BYTES)
+            self._try(start=start, bucket_bytes=_SMALL_BUCKET_BYTES)
         if gradient_bytes > _LARGE_BUCKET_BYTES / 4:
-            self._try(bucket_bytes=_LARGE_BUCKET_BYTES)
+            self._try(start=start, bucket_bytes=_LARGE_BUCKET_BYTES)
 
-    def _try(self, may_win: bool = True, **changes: Any) -> Row | None:
-        """Compares the best settings with a variant, unless the user has decided one of the changes."""
+    def _try(self, may_win: bool = True, start: Row | None = None, **changes: Any) -> Row | None:
+        """Compares the best settings with a variant of them or of `start`, unless the user has decided a change."""
         if self.fixed & changes.keys():
             return None
         self._seconds_left()
-        best, row = self.best, Row(dataclasses.replace(self.best.settings, **changes))
+        best, row = self.best, Row(dataclasses.replace((start or self.best).settings, **changes))
         self.rows.append(row)
         needed_bytes = best.runs[0].peak_bytes * row.settings.num_workers / best.settings.num_workers
         if row.settings.num_workers > best.settings.num_workers and needed_bytes > (

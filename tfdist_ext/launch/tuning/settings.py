@@ -33,13 +33,13 @@ class Settings:
     """How the workers of one host run. The defaults are those of `tfdist-ext run --workers 1`.
 
     Attributes:
-        num_workers: Worker processes, which divide the CPUs.
+        num_workers: Worker processes, which divide the CPUs and GPUs.
         pin_cores: Whether each worker is restricted to its share of the CPUs.
         onednn: Whether TensorFlow uses oneDNN kernels; None leaves that to TensorFlow. Changes rounding.
         keep_memory: Whether glibc keeps all freed memory for reuse. Can raise peak memory.
         intra_op_threads: Threads within an operation; None for a worker's share of the CPUs.
         inter_op_threads: Operations that run at once, at least 2; None for a worker's share of the CPUs.
-        xla: Whether `jit_compile="auto"` means True under a synchronous strategy. Changes rounding.
+        xla: What `jit_compile="auto"` means under a synchronous strategy; None leaves that to Keras. Changes rounding.
         bucket_bytes: The size of a gradient bucket, unless the script sets `bytes_per_pack`; None for the default.
         mpi: Whether several workers are MPI ranks, as with `tfdist-ext run --mpi`.
 
@@ -53,7 +53,7 @@ class Settings:
     keep_memory: bool = False
     intra_op_threads: int | None = None
     inter_op_threads: int | None = None
-    xla: bool = False
+    xla: bool | None = None
     bucket_bytes: int | None = None
     mpi: bool = False
 
@@ -132,8 +132,8 @@ def _variables(settings: Settings, share: int, fixed: Collection[str]) -> dict[s
         variables[_ONEDNN] = str(int(settings.onednn))
     if settings.keep_memory and "keep_memory" not in fixed:
         variables |= _KEEP_MEMORY
-    if settings.xla:
-        variables[environment.XLA] = "1"
+    if settings.xla is not None:
+        variables[environment.XLA] = str(int(settings.xla))
     if settings.bucket_bytes is not None:
         variables[environment.BUCKET_BYTES] = str(settings.bucket_bytes)
     return variables

@@ -5,13 +5,16 @@ from __future__ import annotations
 import dataclasses
 import json
 import pathlib
+from collections.abc import Sequence
 from typing import Any
 
 from tfdist_ext import format_versions
 from tfdist_ext.cluster import json_input
+from tfdist_ext.launch.tuning import host_gpus
 from tfdist_ext.launch.tuning.settings import Settings
 
-_FORMAT = 1
+# Format 2 added the GPUs, and `"xla": false` to turn XLA off. In format 1, that value leaves the choice to Keras.
+_FORMAT = 2
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -22,27 +25,59 @@ class Tuned:
         settings: The settings.
         num_cpus: The CPUs that the host had, or None in a file that omits them.
         processor: Their model name, or None.
+        gpus: The model name of each GPU that the host had, or None in a file that omits the hardware.
+        uses_gpus: Whether the trials trained on GPUs.
     """
 
     settings: Settings
     num_cpus: int | None = None
     processor: str | None = None
+    gpus: tuple[str, ...] | None = None
+    uses_gpus: bool = False
 
     @property
     def cpus_per_worker(self) -> int | None:
         """The CPUs that each worker had."""
         return self.num_cpus and max(1, self.num_cpus // self.settings.num_workers)
 
-    def adapted(self, num_workers: int, num_cpus: int) -> tuple[Settings, list[str]]:
-        """Returns the settings for so many workers on so many CPUs, and a warning if their shares differ."""
+    def adapted(
+        self, num_workers: int, num_cpus: int, gpus: Sequence[str] | None = None
+    ) -> tuple[Settings, list[str]]:
+        """Returns the settings for a job on one host, and warnings about hardware that differs from the tuned one.
+
+        Args:
+            num_workers: The job's workers.
+            num_cpus: The CPUs that they divide.
+            gpus: The model name of each GPU that they divide; by default those of this host.
+
+        Raises:
+            ValueError: The tuned workers had their own GPUs, and would now share them.
+        """
         settings = dataclasses.replace(self.settings, num_workers=num_workers)
+        warnings = self._compare_gpus(num_workers, gpus)
         share = max(1, num_cpus // num_workers)
         if self.cpus_per_worker in (None, share):
-            return settings, []
+            return settings, warnings
         return dataclasses.replace(settings, intra_op_threads=None, inter_op_threads=None), [
+            *warnings,
             f"CPUs per worker: {self.cpus_per_worker} when the settings were tuned, {share} in this job. Thread "
-            "counts follow this job; run `tfdist-ext tune` again for the best result"
+            "counts follow this job; run `tfdist-ext tune` again for the best result",
         ]
+
+    def _compare_gpus(self, num_workers: int, gpus: Sequence[str] | None) -> list[str]:
+        if self.gpus is None:
+            return []
+        gpus = host_gpus.names(is_expected=self.uses_gpus or bool(self.gpus)) if gpus is None else gpus
+        if sorted(gpus) == sorted(self.gpus) or not (gpus or self.uses_gpus):
+            return []
+        before = host_gpus.describe(self.gpus) if self.uses_gpus else "CPUs"
+        difference = f"the settings were tuned on {before}, but this job has {host_gpus.describe(gpus)}"
+        if self.uses_gpus and 0 < len(gpus) < num_workers == self.settings.num_workers <= len(self.gpus):
+            raise ValueError(
+                f"{difference}, which the {num_workers} workers would share. Pass --workers {len(gpus)}, or run "
+                "`tfdist-ext tune` again"
+            )
+        return [f"{difference}. They may be slower than the defaults; run `tfdist-ext tune` again"]
 
 
 def write(path: pathlib.Path, tuned: Tuned) -> None:
@@ -85,6 +120,16 @@ def _from_document(document: Any) -> Tuned:
     num_cpus = document.get("num_cpus")
     if num_cpus is not None and (type(num_cpus) is not int or num_cpus < 1):
         raise ValueError(f"`num_cpus` must be a positive integer; received {num_cpus!r}")
+    gpus, uses_gpus = document.get("gpus"), document.get("uses_gpus", False)
+    if gpus is not None and not (isinstance(gpus, list) and all(isinstance(name, str) for name in gpus)):
+        raise ValueError(f"`gpus` must be a list of names; received {gpus!r}")
+    if type(uses_gpus) is not bool:
+        raise ValueError(f"`uses_gpus` must be true or false; received {uses_gpus!r}")
+    settings, processor = Settings(**document["settings"]), document.get("processor")
+    if document.get(format_versions.KEY, 1) == 1:
+        settings = dataclasses.replace(settings, xla=settings.xla or None)
+        gpus = None if processor is None else []  # `tune` wrote this format only for CPUs.
     return Tuned(
-        settings=Settings(**document["settings"]), num_cpus=num_cpus, processor=document.get("processor")
-    )
+        settings=settings, num_cpus=num_cpus, processor=processor, gpus=None if gpus is None else tuple(gpus),
+        uses_gpus=uses_gpus,
+    )  # fmt: skip

@@ -26,7 +26,7 @@ def label(settings: Settings) -> str:
         settings.uses_mpi and "MPI",
         settings.onednn is not None and f"oneDNN {'on' if settings.onednn else 'off'}*",
         settings.keep_memory and "keep memory",
-        settings.xla and "XLA*",
+        settings.xla is not None and ("XLA*" if settings.xla else "XLA off*"),
         settings.intra_op_threads and f"intra-op {settings.intra_op_threads}",
         settings.inter_op_threads and f"inter-op {settings.inter_op_threads}",
         settings.bucket_bytes and f"{settings.bucket_bytes / 2**20:g} MiB buckets",
@@ -75,8 +75,19 @@ def _notes(search: Search, rows: list[Row]) -> Iterator[str]:
         yield f"Not tried, because the script or the environment sets them: {', '.join(sorted(search.fixed))}."
     if not search.rows[0].runs[0].has_strategy:
         yield "Not tried, because the model has no tfdist_ext strategy: several workers, XLA and bucket sizes."
+    yield from _gpu_notes(search)
     if search.ran_out_of_time:
         yield "The time limit ended the search early. Raise --max-seconds to try the remaining settings."
+
+
+def _gpu_notes(search: Search) -> Iterator[str]:
+    num_gpus, num_workers = search.rows[0].runs[0].num_gpus, search.best.settings.num_workers
+    if num_gpus:
+        yield "Not tried, because the model trains on GPUs: the settings for CPUs. Peak memory is the host's."
+    if 0 < num_gpus < num_workers:
+        yield f"The {num_workers} workers share GPUs, because the host has {num_gpus}. Remove --workers to avoid that."
+    elif num_gpus % num_workers:
+        yield f"{num_workers} workers leave {num_gpus % num_workers} of the {num_gpus} GPUs unused. Remove --workers."
 
 
 def _worker_notes(search: Search, rows: list[Row]) -> Iterator[str]:
@@ -89,7 +100,12 @@ def _worker_notes(search: Search, rows: list[Row]) -> Iterator[str]:
     count = many.settings.num_workers
     if many.verdict != "not confirmed" and not is_faster(many, one):
         speed = f"{one.rate / many.rate:.2f} times as fast" if is_faster(one, many) else "about as fast"
-        yield f"One process on all cores is {speed} as {count} workers: on this host, the job needs no distribution."
+        if one.runs[0].num_gpus:
+            yield f"One process with all GPUs is {speed} as {count} workers."
+        else:
+            yield (
+                f"One process on all cores is {speed} as {count} workers: on this host, the job needs no distribution."
+            )
     if (before := one.runs[0].batch_size) != (after := many.runs[0].batch_size):
         yield (
             f"The worker count changes the global batch, and with it the training result: {before} examples in one "

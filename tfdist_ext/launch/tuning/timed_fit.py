@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import itertools
+import json
 import math
 import resource
 import statistics
@@ -17,7 +18,8 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.cluster import environment, mpirun, resolve
+from tfdist_ext.cluster import environment, gpu_identity, gpus, mpirun, resolve
+from tfdist_ext.collectives import buckets
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.keras_seams import fused_updates, hooks
 from tfdist_ext.launch.tuning.measurement import MIN_WINDOWS, Failure, Measurement, RateWindows, ResultFile
@@ -29,6 +31,9 @@ _NUM_COUNTED_BATCHES = 32
 _ENDLESS_EPOCHS = 10**9
 _INPUT_ENDED = (
     "the input ended before the measurement did. Use a dataset that can be read again, or lower --seconds"
+)
+_SHARED_GPUS = (
+    "the workers would share a GPU. Create the strategy before any tensor, and let it select the GPUs"
 )
 
 
@@ -55,6 +60,8 @@ def run(
             result.end_with(Failure(problem))
         if whole_script.current is not None and whole_script.current.turns is not None:
             whole_script.current.turns.stop()  # Counting batches needs all workers at once.
+        if _shares_gpus_needlessly(model.distribute_strategy):
+            result.end_with(Failure(_SHARED_GPUS))
         fit = super(keras.Model, model).fit
         arguments = inspect.signature(fit).bind(*args, **kwargs).arguments
         limit = max(_NUM_COUNTED_BATCHES, 2 * model.steps_per_execution)
@@ -86,8 +93,8 @@ def _summary(error: BaseException) -> str:
 
 def _problem_with(model: keras.Model) -> str | None:
     strategy = model.distribute_strategy
-    if tf.config.get_visible_devices("GPU") or isinstance(strategy, tf.distribute.TPUStrategy):
-        return "the script can use a GPU or TPU, and `tune` is for CPUs. To train on CPUs, set CUDA_VISIBLE_DEVICES=-1"
+    if isinstance(strategy, tf.distribute.TPUStrategy):
+        return "the script uses a TPU, and `tune` is for CPUs and GPUs"
     is_distributed = hooks.is_synchronous(strategy) and strategy.process_group is not None
     if resolve().world_size > 1 and not is_distributed:
         return "each worker would train alone; several workers need `tfdist_ext.MultiWorkerMirroredStrategy`"
@@ -97,24 +104,45 @@ def _problem_with(model: keras.Model) -> str | None:
         and strategy.extended.backend != "MPI"
     ):
         return "the script selects another `all_reduce` than MPI"
-    if environment.prefers_xla() and _leaves_xla_open(model):
-        return "Keras cannot use XLA for this model"
+    if fused_updates.leaves_xla_open(model) and hooks.is_synchronous(strategy):
+        if environment.prefers_xla() and not model.jit_compile:
+            return "Keras cannot use XLA for this model"
+        if environment.prefers_xla() is False and model.jit_compile:
+            return "the script sets `model.jit_compile` after `compile`"
     return None
 
 
-def _leaves_xla_open(model: keras.Model) -> bool:
-    """Returns whether TFDIST_EXT_XLA applies to a model that is not compiled with XLA."""
-    is_eligible = hooks.is_synchronous(model.distribute_strategy) and fused_updates.allows_xla(model)
-    return is_eligible and not model.run_eagerly and not model.jit_compile
+def _num_gpus(strategy: tf.distribute.Strategy) -> int:
+    """Returns the number of GPUs that this process could choose from, or 0 if it trains on CPUs."""
+    if hooks.is_synchronous(strategy) and not any("GPU" in name for name in strategy.extended.worker_devices):
+        return 0
+    return len(tf.config.list_physical_devices("GPU")) if tf.config.get_visible_devices("GPU") else 0
+
+
+def _shares_gpus_needlessly(strategy: tf.distribute.Strategy) -> bool:
+    """Returns whether two workers use one GPU although each could have its own. Runs on all workers."""
+    group = strategy.process_group if hooks.is_synchronous(strategy) else None
+    if group is None:
+        return False
+    ordinals = [int(gpu.name.rpartition(":")[2]) for gpu in tf.config.get_visible_devices("GPU")]
+    own = json.dumps(gpu_identity.identify(ordinals)).encode()
+    used = [tuple(gpu) for one in group.all_gather_bytes(own, name="tune/gpus") for gpu in json.loads(one)]
+    return len(set(used)) < len(used) and _num_gpus(strategy) >= resolve().world_size
 
 
 def _set_by_script(model: keras.Model, launch_variables: Mapping[str, str]) -> list[str]:
     changed = dict(environment.inherited().items() - launch_variables.items())
+    strategy = model.distribute_strategy
+    num_gpus, is_synchronous = _num_gpus(strategy), hooks.is_synchronous(strategy)
+    selects_gpus = gpus.VISIBLE_DEVICES in changed or strategy.num_replicas_in_sync != num_gpus
+    # On GPUs, a strategy passes the default size on in its communication options.
+    default_bytes = (environment.bucket_bytes() or buckets.DEFAULT_BYTES_PER_PACK) if num_gpus else 0
     in_code = {
+        "num_workers": is_synchronous and num_gpus and selects_gpus and resolve().world_size == 1,
         "intra_op_threads": tf.config.threading.get_intra_op_parallelism_threads(),
         "inter_op_threads": tf.config.threading.get_inter_op_parallelism_threads(),
-        "xla": not _leaves_xla_open(model) and hooks.is_synchronous(model.distribute_strategy),
-        "bucket_bytes": compat.requested_bytes_per_pack(model.distribute_strategy),
+        "xla": is_synchronous and not fused_updates.leaves_xla_open(model),
+        "bucket_bytes": compat.requested_bytes_per_pack(strategy) not in (0, default_bytes),
     }
     return sorted(set_by_user(changed) | {name for name, is_set in in_code.items() if is_set})
 
@@ -188,6 +216,9 @@ class _Meter(keras.callbacks.Callback):
             * (1 if sys.platform == "darwin" else 1024),
             gradient_bytes=sum(math.prod(one.shape) * tf.as_dtype(one.dtype).size for one in variables),
             uses_onednn=compat.uses_onednn(),
+            uses_xla=bool(self.model.jit_compile),
+            num_gpus=_num_gpus(self.model.distribute_strategy),
+            num_replicas=self.model.distribute_strategy.num_replicas_in_sync,
             has_strategy=hooks.is_synchronous(self.model.distribute_strategy),
             set_by_script=self._set_by_script,
         )

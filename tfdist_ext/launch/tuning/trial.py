@@ -35,6 +35,8 @@ from tfdist_ext.launch.tuning.settings import Settings
 _PROBE = "tfdist_ext.launch.tuning.probe"
 _PYTHON = re.compile(r"python[\d.]*t?")
 _POLL_SECONDS, _EXIT_SECONDS = 0.1, 10.0
+# A killed process holds its GPU until the driver has released its memory.
+_KILL_SECONDS = 120.0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -109,6 +111,9 @@ def run_trial(
         seconds: How long to measure.
         timeout_seconds: The limit for the whole trial, including the script's start.
         on_wait: Called several times per second.
+
+    Raises:
+        OSError: A worker cannot be started or ended.
     """
     deadline = time.monotonic() + timeout_seconds
     attempt = functools.partial(_attempt, command, settings, seconds, deadline, on_wait)
@@ -208,4 +213,8 @@ class _Worker:
     def kill(self) -> None:
         """Sends SIGKILL, because a script may save its state on any other signal."""
         self.child.send_signal(signal.SIGKILL)
-        self._has_exited.wait(_EXIT_SECONDS)
+        if not self._has_exited.wait(_KILL_SECONDS):
+            raise OSError(
+                f"process {self.child.pid} still runs {_KILL_SECONDS:.0f} s after SIGKILL, and would compete with "
+                "further trials. Check the GPU driver and the file systems that the script reads"
+            )
