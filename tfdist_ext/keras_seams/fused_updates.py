@@ -13,6 +13,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.sharding import sparse_gradients
 
 _Update = Callable[[tf.Tensor, tf.Variable, tf.Tensor], None]
 # Smaller variables stay in the cache between operations.
@@ -88,7 +89,9 @@ def _update(
     rule, size = type(optimizer).update_step, variable.shape.num_elements()
     if size < _MIN_KERNEL_ELEMENTS or variable.dtype not in (tf.float32, tf.float64):
         return original(gradient, variable, learning_rate)
-    is_adam = rule is keras.optimizers.Adam.update_step
+    # Keras squares each occurrence of a repeated row, whereas the kernel would square their sum.
+    may_repeat = isinstance(gradient, tf.IndexedSlices) and not sparse_gradients.is_distinct(gradient.indices)
+    is_adam = rule is keras.optimizers.Adam.update_step and not may_repeat
     if is_adam and size <= _MAX_ADAM_ELEMENTS and _fits_adam_kernel(optimizer, variable.dtype):
         return _adam(optimizer, gradient, variable, learning_rate)
     if isinstance(gradient, tf.IndexedSlices):

@@ -15,7 +15,8 @@ for name, optimizer, steps in (
     ("adagrad", keras.optimizers.Adagrad(0.1, clipnorm=0.1), 2),
     ("rmsprop", keras.optimizers.RMSprop(0.1, global_clipnorm=0.1), 1),
 ):
-    layers = [keras.layers.Embedding(9, 2), keras.layers.Flatten(), keras.layers.Dense(1)]
+    # Large enough for Adam's fused kernel.
+    layers = [keras.layers.Embedding(2048, 2), keras.layers.Flatten(), keras.layers.Dense(1)]
     model = keras.Sequential([keras.Input((3,), dtype="int64"), *layers])
     model.compile(optimizer, "mse", steps_per_execution=steps)
     model.fit(ids, y, batch_size=8, epochs=2, verbose=0)
