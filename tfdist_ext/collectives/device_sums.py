@@ -119,7 +119,10 @@ def _sum_in_packs(
         return tf.concat([tf.reshape(part, [-1]) for part in parts], 0)
 
     def divide(pack: Sequence[int], total: tf.Tensor) -> list[tf.Tensor]:
-        parts = tf.split(total, [sizes[index] for index in pack]) if len(pack) > 1 else [total]
+        # The GPU kernel that splits int64 works in host memory.
+        bits = tf.bitcast(total, tf.float64) if total.dtype == tf.int64 else total
+        parts = tf.split(bits, [sizes[index] for index in pack]) if len(pack) > 1 else [bits]
+        parts = [part if bits is total else tf.bitcast(part, tf.int64) for part in parts]
         return [tf.reshape(part, shapes[index]) for part, index in zip(parts, pack, strict=True)]
 
     sums: dict[int, list[Value]] = {}
@@ -199,6 +202,6 @@ def _to_dtype(total: tf.Tensor, dtype: tf.DType) -> tf.Tensor:
     if dtype.is_complex:
         return tf.complex(*tf.unstack(total, 2, axis=-1))
     if dtype.is_integer:
-        high, low = tf.unstack(tf.cast(total, tf.int64), 2, axis=-1)
+        high, low = (tf.cast(half, tf.int64) for half in tf.unstack(total, 2, axis=-1))
         total = tf.bitwise.left_shift(high, 32) + low
     return tf.cast(total, dtype)

@@ -26,12 +26,14 @@ from tfdist_ext.synchronous import (
     adapting,
     agreement,
     custom_loops,
+    local_devices,
     process_groups,
     same_input,
     saving,
     sharded_optimizer,
 )
 from tfdist_ext.synchronous.callback_writers import CallbackWriters
+from tfdist_ext.synchronous.consistency.local_replicas import LocalReplicas
 from tfdist_ext.synchronous.consistency.participant import Consistency
 from tfdist_ext.synchronous.gradients import applying
 from tfdist_ext.synchronous.metric_variable import MetricVariable
@@ -151,6 +153,8 @@ class SynchronousHooks:
         found = [*self.timers(loop.model), _OnReplicas(loop), self._output(loop)]
         if not loop.is_validation:
             found.append(LeaderProgress(loop, lambda: self.strategy.is_leader))
+        if local_devices.num_gpus_among(self.strategy.extended.worker_devices) > 1:
+            found.append(LocalReplicas(loop.model))
         if (group := self.process_group) is not None:
             found.append(Consistency(loop, group))
         return found
