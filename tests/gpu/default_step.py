@@ -163,9 +163,14 @@ def overlapping_step():
             time.sleep(0.01)
         return gradient
 
-    def after_step(batch, logs):
-        traffic.take(keep_logging=not steps)
-        steps.append(batch)
+    class AfterTheFirstStep(keras.callbacks.Callback):
+        def on_train_batch_begin(self, batch, logs=None):
+            traffic.take(keep_logging=True)
+            steps.extend(range(batch))
+
+    @tfdist_ext.batch.reduction("mean")
+    class Model(keras.Sequential):
+        pass
 
     @tf.custom_gradient
     def gate(x):
@@ -178,13 +183,12 @@ def overlapping_step():
 
     with new_strategy().scope():
         wide = [layers.Dense(1024, "tanh") for _ in range(3)]
-        model = keras.Sequential(
-            [keras.Input((8,)), wide[0], layers.Lambda(gate), *wide[1:], layers.Dense(1)]
-        )
+        model = Model([keras.Input((8,)), wide[0], layers.Lambda(gate), *wide[1:], layers.Dense(1)])
         model.compile("adam", "mse", jit_compile=False)
-    x, callback = np.ones((15, 8), "float32"), keras.callbacks.LambdaCallback(on_train_batch_end=after_step)
+    x = np.ones((15, 8), "float32")
     dataset = tf.data.Dataset.from_tensor_slices((x, x[:, :1])).batch(8)
-    model.fit(dataset, shuffle=False, verbose=0, callbacks=[callback])
+    with traffic.recording():
+        model.fit(dataset, shuffle=False, verbose=0, callbacks=[AfterTheFirstStep()])
     return seen
 
 
@@ -218,6 +222,18 @@ def with_a_frozen_model_from_outside():
             model.fit(tf.data.Dataset.from_tensor_slices((x, x[:, :1])).batch(8), shuffle=False, verbose=0)
             results.append(model.get_weights()[0])
     return {"weights": results, "warnings": warnings}
+
+
+def with_an_id_out_of_range():
+    """Returns the error of a compiled step, and the number of updates."""
+    with new_strategy().scope():
+        model = keras.Sequential([keras.Input((), dtype="int64"), tfdist_ext.layers.ShardedEmbedding(5, 1)])
+        model.compile("sgd", "mse")
+    dataset = tf.data.Dataset.from_tensor_slices((np.array([0, 1, 2, 3, 4, 0, 1, 7]), np.ones((8, 1))))
+    try:
+        model.fit(dataset.batch(4), shuffle=False, verbose=0)
+    except tf.errors.InvalidArgumentError as error:
+        return [model.jit_compile, error.message, int(model.optimizer.iterations)]
 
 
 def resolved_auto():

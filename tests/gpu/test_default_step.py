@@ -112,6 +112,13 @@ def test_a_step_draws_one_instance_key(emulated_gpus):
 
 
 @full
+def test_a_compiled_step_checks_the_ids_of_its_tables(emulated_gpus):
+    ((jit_compile, message, updates),) = emulated_gpus.call(default_step.with_an_id_out_of_range, fresh=True)
+    assert jit_compile and updates == 1
+    assert "with 5 rows" in message and "[7]" in message
+
+
+@full
 def test_auto_follows_plain_keras_and_leaves_stock_strategies_alone(emulated_gpus):
     assert emulated_gpus.call(default_step.resolved_auto) == [[True, False, False]]
 

@@ -27,7 +27,7 @@ def gather(
     per_replica: Sequence[Sequence[tf.IndexedSlices]],
     devices: Sequence[str],
 ) -> list[list[tf.IndexedSlices]]:
-    """Concatenates sparse values over all replicas, with two collectives and one more for each dtype.
+    """Concatenates sparse values over all replicas, with one collective for the sizes and one for each dtype.
 
     Args:
         operations: TensorFlow's collectives.
@@ -52,7 +52,8 @@ def gather(
         tensors.append([])
         for part, device in zip(parts, devices, strict=True):
             with tf.device(device):
-                tensors[-1].append(tf.cast(part.indices, tf.int64))
+                # The GPU kernel that splits int64 works in host memory.
+                tensors[-1].append(tf.bitcast(tf.cast(part.indices, tf.int64), tf.float64))
     gathered: dict[int, list[tf.Tensor]] = {}
     for dtype in dict.fromkeys(parts[0].dtype for parts in tensors):
         same = [index for index, parts in enumerate(tensors) if parts[0].dtype == dtype]
@@ -65,7 +66,8 @@ def gather(
             with tf.device(device):
                 is_kept = tf.range(tf.cast(longest[index], tf.int64)) < counts[local][:, index, None]
                 kept = tf.reshape(tf.where(tf.reshape(is_kept, [-1])), [-1])
-                rows, ids = (tf.gather(gathered[i][local], kept) for i in (index, len(per_replica) + index))
+                rows = tf.gather(gathered[index][local], kept)
+                ids = tf.gather(tf.bitcast(gathered[len(per_replica) + index][local], tf.int64), kept)
                 results[index].append(
                     tf.IndexedSlices(rows, tf.cast(ids, part.indices.dtype), part.dense_shape)
                 )

@@ -55,7 +55,7 @@ def sum_rows_in_order(value: tf.IndexedSlices) -> tf.IndexedSlices:
     rows = tf.raw_ops.SparseSegmentSumGrad(
         grad=value.values,
         indices=positions,
-        segment_ids=tf.range(tf.size(positions, tf.int64)),
+        segment_ids=tf.range(tf.size(value.indices, tf.int64)),
         output_dim0=tf.size(unique),
     )
     return tf.IndexedSlices(rows, unique, value.dense_shape)

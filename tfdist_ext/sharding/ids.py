@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+import contextvars
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import keras
@@ -10,6 +12,9 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.step_analysis import trace
+
+Check = tuple[keras.Variable, tuple[tf.Tensor, tf.Tensor]]
+_deferred: contextvars.ContextVar[tuple[tf.Graph | None, list[Check]]] = contextvars.ContextVar("deferred")
 
 
 def out_of_range_message(table: keras.Variable) -> str:
@@ -35,22 +40,39 @@ def look_up(rows_of: Callable[[tf.Tensor], tf.Tensor], inputs: Any) -> tf.Tensor
 
 
 def checked(table: keras.Variable, ids: Any) -> Any:
-    """Returns `ids` after an assertion that raises `tf.errors.InvalidArgumentError`. XLA has no assertions."""
+    """Returns `ids` after an assertion that raises `tf.errors.InvalidArgumentError`. Under XLA, see `deferring`."""
     if isinstance(ids, (tf.RaggedTensor, tf.SparseTensor)):
         return ids.with_values(checked(table, ids.values))
-    if compat.is_compiling() or trace.current() is not None:
+    graph, deferred = _deferred.get((None, []))
+    is_deferred = graph is tf.compat.v1.get_default_graph()
+    if (compat.is_compiling() and not is_deferred) or trace.current() is not None:
         return ids
     # Raw operations, because the analysis of custom steps counts the calls of `tf.reduce_max`.
     flat = tf.cast(tf.reshape(ids, [-1]), tf.int64)
     # `Min` has no GPU kernel for int64. Unlike `-flat`, `-1 - flat` cannot overflow.
     lowest, highest = -1 - tf.raw_ops.Max(input=-1 - flat, axis=0), tf.raw_ops.Max(input=flat, axis=0)
     is_low = lowest < -table.shape[0]
-    assertion = tf.raw_ops.Assert(
-        condition=~is_low & (highest < table.shape[0]),
-        data=[out_of_range_message(table), tf.where(is_low, lowest, highest)],
-    )
-    with tf.control_dependencies([assertion]):
+    verdict = ~is_low & (highest < table.shape[0]), tf.where(is_low, lowest, highest)
+    if is_deferred:
+        deferred.append((table, verdict))
+        return ids
+    with tf.control_dependencies([assertion(table, *verdict)]):
         return tf.identity(ids)
+
+
+def assertion(table: keras.Variable, is_valid: tf.Tensor, extreme: tf.Tensor) -> tf.Operation:
+    """Returns the operation that fails with a table's extreme ID unless all IDs are valid."""
+    return tf.raw_ops.Assert(condition=is_valid, data=[out_of_range_message(table), extreme])
+
+
+@contextlib.contextmanager
+def deferring(checks: list[Check]) -> Iterator[None]:
+    """Collects the arguments of `assertion` for the lookups of the current graph, because XLA ignores assertions."""
+    token = _deferred.set((tf.compat.v1.get_default_graph(), checks))
+    try:
+        yield
+    finally:
+        _deferred.reset(token)
 
 
 class StrictIds:

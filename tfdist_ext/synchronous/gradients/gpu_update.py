@@ -60,7 +60,9 @@ def _padded(gradient: Any, variable: Any) -> Any:
     sizes = sorted({*_NUM_ROWS, min(num_rows, _NUM_ROWS[-1])})
     padding = [0, device_rows.round_up(count, sizes)[0] - count]
     values = tf.pad(gradient.values, [padding, *[[0, 0]] * (len(variable.shape) - 1)])
-    rows = tf.pad(tf.cast(gradient.indices, tf.int64), [padding], constant_values=num_rows)
+    # `Pad` has no GPU kernel for int64.
+    past_the_end = tf.fill(padding[1:], tf.constant(num_rows, tf.int64))
+    rows = tf.concat([tf.cast(gradient.indices, tf.int64), past_the_end], 0)
     return tf.IndexedSlices(
         values, sparse_gradients.distinct(rows), tf.constant(tuple(variable.shape), tf.int64)
     )

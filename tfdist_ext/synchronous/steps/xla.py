@@ -15,6 +15,7 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.collectives import watchdog
 from tfdist_ext.keras_seams.hooks import is_synchronous
+from tfdist_ext.sharding import ids
 from tfdist_ext.synchronous import local_devices
 
 _Compute = Callable[[], list[Any]]
@@ -69,9 +70,18 @@ def compiled(model: keras.Model, compute: _Compute) -> list[Any]:
     """Runs a computation without collectives, as one XLA program if the model asks for that."""
     if not is_requested(model):
         return compute()
-    function, obstacles = _trace(compute)
+    checks: list[ids.Check] = []
+
+    def compute_and_check() -> tuple[list[Any], list[tuple[tf.Tensor, tf.Tensor]]]:
+        with ids.deferring(checks):
+            return compute(), [verdict for _, verdict in checks]
+
+    function, obstacles = _trace(compute_and_check)
     if not obstacles:
-        return function()
+        results, verdicts = function()
+        assertions = [ids.assertion(table, *one) for (table, _), one in zip(checks, verdicts, strict=True)]
+        with tf.control_dependencies(assertions):
+            return tf.nest.map_structure(tf.identity, results, expand_composites=True) if checks else results
     logging.log_first_n(
         logging.WARNING,
         "XLA cannot compile %s in model `%s`, so only the operations around it are compiled. Only speed is affected. "
@@ -93,7 +103,9 @@ def clustered(model: keras.Model, compute: _Compute) -> list[Any]:
         if watchdog.NAME_SCOPE in op.name:
             continue  # In one cluster, a collective would count as started only once it has finished.
         has_lists = any(tensor.dtype == tf.variant for tensor in (*op.inputs, *op.outputs))
-        if not has_lists and not op.type.startswith(("Collective", "Nccl", "PyFunc", "Placeholder")):
+        if not has_lists and not op.type.startswith(
+            ("Collective", "Nccl", "PyFunc", "Placeholder", "Assert")
+        ):
             compat.mark_for_xla(op)
     return results
 
