@@ -152,6 +152,7 @@ class Control:
         task: The task that serves, for messages.
         on_command: Is called for every command, in a thread of TensorFlow; given the notice, if it is one.
         about_stop: Is called when the chief wants to know whether this task was asked to stop, and says so.
+        gpus: The result of `idle_gpus.keep_needed_gpu`, if the task sees a GPU.
     """
 
     def __init__(
@@ -159,8 +160,10 @@ class Control:
         task: Task,
         on_command: Callable[[ShutdownNotice | None], None],
         about_stop: Callable[[], bool] = lambda: False,
+        gpus: Mapping[str, Any] | None = None,
     ):
         self._identity = {
+            **({"gpus": gpus} if gpus else {}),
             "task": str(task),
             "host": socket.gethostname(),
             "pid": os.getpid(),

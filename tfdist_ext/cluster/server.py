@@ -12,7 +12,7 @@ import ctypes
 import os
 from typing import Any
 
-from tfdist_ext.cluster import environment, gpus, listeners
+from tfdist_ext.cluster import environment, listeners
 
 _MIN_THREADS = 2
 # A worker's two calls, to compute and to send, each hold a thread while another one runs their operations.
@@ -85,10 +85,8 @@ def _configure_gpus(config: Any, job: str) -> None:
     """Fills in a server's `ConfigProto`, from which it creates its devices regardless of `tf.config`."""
     import tensorflow as tf
 
-    if job != "ps":
-        gpus.take_own_gpus()
     physical = tf.config.list_physical_devices("GPU")
-    visible = [] if job == "ps" else tf.config.get_visible_devices("GPU")
+    visible = [] if job == "ps" else tf.config.get_visible_devices("GPU")[:1]
     config.device_count["GPU"] = len(visible)
     config.gpu_options.visible_device_list = ",".join(str(physical.index(gpu)) for gpu in visible)
     config.gpu_options.allow_growth = not environment.forbids_memory_growth()

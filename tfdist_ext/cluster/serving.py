@@ -14,7 +14,7 @@ import threading
 import time
 from typing import Any
 
-from tfdist_ext.cluster import completion, environment, protection
+from tfdist_ext.cluster import completion, environment, idle_gpus, protection
 from tfdist_ext.cluster.addresses import split_address, words_if_elsewhere
 from tfdist_ext.cluster.control import TOKEN, Control, ShutdownNotice
 from tfdist_ext.cluster.ports import socket_of_both_families
@@ -242,7 +242,9 @@ def serve_until_chief_ends(
         return note.is_asked
 
     completion.register()
-    _start_once(specification, Control(specification.task, commands.put, about_stop), secret)
+    usage = idle_gpus.keep_needed_gpu(specification, computes=specification.task.type == "worker")
+    control = Control(specification.task, commands.put, about_stop, usage if usage["offered"] else None)
+    _start_once(specification, control, secret)
     watch = ChiefWatch(
         f"{chief} at {specification.address_of(chief)}",
         startup_timeout_seconds=environment.seconds_to_start(startup_timeout_seconds),

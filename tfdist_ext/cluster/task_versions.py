@@ -21,7 +21,7 @@ def check_task_versions(
     tasks: Sequence[Task],
     ping: Callable[[Task], Mapping[str, object]] = control.ping,
     timeout_seconds: float = 30.0,
-) -> None:
+) -> dict[Task, Mapping[str, object]]:
     """Compares the versions of serving tasks with the chief's, and warns about tasks that do not respond.
 
     Runs on: chief, once it is connected.
@@ -32,17 +32,22 @@ def check_task_versions(
         ping: Returns the identity of a task.
         timeout_seconds: Timeout for all responses.
 
+    Returns:
+        The identities that the tasks have reported.
+
     Raises:
         ConfigurationMismatchError: A task runs another version.
     """
     import tensorflow as tf
 
     versions: dict[Task, object] = {chief: preflight.own_version()}
+    identities: dict[Task, Mapping[str, object]] = {}
 
     def ask(task: Task) -> None:
         with contextlib.suppress(tf.errors.OpError):
             try:
-                versions[task] = ping(task).get("tfdist_ext_version", _UNREPORTED)
+                identities[task] = ping(task)
+                versions[task] = identities[task].get("tfdist_ext_version", _UNREPORTED)
             except tf.errors.InvalidArgumentError:
                 # A plain `tf.distribute.Server` runs none of this package's code, so it suits every version.
                 versions[task] = versions[chief]
@@ -63,3 +68,4 @@ def check_task_versions(
             "Could not check the version of tfdist_ext on %s. All tasks must run the same version.",
             ", ".join(unknown),
         )
+    return {task: identities[task] for task in tasks if task in identities}

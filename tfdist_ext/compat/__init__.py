@@ -367,6 +367,13 @@ from tfdist_ext.compat.unallocated_models import UnallocatedVariable, isolated_k
 from tfdist_ext.compat.variable_initialization import constant_of, initial_constant
 from tfdist_ext.compat.versions import KERAS_LOGS_OUTPUTS_BY_ROWS, check_versions
 from tfdist_ext.compat.worker_contexts import close_worker_context, is_context_aborted, reach_workers_through
+from tfdist_ext.compat.worker_steps import (
+    asks_for_xla,
+    avoiding_gpu_only_operations,
+    copy_into_function,
+    set_device,
+    supports_xla,
+)
 from tfdist_ext.compat.xla import (
     hiding_jit_compile,
     is_compiling,

@@ -48,6 +48,10 @@ class JobShape:
         """The number of tasks that train: the workers, and a chief unless it coordinates parameter servers."""
         return self.num_workers + (self.chief and not self.num_ps)
 
+    def uses_gpus(self, job: str) -> bool:
+        """Returns False for parameter servers and their chief."""
+        return not (job == "ps" or (job == "chief" and self.num_ps))
+
     def with_trainers(self, num_trainers: int) -> JobShape:
         """Returns the shape with as many workers as make `num_trainers` tasks train."""
         return dataclasses.replace(self, num_workers=self.num_workers + num_trainers - self.num_trainers)
@@ -133,7 +137,7 @@ def plan_environments(
         jobs.setdefault(task.type, []).append(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
     tasks = shape.tasks()
     threads = _thread_variables(max(1, num_threads // len(tasks)), {} if force else inherited)
-    trainers = [t for t in tasks if t.type == "worker" or (t.type == "chief" and not shape.num_ps)]
+    with_gpus = [task for task in tasks if task.type in ("worker", "evaluator" if shape.num_ps else "chief")]
     environments = {}
     for task in tasks:
         cluster = ClusterSpecification.from_jobs(jobs, task=task)
@@ -143,8 +147,10 @@ def plan_environments(
             environment_lib.RESTART_COUNT: str(restart_count),
             "PYTHONUNBUFFERED": "1",
         }
-        if hosts is None and task in trainers:
-            own.update(gpus.share_variable(trainers.index(task), len(trainers), inherited))
+        if hosts is None and task in with_gpus:
+            own.update(gpus.share_variable(with_gpus.index(task), len(with_gpus), inherited))
+        elif hosts is None and not shape.uses_gpus(task.type) and inherited.get(gpus.VISIBLE_DEVICES) != "":
+            own[gpus.VISIBLE_DEVICES] = "-1"
         if secret is not None:
             # By environment, which only the same user can read; a command line can be read by everybody.
             own[environment_lib.CLUSTER_SECRET] = secret

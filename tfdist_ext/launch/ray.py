@@ -68,7 +68,8 @@ def run(
         chief: Whether there is a chief, which trains.
         evaluator: Whether there is an evaluator.
         resources: Ray resources per task: `{"CPU": 4, "GPU": 1}`; or per task type, for instance
-            `{"worker": {"CPU": 4}, "ps": {"CPU": 1}}`. `"memory"` is in bytes. One CPU by default.
+            `{"worker": {"CPU": 4}, "ps": {"CPU": 1}}`. `"memory"` is in bytes. One CPU by default. In the first
+            form, parameter servers and their chief get no GPU.
         elastic: `(MIN, MAX)` workers, as in `tfdist-ext run --elastic`: training continues while failed workers
             restart. Any `workers` beyond MAX are spares.
         max_restarts: Maximum restarts of all tasks after a failure; 0 by default, or 3 in an elastic job.
@@ -138,7 +139,7 @@ class _Places:
 
     def __init__(self, shape: JobShape, resources: Any, timeout_seconds: float, job: bytes):
         self._shape, self._job, self._timeout_seconds = shape, job, timeout_seconds
-        self._needs = {task: _needs_of(task, resources) for task in shape.tasks()}
+        self._needs = {task: _needs_of(task, resources, shape) for task in shape.tasks()}
         self._bundles = {task: bundle for bundle, task in enumerate(self._needs)}
         self._secret = secret_of_job()
         self._actors: dict[Task, Any] = {}
@@ -319,8 +320,10 @@ class _Followed:
         on_exit(code)
 
 
-def _needs_of(task: Task, resources: Any) -> dict[str, float]:
+def _needs_of(task: Task, resources: Any, shape: JobShape) -> dict[str, float]:
     """Returns what a task needs; by job, or the same for all."""
     by_job = bool(resources) and all(isinstance(needs, Mapping) for needs in resources.values())
     needs = resources.get(task.type) if by_job else resources
+    if needs and not (by_job or shape.uses_gpus(task.type)):
+        needs = {name: amount for name, amount in needs.items() if name != "GPU"}
     return dict(needs or {"CPU": 1})

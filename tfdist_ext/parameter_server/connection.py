@@ -11,7 +11,15 @@ from typing import Any
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.cluster import ClusterSpecification, environment, listeners, protection, server, tunnel
+from tfdist_ext.cluster import (
+    ClusterSpecification,
+    environment,
+    idle_gpus,
+    listeners,
+    protection,
+    server,
+    tunnel,
+)
 from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.cluster.task_versions import check_task_versions
 
@@ -31,6 +39,8 @@ class Connection:
 
 _connection: Connection | None = None
 _versions_are_checked = False
+_own_gpus: dict[str, Any] = {}
+_idle_gpus: str | None = None
 
 
 def require_one_cluster(specification: ClusterSpecification) -> None:
@@ -69,17 +79,27 @@ def protect(specification: ClusterSpecification, secret: str | None, timeout_sec
         )
 
 
-def require_one_version(specification: ClusterSpecification) -> None:
-    """Checks once per process that all tasks of the connected cluster run the same version of the package.
+def check_tasks(specification: ClusterSpecification) -> str | None:
+    """Checks once per process that all tasks of the connected cluster run the same version, and use their GPUs.
+
+    Returns:
+        The warning about idle GPUs, if any, which the first call has logged.
 
     Raises:
         ConfigurationMismatchError: A task runs another version.
     """
-    global _versions_are_checked
-    if not (_versions_are_checked or runs_in_this_process(specification)):
-        tasks = [task for task, _ in specification.members if task.type in ("ps", "worker")]
-        check_task_versions(specification.task, tasks)
+    global _versions_are_checked, _idle_gpus
+    if not _versions_are_checked:
+        usage: dict[str, Any] = {}
+        if not runs_in_this_process(specification):
+            tasks = [task for task, _ in specification.members if task.type in ("ps", "worker")]
+            identities = check_task_versions(specification.task, tasks)
+            usage = {str(task): found["gpus"] for task, found in identities.items() if "gpus" in found}
         _versions_are_checked = True
+        _idle_gpus = idle_gpus.describe_idle({**usage, str(specification.task): _own_gpus})
+        if _idle_gpus:
+            logging.warning("%s", _idle_gpus)
+    return _idle_gpus
 
 
 def connect(specification: ClusterSpecification, cluster_spec, chief: str, protocol: str) -> Connection:
@@ -97,9 +117,14 @@ def connect(specification: ClusterSpecification, cluster_spec, chief: str, proto
     environment.set_variable("TF_PS_DISABLE_ASYNC_EXECUTOR_GLOBALLY", "True")
     if _connection is None:
         # The ps see each other as well, because an apply waits for what all of them have received.
-        visible = {"worker": ["/job:ps", f"/job:{chief}"], "ps": ["/job:ps", "/job:worker", f"/job:{chief}"]}
+        # A task sees no GPU of another, which would receive the steps of a worker that has none.
+        ps, worker, leader = (f"/job:{job}/device:CPU:*" for job in ("ps", "worker", chief))
+        visible = {"worker": [ps, leader], "ps": [ps, worker, leader]}
+        _own_gpus.update(
+            idle_gpus.keep_needed_gpu(specification, computes=runs_in_this_process(specification))
+        )
         if not environment.forbids_memory_growth():
-            # Otherwise the chief takes the memory of GPUs that the workers of its host need.
+            # If TensorFlow keeps its GPUs, the chief would take the memory that the workers of its host need.
             environment.set_variable(environment.GPU_GROWTH, "true")
         own = [cluster_spec.task_address(chief, 0)]
         with listeners.starting(server.addresses_of(cluster_spec), own) as port:

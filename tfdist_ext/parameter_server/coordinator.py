@@ -20,6 +20,7 @@ from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 from tfdist_ext.parameter_server.drivers import new_driver, training_options, use_driver
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.program.undivided import why_whole
+from tfdist_ext.parameter_server.program.worker_device import Target
 from tfdist_ext.parameter_server.scheduled_call import ScheduledCall
 
 _MANY_TRACES = 5
@@ -259,7 +260,7 @@ class ClusterCoordinator:
     def _start(self, fn, call: ScheduledCall) -> None:
         program = self._programs.get(call.key)
         if program is None:
-            program = self._programs[call.key] = self._program_for(call)
+            program = self._programs[call.key] = self._program_for(call, compat.asks_for_xla(fn))
             self._say_traces(fn)
         if fn not in self._drivers:
             self._drivers[fn] = new_driver(self.strategy, program, 0)
@@ -269,13 +270,14 @@ class ClusterCoordinator:
         self._running = call
         self._driver.begin(call.iterator.data, 0)
 
-    def _program_for(self, call: ScheduledCall) -> TrainProgram:
+    def _program_for(self, call: ScheduledCall, compiles: bool) -> TrainProgram:
         step = call.step(_NextOnly)
 
         def traced(function: Callable[..., Any]) -> TrainProgram:
             spec, options = call.iterator.data.element_spec, training_options(self.strategy)
+            target = Target.of(self.strategy, compiles=compiles)
             return TrainProgram.of_function(
-                self.strategy, function, spec, argument_specs=call.input_specs, **options
+                self.strategy, function, spec, argument_specs=call.input_specs, target=target, **options
             )
 
         def direct_step(*args: Any) -> Any:

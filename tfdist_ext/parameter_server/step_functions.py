@@ -28,6 +28,7 @@ from tfdist_ext.parameter_server.program import pulled
 from tfdist_ext.parameter_server.program.predict_program import PredictProgram
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.program.undivided import check_assigns_nothing, why_whole
+from tfdist_ext.parameter_server.program.worker_device import Target
 from tfdist_ext.parameter_server.whole_step import WholeStepProgram
 
 _EAGER = "the model is compiled with `run_eagerly=True`"
@@ -146,11 +147,12 @@ class TrainFunction:
                 self._is_whole = True
                 _report_serial(self._model, "train_step", str(reason))
                 logging.warning(
-                    "`train_step` of model `%s` is not data-parallel: it runs serially on ps:0, and workers only read "
-                    "the data. Results are exact, but more workers do not make training faster. %s Steps with "
+                    "`train_step` of model `%s` is not data-parallel: it runs serially on ps:0%s, and workers only "
+                    "read the data. Results are exact, but more workers do not make training faster. %s Steps with "
                     "alternating updates, as in most GANs, are data-parallel without changes under "
                     "`tfdist_ext.MultiWorkerMirroredStrategy()`.",
                     self._model.name,
+                    _unused_by_whole_step(self._strategy, self._model),
                     reason,
                 )
         if for_loops:
@@ -249,8 +251,9 @@ class TestFunction:
 
         def divided():
             return TrainProgram(
-                strategy, model.test_step, spec, variables, model.metrics, trains=False, sends_at_once=True
-            )
+                strategy, model.test_step, spec, variables, model.metrics, trains=False, sends_at_once=True,
+                target=Target.of(strategy, model),
+            )  # fmt: skip
 
         return _divided_or_whole(strategy, model, "test_step", data, divided)
 
@@ -300,7 +303,9 @@ class PredictFunction:
             building.build_layers(self._model, self._strategy, self._spec)
             self._program = _divided_or_whole(
                 self._strategy, self._model, "predict_step", data,
-                lambda: PredictProgram(self._model, self._spec, self._strategy.transfer_dtype),
+                lambda: PredictProgram(
+                    self._model, self._spec, Target.of(self._strategy, self._model), self._strategy.transfer_dtype
+                ),
             )  # fmt: skip
         program, is_whole = self._program, isinstance(self._program, WholeStepProgram)
 
@@ -322,6 +327,12 @@ def _report_serial(model: keras.Model, method: str, reason: str) -> None:
     events.emit("step_planned", model=model.name, method=method, data_parallel=False, reason=reason)
 
 
+def _unused_by_whole_step(strategy: Any, model: keras.Model) -> str:
+    target = Target.of(strategy, model)
+    unused = ["the workers' GPUs"] * target.has_gpus + ["XLA"] * target.compiles
+    return f" without {' or '.join(unused)}" if unused else ""
+
+
 def _divided_or_whole(strategy, model, method, data, divided) -> Any:
     """Returns what evaluates or predicts on workers, or has them read the data only where that cannot be."""
     reason = _EAGER
@@ -334,6 +345,11 @@ def _divided_or_whole(strategy, model, method, data, divided) -> Any:
             if why_whole(error) is None:
                 raise
             reason = str(why_whole(error))
+            if unused := _unused_by_whole_step(strategy, model):
+                logging.warning(
+                    "`%s` of model `%s` runs serially%s. Only speed is affected. %s",
+                    *(method, model.name, unused, reason),
+                )
     _report_serial(model, method, reason)
     return WholeStepProgram(
         strategy, model, getattr(model, method), data.element_spec, is_eager=model.run_eagerly, trains=False

@@ -29,11 +29,12 @@ from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.elastic.options import Elastic
 from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.loop import loop as loops
-from tfdist_ext.parameter_server import arguments, elastic_setup, keras_loop
-from tfdist_ext.parameter_server.connection import connect, protect, require_one_cluster, require_one_version
+from tfdist_ext.parameter_server import arguments, elastic_setup, evaluator, keras_loop
+from tfdist_ext.parameter_server.connection import check_tasks, connect, protect, require_one_cluster
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
 from tfdist_ext.parameter_server.engine.push_job import PushJob
 from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
+from tfdist_ext.parameter_server.program.worker_capture import WorkerCapture
 from tfdist_ext.parameter_server.saved_ledger import SavedLedger
 from tfdist_ext.parameter_server.variables import FULL_PS_BYTES, VariablePlacer, device_of_task
 from tfdist_ext.placement import PlacementTable
@@ -62,6 +63,12 @@ class ParameterServerExtended(compat.ParameterServerExtended):
         )
         self._applying = _Applying()
         self.make_push_job: Callable[..., PushJob] = PushJob
+
+    def _set_num_gpus(self) -> None:
+        devices = (tf.DeviceSpec.from_string(gpu.name) for gpu in tf.config.list_logical_devices("GPU"))
+        self.num_gpu_workers = len({device.task for device in devices if device.job == "worker"})
+        # A worker runs one replica, however many GPUs its server has.
+        self._num_gpus_per_worker = min(1, self.num_gpu_workers)
 
     @contextlib.contextmanager
     def applying(self):
@@ -140,6 +147,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
     """Data-parallel, fault-tolerant training with variables on parameter servers (ps).
 
     Create and compile a model in the strategy's scope. `fit`, `evaluate` and `predict` then run on the workers.
+    Each worker computes on one GPU if it has any, and follows `jit_compile`. Updates run on the servers' CPUs.
 
     Runs on: every task, with the same script. On the chief, the constructor connects to the cluster. On an
     evaluator, the strategy uses one local device. On a ps or worker, the constructor serves until the chief exits
@@ -275,7 +283,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         # Again, with an extended object of ours in place of TensorFlow's.
         tf.distribute.Strategy.__init__(self, ParameterServerExtended(self, resolver, variable_partitioner))
         tell_of_shutdown_at_exit(specification)
-        require_one_version(specification)
+        self.idle_gpus = check_tasks(specification)
         self.patience_seconds = startup_timeout_seconds or environment.PATIENCE_SECONDS
         keras_loop.install()
         self.keras_hooks = keras_loop.ParameterServerHooks(self)
@@ -301,7 +309,8 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         jobs = self.specification.jobs
         self._num_workers, self._num_ps = len(jobs.get("worker", ())), len(jobs.get("ps", ()))
         self._cluster_resolver = clusters.as_tf_resolver(self.specification)
-        tf.distribute.Strategy.__init__(self, compat.OneDeviceExtended(self, "/device:CPU:0"))
+        device = evaluator.take_device(self, self.specification)
+        tf.distribute.Strategy.__init__(self, compat.OneDeviceExtended(self, device))
         logging.info(
             "%s runs alone, on one device. It finds out about training from checkpoints.",
             self.specification.task,
@@ -334,8 +343,11 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
 
     def run(self, fn, args=(), kwargs=None, options=None):
         """See `tf.distribute.Strategy.run`. In a scheduled step, updates follow the update policy."""
-        is_scheduled = replica_state.current_replica() is not None
-        return super().run(compat.inlined(fn) if is_scheduled else fn, args, kwargs, options)
+        if (replica := replica_state.current_replica()) is None:
+            return super().run(fn, args, kwargs, options)
+        if isinstance(replica.capture, WorkerCapture):
+            replica.capture.asks_for_xla |= compat.asks_for_xla(fn)
+        return super().run(compat.inlined(fn), args, kwargs, options)
 
     @property
     def cluster_resolver(self) -> tf.distribute.cluster_resolver.ClusterResolver:

@@ -114,7 +114,7 @@ class WholeStepProgram(BatchProgram):
 
     def outputs_for(self, tensors):
         """Returns what a `predict_step` returns for one batch."""
-        with tf.device(None), self._strategy.scope():
+        with tf.device(None), self._strategy.scope(), compat.avoiding_gpu_only_operations():
             return self._step(self._batch(tensors[1:]))
 
     def _run(self, tensors):
@@ -123,7 +123,7 @@ class WholeStepProgram(BatchProgram):
         batch = parts[0] if len(parts) == 1 else tf.nest.map_structure(_joined, *parts)
         # Keras weights the logged loss of each of several outputs by the rows, which a trace does not know.
         weighted = compat.weighting_logged_outputs(self._model, batches.num_rows(batch))
-        with self._strategy.scope(), weighted:
+        with self._strategy.scope(), weighted, compat.avoiding_gpu_only_operations():
             logs = self._step(batch)
             if self._trains:
                 self._strategy.version_variable().assign_add(1)

@@ -165,7 +165,7 @@ def agree(group: ProcessGroup, backend: str, request: backends.Request) -> Decis
 
 
 def _exchange(group: ProcessGroup, backend: str) -> list[Worker]:
-    ordinals = [int(gpu.name.rpartition(":")[2]) for gpu in tf.config.get_visible_devices("GPU")]
+    ordinals = [gpus.ordinal_of(gpu) for gpu in tf.config.get_visible_devices("GPU")]
     own = Worker(
         task=group.task_names[group.rank],
         backend=backend,

@@ -91,5 +91,4 @@ class Request:
 
     def gpus_of(self, job: str) -> int:
         """Returns how many GPUs each task of a job gets: those that only serve, or lead, need none."""
-        serves = job == "ps" or (job == "chief" and bool(self.shape.num_ps))
-        return 0 if serves else self.gpus
+        return self.gpus if self.shape.uses_gpus(job) else 0

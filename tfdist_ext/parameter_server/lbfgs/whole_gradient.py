@@ -27,6 +27,7 @@ from tfdist_ext.parameter_server.program.logs import LogReading
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import shards_of
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
+from tfdist_ext.parameter_server.program.worker_device import Target
 
 
 class _Noting(keras.optimizers.SGD):
@@ -102,7 +103,7 @@ class WholeGradient:
         verdict = analyzed_steps.verdict_without_exchange(self._strategy, model, spec, self._step)
         program = TrainProgram(
             self._strategy, self._step, spec, [*model.variables, *model.metrics_variables], model.metrics,
-            trains=True, sends_at_once=True, merges=True, verdict=verdict,
+            trains=True, sends_at_once=True, merges=True, verdict=verdict, target=Target.of(self._strategy, model),
         )  # fmt: skip
         program.trace(fed_by_chief=True)
         if program.traced.uses_stream_index:

@@ -23,6 +23,7 @@ from tfdist_ext.parameter_server.program.lost_gradients import check_none_lost
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import Pulled, PullPlan
 from tfdist_ext.parameter_server.program.worker_capture import WorkerCapture
+from tfdist_ext.parameter_server.program.worker_device import StepOperations, Target
 from tfdist_ext.step import overwritten, reach
 from tfdist_ext.step.contribution import Contribution
 from tfdist_ext.step.plan import StepPlan, settle
@@ -42,6 +43,11 @@ class _Run:
     backups: list
     times: TimedCompute
     deferred: list[deferred_updates.DeferredUpdate]
+    operations: StepOperations
+
+    def finish(self, outputs: list[tf.Tensor]) -> list[tf.Tensor]:
+        """See `StepOperations.finish`."""
+        return self.operations.finish(outputs, self.replica.pulled.varying, self.replica.capture.asks_for_xla)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -103,6 +109,7 @@ class WorkerComputation(BatchProgram):
         argument_specs: Specs of what `step` takes besides the batch.
         whole: Large variables of which workers keep copies too, where they cache: those that the step reads as a whole.
         model: The model whose `train_step` this is, or None.
+        target: Where and how workers run the step. By default, as `model` is compiled.
 
     Attributes:
         traced: `Traced`, once compute is.
@@ -112,10 +119,12 @@ class WorkerComputation(BatchProgram):
     def __init__(
         self, strategy, step, batch_spec, variables, metrics=(), *, trains, sends_at_once=False, caches=False,
         compensation=None, round_size=1, merges=False, verdict=None, argument_specs=(), whole=(), model=None,
+        target: Target | None = None,
     ):  # fmt: skip
         super().__init__(batch_spec)
         self._strategy, self._step, self._metrics = strategy, step, list(metrics)
         self._trains, self._model = trains, model
+        self._target = target or Target.of(strategy, model)
         self.sends_at_once, self._caches = sends_at_once, caches
         self._compensation = compensation
         self._round_size, self._merges = round_size, merges
@@ -233,7 +242,8 @@ class WorkerComputation(BatchProgram):
     def _show(self, data, cached, stream_index, arguments):
         told = round_exchange.Showing()
         run = self._run(data, cached, stream_index, arguments, told)
-        return run.times.as_shape(run.replica.pulled.arrivals, told.shown), run.rows, told.shown
+        shown = run.finish(told.shown)
+        return run.times.as_shape(run.replica.pulled.arrivals, shown), run.rows, shown
 
     def _compute_again(self, data, cached, stream_index, arguments, shown, place):
         rows_of_pushes, *shown = shown
@@ -267,7 +277,10 @@ class WorkerComputation(BatchProgram):
             place = told.place(place, rows, data)
         kind = deferred_updates.DeferringCapture if self._round_size > 1 else WorkerCapture
         capture = kind(pulled, is_in_order=self._trains and self.is_sequential)
+        capture.asks_for_xla = compat.asks_for_xla(self._step)
+        operations = StepOperations(self._target, data)
         with (
+            operations.recording(),
             adjustments.watching_results(self._metrics),
             gathered_calls.intercepting(self._model, self._verdict),
             compat.tracing_inner_functions_anew(),
@@ -275,7 +288,7 @@ class WorkerComputation(BatchProgram):
             replica, logs = capture.run(place, lambda: self._step_on(data, arguments))
         pulled.complete_lookups()
         deferred = capture.finish(logs) if isinstance(capture, deferred_updates.DeferringCapture) else []
-        return _Run(replica, Contribution.of(replica, logs), rows, backups, times, deferred)
+        return _Run(replica, Contribution.of(replica, logs), rows, backups, times, deferred, operations)
 
     def _packed(self, run: _Run, **found) -> tuple[list, Traced]:
         """Returns the outputs of compute, and what is known of them."""
@@ -293,7 +306,7 @@ class WorkerComputation(BatchProgram):
         by_rows = pushed_losses.has_own_weight(run.replica) and Rule.CHANGE_PER_EXAMPLE in rules
         rows = tf.cast(run.rows, tf.float64) if by_rows else None
         layout = PushLayout(run.contribution, pulled.value, weight, self._strategy.transfer_dtype, rows)
-        outputs = layout.pack(run.rows)
+        outputs = run.finish(layout.pack(run.rows))
         times = run.times.as_shape(pulled.arrivals, outputs)
         if self.sends_at_once:
             outputs = on_their_ps(layout.packing.groups, outputs)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -11,6 +12,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.parameter_server.program.pulled import is_large
+from tfdist_ext.parameter_server.program.worker_device import HOST
 from tfdist_ext.sharding import ids as ids_lib
 from tfdist_ext.sharding import initial_values
 from tfdist_ext.sharding.variable import read_rows, shards_of
@@ -42,10 +44,20 @@ def look_up(original: Callable[[keras.Layer, Any], Any]) -> Callable[[keras.Laye
             rows_of = functools.partial(read_rows, table.value)
         elif not tf.distribute.has_strategy() and not isinstance(self, ids_lib.StrictIds):
             return original(self, inputs)  # An export of Keras' own layer stays free of assertions.
-        ids = ids_lib.checked(table, ids_lib.as_ids(inputs))
+        # A worker checks and routes IDs on its CPU, where the batch is read and where XLA does not drop assertions.
+        is_on_worker = replica is not None and replica.pulled is not None and replica.pulled.reads_here
+        on_host = functools.partial(tf.device, HOST) if is_on_worker else contextlib.nullcontext
+        with on_host():
+            ids = ids_lib.checked(table, ids_lib.as_ids(inputs))
         if rows_of is None:
             return original(self, ids)
-        rows = ids_lib.look_up(lambda some: rows_of(_non_negative(some, table.shape[0])), ids)
+
+        def read(some: tf.Tensor) -> tf.Tensor:
+            with on_host():
+                some = _non_negative(some, table.shape[0])
+            return rows_of(some)
+
+        rows = ids_lib.look_up(read, ids)
         return keras.ops.cast(rows, self.compute_dtype)
 
     return call

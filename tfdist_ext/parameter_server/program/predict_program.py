@@ -12,6 +12,7 @@ from tfdist_ext.data import batches
 from tfdist_ext.parameter_server.program.batch_program import BatchProgram, Read
 from tfdist_ext.parameter_server.program.pulled import Pulled, PullPlan
 from tfdist_ext.parameter_server.program.worker_capture import WorkerCapture
+from tfdist_ext.parameter_server.program.worker_device import StepOperations, Target
 from tfdist_ext.step import replica_state
 
 
@@ -21,12 +22,13 @@ class PredictProgram(BatchProgram):
     Args:
         model: Keras model, built.
         batch_spec: Structure of specs of one batch.
+        target: Where and how workers run the step.
         transfer_dtype: Dtype in which variables travel, or None.
     """
 
-    def __init__(self, model, batch_spec, transfer_dtype=None):
+    def __init__(self, model, batch_spec, target: Target, transfer_dtype=None):
         super().__init__(batch_spec)
-        self._model = model
+        self._model, self._target = model, target
         self.plan = PullPlan(model.variables, transfer_dtype)
         self.structure = None
 
@@ -41,8 +43,14 @@ class PredictProgram(BatchProgram):
         pulled = Pulled(self.plan, self.plan.read_on_ps(), tf.compat.v1.get_default_graph())
         place = replica_state.ReplicaState(None, 0, 1, pulled=pulled)
         data = keras.tree.map_structure(batches.none_for_optional, data)
-        with WorkerCapture(pulled).recording(place), compat.tracing_inner_functions_anew():
+        operations = StepOperations(self._target, data)
+        with (
+            operations.recording(),
+            WorkerCapture(pulled).recording(place),
+            compat.tracing_inner_functions_anew(),
+        ):
             outputs = self._model.predict_step(data)
         pulled.complete_lookups()
         self.structure = outputs
-        return [tf.convert_to_tensor(leaf) for leaf in tf.nest.flatten(outputs, expand_composites=True)]
+        flat = [tf.convert_to_tensor(leaf) for leaf in tf.nest.flatten(outputs, expand_composites=True)]
+        return operations.finish(flat, pulled.varying)

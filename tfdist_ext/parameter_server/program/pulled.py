@@ -14,6 +14,7 @@ from tfdist_ext import compat, graph_times
 from tfdist_ext.parameter_server.program.logs import IS_TIMED
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.parameter_server.program.row_exchange import RowExchange
+from tfdist_ext.parameter_server.program.worker_device import HOST
 from tfdist_ext.sharding.dynamic.table import table_of
 from tfdist_ext.sharding.variable import is_sharded, join_shards, layout_of, shards_of
 
@@ -80,6 +81,7 @@ class Pulled:
         arrivals: Times at which something came from the ps.
         touched: The table of each lookup by rows.
         row_bytes: For each completed exchange, the bytes of its IDs and rows.
+        varying: The rows that each lookup has fetched.
     """
 
     def __init__(self, plan: PullPlan, buckets, graph):
@@ -91,6 +93,7 @@ class Pulled:
         self.large_read: list = []
         self.touched: list[keras.Variable] = []
         self.row_bytes: list[tf.Tensor] = []
+        self.varying: list[tf.Tensor] = []
         self._exchange: RowExchange | None = None
 
     @property
@@ -102,7 +105,12 @@ class Pulled:
         """Returns the pulled value, unknown to gradient tapes."""
         value = self._values.get(id(variable))
         if value is None:
-            with self._graph.as_default(), tf.control_dependencies(None), compat.no_recording():
+            with (
+                self._graph.as_default(),
+                tf.control_dependencies(None),
+                compat.no_recording(),
+                tf.device(HOST),
+            ):
                 value = self._read_alone(variable)
             self._values[id(variable)] = value
             self.large_read.append(variable)
@@ -154,7 +162,7 @@ class Pulled:
         Returns:
             Tensor of shape `ids.shape + variable.shape[1:]`.
         """
-        with compat.no_recording():
+        with compat.no_recording(), tf.device(HOST):
             unique, positions = tf.unique(tf.reshape(ids, [-1]))
             rows = self.fetch(variable, unique)
         if variable.trainable:
@@ -172,15 +180,17 @@ class Pulled:
 
     def fetch(self, variable: keras.Variable, ids: tf.Tensor) -> tf.Tensor:
         """Returns the result of `RowExchange.add`, in an exchange with other lookups if possible."""
-        if self._exchange is None or self._exchange.dependents.include_any([ids]):
-            self.complete_lookups()
-            self._exchange = RowExchange(self._plan.transfer_dtype, self._here)
+        with tf.device(HOST):
+            if self._exchange is None or self._exchange.dependents.include_any([ids]):
+                self.complete_lookups()
+                self._exchange = RowExchange(self._plan.transfer_dtype, self._here)
+            self.varying.append(self._exchange.add(variable, ids))
         self.touched.append(variable)
-        return self._exchange.add(variable, ids)
+        return self.varying[-1]
 
     def complete_lookups(self) -> None:
         """Builds the exchange for the calls of `rows` so far. Must be called after the step."""
         exchange, self._exchange = self._exchange, None
         if exchange is not None:
-            with tf.control_dependencies(None), compat.no_recording():
+            with tf.control_dependencies(None), compat.no_recording(), tf.device(HOST):
                 self.row_bytes.append(exchange.build())

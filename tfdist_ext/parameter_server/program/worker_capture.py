@@ -29,11 +29,15 @@ class WorkerCapture(Capture):
     Args:
         pulled: The variables.
         is_in_order: Whether each push is computed on the result of the one before.
+
+    Attributes:
+        asks_for_xla: Whether the step has run a function with `jit_compile=True` as part of its own graph.
     """
 
     def __init__(self, pulled: Pulled, is_in_order: bool = False):
         super().__init__()
         self._pulled, self._is_in_order = pulled, is_in_order
+        self.asks_for_xla = False
         self._applied: set[int] = set()
         self._variables: dict[int, tuple[tf.Tensor, object]] = {}
         self._held_by_user: list[tuple[keras.Variable, tf.Tensor]] = []

@@ -1,0 +1,54 @@
+"""Private names with which a step that is traced on the chief is placed and compiled for its workers."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Iterator, Sequence
+
+import keras
+import tensorflow as tf
+from keras.src.backend.tensorflow import rnn
+from keras.src.trainers import trainer
+
+from tfdist_ext.compat.keras_optimizers import replaced
+
+
+def set_device(op: tf.Operation, device: str) -> None:
+    """Requests a device for an existing operation."""
+    op._set_device_from_string(device)
+
+
+def copy_into_function(op: tf.Operation, inputs: Sequence[tf.Tensor]) -> tf.Operation:
+    """Adds an operation like one of another graph to the current graph, without its device and control inputs."""
+    graph = tf.compat.v1.get_default_graph()
+    attributes = {name: value for name, value in op.node_def.attr.items() if name != "_class"}
+    for value in attributes.values():
+        for called in (value.func, *value.list.func):
+            if called.name and (function := op.graph._get_function(called.name)) is not None:
+                graph._add_function_recursive(function)
+    copy = graph._create_op_internal(op.type, list(inputs), attrs=attributes, name=op.name)
+    for output, original in zip(copy.outputs, op.outputs, strict=True):
+        output.set_shape(original.shape)
+    return copy
+
+
+def asks_for_xla(function: object) -> bool:
+    """Returns whether a callable is a `tf.function` with `jit_compile=True`."""
+    return isinstance(function, tf.types.experimental.PolymorphicFunction) and bool(function._jit_compile)
+
+
+def supports_xla(model: keras.Model) -> bool:
+    """Returns whether Keras would let XLA compile a model."""
+    return trainer.model_supports_jit(model)
+
+
+@contextlib.contextmanager
+def avoiding_gpu_only_operations() -> Iterator[None]:
+    """Makes Keras' layers use operations that CPUs have too, although some task of the cluster has a GPU."""
+    convolutions = sys.modules[keras.src.backend.nn.conv.__module__]
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(replaced(rnn, _is_gpu_available=lambda: False))
+        if "_cpu_only" in vars(convolutions):
+            stack.enter_context(replaced(convolutions, _cpu_only=lambda: True))
+        yield

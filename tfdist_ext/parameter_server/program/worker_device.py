@@ -1,0 +1,148 @@
+"""Places the forward and backward pass of a traced step on its worker's GPU, and has XLA compile it.
+
+A worker's function runs on its CPU, where batches are read and variables and gradients are packed. After the step is
+traced, its operations are assigned to the GPU. Soft placement returns those to the CPU that have no GPU kernel, and all
+of them on a worker without a GPU, so one trace serves every worker.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import weakref
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import keras
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext import compat
+from tfdist_ext.keras_seams import fused_updates
+from tfdist_ext.parameter_server.program import xla_program
+
+# Without a task, these name the devices of the worker that runs the function.
+HOST, GPU = "/device:CPU:0", "/device:GPU:0"
+
+_automatic: weakref.WeakSet[keras.Model] = weakref.WeakSet()
+
+
+def resolve_jit_compile(model: keras.Model, strategy: Any) -> None:
+    """Gives `jit_compile="auto"` the value that it has on a GPU, if a worker has one. Call it after `compile`."""
+    _automatic.discard(model)
+    if not model.jit_compile and _compiles_by_default(model, strategy):
+        model.jit_compile = True
+        _automatic.add(model)
+
+
+def _compiles_by_default(model: keras.Model, strategy: Any) -> bool:
+    is_allowed = fused_updates.allows_xla(model) and not model.run_eagerly
+    return bool(strategy.extended.num_gpu_workers) and is_allowed and compat.supports_xla(model)
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Target:
+    """Where and how the workers run a step.
+
+    Attributes:
+        name: Names the step in messages.
+        has_gpus: Whether a worker has a GPU.
+        has_cpus: Whether a worker has none.
+        compiles: Whether XLA compiles the step.
+        is_automatic: Whether that is the default, which applies to GPUs only, and not the user's request.
+    """
+
+    name: str
+    has_gpus: bool
+    has_cpus: bool
+    compiles: bool = False
+    is_automatic: bool = False
+
+    @classmethod
+    def of(cls, strategy: Any, model: keras.Model | None = None, compiles: bool = False) -> Target:
+        """Returns the target of a model's steps, or of a custom loop's step, which `compiles` or not."""
+        is_automatic = False
+        if model is not None:
+            is_default = (
+                not model.compiled and not model.jit_compile and _compiles_by_default(model, strategy)
+            )
+            compiles, is_automatic = is_default or bool(model.jit_compile), is_default or model in _automatic
+        count = strategy.extended.num_gpu_workers
+        return cls(
+            name="the scheduled step" if model is None else f"model `{model.name}`",
+            has_gpus=count > 0,
+            has_cpus=count < strategy.num_workers,
+            compiles=compiles,
+            is_automatic=is_automatic,
+        )
+
+
+class StepOperations:
+    """The operations of one trace of a step. Those that were given a device, such as pulls, keep it.
+
+    Args:
+        target: Where and how they run.
+        data: The batch.
+    """
+
+    def __init__(self, target: Target, data: Any):
+        self._target = target
+        self._is_dense = not any(
+            isinstance(x, (tf.RaggedTensor, tf.SparseTensor)) for x in tf.nest.flatten(data)
+        )
+        self._operations: list[tf.Operation] = []
+
+    @contextlib.contextmanager
+    def recording(self) -> Iterator[None]:
+        """Encloses the step."""
+        graph = tf.compat.v1.get_default_graph()
+        first, is_mixed = len(graph.get_operations()), self._target.has_gpus and self._target.has_cpus
+        with compat.avoiding_gpu_only_operations() if is_mixed else contextlib.nullcontext():
+            yield
+        self._operations = [op for op in graph.get_operations()[first:] if op.type != "Placeholder"]
+
+    def finish(
+        self, outputs: Sequence[tf.Tensor], varying: Sequence[tf.Tensor], asks_for_xla: bool = False
+    ) -> list[tf.Tensor]:
+        """Places and compiles the step, and returns its outputs on the worker's CPU.
+
+        Args:
+            outputs: All results of the step that are still needed.
+            varying: The rows of tables, whose number differs from batch to batch.
+            asks_for_xla: Whether the step itself has asked to be compiled.
+        """
+        target = self._target
+        if asks_for_xla:
+            target = dataclasses.replace(target, compiles=True, is_automatic=False)
+        if not (target.has_gpus or target.compiles):
+            return list(outputs)
+        with tf.device(HOST):
+            outputs = [tf.identity(output) for output in outputs]
+        unplaced = [op for op in self._operations if not op.device]
+        if target.compiles:
+            with tf.device(GPU if target.has_gpus else HOST):
+                self._compile(target, unplaced, varying)
+        for op in unplaced if target.has_gpus else ():
+            compat.set_device(op, GPU)
+        return outputs
+
+    def _compile(self, target: Target, unplaced: list[tf.Operation], varying: Sequence[tf.Tensor]) -> None:
+        spares_cpus = target.is_automatic and target.has_cpus
+        operations = xla_program.with_stable_shapes(unplaced, self._operations, varying)
+        obstacles = (
+            xla_program.replace(operations, self._operations, spares_cpus)
+            if self._is_dense
+            else ["ragged or sparse inputs"]
+        )
+        if not obstacles:
+            return
+        if not spares_cpus:
+            xla_program.cluster(operations)
+        logging.log(
+            logging.INFO if target.is_automatic else logging.WARNING,
+            "XLA cannot compile %s in %s, so %s compiled. Only speed is affected. Move that code into the input "
+            "pipeline, or pass `jit_compile=False`.",
+            ", ".join(obstacles),
+            target.name,
+            "it is not" if spares_cpus else "only the operations around it are",
+        )
