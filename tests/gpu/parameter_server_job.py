@@ -22,6 +22,7 @@ import tfdist_ext  # noqa: E402
 from tests.gpu.emulator import traffic  # noqa: E402
 from tfdist_ext import compat  # noqa: E402
 from tfdist_ext.cluster import Task, control  # noqa: E402
+from tfdist_ext.sharding import disk_table  # noqa: E402
 
 BATCH, NUM_BATCHES, TOKEN = 8, 8, "traffic"
 RANDOM = np.random.default_rng(0)
@@ -33,7 +34,10 @@ TARGETS = FLOATS[:, :1] - FLOATS[:, 1:2]
 def take_counts(_):
     events = traffic.take(keep_logging=True)
     products = [event.device for event in events if event.kind == "op" and "MatMul" in event.op]
-    programs = [event.device for event in events if event.op.startswith(("__inference", "_XlaRun"))]
+    # TensorFlow inlines the calls that XLA does not compile.
+    programs = [
+        event.device for event in events if event.op.startswith(("__inference", "_XlaRun", "PartitionedCall"))
+    ]
     counts = {
         "gpu_products": products.count("GPU:0"),
         "cpu_products": products.count("CPU:0"),
@@ -64,6 +68,23 @@ class Hashing(layers.Layer):
         return tf.strings.to_hash_bucket_fast(texts, 20)
 
 
+class Branching(layers.Layer):
+    """Has a branch, and an assertion on a result of the model."""
+
+    def call(self, values):
+        tf.debugging.assert_less(values, 2.0)
+        return tf.cond(tf.reduce_sum(values) > 0, lambda: tf.sin(values), lambda: values * values)
+
+
+class Attention(layers.Layer):
+    def build(self, shape):
+        self.attention, self.supports_masking = layers.MultiHeadAttention(2, 3), True
+        self.attention.build(shape, shape)
+
+    def call(self, values):
+        return self.attention(values, values)
+
+
 class GatheredLoss(keras.losses.Loss):
     """Depends on all examples of a round."""
 
@@ -91,12 +112,24 @@ MODELS = {
     "bfloat16": (FLOATS, dense, "mixed_bfloat16"),
     "convolution": (FLOATS[..., None], lambda: [layers.Conv1D(3, 2), layers.Flatten()], "float32"),
     "recurrent": (FLOATS[..., None], lambda: [layers.SimpleRNN(3)], "float32"),
+    "branching": (FLOATS, lambda: [*dense(), Branching()], "float32"),
+    "attention": (
+        IDS * 900,
+        lambda: [layers.Embedding(20_000, 4, mask_zero=True), Attention(), layers.GlobalAveragePooling1D()],
+        "float32",
+    ),
     "lstm": (FLOATS[..., None], lambda: [layers.LSTM(3)], "float32"),
     "small_table": (IDS, lambda: rows(layers.Embedding(20, 4)), "float32"),
     "sharded_table": (IDS * 900, lambda: rows(layers.Embedding(20_000, 4)), "float32"),
     "dynamic_table": (
         IDS * 10**9,
         lambda: rows(tfdist_ext.layers.DynamicEmbedding(4, capacity=64, seed=1)),
+        "float32",
+    ),
+    "large_table": (IDS, lambda: rows(tfdist_ext.layers.ShardedEmbedding(2**20, 4)), "float32"),
+    "large_dynamic_table": (
+        IDS,
+        lambda: rows(tfdist_ext.layers.DynamicEmbedding(64, capacity=2**16)),
         "float32",
     ),
     "lookup": (
@@ -133,11 +166,13 @@ def with_keras(name, *flags):
     strategy = strategy_of(tfdist_ext.Synchronous() if in_rounds else tfdist_ext.BoundedStaleness(0))
     jit_compile = True if "xla" in flags else False if "no_xla" in flags else "auto"
     loss = GatheredLoss() if "gathered" in flags else "mse"
-    plain = build(name, loss, jit_compile=False)
     with strategy.scope():
         model = build(
             name, loss, jit_compile=jit_compile, steps_per_execution=4 if "executions" in flags else 1
         )
+    plain = build(
+        name, loss, jit_compile=model.jit_compile and name == "normalized"
+    )  # XLA has other random numbers.
     model.set_weights(plain.get_weights())
     callbacks = [Killer(strategy)] if "kill" in flags else []
     seen = {"replicas": strategy.num_replicas_in_sync, "jit_compile": model.jit_compile}
@@ -207,11 +242,15 @@ def with_coordinator(*flags):
 
 
 def on_evaluator():
-    with tfdist_ext.ParameterServerStrategy().scope():
-        model = build("dense")
-    take_counts(None)
-    model.evaluate(dataset("dense"), verbose=0)
-    return {"evaluate": [json.loads(take_counts(None))], "jit_compile": model.jit_compile}
+    strategy, seen = tfdist_ext.ParameterServerStrategy(), {}
+    for name in ("dense", "large_table", "large_dynamic_table"):
+        with strategy.scope():
+            model = build(name)
+        take_counts(None)
+        model.evaluate(dataset(name), verbose=0)
+        is_on_disk = any(disk_table.on_disk(weight) is not None for weight in model.weights)
+        seen[name] = {**json.loads(take_counts(None)), "is_on_disk": is_on_disk}
+    return seen
 
 
 def report(case, seen):
@@ -226,7 +265,10 @@ def main():
     report("chief", {"gpus": len(tf.config.get_visible_devices("GPU"))})
     for case in (argument for argument in sys.argv[1:] if "=" not in argument):
         name, *flags = case.split(",")
-        report(case, with_coordinator(*flags) if name == "coordinator" else with_keras(name, *flags))
+        try:
+            report(case, with_coordinator(*flags) if name == "coordinator" else with_keras(name, *flags))
+        except Exception as error:
+            report(case, {"error": repr(error)})
 
 
 if __name__ == "__main__":

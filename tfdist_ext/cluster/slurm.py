@@ -62,7 +62,13 @@ def from_slurm(
             f"{len(counts)}. Start the tasks with srun, which sets both."
         )
     first = _port_of_job(environ) if first_port is None else first_port
-    addresses = _addresses(hosts, counts, _distribution(environ), first)
+    addresses = [
+        address
+        for own in _components(hosts, environ)
+        for address in _addresses(
+            [hosts[i] for i in own], [counts[i] for i in own], _distribution(environ), first
+        )
+    ]
     rank = _number(environ, "SLURM_PROCID")
     if rank >= len(addresses):
         raise ClusterSpecError(
@@ -115,6 +121,19 @@ def own_gpus(num_gpus: int, environ: Mapping[str, str] | None = None) -> range |
         return None
     first = _number(environ, "SLURM_LOCALID") * share % num_gpus
     return range(first, first + share)
+
+
+def _components(hosts: list[str], environ: Mapping[str, str] | None) -> list[list[int]]:
+    """Groups the positions of the hosts by the components of a heterogeneous job, which number their tasks in turn."""
+    components: dict[str, int] = {}
+    for number in itertools.count():
+        if not (listed := environment_lib.variable(f"SLURM_JOB_NODELIST_HET_GROUP_{number}", environ)):
+            break
+        components = dict.fromkeys(itertools.islice(_hosts(listed), _MOST_TASKS), number) | components
+    groups: dict[int, list[int]] = {}
+    for position, host in enumerate(hosts):
+        groups.setdefault(components.get(host, 0), []).append(position)
+    return [groups[number] for number in sorted(groups)]
 
 
 def _jobs(environ: Mapping[str, str] | None) -> dict[str, int]:

@@ -370,6 +370,7 @@ from tfdist_ext.compat.worker_contexts import close_worker_context, is_context_a
 from tfdist_ext.compat.worker_steps import (
     asks_for_xla,
     avoiding_gpu_only_operations,
+    compilable_control_flow,
     copy_into_function,
     set_device,
     supports_xla,

@@ -10,6 +10,8 @@ import keras
 import tensorflow as tf
 from keras.src.backend.tensorflow import rnn
 from keras.src.trainers import trainer
+from tensorflow.core.framework import attr_value_pb2
+from tensorflow.python.ops import control_flow_ops, control_flow_util_v2
 
 from tfdist_ext.compat.keras_optimizers import replaced
 
@@ -31,6 +33,42 @@ def copy_into_function(op: tf.Operation, inputs: Sequence[tf.Tensor]) -> tf.Oper
     for output, original in zip(copy.outputs, op.outputs, strict=True):
         output.set_shape(original.shape)
     return copy
+
+
+class _CompilableContext(control_flow_ops.ControlFlowContext):
+    """Counts as XLA for loops, branches and gradients, but not for `is_compiling`, and leaves no mark on operations."""
+
+    def IsXLAContext(self) -> bool:
+        return True
+
+    def AddOp(self, op: tf.Operation) -> None:
+        op._set_control_flow_context(None)
+
+    def AddValue(self, value: tf.Tensor) -> tf.Tensor:
+        return value
+
+    def RequiresUniqueFunctionRetracing(self) -> bool:
+        return False
+
+    def to_control_flow_context_def(self, context_def: object, export_scope: object = None) -> None:
+        raise NotImplementedError
+
+
+@contextlib.contextmanager
+def compilable_control_flow() -> Iterator[None]:
+    """Traces loops and branches, with their gradients, in a form that runs both with XLA and without."""
+
+    def set_lowering(op: tf.Operation, lower_using_switch_merge: bool | None = None) -> None:
+        lowers = attr_value_pb2.AttrValue(b=lower_using_switch_merge is not False)
+        op._set_attr("_lower_using_switch_merge", lowers)
+
+    context = _CompilableContext()
+    context.Enter()
+    try:
+        with replaced(control_flow_util_v2, maybe_set_lowering_attr=set_lowering):
+            yield
+    finally:
+        context.Exit()
 
 
 def asks_for_xla(function: object) -> bool:

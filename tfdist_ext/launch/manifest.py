@@ -104,8 +104,13 @@ def _notes(request: Request, arguments: argparse.Namespace) -> Iterator[str]:
         )
     if request.gpus and shape.num_ps and engine == "slurm":
         yield (
-            f"Slurm gives every task the same resources, so {request.gpus * (shape.num_ps + 1)} GPUs are reserved "
-            "for the chief and the parameter servers, which do not need them."
+            "The chief and the parameter servers form a component without GPUs, which needs a node of its own. "
+            "Add options such as --partition to both components of the script."
+        )
+    if request.gpus > 1 and shape.num_ps:
+        yield (
+            f"A worker of parameter servers computes on one GPU, so {request.gpus - 1} of each will stay idle. Pass "
+            "--gpus 1 and more workers."
         )
     if (
         request.gpus
@@ -234,7 +239,7 @@ def _add_shape(parser: argparse.ArgumentParser) -> None:
         type=int,
         default=0,
         metavar="N",
-        help="GPUs per training task; on Slurm, per task (default 0)",
+        help="GPUs per task, except parameter servers and their chief (default 0)",
     )
     add(
         "--trusted-network",

@@ -14,8 +14,8 @@ from tfdist_ext import errors
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tfdist-ext selftest",
-        description="Checks devices, bandwidth, equality with one device, and a save and resume. Start it on every "
-        "task like a training script, for example: tfdist-ext run --workers 2 -- tfdist-ext selftest",
+        description="Checks devices, where steps run, bandwidth, equality with one device, and a save and resume. "
+        "Start it on every task like a training script, for example: tfdist-ext run --workers 2 -- tfdist-ext selftest",
         epilog="The exit code is 0 only if all checks pass.",
         allow_abbrev=False,
     )
@@ -42,6 +42,7 @@ def main(argv: Sequence[str]) -> int:
     if not 1 <= arguments.megabytes <= 1024:
         parser.error(f"--megabytes must be from 1 to 1024; received {arguments.megabytes}")
     from tfdist_ext.launch import selftest_checks as checks
+    from tfdist_ext.launch import selftest_steps
 
     label = "cluster"
     try:
@@ -50,6 +51,7 @@ def main(argv: Sequence[str]) -> int:
             return 0
         for label, check in {
             "devices": lambda: checks.devices(strategy),
+            "steps": lambda: selftest_steps.steps(strategy),
             "backend": lambda: checks.backend(strategy),
             "bandwidth": lambda: checks.bandwidth(strategy, arguments.megabytes),
             "equality": lambda: checks.equality(strategy),

@@ -275,7 +275,7 @@ class ClusterCoordinator:
 
         def traced(function: Callable[..., Any]) -> TrainProgram:
             spec, options = call.iterator.data.element_spec, training_options(self.strategy)
-            target = Target.of(self.strategy, compiles=compiles)
+            target = Target.of(self.strategy).with_xla() if compiles else None
             return TrainProgram.of_function(
                 self.strategy, function, spec, argument_specs=call.input_specs, target=target, **options
             )

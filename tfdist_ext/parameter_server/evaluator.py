@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import weakref
 from collections.abc import Callable
 
 import keras
@@ -12,15 +11,24 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.cluster import ClusterSpecification, environment, idle_gpus
+from tfdist_ext.parameter_server.program.worker_device import GPU, HOST
+from tfdist_ext.sharding.ids import StrictIds
 
-_on_gpus: weakref.WeakSet[tf.distribute.Strategy] = weakref.WeakSet()
+
+class _GpuExtended(compat.OneDeviceExtended):
+    """One GPU, on which `jit_compile="auto"` acts as in plain Keras."""
+
+    @property
+    def parameter_devices(self) -> tuple[str, ...]:
+        """The host keeps large tables, which it serves from disk, and the GPU all other variables."""
+        return (HOST, *super().parameter_devices)
 
 
-def take_device(strategy: tf.distribute.Strategy, cluster: ClusterSpecification) -> str:
-    """Returns the evaluator's GPU, on which `jit_compile="auto"` acts as in plain Keras, or else its CPU."""
+def extended_for(strategy: tf.distribute.Strategy, cluster: ClusterSpecification) -> compat.OneDeviceExtended:
+    """Returns the extended object for the evaluator's GPU, or without one, for its CPU."""
     usage = idle_gpus.keep_needed_gpu(cluster, computes=True)
     if not usage["used"]:
-        return "/device:CPU:0"
+        return compat.OneDeviceExtended(strategy, HOST)
     if not environment.forbids_memory_growth():
         environment.set_variable(environment.GPU_GROWTH, "true")
     if len(usage["used"]) == 1 < len(usage["offered"]):
@@ -29,8 +37,7 @@ def take_device(strategy: tf.distribute.Strategy, cluster: ClusterSpecification)
             *(cluster.task, len(usage["offered"])),
         )
     _install()
-    _on_gpus.add(strategy)
-    return "/device:GPU:0"
+    return _GpuExtended(strategy, GPU)
 
 
 @functools.cache
@@ -40,8 +47,9 @@ def _install() -> None:
 
 def _as_without_strategy(original: Callable[[keras.Model], bool]) -> Callable[[keras.Model], bool]:
     def resolve(self: keras.Model) -> bool:
-        if self.distribute_strategy in _on_gpus:
-            return compat.supports_xla(self)
-        return original(self)
+        if not isinstance(self.distribute_strategy.extended, _GpuExtended):
+            return original(self)
+        may_read_disk = any(isinstance(layer, StrictIds) for layer in compat.layers_of(self))
+        return compat.supports_xla(self) and not may_read_disk
 
     return resolve

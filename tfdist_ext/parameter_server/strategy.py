@@ -309,8 +309,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         jobs = self.specification.jobs
         self._num_workers, self._num_ps = len(jobs.get("worker", ())), len(jobs.get("ps", ()))
         self._cluster_resolver = clusters.as_tf_resolver(self.specification)
-        device = evaluator.take_device(self, self.specification)
-        tf.distribute.Strategy.__init__(self, compat.OneDeviceExtended(self, device))
+        tf.distribute.Strategy.__init__(self, evaluator.extended_for(self, self.specification))
         logging.info(
             "%s runs alone, on one device. It finds out about training from checkpoints.",
             self.specification.task,
@@ -345,9 +344,11 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         """See `tf.distribute.Strategy.run`. In a scheduled step, updates follow the update policy."""
         if (replica := replica_state.current_replica()) is None:
             return super().run(fn, args, kwargs, options)
-        if isinstance(replica.capture, WorkerCapture):
-            replica.capture.asks_for_xla |= compat.asks_for_xla(fn)
-        return super().run(compat.inlined(fn), args, kwargs, options)
+        if not (isinstance(replica.capture, WorkerCapture) and compat.asks_for_xla(fn)):
+            return super().run(compat.inlined(fn), args, kwargs, options)
+        replica.capture.asks_for_xla = True
+        with compat.compilable_control_flow():
+            return super().run(compat.inlined(fn), args, kwargs, options)
 
     @property
     def cluster_resolver(self) -> tf.distribute.cluster_resolver.ClusterResolver:

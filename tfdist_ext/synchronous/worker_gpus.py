@@ -11,7 +11,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import errors
-from tfdist_ext.cluster import environment, gpu_identity, gpus
+from tfdist_ext.cluster import gpu_identity, gpus
 from tfdist_ext.cluster.gpu_identity import Gpu
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.synchronous import backends, local_devices
@@ -171,7 +171,7 @@ def _exchange(group: ProcessGroup, backend: str) -> list[Worker]:
         backend=backend,
         gpus=gpu_identity.identify(ordinals),
         num_devices=local_devices.num_logical("GPU" if ordinals else "CPU"),
-        has_share=environment.variable(gpus.SHARE) is not None,
+        has_share=bool(gpus.shares(len(ordinals))),
     )
     records = map(json.loads, group.all_gather_bytes(json.dumps(vars(own)).encode(), name="strategy/gpus"))
     return [Worker(**{**record, "gpus": [Gpu(*gpu) for gpu in record["gpus"]]}) for record in records]

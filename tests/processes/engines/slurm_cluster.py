@@ -45,7 +45,9 @@ SlurmdLogFile={folder}/slurmd-%n.log
 KillWait=10
 JobRequeue=1
 SlurmdParameters=config_overrides
-NodeName={nodes} CPUs=4 Boards=1 SocketsPerBoard=1 CoresPerSocket=4 ThreadsPerCore=1 RealMemory=4000
+GresTypes=gpu
+SchedulerParameters=bf_interval=1
+NodeName={nodes} CPUs=4 Boards=1 SocketsPerBoard=1 CoresPerSocket=4 ThreadsPerCore=1 RealMemory=4000 Gres=gpu:2
 PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 """
 
@@ -80,6 +82,8 @@ class SlurmCluster:
         self._configuration.write_text(
             _CONFIGURATION.format(controller=self.hosts[0].name, folder=self.folder, nodes=nodes)
         )
+        # Slurm accepts any device file as a GPU.
+        (self.folder / "gres.conf").write_text("".join(f"Name=gpu File=/dev/{n}\n" for n in ("zero", "full")))
 
     def __enter__(self) -> SlurmCluster:
         try:

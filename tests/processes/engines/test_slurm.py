@@ -92,3 +92,24 @@ def test_a_job_that_is_told_to_go_saves_and_comes_back(slurm, submit, whole, tmp
     assert last_words(slurm, job, written) == whole
     # Nobody has failed.
     assert "attempt" not in written.read_text()
+
+
+def test_only_the_workers_of_parameter_servers_get_gpus(slurm, tmp_path, capsys):
+    program = (
+        "import os, socket, tfdist_ext.cluster as c; s = c.from_slurm(); "
+        "print(s.task, s.address.split(':')[0], socket.gethostname(), os.getenv('CUDA_VISIBLE_DEVICES'))"
+    )
+    flags = ["--workers", "2", "--ps", "2", "--gpus", "1", "--", sys.executable, "-c", program]
+    assert manifest.main(["slurm", *flags]) == 0
+    script, written = tmp_path / "job.sh", tmp_path / "written"
+    script.write_text(capsys.readouterr().out)
+    # Applies to the first component, whose host then follows the workers' in Slurm's lists.
+    done = slurm.run("sbatch", "--wait", "--nodelist=host1", f"--output={written}", str(script))
+    assert done.returncode == 0, done.stderr + slurm.logs()
+    assert sorted(written.read_text().splitlines()) == [
+        "chief:0 host1 host1 None",
+        "ps:0 host1 host1 None",
+        "ps:1 host1 host1 None",
+        "worker:0 host0 host0 0",
+        "worker:1 host0 host0 1",
+    ]

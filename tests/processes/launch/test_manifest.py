@@ -247,14 +247,19 @@ def test_slurm_starts_all_tasks_again_after_a_failure(
 
 def test_slurm_is_asked_for_what_the_flags_say(printed):
     script = printed("slurm", *FULL, "--name", "run", "--grace-seconds", "60", *SCRIPT)
-    options = dict(
-        line.removeprefix("#SBATCH --").partition("=")[::2]
-        for line in script.splitlines()
-        if line.startswith("#SBATCH")
+    servers, workers = (
+        dict(
+            line.removeprefix("#SBATCH --").partition("=")[::2]
+            for line in component.splitlines()
+            if line.startswith("#SBATCH")
+        )
+        for component in script.split("#SBATCH hetjob\n")
     )
-    assert options["job-name"] == "run" and options["signal"] == "TERM@60" and "requeue" in options
-    assert (options["ntasks"], options["cpus-per-task"], options["mem-per-cpu"]) == ("7", "4", "2048M")
-    assert options["gpus-per-task"] == "2"
+    for options in (servers, workers):
+        assert options["job-name"] == "run" and options["signal"] == "TERM@60" and "requeue" in options
+        assert (options["cpus-per-task"], options["mem-per-cpu"]) == ("4", "2048M")
+    assert (servers["ntasks"], servers.get("gpus-per-task")) == ("3", None)
+    assert (workers["ntasks"], workers["gpus-per-task"]) == ("4", "2")
 
 
 def test_slurms_tasks_are_those_of_the_flags(printed):
@@ -348,7 +353,7 @@ def test_security_flags_reach_the_tasks(printed, tmp_path, flags, name, expected
 
 @pytest.mark.parametrize(
     ("flags", "note"),
-    [([], "Add --trusted-network"), (["--ps", "2"], "3 GPUs are reserved"), (["--trusted-network"], "")],
+    [([], "Add --trusted-network"), (["--ps", "2"], "component without GPUs"), (["--trusted-network"], "")],
 )
 def test_notes_about_gpus(capsys, flags, note):
     assert manifest.main(["slurm", "--gpus", "1", *flags, *SCRIPT]) == 0

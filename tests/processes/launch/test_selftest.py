@@ -47,6 +47,7 @@ def test_a_working_cluster_passes_behind_a_proxy_that_refuses_everything(tasks, 
     assert code == 0, output
     for text in (
         "worker:1 CPU:0",
+        "worker:1 ran on CPU\n",
         bandwidth,
         "5 steps equal",
         "step 3 of 5",

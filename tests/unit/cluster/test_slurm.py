@@ -200,6 +200,27 @@ def test_tasks_of_a_host_share_its_gpus_out(variables, expected):
     assert (None if found is None else list(found)) == expected
 
 
+def test_the_tasks_of_a_heterogeneous_job_are_numbered_by_component():
+    # As Slurm 22.05 sets them: the step's hosts are sorted, whatever their components.
+    environ = {
+        "SLURM_PROCID": "3",
+        "SLURM_STEP_NODELIST": "host[0-2]",
+        "SLURM_STEP_TASKS_PER_NODE": "2,1,3",
+        "SLURM_JOB_NODELIST_HET_GROUP_0": "host2",
+        "SLURM_JOB_NODELIST_HET_GROUP_1": "host[0-1]",
+    }
+    cluster = from_slurm({"chief": 1, "ps": 2, "worker": 3}, first_port=1, environ=environ)
+    assert (str(cluster.task), cluster.address) == ("worker:0", "host0:1")
+    assert {str(task): address for task, address in cluster.members} == {
+        "chief:0": "host2:1",
+        "ps:0": "host2:2",
+        "ps:1": "host2:3",
+        "worker:0": "host0:1",
+        "worker:1": "host0:2",
+        "worker:2": "host1:1",
+    }
+
+
 def test_gpus_that_slurm_has_shared_out_are_left_alone():
     # `--gpus-per-task`: the host has four, and this task sees two.
     assert own_gpus(2, gpu_task(1, 0)) is None

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import shlex
 from collections.abc import Sequence
@@ -52,7 +53,7 @@ task() {{
   for ((again = 0; ; again++)); do
     "$@"
     code=$?
-    if ((SLURM_PROCID == 0 || SLURM_PROCID > {workers} || again == {max_restarts})); then exit $code; fi
+    if ((SLURM_PROCID < {first} || SLURM_PROCID > {last} || again == {max_restarts})); then exit $code; fi
     # It has served to the end, the chief is gone, or somebody wants it to end.
     case $code in 0 | 2 | 8[123] | 126 | 127 | 130 | 143) exit $code ;; esac
   done
@@ -76,13 +77,21 @@ def script(request: Request) -> str:
     if ":" in request.command:
         # srun reads a lone colon as the separator of a heterogeneous step, even among the command's arguments.
         command = _quoted(["bash", "-c", f"exec {command}"])
+    components = _components(request)
+    counts = {job: count for component in components for job, count in component.items()}
+    first = sum(itertools.islice(counts.values(), list(counts).index("worker"))) if "worker" in counts else 0
     return _SCRIPT.format(
-        options="\n".join(f"#SBATCH --{option}" for option in _options(request)),
+        options="\n#SBATCH hetjob\n".join(
+            "\n".join(f"#SBATCH --{option}" for option in _options(request, component))
+            for component in components
+        ),
         secret=environment_lib.CLUSTER_SECRET,
         jobs=environment_lib.SLURM_JOBS,
         restarts=environment_lib.RESTART_COUNT,
-        listed=",".join(f"{job}={count}" for job, count in request.counts.items()),
-        worker=_WORKER.format(workers=request.shape.num_workers, max_restarts=request.max_restarts)
+        listed=",".join(f"{job}={count}" for job, count in counts.items()),
+        worker=_WORKER.format(
+            first=first, last=first + request.shape.num_workers - 1, max_restarts=request.max_restarts
+        )
         if has_ps
         else "",
         command=f"bash -c 'task \"$@\"' task {command}" if has_ps else command,
@@ -97,6 +106,14 @@ def script(request: Request) -> str:
         trusted_network=f"export {environment_lib.TRUSTED_NETWORK}=1\n" if request.trusted_network else "",
         protect_traffic=f"export {environment_lib.PROTECT_TRAFFIC}=1\n" if request.protect_traffic else "",
     )
+
+
+def _components(request: Request) -> list[dict[str, int]]:
+    """Groups the tasks by their number of GPUs, because all tasks of a component get the same resources."""
+    components: dict[int, dict[str, int]] = {}
+    for job, count in request.counts.items():
+        components.setdefault(request.gpus_of(job), {})[job] = count
+    return list(components.values())
 
 
 def _quoted(command: Sequence[str]) -> str:
@@ -120,13 +137,15 @@ def _step_options(request: Request) -> list[str]:
     if request.gpus and not request.shape.num_ps:
         # NCCL fails between tasks of a node that cannot see each other's GPUs. `own_gpus` divides them instead.
         options.append("--gpu-bind=none")
+    if len(_components(request)) > 1:
+        options.append("--het-group=0,1")
     return options
 
 
-def _options(request: Request) -> list[str]:
+def _options(request: Request, counts: dict[str, int]) -> list[str]:
     options = [
         f"job-name={request.name}",
-        f"ntasks={sum(request.counts.values())}",
+        f"ntasks={sum(counts.values())}",
         f"cpus-per-task={request.cpus}",
         "requeue",
         "open-mode=append",
@@ -135,6 +154,6 @@ def _options(request: Request) -> list[str]:
     ]
     if request.memory_megabytes is not None:
         options.append(f"mem-per-cpu={-(-request.memory_megabytes // request.cpus)}M")
-    if request.gpus:
-        options.append(f"gpus-per-task={request.gpus}")
+    if gpus := max(map(request.gpus_of, counts)):
+        options.append(f"gpus-per-task={gpus}")
     return options

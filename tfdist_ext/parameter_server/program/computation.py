@@ -125,6 +125,8 @@ class WorkerComputation(BatchProgram):
         self._strategy, self._step, self._metrics = strategy, step, list(metrics)
         self._trains, self._model = trains, model
         self._target = target or Target.of(strategy, model)
+        if compat.asks_for_xla(step):
+            self._target = self._target.with_xla()
         self.sends_at_once, self._caches = sends_at_once, caches
         self._compensation = compensation
         self._round_size, self._merges = round_size, merges
@@ -277,7 +279,6 @@ class WorkerComputation(BatchProgram):
             place = told.place(place, rows, data)
         kind = deferred_updates.DeferringCapture if self._round_size > 1 else WorkerCapture
         capture = kind(pulled, is_in_order=self._trains and self.is_sequential)
-        capture.asks_for_xla = compat.asks_for_xla(self._step)
         operations = StepOperations(self._target, data)
         with (
             operations.recording(),

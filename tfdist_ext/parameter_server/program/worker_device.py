@@ -59,9 +59,9 @@ class Target:
     is_automatic: bool = False
 
     @classmethod
-    def of(cls, strategy: Any, model: keras.Model | None = None, compiles: bool = False) -> Target:
-        """Returns the target of a model's steps, or of a custom loop's step, which `compiles` or not."""
-        is_automatic = False
+    def of(cls, strategy: Any, model: keras.Model | None = None) -> Target:
+        """Returns the target of a model's steps, or without one, of a scheduled step."""
+        compiles = is_automatic = False
         if model is not None:
             is_default = (
                 not model.compiled and not model.jit_compile and _compiles_by_default(model, strategy)
@@ -75,6 +75,10 @@ class Target:
             compiles=compiles,
             is_automatic=is_automatic,
         )
+
+    def with_xla(self) -> Target:
+        """Returns the target of a step that is a `tf.function` with `jit_compile=True`, or runs one."""
+        return dataclasses.replace(self, compiles=True, is_automatic=False)
 
 
 class StepOperations:
@@ -97,7 +101,10 @@ class StepOperations:
         """Encloses the step."""
         graph = tf.compat.v1.get_default_graph()
         first, is_mixed = len(graph.get_operations()), self._target.has_gpus and self._target.has_cpus
-        with compat.avoiding_gpu_only_operations() if is_mixed else contextlib.nullcontext():
+        with (
+            compat.avoiding_gpu_only_operations() if is_mixed else contextlib.nullcontext(),
+            compat.compilable_control_flow() if self._target.compiles else contextlib.nullcontext(),
+        ):
             yield
         self._operations = [op for op in graph.get_operations()[first:] if op.type != "Placeholder"]
 
@@ -111,9 +118,7 @@ class StepOperations:
             varying: The rows of tables, whose number differs from batch to batch.
             asks_for_xla: Whether the step itself has asked to be compiled.
         """
-        target = self._target
-        if asks_for_xla:
-            target = dataclasses.replace(target, compiles=True, is_automatic=False)
+        target = self._target.with_xla() if asks_for_xla else self._target
         if not (target.has_gpus or target.compiles):
             return list(outputs)
         with tf.device(HOST):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import graphlib
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -34,7 +35,7 @@ def replace(operations: Sequence[tf.Operation], step: Sequence[tf.Operation], sp
     The originals have no state, so TensorFlow prunes them. Operations that lead to a lookup of rows stay as they are.
 
     Args:
-        operations: The candidates, in the order of their creation.
+        operations: The candidates.
         step: All operations of the step.
         spares_cpus: Whether a worker without a GPU runs the copy without XLA.
 
@@ -126,13 +127,15 @@ def _copy(
 ) -> Any:
     def step(*arguments: tf.Tensor) -> list[tf.Tensor]:
         values = {tensor.ref(): argument for tensor, argument in zip(inputs, arguments, strict=True)}
-        for op in reachable_in_order:
+        for op in in_order:
             copy = compat.copy_into_function(op, [values[tensor.ref()] for tensor in op.inputs])
             values.update(zip((tensor.ref() for tensor in op.outputs), copy.outputs, strict=True))
         return [values[tensor.ref()] for tensor in outputs]
 
     members = set(operations)
     needed = set(reachable([t.op for t in outputs], lambda op: [p for p in producers(op) if p in members]))
-    reachable_in_order = [op for op in operations if op in needed]
+    # The gradient of a loop adds inputs to it, so the order of creation is not enough.
+    sources = {op: [p for p in producers(op) if p in members] for op in operations if op in needed}
+    in_order = list(graphlib.TopologicalSorter(sources).static_order())
     specs = [tf.TensorSpec(tensor.shape, tensor.dtype) for tensor in inputs]
     return tf.function(step, jit_compile=jit_compile or None, autograph=False).get_concrete_function(*specs)
