@@ -34,10 +34,7 @@ TARGETS = FLOATS[:, :1] - FLOATS[:, 1:2]
 def take_counts(_):
     events = traffic.take(keep_logging=True)
     products = [event.device for event in events if event.kind == "op" and "MatMul" in event.op]
-    # TensorFlow inlines the calls that XLA does not compile.
-    programs = [
-        event.device for event in events if event.op.startswith(("__inference", "_XlaRun", "PartitionedCall"))
-    ]
+    programs = [event.device for event in events if event.op.startswith(("XlaLaunch", "_XlaRun"))]
     counts = {
         "gpu_products": products.count("GPU:0"),
         "cpu_products": products.count("CPU:0"),
@@ -123,13 +120,17 @@ MODELS = {
     "sharded_table": (IDS * 900, lambda: rows(layers.Embedding(20_000, 4)), "float32"),
     "dynamic_table": (
         IDS * 10**9,
-        lambda: rows(tfdist_ext.layers.DynamicEmbedding(4, capacity=64, seed=1)),
+        lambda: rows(
+            tfdist_ext.layers.DynamicEmbedding(
+                64, 4, embeddings_initializer=keras.initializers.RandomUniform(seed=1)
+            )
+        ),
         "float32",
     ),
     "large_table": (IDS, lambda: rows(tfdist_ext.layers.ShardedEmbedding(2**20, 4)), "float32"),
     "large_dynamic_table": (
         IDS,
-        lambda: rows(tfdist_ext.layers.DynamicEmbedding(64, capacity=2**16)),
+        lambda: rows(tfdist_ext.layers.DynamicEmbedding(2**16, 64)),
         "float32",
     ),
     "lookup": (

@@ -84,9 +84,10 @@ def supports_xla(model: keras.Model) -> bool:
 @contextlib.contextmanager
 def avoiding_gpu_only_operations() -> Iterator[None]:
     """Makes Keras' layers use operations that CPUs have too, although some task of the cluster has a GPU."""
-    convolutions = sys.modules[keras.src.backend.nn.conv.__module__]
     with contextlib.ExitStack() as stack:
         stack.enter_context(replaced(rnn, _is_gpu_available=lambda: False))
-        if "_cpu_only" in vars(convolutions):
-            stack.enter_context(replaced(convolutions, _cpu_only=lambda: True))
+        for name in ("nn", "ops.nn"):  # Releases differ.
+            module = sys.modules.get(f"keras.src.backend.tensorflow.{name}")
+            if module is not None and "_cpu_only" in vars(module):
+                stack.enter_context(replaced(module, _cpu_only=lambda: True))
         yield

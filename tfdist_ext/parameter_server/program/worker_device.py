@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -143,11 +144,16 @@ class StepOperations:
             return
         if not spares_cpus:
             xla_program.cluster(operations)
-        logging.log(
-            logging.INFO if target.is_automatic else logging.WARNING,
-            "XLA cannot compile %s in %s, so %s compiled. Only speed is affected. Move that code into the input "
-            "pipeline, or pass `jit_compile=False`.",
-            ", ".join(obstacles),
-            target.name,
-            "it is not" if spares_cpus else "only the operations around it are",
-        )
+        _report(target, ", ".join(obstacles), spares_cpus)
+
+
+@functools.cache
+def _report(target: Target, obstacles: str, is_uncompiled: bool) -> None:
+    logging.log(
+        logging.INFO if target.is_automatic else logging.WARNING,
+        "XLA cannot compile %s in %s, so %s compiled. Only speed is affected. Move that code into the input "
+        "pipeline, or pass `jit_compile=False`.",
+        obstacles,
+        target.name,
+        "it is not" if is_uncompiled else "only the operations around it are",
+    )

@@ -12,6 +12,8 @@ from tfdist_ext import compat
 from tfdist_ext.graph_walk import consumers, producers, reachable
 
 _OPAQUE = (tf.resource, tf.variant)
+# These compute nothing, so it does not matter that they stay outside.
+_READS = ("Const", "Identity", "Shape", "Reshape", "ReadVariableOp", "ResourceGather")
 
 
 def with_stable_shapes(
@@ -43,7 +45,7 @@ def replace(operations: Sequence[tf.Operation], step: Sequence[tf.Operation], sp
         What XLA cannot compile. If there is anything, the graph is unchanged.
     """
     obstacles = {op.type for op in operations if _is_obstacle(op)}
-    inside = _convex([op for op in operations if not (_has_state(op) or _has_strings(op))], step)
+    inside = _convex([op for op in operations if _is_candidate(op)], step)
     members = set(inside)
     later = [op for op in _downstream(inside, step) if op not in members and _has_state(op)]
     obstacles |= {op.type for op in later if not _is_assertion(op)}
@@ -97,8 +99,12 @@ def _is_assertion(op: tf.Operation) -> bool:
     return op.type == "Assert" or (op.type == "If" and "AssertGuard" in op.name)
 
 
+def _is_candidate(op: tf.Operation) -> bool:
+    return not (_has_state(op) or _has_strings(op) or any(map(_is_assertion, producers(op))))
+
+
 def _is_obstacle(op: tf.Operation) -> bool:
-    is_harmless = op.type in ("Const", "Identity", "ReadVariableOp", "ResourceGather") or _is_assertion(op)
+    is_harmless = op.type in _READS or _is_assertion(op)
     return (_has_state(op) or _has_strings(op)) and not is_harmless
 
 
