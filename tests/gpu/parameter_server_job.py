@@ -269,7 +269,7 @@ def main():
         try:
             report(case, with_coordinator(*flags) if name == "coordinator" else with_keras(name, *flags))
         except Exception as error:
-            report(case, {"error": repr(error)})
+            report(case, {"error": f"{error!r}: {error}"})
 
 
 if __name__ == "__main__":

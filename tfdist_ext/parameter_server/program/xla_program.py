@@ -49,6 +49,8 @@ def replace(operations: Sequence[tf.Operation], step: Sequence[tf.Operation], sp
     members = set(inside)
     later = [op for op in _downstream(inside, step) if op not in members and _has_state(op)]
     obstacles |= {op.type for op in later if not _is_assertion(op)}
+    if _dynamic_slices(inside):
+        obstacles.add("a slice at a computed position")
     edges = [
         (consumer, index, tensor)
         for consumer in dict.fromkeys(c for op in inside if op.type != "Const" for c in consumers(op))
@@ -67,7 +69,7 @@ def replace(operations: Sequence[tf.Operation], step: Sequence[tf.Operation], sp
     if spares_cpus:
         plain = _copy(inside, inputs, outputs, jit_compile=False)
         is_on_gpu = tf.equal(tf.raw_ops.DeviceIndex(device_names=["GPU"]), 0)
-        results = tf.cond(is_on_gpu, lambda: compiled(*inputs), lambda: plain(*inputs), strict=True)
+        results = tf.cond(is_on_gpu, lambda: compiled(*inputs), lambda: plain(*inputs))
     else:
         results = compiled(*inputs)
     replacements = {old.ref(): new for old, new in zip(outputs, results, strict=True)}
@@ -82,9 +84,28 @@ def replace(operations: Sequence[tf.Operation], step: Sequence[tf.Operation], sp
 
 def cluster(operations: Sequence[tf.Operation]) -> None:
     """Lets TensorFlow find the groups of operations that XLA can compile."""
+    excluded = _dynamic_slices(operations)
     for op in operations:
-        if not any(tensor.dtype in _OPAQUE for tensor in (*op.inputs, *op.outputs)):
+        if op not in excluded and not any(tensor.dtype in _OPAQUE for tensor in (*op.inputs, *op.outputs)):
             compat.mark_for_xla(op)
+
+
+def _dynamic_slices(operations: Sequence[tf.Operation]) -> set[tf.Operation]:
+    """Returns the slices whose bounds depend on values from outside, such as a push's position in its round.
+
+    XLA pads their results, which has given wrong gradients.
+    """
+    members = set(operations)
+
+    def sources(op: tf.Operation) -> list[tf.Operation]:
+        return producers(op) if op in members and op.type not in ("Shape", "ShapeN", "Size", "Rank") else []
+
+    return {
+        op
+        for op in operations
+        if op.type in ("Slice", "StridedSlice")
+        and not members.issuperset(reachable(producers(op)[1:], sources))
+    }
 
 
 def _has_state(op: tf.Operation) -> bool:
