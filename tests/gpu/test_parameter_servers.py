@@ -108,18 +108,14 @@ def test_a_killed_worker_returns_to_its_gpu(emulated_gpus, case):
     assert returned["gpu_programs"] > 0 == returned["cpu_products"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("launch", "num_gpus", "expected"),
     [
         ("--workers 2", 1, ["worker:0 ran on GPU; worker:1 ran on GPU\n", "tfdist_ext ring"]),
-        *(
-            pytest.param(*case, marks=pytest.mark.full)
-            for case in [
-                ("--workers 2", 4, ["worker:0 ran on 2 GPUs; worker:1 ran on 2 GPUs\n", "(NCCL)"]),
-                (None, 2, ["ran on 2 GPUs\n"]),
-                (CLUSTER, 3, ["worker:0 ran on GPU; worker:1 ran on GPU. WARNING: 1 GPU(s)"]),
-            ]
-        ),
+        ("--workers 2", 4, ["worker:0 ran on 2 GPUs; worker:1 ran on 2 GPUs\n", "(NCCL)"]),
+        (None, 2, ["ran on 2 GPUs\n"]),
+        (CLUSTER, 3, ["worker:0 ran on GPU; worker:1 ran on GPU. WARNING: 1 GPU(s)"]),
     ],
 )
 def test_selftest_observes_the_devices_of_steps(emulated_gpus, launch, num_gpus, expected):
@@ -142,7 +138,8 @@ def test_selftest_fails_if_a_worker_misses_its_gpu(emulated_gpus):
 
 SHARING = """
 import os, sys
-os.environ["CUDA_VISIBLE_DEVICES"] = sys.argv[1].split("/")['"index": 1' in os.environ["TF_CONFIG"]]
+if sys.argv[1]:
+    os.environ["CUDA_VISIBLE_DEVICES"] = sys.argv[1].split("/")['"index": 1' in os.environ["TF_CONFIG"]]
 import keras, numpy as np, tensorflow as tf, tfdist_ext
 
 options = tf.distribute.experimental.CommunicationOptions(implementation=sys.argv[3])
@@ -154,6 +151,11 @@ x = np.array([[1.0], [1.0], [3.0], [3.0]], "float32")
 model.fit(x, x, batch_size=4, verbose=0)
 print("weight", model.get_weights()[0].item(), strategy.extended.backend, strategy.extended.worker_devices[-1][-5:])
 """
+
+
+def test_two_workers_share_the_only_gpu_without_a_warning(emulated_gpus):
+    output = emulated_gpus.run("-c", SHARING, "", "", "AUTO", launch="--workers 2", num_gpus=1).stdout
+    assert output.count("weight 2.5 tfdist_ext ring GPU:0") == 2 and "WARNING" not in output, output
 
 
 @pytest.mark.full

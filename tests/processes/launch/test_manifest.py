@@ -273,7 +273,10 @@ def test_slurms_tasks_are_those_of_the_flags(printed):
         "SLURM_STEP_NODELIST": "n[1-7]", "SLURM_STEP_TASKS_PER_NODE": "1(x7)", "TFDIST_EXT_SLURM_JOBS": listed,
     }  # fmt: skip
     tasks = [str(from_slurm(environ={**variables, "SLURM_PROCID": str(rank)}).task) for rank in range(7)]
-    assert tasks == [f"{job}:{index}" for job, count in COUNTS.items() for index in range(count)]
+    # The component without GPUs comes first.
+    jobs = ("chief", "ps", "worker", "evaluator")
+    assert tasks == [f"{job}:{index}" for job in jobs for index in range(COUNTS[job])]
+    assert f"SLURM_PROCID < {tasks.index('worker:0')} || SLURM_PROCID > {tasks.index('worker:2')} " in script
 
 
 def test_one_secret_for_all_tasks_and_none_in_the_script(printed):

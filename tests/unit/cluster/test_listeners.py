@@ -76,7 +76,7 @@ def test_the_launcher_divides_gpus_unless_the_program_selects_them():
     assert gpus.own_gpus(2, {**planned()[3], "CUDA_VISIBLE_DEVICES": "2,3"}) is None
 
 
-@pytest.mark.parametrize(("job", "expected"), [("worker", (2, "2,3", True)), ("ps", (0, "", True))])
+@pytest.mark.parametrize(("job", "expected"), [("worker", (1, "2", True)), ("ps", (0, "", True))])
 def test_gpu_options_reach_the_server(job, expected, monkeypatch):
     visible = [list("abcd")]
     monkeypatch.setenv(gpus.SHARE, planned()[3][gpus.SHARE])
@@ -85,6 +85,8 @@ def test_gpu_options_reach_the_server(job, expected, monkeypatch):
     monkeypatch.setattr(tf.config, "get_visible_devices", lambda kind: visible[-1])
     monkeypatch.setattr(tf.config, "set_visible_devices", lambda devices, kind: visible.append(devices))
     monkeypatch.setattr(tf.distribute, "Server", lambda cluster, config, **options: config)
+    monkeypatch.setattr(gpus, "_before_division", [])
+    gpus.take_own_gpus()
     config = server.start_server(tf.train.ClusterSpec({job: ["127.0.0.1:1"]}), job, 0, "grpc")
     options = config.gpu_options
     assert (config.device_count["GPU"], options.visible_device_list, options.allow_growth) == expected
