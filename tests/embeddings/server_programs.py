@@ -124,6 +124,11 @@ def saved_and_exported(cluster, folder):
     return expected
 
 
+def _task_of(op):
+    """Is empty for the task that runs the function."""
+    return op.device.partition("/device:")[0]
+
+
 def _num_messages(function):
     """Counts the results of a function, and its data and control edges between tasks, except from constants."""
     graph, edges, seen = function.graph, set(), set()
@@ -135,8 +140,8 @@ def _num_messages(function):
         for edge in (*op.inputs, *op.control_inputs):
             source = getattr(edge, "op", edge)
             pending.append(source)
-            if source.type not in ("Const", "Placeholder") and source.device != op.device:
-                edges.add((edge.name, op.device))
+            if source.type not in ("Const", "Placeholder") and _task_of(source) != _task_of(op):
+                edges.add((edge.name, _task_of(op)))
     return len(graph.outputs), len(edges)
 
 
