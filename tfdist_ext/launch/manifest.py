@@ -13,7 +13,7 @@ from tfdist_ext.launch.manifests import kubernetes, slurm, tfjob
 from tfdist_ext.launch.manifests.request import MAX_REQUEUES, Request
 from tfdist_ext.launch.plan import SETTINGS_EXCLUDE_PS, job_shape
 from tfdist_ext.launch.run import secret_of_job, worker_range
-from tfdist_ext.launch.tuning import settings_file
+from tfdist_ext.launch.tuning import host_gpus, settings_file
 from tfdist_ext.launch.tuning.host import Host
 from tfdist_ext.launch.tuning.settings import worker_runtime
 
@@ -79,11 +79,14 @@ def _with_settings(request: Request, arguments: argparse.Namespace) -> tuple[Req
         return request, []
     if request.shape.num_ps:
         raise ValueError(SETTINGS_EXCLUDE_PS)
-    if request.gpus:
-        raise ValueError("--settings applies only to CPU training; remove it, or remove --gpus")
     tuned = settings_file.read(arguments.settings)
+    if tuned.gpus is not None and tuned.uses_gpus != bool(request.gpus):
+        hardware, change = ("GPUs", "add") if tuned.uses_gpus else ("CPUs", "remove")
+        raise ValueError(f"the settings were tuned on {hardware}; remove --settings, or {change} --gpus")
     cpus = given(arguments.cpus) or tuned.cpus_per_worker or request.cpus
-    settings, notes = tuned.adapted(1, cpus)
+    settings, notes = tuned.adapted(1, cpus, tuned.gpus)
+    if tuned.uses_gpus:
+        notes.append(f"The settings were tuned on one host with {host_gpus.describe(tuned.gpus or ())}.")
     if given(arguments.workers) is None and request.shape.num_trainers != tuned.settings.num_workers:
         notes.append(
             f"The worker count of the settings ({tuned.settings.num_workers}) is for one host, and is not used. "
