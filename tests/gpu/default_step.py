@@ -236,6 +236,20 @@ def with_an_id_out_of_range():
         return [model.jit_compile, error.message, int(model.optimizer.iterations)]
 
 
+def on_one_device(device, steps_per_execution):
+    """Returns the devices that run XLA programs, and the results of `evaluate` after `fit` there and on the first GPU."""
+    x, results = np.random.default_rng(0).normal(size=(16, 3)), []
+    dataset = tf.data.Dataset.from_tensor_slices((x, x[:, :1])).batch(4)
+    for strategy in tf.distribute.get_strategy(), tfdist_ext.MirroredStrategy([device]):
+        with strategy.scope():
+            model = keras.Sequential([keras.Input((3,)), layers.Dense(1, kernel_initializer="ones")])
+            model.compile("sgd", "mse", steps_per_execution=steps_per_execution)
+        with traffic.recording() as events:
+            model.fit(dataset, shuffle=False, verbose=0)
+            results.append(model.evaluate(dataset, verbose=0) + model.predict(dataset, verbose=0).sum())
+    return [sorted({event.device for event in events if event.op == "XlaLaunch"}), *map(float, results)]
+
+
 def resolved_auto():
     def resolved(strategy, *more):
         with strategy.scope():

@@ -119,6 +119,15 @@ def test_a_compiled_step_checks_the_ids_of_its_tables(emulated_gpus):
 
 
 @full
+@pytest.mark.parametrize(("device", "steps"), [("GPU:1", 1), ("GPU:1", 2), ("CPU:0", 1)])
+def test_a_single_replica_is_compiled_for_its_own_device(emulated_gpus, device, steps):
+    arguments = {"device": device, "steps_per_execution": steps}
+    ((devices, expected, result),) = emulated_gpus.call(default_step.on_one_device, **arguments)
+    assert devices == [device]
+    assert result == pytest.approx(expected, 1e-5)
+
+
+@full
 def test_auto_follows_plain_keras_and_leaves_stock_strategies_alone(emulated_gpus):
     assert emulated_gpus.call(default_step.resolved_auto) == [[True, False, False]]
 

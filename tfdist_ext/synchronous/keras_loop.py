@@ -201,7 +201,8 @@ def _function_of_steps(model: keras.Model, step: Any, *arguments: Any) -> Callab
     def create() -> Callable[..., Any]:
         communicates = model.distribute_strategy.extended.communicates
         with compat.hiding_jit_compile(model) if communicates else contextlib.nullcontext():
-            return _failing_quietly(model, compat.function_of_steps(model, step, *arguments))
+            function = _failing_quietly(model, compat.function_of_steps(model, step, *arguments))
+        return function if communicates else xla.on_the_only_device(model, function)
 
     return first_batches.FirstBatches(model, step.planner, create) if _is_checked(model, step) else create()
 

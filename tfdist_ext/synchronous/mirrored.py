@@ -51,6 +51,8 @@ def check_cross_device_ops(cross_device_ops) -> None:
 class MirroredExtended(SynchronousExtended, compat.MirroredExtended):
     """Extended object of `MirroredStrategy`."""
 
+    _communication_options: compat.CommunicationOptions
+
     def __init__(self, container_strategy, devices, cross_device_ops):
         devices = local_devices.checked(devices)
         self._own_sum = RingAllReduce(None, num_local=len(devices))

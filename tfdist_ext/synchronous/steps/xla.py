@@ -66,6 +66,19 @@ def is_requested(model: keras.Model) -> bool:
     return bool(model.jit_compile) and not tf.executing_eagerly()
 
 
+def on_the_only_device(model: keras.Model, function: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Moves a step that Keras compiles as a whole, and would run on the first device, to that of the one replica."""
+    (device,) = model.distribute_strategy.extended.worker_devices
+    if not model.jit_compile or local_devices.short_names([device]) == ["GPU:0"]:
+        return function
+
+    def run(iterator: Any) -> Any:
+        with tf.device(device):
+            return function(iterator)
+
+    return run
+
+
 def compiled(model: keras.Model, compute: _Compute) -> list[Any]:
     """Runs a computation without collectives, as one XLA program if the model asks for that."""
     if not is_requested(model):
