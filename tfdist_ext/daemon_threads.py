@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import platform
 import threading
 from collections.abc import Callable, Iterator
 
+_IS_GLIBC = platform.libc_ver()[0] == "glibc"
 # Enough for a `pthread_mutex_t` or a `_pthread_cleanup_buffer`. Zeros are an unlocked mutex.
 _Storage = ctypes.c_uint64 * 16
 
@@ -31,10 +33,10 @@ class DaemonThread(threading.Thread):
 
 @contextlib.contextmanager
 def _blocking_instead_of_exiting() -> Iterator[None]:
-    libc = ctypes.PyDLL(None)
-    if not (hasattr(libc, "gnu_get_libc_version") and hasattr(libc, "_pthread_cleanup_push")):
+    if not _IS_GLIBC:
         yield
         return
+    libc = ctypes.PyDLL(None)
     # `pthread_exit` runs a cleanup handler that is not on the stack before it unwinds any frame. This one waits for a
     # mutex that the thread already holds.
     mutex, handler = _Storage(), _Storage()
