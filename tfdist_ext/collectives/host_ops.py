@@ -33,13 +33,33 @@ Started = tuple[Future, Sequence[np.ndarray]]
 
 
 class DeviceCollectives(Protocol):
-    """Collectives over one device of each worker that do not pass through host memory."""
+    """Collectives that do not pass through host memory. Each takes and returns one tensor for each of `devices`.
 
-    def sum(self, tensor: tf.Tensor) -> tf.Tensor:
-        """Returns the sum over the workers."""
+    Attributes:
+        devices: This worker's devices in the group. Device `i` of worker `w` has the rank `w * len(devices) + i`.
+        can_scatter: Whether `scatter` is available.
+    """
 
-    def gather(self, tensor: tf.Tensor) -> tf.Tensor:
-        """Concatenates the workers' vectors."""
+    devices: Sequence[str]
+    can_scatter: bool
+
+    def sum(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        """Returns the sum over all ranks."""
+
+    def scatter(self, matrices: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        """Sums matrices with a row for each rank, and returns each device's row."""
+
+    def gather(self, vectors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        """Returns a matrix with the vector of each rank as a row. All have the same static length."""
+
+    def broadcast(self, vectors: Sequence[tf.Tensor], root: int, length: int) -> list[tf.Tensor]:
+        """Returns the vector of rank `root`, which has `length` elements. The others only give the dtype."""
+
+    def agreed(self, is_agreed: bool = True) -> contextlib.AbstractContextManager[None]:
+        """Returns a context for collectives that an earlier one has shown to be the same on all workers.
+
+        For any other, TensorFlow asks the leader to compare the workers' shapes, and keeps a record of each launch.
+        """
 
 
 class HostCollectives:

@@ -77,32 +77,3 @@ class TensorFlowAllReduce(RingAllReduce):
         if isinstance(destinations, compat.DistributedValues) and len(destinations.values) == len(results):
             return compat.regroup(results, wrap_class=compat.Mirrored)
         return compat.broadcast_to_devices(results[0], destinations, always_mirrored=True)
-
-
-class FirstDeviceCollectives:
-    """TensorFlow's collectives over the first device of some workers; see `DeviceCollectives`."""
-
-    def __init__(
-        self,
-        host: HostCollectives,
-        device: str,
-        operations: tf.distribute.CrossDeviceOps,
-        watchdog: Watchdog,
-        options: compat.CommunicationOptions,
-    ):
-        self._host, self._operations, self._watchdog, self._options = host, operations, watchdog, options
-        self._all_reduce = TensorFlowAllReduce(host, [device], operations, watchdog)
-
-    def sum(self, tensor: tf.Tensor) -> tf.Tensor:
-        """Returns the sum over the workers."""
-        ((total,),) = self._all_reduce.sum_on_devices([[tensor]], self._options)
-        return total
-
-    def gather(self, tensor: tf.Tensor) -> tf.Tensor:
-        """Concatenates the workers' vectors."""
-        own = tf.cast(tensor, tf.float32) if tensor.dtype == tf.bfloat16 else tensor
-        whole = self._watchdog.watch(
-            self._host, own, lambda: compat.collective_gather(self._operations, own, self._options)
-        )
-        compat.allow_calls_from_control_flow()
-        return tf.cast(whole, tensor.dtype)

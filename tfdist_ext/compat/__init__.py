@@ -240,8 +240,8 @@ from tfdist_ext.compat.lasting_scope import (
 )
 from tfdist_ext.compat.loop_classes import EpochIterator, use_epoch_iterator, wrap_callback_lists
 from tfdist_ext.compat.model_parallel import (
+    accumulated_gradient,
     allow_unfreezing,
-    collective_gather,
     constrained_by,
     factored_slots,
     has_stock_attention,

@@ -100,6 +100,11 @@ def factored_slots(optimizer: keras.Optimizer, variable: keras.Variable) -> list
     return [slots[optimizer._get_variable_index(variable)] for slots in (optimizer._r, optimizer._c)]
 
 
+def accumulated_gradient(optimizer: keras.Optimizer, variable: keras.Variable) -> keras.Variable:
+    """Returns the slot in which an optimizer with `gradient_accumulation_steps` adds up a variable's gradients."""
+    return optimizer._accumulated_gradients[optimizer._get_variable_index(variable)]
+
+
 def overrides_update_loop(optimizer: keras.Optimizer) -> bool:
     """Returns whether a subclass replaces a private method that sees the gradients of all variables."""
     kind = type(optimizer)
@@ -125,8 +130,3 @@ def move_attention_mask(inputs: Sequence[tf.Tensor], outputs: tf.Tensor) -> None
     masking.set_keras_mask(outputs, masking.get_keras_mask(inputs[0]))
     for tensor in inputs:
         masking.set_keras_mask(tensor, None)
-
-
-def collective_gather(operations: tf.distribute.CrossDeviceOps, tensor: tf.Tensor, options: Any) -> tf.Tensor:
-    """Concatenates a tensor over the workers of TensorFlow's collectives, each of which has one device in them."""
-    return operations._batch_all_gather([values.PerReplica([tensor])], 0, options)[0]

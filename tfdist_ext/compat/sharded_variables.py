@@ -59,8 +59,10 @@ class CustomShardedVariable(ShardedVariable):
     converts_to_tensor = False
 
     def __init__(self, variables: list[tf.Variable], shape: tuple[int, ...], name: str):
-        super().__init__(variables, name=name)
-        self._shape = tf.TensorShape(shape)
+        # TensorFlow rejects shards that differ along another axis than the first.
+        is_by_rows = all(variable.shape[1:] == variables[0].shape[1:] for variable in variables)
+        super().__init__(variables if is_by_rows else variables[:1], name=name)
+        self._variables, self._shape = variables, tf.TensorShape(shape)
         self._saving_variable = resource_variable_ops.UninitializedVariable(
             shape=self._shape, dtype=self.dtype, name=name, trainable=variables[0].trainable
         )

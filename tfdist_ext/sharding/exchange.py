@@ -13,6 +13,7 @@ import tensorflow as tf
 from tfdist_ext.collectives import buckets
 from tfdist_ext.collectives.buffer_pool import ALIGNMENT_BYTES, BufferPool
 from tfdist_ext.collectives.host_ops import HostCollectives, Started
+from tfdist_ext.sharding import device_exchange
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.variable import along, resized
 
@@ -80,20 +81,10 @@ class Bucket:
             return self._host.finish_sum(handle, [self._whole])
         return self._joined(self._host.finish_sum(handle, self._specs))
 
-    def gather_on_devices(self, own: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-        """Returns the whole tensors through TensorFlow's collectives."""
-        assert self._host.on_devices is not None
-        flat = tf.concat([tf.reshape(part, [-1]) for part in own], 0)
-        # TensorFlow's collectives lack 8-bit integers, which float16 represents exactly.
-        flat = tf.cast(flat, tf.float16) if self._dtype in (tf.int8, tf.uint8) else flat
-        flat = tf.cast(self._host.on_devices.gather(flat), self._dtype)
-        parts = tf.split(flat, list(map(math.prod, self._shapes)))
-        return self._joined(list(map(tf.reshape, parts, self._shapes)))
-
     def scatter_on_devices(self, tensors: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-        """Returns this worker's parts of the sums through TensorFlow's all-reduce."""
+        """Returns this worker's parts of the sums through TensorFlow's ring, which has no reduce-scatter."""
         assert self._host.on_devices is not None
-        total = self._host.on_devices.sum(tf.concat([tf.reshape(tensor, [-1]) for tensor in tensors], 0))
+        (total,) = self._host.on_devices.sum([tf.concat([tf.reshape(tensor, [-1]) for tensor in tensors], 0)])
         sums = tf.split(total, [tensor.shape.num_elements() for tensor in tensors])
         return [
             p.take(tf.reshape(s, t.shape)) for s, t, p in zip(sums, tensors, self._partitions, strict=True)
@@ -122,6 +113,8 @@ def reduce_scatter(
     tensors: Sequence[tf.Tensor], partitions: Sequence[Partition], name: str
 ) -> list[tf.Tensor]:
     """Returns this worker's part of the sum of each tensor."""
+    if partitions and has_nccl(partitions[0].host):
+        return device_exchange.reduce_scatter([tensors], partitions)[0]
     plan = _plan(list(map(tf.TensorSpec.from_tensor, tensors)), partitions)
     if _is_on_devices(partitions):
         return _in_order(plan, [bucket.scatter_on_devices([tensors[i] for i in ids]) for ids, bucket in plan])
@@ -133,11 +126,11 @@ def begin_all_gather(
     parts: Sequence[tf.Tensor], partitions: Sequence[Partition], name: str
 ) -> Callable[[], list[tf.Tensor]]:
     """Starts to gather the tensors of which this worker has the given parts. The result waits for them."""
+    if _is_on_devices(partitions):
+        (wholes,) = device_exchange.all_gather([parts], partitions)
+        return lambda: wholes
     shapes = [resized(t.shape, p.axis, p.layout.num_rows) for t, p in zip(parts, partitions, strict=True)]
     plan = _plan(list(map(tf.TensorSpec, shapes, [part.dtype for part in parts])), partitions)
-    if _is_on_devices(partitions):
-        wholes = [bucket.gather_on_devices([parts[i] for i in indices]) for indices, bucket in plan]
-        return lambda: _in_order(plan, wholes)
     started = [(bucket, bucket.begin_gather([parts[i] for i in indices], name)) for indices, bucket in plan]
     return lambda: _in_order(plan, [bucket.finish_gather(handle) for bucket, handle in started])
 
@@ -150,6 +143,27 @@ def all_gather(parts: Sequence[tf.Tensor], partitions: Sequence[Partition], name
         with tf.control_dependencies(wholes):
             release_freed_memory(partitions[0].host)
     return wholes
+
+
+def all_gather_to_replicas(
+    parts: Sequence[Sequence[tf.Tensor]], partitions: Sequence[Partition], devices: Sequence[str], name: str
+) -> list[list[tf.Tensor]]:
+    """Like `all_gather`, with the parts and the results of each local replica."""
+    if partitions[0].num_local == 1:
+        own = parts[0]
+    elif _is_on_devices(partitions):
+        return device_exchange.all_gather(parts, partitions)
+    else:
+        own = [tf.concat([of_device[i] for of_device in parts], p.axis) for i, p in enumerate(partitions)]
+        partitions = [partition.of_workers() for partition in partitions]
+    with tf.device(devices[0]):
+        wholes = all_gather(own, partitions, name)
+    return [wholes] * len(devices)
+
+
+def has_nccl(host: HostCollectives) -> bool:
+    """Returns whether a group's collectives use NCCL here, which eager code does not."""
+    return host.on_devices is not None and host.on_devices.can_scatter and not tf.executing_eagerly()
 
 
 def release_freed_memory(host: HostCollectives) -> None:

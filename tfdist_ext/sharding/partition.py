@@ -15,11 +15,18 @@ from tfdist_ext.sharding.variable import locate, resized, rows_of_shard
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Partition:
-    """Rank `i` of `host` holds shard `i` of `layout`, whose rows are the indices along `axis`."""
+    """Rank `i` of `host` holds shard `i` of `layout`, whose rows are the indices along `axis`.
+
+    Attributes:
+        num_local: If above one, each worker holds so many consecutive shards, one on each of its devices.
+        local: The device whose shard is "this worker's".
+    """
 
     host: HostCollectives
     layout: RowLayout
     axis: int = 0
+    num_local: int = 1
+    local: int = 0
 
     @classmethod
     def owned_by(cls, host: HostCollectives, rank: int, length: int) -> Partition:
@@ -29,7 +36,16 @@ class Partition:
     @property
     def rank(self) -> int:
         """The index of this worker's shard."""
-        return self.host.group.rank
+        return self.host.group.rank * self.num_local + self.local
+
+    def on(self, local: int) -> Partition:
+        """Returns the partition as a local replica sees it."""
+        return self if self.num_local == 1 else dataclasses.replace(self, local=local)
+
+    def of_workers(self) -> Partition:
+        """Returns the partition in which the shards of each worker's devices are joined."""
+        runs = [(block.shard // self.num_local, block.size) for block in self.layout.blocks]
+        return Partition(self.host, RowLayout(self.host.num_workers, runs), self.axis)
 
     @property
     def owner(self) -> int | None:

@@ -36,6 +36,7 @@ from tfdist_ext.synchronous.gradients.routes import (
     Scattered,
     ScatteredOnDevices,
 )
+from tfdist_ext.synchronous.gradients.update import applying_together
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
 from tfdist_ext.synchronous.tables import variable as tables
 from tfdist_ext.synchronous.tables.gradient_rows import ByRows
@@ -155,12 +156,14 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         kwargs["colocate_with"] = tables.local_part(beside)
         if self.groups.world is not None and tables.is_requested(initial, beside):
             del kwargs["initial_value"], kwargs["shape"]
-            return tables.create(
-                initial,
-                beside,
-                self.groups,
-                lambda value: create(next_creator, initial_value=_OwnValue(value), **kwargs),
-            )
+
+            def create_shard(value: tf.Tensor, local: int | None) -> tf.Variable:
+                if local is None:
+                    return create(next_creator, initial_value=_OwnValue(value), **kwargs)
+                device = compat.SingleDevice(self.worker_devices[local])
+                return create(next_creator, initial_value=value, **kwargs | {"colocate_with": device})
+
+            return tables.create(initial, beside, self.groups, create_shard)
         variable = create(next_creator, **kwargs)
         if (
             self.groups.world is not None
@@ -175,6 +178,14 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
     def _validate_colocate_with_variable(self, colocate_with_variable: tf.Variable) -> None:
         super()._validate_colocate_with_variable(tables.local_part(colocate_with_variable))
 
+    def update_each_local_replica(self, update: Callable[[int], Any]) -> list[Any]:
+        """See `SynchronousExtended.update_each_local_replica`. A sharded optimizer runs last, on all replicas."""
+        each = super().update_each_local_replica
+        if not self.shards_optimizer or len(self.worker_devices) == 1:
+            return each(update)
+        with applying_together(each):
+            return each(update)
+
     def _update(
         self, var: tf.Variable, fn: Callable[..., Any], args: Sequence[Any], kwargs: Any, group: bool
     ) -> Any:
@@ -188,7 +199,7 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         partitions = {
             None if (stored := tables.over_workers(v)) is None else stored.partition for v in variables
         }
-        if len(partitions) <= 1:
+        if len(partitions) <= 1 and all(one is None or one.num_local == 1 for one in partitions):
             var, *args = map(tables.local_part, given)
             return super()._update(var, fn, args, kwargs, group)
         whole = {id(v): self.make_own_variable(v.numpy(), "whole", "/device:CPU:0") for v in variables}
@@ -254,7 +265,8 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
     @property
     def gradient_routes(self) -> Sequence[Route]:
         """See `SynchronousExtended.gradient_routes`."""
-        return [ByRows(), Scattered(self._rounded), ScatteredOnDevices(), self._default_route()]
+        on_devices = [ScatteredOnDevices(takes_whole=False), ScatteredOnDevices(takes_whole=True)]
+        return [ByRows(), Scattered(self._rounded), *on_devices, self._default_route()]
 
     def _default_route(self) -> Route:
         if self._rounded is not None:

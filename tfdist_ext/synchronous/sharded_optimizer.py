@@ -1,7 +1,7 @@
 """Shards optimizer state and updates over the data-parallel workers (ZeRO stage 1).
 
 Gradients are summed on the worker that owns a part of a variable. The optimizer updates a temporary variable with that
-part, and all workers then gather the new values.
+part, and all workers then gather the new values. With NCCL, each GPU of a worker owns a part of its own.
 
 References:
     Rajbhandari, Rasley, Ruwase and He, "ZeRO: Memory Optimizations Toward Training Trillion Parameter Models", SC 2020.
@@ -21,7 +21,7 @@ from tfdist_ext import compat
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.keras_seams import known_code
 from tfdist_ext.keras_seams.hooks import is_synchronous
-from tfdist_ext.sharding import exchange, optimizer_plan, row_update, sparse_gradients
+from tfdist_ext.sharding import optimizer_plan, row_update, sparse_gradients
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.partition import Partition, PartitionedInitializer
 from tfdist_ext.synchronous.tables.variable import full_partition, over_workers, table_over_workers
@@ -107,11 +107,12 @@ def _assign(
     optimizer: keras.Optimizer, variables: Sequence[keras.Variable], groups: WorkerGroups
 ) -> Iterator[Assignment]:
     assert groups.data is not None
-    size = groups.data.num_workers
+    num_local = 1 if groups.data.on_devices is None else len(groups.data.on_devices.devices)
+    size = groups.data.num_workers * num_local
     whole = [(v, request_for(optimizer, v, size)) for v in variables if over_workers(v) is None]
     plan = optimizer_plan.divide([request for _, request in whole], size)
     for (variable, request), sizes in zip(whole, plan, strict=True):
-        partition = Partition(groups.data, RowLayout.contiguous(sizes), request.axis)
+        partition = Partition(groups.data, RowLayout.contiguous(sizes), request.axis, num_local)
         yield Assignment(variable, partition, partition)
     sharded = [(v, stored.partition) for v in variables if (stored := over_workers(v)) is not None]
     for host in dict.fromkeys(partition.host for _, partition in sharded):
@@ -163,26 +164,36 @@ def own_gradient(gradient: Any, partition: Partition | None) -> Any:
     if partition is None or not partition.layout.num_rows:
         return gradient
     if isinstance(gradient, tf.IndexedSlices):
-        return partition.take(gradient)
+        part = partition.take(gradient)
+        # GPUs compile the update only for rows that are known to be distinct.
+        has_rows = partition.layout.shard_sizes[partition.rank] > 0
+        if (
+            has_rows
+            and sparse_gradients.is_distinct(gradient.indices)
+            and tf.config.get_visible_devices("GPU")
+        ):
+            sparse_gradients.distinct(part.indices)
+        return part
     is_part = gradient.shape[partition.axis] == partition.layout.shard_sizes[partition.rank]
     return gradient if is_part else partition.take(gradient)
 
 
+def current_parts(assignments: Sequence[Assignment], local: int) -> list[tf.Tensor]:
+    """Returns the parts of variables that a local replica updates."""
+    copies = [compat.current_component(compat.stored(one.variable)) for one in assignments]
+    return [
+        one.local.on(local).take(copy.read_value()) for one, copy in zip(assignments, copies, strict=True)
+    ]
+
+
 @contextlib.contextmanager
-def updating_parts(assignments: Sequence[Assignment]) -> Iterator[None]:
-    """Shows the optimizer this worker's parts of variables, and gathers the results. Runs once per local replica."""
-    assignments = [one for one in assignments if one.local.layout.num_rows]
-    mirrored = [compat.stored(one.variable) for one in assignments]
-    copies, parts = list(map(compat.current_component, mirrored)), []
+def updating_parts(
+    assignments: Sequence[Assignment], parts: Sequence[tf.Tensor]
+) -> Iterator[list[tf.Variable]]:
+    """Shows the optimizer temporary variables with the given parts, in place of the whole variables."""
     with contextlib.ExitStack() as stack:
-        for (variable, partition, _), whole, copy in zip(assignments, mirrored, copies, strict=True):
-            parts.append(compat.temporary_variable(partition.take(copy.read_value()), stands_for=whole))
-            stack.enter_context(compat.stored_in(variable, parts[-1]))
-        yield
-    if copies and copies[0] is mirrored[0].values[0]:
-        updated = [part.read_value() for part in parts]
-        values = exchange.all_gather(updated, [one.local for one in assignments], "weights")
-    else:
-        values = [whole.values[0].read_value() for whole in mirrored]
-    for copy, value in zip(copies, values, strict=True):
-        copy.assign(value, read_value=False)
+        temporaries = []
+        for (variable, _, _), part in zip(assignments, parts, strict=True):
+            temporaries.append(compat.temporary_variable(part, stands_for=compat.stored(variable)))
+            stack.enter_context(compat.stored_in(variable, temporaries[-1]))
+        yield temporaries

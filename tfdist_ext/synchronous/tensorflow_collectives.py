@@ -8,15 +8,17 @@ from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
 import tensorflow as tf
+from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat, errors
 from tfdist_ext.cluster import ClusterSpecification, listeners
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.collectives.device_group import DeviceGroup
 from tfdist_ext.collectives.device_sums import Value, can_gather, gather_on_devices
 from tfdist_ext.collectives.host_ops import HostCollectives
-from tfdist_ext.collectives.tensorflow_all_reduce import FirstDeviceCollectives, TensorFlowAllReduce
+from tfdist_ext.collectives.tensorflow_all_reduce import TensorFlowAllReduce
 from tfdist_ext.collectives.watchdog import Watchdog
 from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.synchronous import local_devices, process_groups
@@ -35,6 +37,7 @@ class _Runtime:
     cluster: ClusterSpecification
     servers: ClusterSpecification
     watchdog: Watchdog
+    has_nccl: bool
 
 
 class TensorFlowCollectivesExtended(MultiWorkerExtended):
@@ -46,6 +49,7 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
 
     shared_runtime: ClassVar[_Runtime | None] = None
     _enable_check_health = False
+    _operations: tf.distribute.CrossDeviceOps
 
     def __init__(
         self,
@@ -58,16 +62,28 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
         shard_weights: bool = False,
     ):
         self._timeout_seconds = options.timeout_seconds or process_groups.DEFAULT_TIMEOUT_SECONDS
-        options = compat.CommunicationOptions(pack_bytes(options), None, select_implementation(options))
+        implementation, runtime = select_implementation(options), self.shared_runtime
+        if runtime is not None and runtime.has_nccl and implementation != _Implementation.NCCL:
+            logging.warning(
+                "An earlier strategy of this process has selected NCCL, so this one uses it too. To use "
+                "TensorFlow's ring, request it for the first strategy."
+            )
+            implementation = _Implementation.NCCL
+        options = compat.CommunicationOptions(pack_bytes(options), None, implementation)
         super().__init__(
             container_strategy, cluster, options, join, None, None, layout, shard_optimizer, shard_weights
         )
+        has_nccl = self._runtime.has_nccl
+        devices = self.worker_devices if has_nccl else self.worker_devices[:1]
+        # A group sums one tensor at a time. TensorFlow would warn that it cannot pack those of unknown shape.
+        unpacked = compat.CommunicationOptions(0, None, implementation)
         for number, host in enumerate((self.groups.data, self.groups.tensor)):
             if host is not None and (self.groups.model or shard_optimizer or shard_weights):
-                operations = self._operations_among(host, number)
-                host.on_devices = FirstDeviceCollectives(
-                    host, self.worker_devices[0], operations, self._watchdog, options
+                is_everything = not self.groups.model and len(devices) == len(self.worker_devices)
+                operations = (
+                    self._operations if is_everything else self._operations_among(host, number, unpacked)
                 )
+                host.on_devices = DeviceGroup(host, devices, operations, self._watchdog, unpacked, has_nccl)
                 if self.groups.model and host is self.groups.data:
                     self._operations = operations
         self._all_reduce = TensorFlowAllReduce(
@@ -88,13 +104,13 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
                 'process, or use `all_reduce="ring"`.'
             )
 
-    def _operations_among(self, host: HostCollectives, number: int) -> tf.distribute.CrossDeviceOps:
+    def _operations_among(
+        self, host: HostCollectives, number: int, options: compat.CommunicationOptions
+    ) -> tf.distribute.CrossDeviceOps:
         """Returns collectives over the first device of each worker of a group, under a key of that group alone."""
         first = self.process_group.task_names.index(host.group.task_names[0])
         keys = compat.CollectiveKeys(group_key_start=self._collective_key_base + 100 + 2 * first + number)
-        return compat.TensorFlowCollectives(
-            self.worker_devices[:1], host.num_workers, self._communication_options, keys
-        )
+        return compat.TensorFlowCollectives(self.worker_devices[:1], host.num_workers, options, keys)
 
     def _initialize_devices(self, cluster: ClusterSpecification) -> None:
         runtime = self.shared_runtime
@@ -103,6 +119,7 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
         else:
             self._std_server_started = True
             self._initialize_multi_worker(cluster_lib.as_tf_resolver(runtime.servers))
+        self._runtime = runtime
         self._watchdog: Watchdog = runtime.watchdog
         self._operations = self._cross_device_ops
 
@@ -120,7 +137,21 @@ class TensorFlowCollectivesExtended(MultiWorkerExtended):
                     "restriction."
                 ) from error
         self.process_group.barrier("tensorflow/started")
-        return _Runtime(cluster, servers, Watchdog(self.process_group, self._timeout_seconds))
+        return _Runtime(
+            cluster, servers, Watchdog(self.process_group, self._timeout_seconds), self._asks_for_nccl
+        )
+
+    @property
+    def _asks_for_nccl(self) -> bool:
+        # Without CUDA or ROCm, as on Apple's GPUs, TensorFlow ignores the request.
+        is_possible = tf.test.is_built_with_gpu_support() and _replica_devices()[0] == "GPU"
+        return is_possible and self._communication_options.implementation == _Implementation.NCCL
+
+    def _update_config_proto(self, config_proto: Any) -> Any:
+        # The leader resolves the other workers' collectives without their hint, and only NCCL has a reduce-scatter.
+        config = super()._update_config_proto(config_proto)
+        config.experimental.collective_nccl = self._asks_for_nccl
+        return config
 
     def _initialize_local_devices(
         self, cluster_resolver: Any, worker_device: str

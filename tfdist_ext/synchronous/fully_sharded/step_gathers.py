@@ -9,6 +9,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import math
+import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, NoReturn
 
@@ -53,6 +54,8 @@ class StepGathers:
         self._unfinished: collections.deque[tuple[Gather, Callable[[], Any]]] = collections.deque()
         # What replaces the stand-ins and weight expressions of the latest finished gather.
         self._values: dict[tf.Operation, Sequence[tf.Tensor]] = {}
+        # For each stand-in, the tensors that its gather replaces: itself, or its casts to the compute dtype.
+        self._targets: list[list[tf.Tensor]] = []
 
     def stand_in(self, weight: gathers.Weight) -> tf.Tensor:
         """Returns the value of a weight. Branches, loops and functions capture it, so workers may differ in those."""
@@ -71,12 +74,16 @@ class StepGathers:
         keys = {one.value.op: key for key, one in enumerate(self._stand_ins)}
         step = StepGraph(self.graph.get_operations()[self._first :], roots, keys)
         self._check(step)
+        for one in self._stand_ins:
+            casts = [] if self._host.on_devices is None else step.narrowing_casts(one.value)
+            self._targets.append([cast.outputs[0] for cast in casts] or [one.value])
         prints = [op for op in step.logging if not resources_of(op)]
         for earlier, op in zip([None, *prints], prints, strict=False):
             compat.run_independently(op)
             if earlier is not None:
                 compat.run_after(op, earlier)
         self._unstarted.extend(plan_gathers(step.uses, self._reads(step), self._host.bytes_per_pack))
+        self._compare_plans()
         weights = [one.weight for one in self._stand_ins]
         large = {weight.shape.num_elements() for weight in weights if _num_bytes(weight) >= LARGE_BYTES}
         if _total_bytes(weights) >= LARGE_BYTES:
@@ -99,6 +106,21 @@ class StepGathers:
         with tf.control_dependencies([] if self._gate is None else [self._gate]):
             gathers.take_turn(self._host)
 
+    def _compare_plans(self) -> None:
+        """Makes the step fail unless all workers gather the same weights. The ring compares each gather's name."""
+        if (group := self._host.on_devices) is None or not self._unstarted:
+            return
+        plan = [
+            [(self._stand_ins[key].weight.number, self._targets[key][0].dtype.name) for key in gather.reads]
+            for gather in self._unstarted
+        ]
+        with self._inserting():
+            digest = tf.constant([zlib.crc32(repr(plan).encode())], tf.float64)
+            (digests,) = group.gather([digest])
+            with tf.device("/device:CPU:0"):
+                message = f"The workers gather different sharded weights: {_SAME_WEIGHTS}."
+                tf.raw_ops.Assert(condition=tf.reduce_all(digests == digest), data=[message])
+
     def _gather_before(self, position: int) -> None:
         """Finishes and starts the gathers that the plan has at a position."""
         while True:
@@ -106,13 +128,16 @@ class StepGathers:
                 gather, finish = self._unfinished.popleft()
                 with self._inserting():
                     wholes = zip(gather.reads, finish(), strict=True)
-                self._values = {self._stand_ins[key].value.op: [whole] for key, whole in wholes}
+                self._values = {target.op: [whole] for key, whole in wholes for target in self._targets[key]}
             elif self._unstarted and self._unstarted[0].begin == position:
                 gather = self._unstarted.popleft()
                 ones = [self._stand_ins[key] for key in gather.reads]
                 label = f"{len(self._unstarted)} before the end of a step ({_SAME_WEIGHTS})"
-                with self._inserting():
-                    finish = gathers.begin([one.weight for one in ones], [one.part for one in ones], label)
+                group = self._host.on_devices
+                with self._inserting(), contextlib.nullcontext() if group is None else group.agreed():
+                    dtypes = [self._targets[key][0].dtype for key in gather.reads]
+                    parts = list(map(tf.cast, [one.part for one in ones], dtypes))
+                    finish = gathers.begin([one.weight for one in ones], parts, label)
                 self._unfinished.append((gather, finish))
             else:
                 return
@@ -137,7 +162,8 @@ class StepGathers:
         reads, assigned = {}, dict[tf.Operation, int]()
         for position, op in enumerate(step.order):
             if op in keys:
-                size = _num_bytes(self._stand_ins[keys[op]].weight)
+                whole = self._stand_ins[keys[op]].value
+                size = whole.shape.num_elements() * self._targets[keys[op]][0].dtype.size
                 reads[keys[op]] = Read(size, assigned.get(op.inputs[0].op, 0))
             elif has_effects(op):
                 assigned.update(dict.fromkeys(resources_of(op), position + 1))

@@ -83,6 +83,22 @@ class StepGraph:
             else:
                 self.uses[position] = keys
 
+    def narrowing_casts(self, weight: tf.Tensor) -> list[tf.Operation]:
+        """Returns the casts of a stand-in to one smaller dtype if nothing else needs its value, and otherwise none."""
+        found = reachable([weight.op], lambda op: [] if op.type == "Cast" else self._consumers(op))
+        casts = [op for op in found if op is not weight.op and op.type != "Identity"]
+        if not all(op in self.expressions for op in found) or any(op.type != "Cast" for op in casts):
+            return []
+        dtypes = {op.outputs[0].dtype for op in casts}
+        is_rounded = weight.dtype.is_floating and not any(op.get_attr("Truncate") for op in casts)
+        is_narrower = all(dtype.is_floating and dtype.size < weight.dtype.size for dtype in dtypes)
+        return casts if len(dtypes) == 1 and is_rounded and is_narrower else []
+
+    def _consumers(self, op: tf.Operation) -> list[tf.Operation]:
+        if op not in self.expressions:
+            return []
+        return [user for output in op.outputs for user in output.consumers() if user in self.positions]
+
     def _precedes(self, log: tf.Operation, op: tf.Operation) -> bool:
         is_shared = not set(resources_of(log)).isdisjoint(resources_of(op))
         return is_shared and op.type != _READ and self._numbers[log] < self._numbers[op]

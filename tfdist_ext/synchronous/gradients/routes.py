@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import abc
+import contextlib
 import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -14,7 +15,7 @@ from tfdist_ext.collectives import local
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.rounded_sums import Encoded, RoundedSums
-from tfdist_ext.sharding import exchange, sparse_gradients
+from tfdist_ext.sharding import device_exchange, exchange, sparse_gradients
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.step import overwritten
 from tfdist_ext.synchronous.gradients.compressed_sums import CompressedSums
@@ -185,7 +186,7 @@ class Scattered(Route):
         self._rounding, self.can_start = rounding, rounding is None or rounding.can_overlap
 
     def takes(self, term: Term) -> bool:
-        """See `Route`. TensorFlow's collectives have no reduce-scatter for CPUs or for unequal parts."""
+        """See `Route`."""
         is_on_ring = term.partition is not None and term.partition.host.on_devices is None
         return is_on_ring and isinstance(term.parts[0], tf.Tensor)
 
@@ -203,38 +204,61 @@ class Scattered(Route):
 
 
 class ScatteredOnDevices(Route):
-    """Sums dense gradients of fully sharded weights with TensorFlow's collectives, and keeps this worker's parts."""
+    """Like `Scattered`, with TensorFlow's collectives. Without NCCL, it takes only the gradients of sharded weights.
 
-    can_start = keeps_parts = True
+    Args:
+        takes_whole: Whether it also takes variables that one device updates alone. These cannot start early: a few
+            of them do not give all devices equal parts.
+    """
+
+    keeps_parts = True
+
+    def __init__(self, takes_whole: bool):
+        self._takes_whole, self.can_start = takes_whole, not takes_whole
 
     def takes(self, term: Term) -> bool:
         """See `Route`."""
-        return full_partition(term.variable) is not None and isinstance(term.parts[0], tf.Tensor)
+        if term.partition is None or not isinstance(term.parts[0], tf.Tensor):
+            return False
+        is_taken = exchange.has_nccl(term.partition.host) and (
+            self._takes_whole or term.partition.owner is None
+        )
+        return is_taken or full_partition(term.variable) is not None
 
-    def sum(self, terms: Sequence[Term], step: Step) -> Sequence[Value]:
+    def sum(self, terms: Sequence[Term], step: Step) -> Sequence[Value | list[Value]]:
         """See `Route`."""
-        return self._parts(terms, step.name)
+        if len(terms[0].parts) == 1:
+            return self._parts(terms, step.name)
+        by_device = list(zip(*([_shaped(part, term) for part in term.parts] for term in terms), strict=True))
+        return list(
+            map(list, zip(*device_exchange.reduce_scatter(by_device, _partitions(terms)), strict=True))
+        )
 
     def start(self, terms: Sequence[Term], name: str, begins_step: bool) -> tuple[tf.Tensor, Finish]:
-        """See `Route`."""
-        parts = self._parts(terms, name)
-        with tf.control_dependencies(parts):
-            _partitions(terms)[0].host.continue_after(handle := tf.constant(0))
+        """See `Route`. The backward pass continues once the previous bucket has arrived."""
+        host = _partitions(terms)[0].host
+        with host.after_earlier_collectives(), tf.control_dependencies([term.parts[0] for term in terms]):
+            handle = tf.identity(0.0)
+        with contextlib.nullcontext() if host.on_devices is None else host.on_devices.agreed(not begins_step):
+            parts = self._parts(terms, name)
         return handle, lambda _: parts
 
     def _parts(self, terms: Sequence[Term], name: str) -> list[tf.Tensor]:
-        return exchange.reduce_scatter([term.parts[0] for term in terms], _partitions(terms), name)
+        return exchange.reduce_scatter(
+            [_shaped(term.parts[0], term) for term in terms], _partitions(terms), name
+        )
+
+
+def _shaped(gradient: tf.Tensor, term: Term) -> tf.Tensor:
+    if gradient.shape.is_fully_defined():
+        return gradient
+    with tf.device(gradient.device):
+        return tf.ensure_shape(gradient, local_part(term.variable).shape)
 
 
 def _encode(rounding: RoundedSums | None, terms: Sequence[Term], name: str) -> Encoded:
     """Returns this worker's dense gradients in the form in which they are sent."""
-    gradients = [local.sum_replicas(term.parts) for term in terms]
-    gradients = [
-        gradient
-        if gradient.shape.is_fully_defined()
-        else tf.ensure_shape(gradient, local_part(term.variable).shape)
-        for gradient, term in zip(gradients, terms, strict=True)
-    ]
+    gradients = [_shaped(local.sum_replicas(term.parts), term) for term in terms]
     return Encoded(gradients, name) if rounding is None else rounding.encode(gradients, name)
 
 

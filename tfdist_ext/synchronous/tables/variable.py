@@ -26,7 +26,8 @@ class WorkerShardedVariable(RowShardedVariable):
     """A table, model-parallel weight or optimizer slot that is sharded over workers.
 
     Attributes:
-        shard: This worker's rows, mirrored over its devices.
+        shard: This worker's rows, mirrored over its devices. If the partition gives each device its own, these are in
+            `variables`, and this is the first.
         partition: How the variable is divided.
         host: The collectives of the workers that it is divided over.
         is_table: Whether workers with different examples look up rows on each other.
@@ -42,14 +43,17 @@ class WorkerShardedVariable(RowShardedVariable):
     is_tensor_parallel = False
     stage: int | None = None
 
-    def __init__(self, shard: tf.Variable, partition: Partition, name: str):
-        super().__init__([shard], partition.layout, name, [partition.rank], partition.axis)
+    def __init__(
+        self, shard: tf.Variable, partition: Partition, name: str, others: Sequence[tf.Variable] = ()
+    ):
+        ranks = [partition.on(local).rank for local in range(partition.num_local)]
+        super().__init__([shard, *others], partition.layout, name, ranks, partition.axis)
         self.shard, self.partition, self.host, self.assigned = shard, partition, partition.host, "nothing"
 
     def split(self, value: Any) -> list[tf.Tensor]:
         """See `RowShardedVariable.split`."""
         if isinstance(value, WorkerShardedVariable) and value.partition is self.partition:
-            return [value.shard.read_value()]
+            return [shard.read_value() for shard in value.variables]
         value = tf.convert_to_tensor(value, self.dtype)
         if tf.executing_eagerly():
             self.assigned = fingerprints.of_tensor(value)
@@ -71,21 +75,23 @@ class WorkerShardedVariable(RowShardedVariable):
 
     def numpy(self) -> np.ndarray:
         """Gathers the whole table. Runs on every worker."""
-        group, own = self.host.group, compat.read_without_copy(self.shard.values[0])
+        group, own = self.host.group, [compat.read_without_copy(_copies(v)[0]) for v in self.variables]
         whole = np.empty(self.shape, self.dtype.as_numpy_dtype)
         name = "read of a sharded variable (call `get_weights`, `save` and `export` on every worker)"
         chunk = rows_per_chunk((1, *resized(self.shape, self.axis, 1)), self.dtype)
-        for rank in range(group.size):
-            for _, start, offset, size in self.layout.blocks_of(rank, chunk):
+        for index in range(len(self.layout.shard_sizes)):
+            rank, local = divmod(index, len(own))
+            for _, start, offset, size in self.layout.blocks_of(index, chunk):
                 target = whole[along(self.axis, start, size)]
-                rows = own[along(self.axis, offset, size)] if rank == group.rank else target
+                rows = own[local][along(self.axis, offset, size)] if rank == group.rank else target
                 target[...] = group.broadcast(rows, root=rank, name=name)
         return whole
 
     @property
     def reads_by_rows(self) -> bool:
         """See `RowAccess`. Subclasses record the gradient of their whole value."""
-        return type(self) is WorkerShardedVariable and not self.axis and not _is_in_step()
+        is_plain = type(self) is WorkerShardedVariable and len(self.variables) == 1
+        return is_plain and not self.axis and not _is_in_step()
 
     def gather_rows(self, ids: tf.Tensor) -> tf.Tensor:
         """See `RowAccess`. Runs on every worker, each with its own IDs."""
@@ -105,7 +111,8 @@ class WorkerShardedVariable(RowShardedVariable):
         """See `RowAccess`. Runs on every worker with the same arguments, and does not communicate."""
         self._require_outside_of_steps()
         super().scatter_rows(scatter, ids, values)
-        for copy in self.shard.values:  # Otherwise each later read of the shard would copy it.
+        # Otherwise each later read of the shard would copy it.
+        for copy in (copy for shard in self.variables for copy in _copies(shard)):
             tf.raw_ops.DisableCopyOnRead(resource=copy.handle)
         parts = self.assigned, scatter.__name__, *map(fingerprints.of_tensor, (ids, values))
         self.assigned = fingerprints.of_bytes(" ".join(parts).encode())
@@ -128,6 +135,10 @@ class WorkerShardedVariable(RowShardedVariable):
             f"`{self.name}` is sharded over workers and cannot be part of a SavedModel. Call `model.export` on every "
             "worker, or restore a checkpoint in a single process and export there."
         )
+
+
+def _copies(shard: tf.Variable) -> Sequence[tf.Variable]:
+    return shard.values if isinstance(shard, compat.DistributedVariable) else [shard]
 
 
 def _is_in_step() -> bool:
@@ -180,9 +191,12 @@ def create(
     initial: InitialValue,
     beside: object,
     groups: WorkerGroups,
-    create_shard: Callable[[tf.Tensor], tf.Variable],
+    create_shard: Callable[[tf.Tensor, int | None], tf.Variable],
 ) -> WorkerShardedVariable:
-    """Creates a variable for which `is_requested` is true. Runs on every worker."""
+    """Creates a variable for which `is_requested` is true. Runs on every worker.
+
+    `create_shard` takes the initial value and the local device, or None for a shard that all of them mirror.
+    """
     kind: Callable[..., WorkerShardedVariable] = WorkerShardedVariable
     is_table = initial.table is not None and initial.table.over_workers
     if is_table and groups.model is not None:
@@ -200,12 +214,15 @@ def create(
         divide = partitions.layout if partitions else RowLayout.interleaved
         partition = Partition(groups.world, divide(initial.shape[0], groups.world.num_workers))
     duplicates = groups.holding_same_shard(partition.host)
+    shards = []
     with tf.init_scope():
-        with tf.device("/device:CPU:0"):
-            value = _initial_shard(initial, partition)
-            if duplicates is not None and not initial.is_constant:
-                value = duplicates.broadcast(value, "variable/shard")
-        variable = kind(create_shard(value), partition, initial.path)
+        for local in range(partition.num_local):
+            with tf.device("/device:CPU:0"):
+                value = _initial_shard(initial, partition.on(local))
+                if duplicates is not None and not initial.is_constant:
+                    value = duplicates.broadcast(value, "variable/shard")
+            shards.append(create_shard(value, local if partition.num_local > 1 else None))
+        variable = kind(shards[0], partition, initial.path, *([shards[1:]] if shards[1:] else []))
     variable.is_table, variable.is_duplicate = is_table, duplicates is not None and duplicates.group.rank > 0
     return variable
 

@@ -42,7 +42,7 @@ def _on_devices(gradients: Sequence[tf.Tensor], host: HostCollectives) -> list[t
     assert host.on_devices is not None
     flat = tf.concat([tf.reshape(gradient, [-1]) for gradient in gradients], 0)
     # Every worker's graph must use its gradients, or the workers would build different deferred gathers.
-    total = host.on_devices.sum(tf.where(host.group.rank == 0, flat, tf.zeros([], flat.dtype)))
+    (total,) = host.on_devices.sum([tf.where(host.group.rank == 0, flat, tf.zeros([], flat.dtype))])
     parts = tf.split(total, [gradient.shape.num_elements() for gradient in gradients])
     return [tf.reshape(part, gradient.shape) for part, gradient in zip(parts, gradients, strict=True)]
 

@@ -198,7 +198,7 @@ def _summed(partial: tf.Tensor, host: HostCollectives, name: str) -> tf.Tensor:
     def forward() -> tf.Tensor:
         if host.on_devices is None or tf.executing_eagerly():
             return host.sum([partial], name)[0]
-        return host.on_devices.sum(partial)
+        return host.on_devices.sum([partial])[0]
 
     _require_all_replicas()
     return _differentiable(partial, forward, functools.partial(replicated, host=host))
