@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Hashable, Iterable
+from collections.abc import Callable, Container, Hashable, Iterable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
@@ -35,3 +35,17 @@ def producers(op: tf.Operation) -> list[tf.Operation]:
 def consumers(op: tf.Operation) -> list[tf.Operation]:
     """Returns the operations that use the outputs of `op`."""
     return [consumer for tensor in op.outputs for consumer in tensor.consumers()]
+
+
+def computed_slices(operations: Sequence[tf.Operation]) -> set[tf.Operation]:
+    """Returns the slices whose bounds depend on values from outside, such as a replica's position in the batch.
+
+    They must stay out of XLA, which pads their results and can then compute wrong gradients.
+    """
+    members = set(operations)
+
+    def sources(op: tf.Operation) -> list[tf.Operation]:
+        return producers(op) if op in members and op.type not in ("Shape", "ShapeN", "Size", "Rank") else []
+
+    slices = (op for op in operations if op.type in ("Slice", "StridedSlice"))
+    return {op for op in slices if not members.issuperset(reachable(producers(op)[1:], sources))}

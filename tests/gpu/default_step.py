@@ -237,7 +237,7 @@ def with_an_id_out_of_range():
 
 
 def on_one_device(device, steps_per_execution):
-    """Returns the devices that run XLA programs, and the results of `evaluate` after `fit` there and on the first GPU."""
+    """Returns the devices that run XLA programs, and the results without a strategy and with one."""
     x, results = np.random.default_rng(0).normal(size=(16, 3)), []
     dataset = tf.data.Dataset.from_tensor_slices((x, x[:, :1])).batch(4)
     for strategy in tf.distribute.get_strategy(), tfdist_ext.MirroredStrategy([device]):

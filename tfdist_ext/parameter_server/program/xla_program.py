@@ -9,7 +9,7 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.graph_walk import consumers, producers, reachable
+from tfdist_ext.graph_walk import computed_slices, consumers, producers, reachable
 
 _OPAQUE = (tf.resource, tf.variant)
 # These compute nothing, so it does not matter that they stay outside.
@@ -49,7 +49,7 @@ def replace(operations: Sequence[tf.Operation], step: Sequence[tf.Operation], sp
     members = set(inside)
     later = [op for op in _downstream(inside, step) if op not in members and _has_state(op)]
     obstacles |= {op.type for op in later if not _is_assertion(op)}
-    if _dynamic_slices(inside):
+    if computed_slices(inside):
         obstacles.add("a slice at a computed position")
     edges = [
         (consumer, index, tensor)
@@ -84,28 +84,10 @@ def replace(operations: Sequence[tf.Operation], step: Sequence[tf.Operation], sp
 
 def cluster(operations: Sequence[tf.Operation]) -> None:
     """Lets TensorFlow find the groups of operations that XLA can compile."""
-    excluded = _dynamic_slices(operations)
+    excluded = computed_slices(operations)
     for op in operations:
         if op not in excluded and not any(tensor.dtype in _OPAQUE for tensor in (*op.inputs, *op.outputs)):
             compat.mark_for_xla(op)
-
-
-def _dynamic_slices(operations: Sequence[tf.Operation]) -> set[tf.Operation]:
-    """Returns the slices whose bounds depend on values from outside, such as a push's position in its round.
-
-    XLA pads their results, which has given wrong gradients.
-    """
-    members = set(operations)
-
-    def sources(op: tf.Operation) -> list[tf.Operation]:
-        return producers(op) if op in members and op.type not in ("Shape", "ShapeN", "Size", "Rank") else []
-
-    return {
-        op
-        for op in operations
-        if op.type in ("Slice", "StridedSlice")
-        and not members.issuperset(reachable(producers(op)[1:], sources))
-    }
 
 
 def _has_state(op: tf.Operation) -> bool:

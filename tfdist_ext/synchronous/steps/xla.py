@@ -14,6 +14,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.collectives import watchdog
+from tfdist_ext.graph_walk import computed_slices
 from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding import ids
 from tfdist_ext.synchronous import local_devices
@@ -112,7 +113,8 @@ def clustered(model: keras.Model, compute: _Compute) -> list[Any]:
     graph = tf.compat.v1.get_default_graph()
     first = len(graph.get_operations())
     results = compute()
-    for op in graph.get_operations()[first:]:
+    operations = graph.get_operations()[first:]
+    for op in set(operations) - computed_slices(operations):
         if watchdog.NAME_SCOPE in op.name:
             continue  # In one cluster, a collective would count as started only once it has finished.
         has_lists = any(tensor.dtype == tf.variant for tensor in (*op.inputs, *op.outputs))
