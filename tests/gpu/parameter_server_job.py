@@ -165,7 +165,7 @@ def with_keras(name, *flags):
     """Compares `fit`, `evaluate` and `predict` with plain Keras. Flags select rounds, executions and XLA."""
     in_rounds = "rounds" in flags or "gathered" in flags
     strategy = strategy_of(tfdist_ext.Synchronous() if in_rounds else tfdist_ext.BoundedStaleness(0))
-    jit_compile = True if "xla" in flags else False if "no_xla" in flags else "auto"
+    jit_compile = "auto" if "no_xla" in flags else True
     loss = GatheredLoss() if "gathered" in flags else "mse"
     with strategy.scope():
         model = build(
@@ -246,7 +246,7 @@ def on_evaluator():
     strategy, seen = tfdist_ext.ParameterServerStrategy(), {}
     for name in ("dense", "large_table", "large_dynamic_table"):
         with strategy.scope():
-            model = build(name)
+            model = build(name, jit_compile=name == "dense" or "auto")
         take_counts(None)
         model.evaluate(dataset(name), verbose=0)
         is_on_disk = any(disk_table.on_disk(weight) is not None for weight in model.weights)

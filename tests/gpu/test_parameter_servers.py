@@ -61,12 +61,12 @@ def test_models_and_loops(emulated_gpus):
     plain = [
         "dense,no_xla",
         "normalized,no_xla",
-        "dynamic_table",
-        "dynamic_table,executions",
-        "lookup",
+        "dynamic_table,no_xla",
+        "dynamic_table,executions,no_xla",
+        "lookup,no_xla",
         "coordinator",
     ]
-    others = ["hashing,xla", "dense,gathered", "coordinator,xla"]
+    others = ["hashing", "dense,gathered", "coordinator,xla"]
     results, output = run(
         emulated_gpus, *compiled, *rounded, *plain, *others, launch=f"{CLUSTER} --evaluator"
     )
@@ -89,14 +89,15 @@ def test_models_and_loops(emulated_gpus):
 
 @pytest.mark.full
 def test_a_worker_without_a_gpu_computes_on_its_cpu(emulated_gpus):
-    cases = ["dense", "sharded_table,executions,rounds", "lstm", "dense,xla"]
+    cases = ["dense,no_xla", "sharded_table,executions,rounds,no_xla", "lstm,no_xla", "dense"]
     results, _ = run(emulated_gpus, "cpu=1", *cases, num_gpus=1)
     assert all(results[case]["error"] < TOLERANCE for case in cases)
     for case in cases[:2]:
         gpu, cpu = results[case]["fit"]
-        assert gpu["gpu_programs"] > 0 == gpu["cpu_products"]
+        assert gpu["gpu_products"] > 0 == gpu["cpu_products"]
         assert cpu["cpu_products"] > 0 == cpu["cpu_programs"]
-    assert results["dense,xla"]["fit"][1]["cpu_programs"] > 0
+    gpu, cpu = results["dense"]["fit"]
+    assert gpu["gpu_programs"] > 0 and cpu["cpu_programs"] > 0
 
 
 @pytest.mark.full

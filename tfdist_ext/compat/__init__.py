@@ -373,7 +373,6 @@ from tfdist_ext.compat.worker_steps import (
     compilable_control_flow,
     copy_into_function,
     set_device,
-    supports_xla,
 )
 from tfdist_ext.compat.xla import (
     hiding_jit_compile,

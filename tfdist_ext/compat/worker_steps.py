@@ -6,10 +6,8 @@ import contextlib
 import sys
 from collections.abc import Iterator, Sequence
 
-import keras
 import tensorflow as tf
 from keras.src.backend.tensorflow import rnn
-from keras.src.trainers import trainer
 from tensorflow.core.framework import attr_value_pb2
 from tensorflow.python.ops import control_flow_ops, control_flow_util_v2
 
@@ -74,11 +72,6 @@ def compilable_control_flow() -> Iterator[None]:
 def asks_for_xla(function: object) -> bool:
     """Returns whether a callable is a `tf.function` with `jit_compile=True`."""
     return isinstance(function, tf.types.experimental.PolymorphicFunction) and bool(function._jit_compile)
-
-
-def supports_xla(model: keras.Model) -> bool:
-    """Returns whether Keras would let XLA compile a model."""
-    return trainer.model_supports_jit(model)
 
 
 @contextlib.contextmanager

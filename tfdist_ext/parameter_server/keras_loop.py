@@ -23,7 +23,7 @@ from tfdist_ext.loop.loop import Loop
 from tfdist_ext.loop.participant import Participant
 from tfdist_ext.parameter_server.applying import apply_on_servers
 from tfdist_ext.parameter_server.old_log_keys import OldLogKeys
-from tfdist_ext.parameter_server.program import embedding, pulled, worker_device
+from tfdist_ext.parameter_server.program import embedding, pulled
 from tfdist_ext.parameter_server.step_functions import PredictFunction, TestFunction, TrainFunction
 from tfdist_ext.parameter_server.worker_reader import WorkerReader
 
@@ -67,7 +67,6 @@ class ParameterServerHooks:
 
     def check_compiled(self, model) -> None:
         """See `KerasHooks`."""
-        worker_device.resolve_jit_compile(model, self.strategy)
 
     def participants(self, loop: Loop) -> list[Participant]:
         """See `KerasHooks`."""

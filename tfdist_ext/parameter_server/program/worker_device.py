@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -19,26 +18,10 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import fused_updates
 from tfdist_ext.parameter_server.program import xla_program
 
 # Without a task, these name the devices of the worker that runs the function.
 HOST, GPU = "/device:CPU:0", "/device:GPU:0"
-
-_automatic: weakref.WeakSet[keras.Model] = weakref.WeakSet()
-
-
-def resolve_jit_compile(model: keras.Model, strategy: Any) -> None:
-    """Gives `jit_compile="auto"` the value that it has on a GPU, if a worker has one. Call it after `compile`."""
-    _automatic.discard(model)
-    if not model.jit_compile and _compiles_by_default(model, strategy):
-        model.jit_compile = True
-        _automatic.add(model)
-
-
-def _compiles_by_default(model: keras.Model, strategy: Any) -> bool:
-    is_allowed = fused_updates.allows_xla(model) and not model.run_eagerly
-    return bool(strategy.extended.num_gpu_workers) and is_allowed and compat.supports_xla(model)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -50,36 +33,27 @@ class Target:
         has_gpus: Whether a worker has a GPU.
         has_cpus: Whether a worker has none.
         compiles: Whether XLA compiles the step.
-        is_automatic: Whether that is the default, which applies to GPUs only, and not the user's request.
     """
 
     name: str
     has_gpus: bool
     has_cpus: bool
     compiles: bool = False
-    is_automatic: bool = False
 
     @classmethod
     def of(cls, strategy: Any, model: keras.Model | None = None) -> Target:
         """Returns the target of a model's steps, or without one, of a scheduled step."""
-        compiles = is_automatic = False
-        if model is not None:
-            is_default = (
-                not model.compiled and not model.jit_compile and _compiles_by_default(model, strategy)
-            )
-            compiles, is_automatic = is_default or bool(model.jit_compile), is_default or model in _automatic
         count = strategy.extended.num_gpu_workers
         return cls(
             name="the scheduled step" if model is None else f"model `{model.name}`",
             has_gpus=count > 0,
             has_cpus=count < strategy.num_workers,
-            compiles=compiles,
-            is_automatic=is_automatic,
+            compiles=model is not None and bool(model.jit_compile),
         )
 
     def with_xla(self) -> Target:
         """Returns the target of a step that is a `tf.function` with `jit_compile=True`, or runs one."""
-        return dataclasses.replace(self, compiles=True, is_automatic=False)
+        return dataclasses.replace(self, compiles=True)
 
 
 class StepOperations:
@@ -133,27 +107,21 @@ class StepOperations:
         return outputs
 
     def _compile(self, target: Target, unplaced: list[tf.Operation], varying: Sequence[tf.Tensor]) -> None:
-        spares_cpus = target.is_automatic and target.has_cpus
         operations = xla_program.with_stable_shapes(unplaced, self._operations, varying)
         obstacles = (
-            xla_program.replace(operations, self._operations, spares_cpus)
+            xla_program.replace(operations, self._operations)
             if self._is_dense
             else ["ragged or sparse inputs"]
         )
-        if not obstacles:
-            return
-        if not spares_cpus:
+        if obstacles:
             xla_program.cluster(operations)
-        _report(target, ", ".join(obstacles), spares_cpus)
+            _report(target, ", ".join(obstacles))
 
 
 @functools.cache
-def _report(target: Target, obstacles: str, is_uncompiled: bool) -> None:
-    logging.log(
-        logging.INFO if target.is_automatic else logging.WARNING,
-        "XLA cannot compile %s in %s, so %s compiled. Only speed is affected. Move that code into the input "
-        "pipeline, or pass `jit_compile=False`.",
-        obstacles,
-        target.name,
-        "it is not" if is_uncompiled else "only the operations around it are",
+def _report(target: Target, obstacles: str) -> None:
+    logging.warning(
+        "XLA cannot compile %s in %s, so only the operations around it are compiled. Only speed is affected. Move that "
+        "code into the input pipeline, or pass `jit_compile=False`.",
+        *(obstacles, target.name),
     )

@@ -31,7 +31,7 @@ def with_stable_shapes(
     return [op for op in operations if op not in unstable]
 
 
-def replace(operations: Sequence[tf.Operation], step: Sequence[tf.Operation], spares_cpus: bool) -> list[str]:
+def replace(operations: Sequence[tf.Operation], step: Sequence[tf.Operation]) -> list[str]:
     """Connects the consumers of the operations to a compiled copy on the current device.
 
     The originals have no state, so TensorFlow prunes them. Operations that lead to a lookup of rows stay as they are.
@@ -39,7 +39,6 @@ def replace(operations: Sequence[tf.Operation], step: Sequence[tf.Operation], sp
     Args:
         operations: The candidates.
         step: All operations of the step.
-        spares_cpus: Whether a worker without a GPU runs the copy without XLA.
 
     Returns:
         What XLA cannot compile. If there is anything, the graph is unchanged.
@@ -63,15 +62,10 @@ def replace(operations: Sequence[tf.Operation], step: Sequence[tf.Operation], sp
         return sorted(obstacles)
     if any(tensor.dtype in _OPAQUE for tensor in (*inputs, *outputs)):
         return ["a loop or branch with assertions or lookups"]
-    compiled = _copy(inside, inputs, outputs, jit_compile=True)
+    compiled = _copy(inside, inputs, outputs)
     if unsupported := compat.operations_without_xla_kernel(compiled.graph):
         return unsupported
-    if spares_cpus:
-        plain = _copy(inside, inputs, outputs, jit_compile=False)
-        is_on_gpu = tf.equal(tf.raw_ops.DeviceIndex(device_names=["GPU"]), 0)
-        results = tf.cond(is_on_gpu, lambda: compiled(*inputs), lambda: plain(*inputs))
-    else:
-        results = compiled(*inputs)
+    results = compiled(*inputs)
     replacements = {old.ref(): new for old, new in zip(outputs, results, strict=True)}
     for consumer, index, tensor in edges:
         replacements[tensor.ref()].set_shape(tensor.shape)
@@ -131,9 +125,7 @@ def _convex(candidates: Sequence[tf.Operation], step: Sequence[tf.Operation]) ->
     return [op for op in candidates if op not in before or op.type == "Const"]
 
 
-def _copy(
-    operations: Sequence[tf.Operation], inputs: list[tf.Tensor], outputs: list[tf.Tensor], jit_compile: bool
-) -> Any:
+def _copy(operations: Sequence[tf.Operation], inputs: list[tf.Tensor], outputs: list[tf.Tensor]) -> Any:
     def step(*arguments: tf.Tensor) -> list[tf.Tensor]:
         values = {tensor.ref(): argument for tensor, argument in zip(inputs, arguments, strict=True)}
         for op in in_order:
@@ -147,4 +139,4 @@ def _copy(
     sources = {op: [p for p in producers(op) if p in members] for op in operations if op in needed}
     in_order = list(graphlib.TopologicalSorter(sources).static_order())
     specs = [tf.TensorSpec(tensor.shape, tensor.dtype) for tensor in inputs]
-    return tf.function(step, jit_compile=jit_compile or None, autograph=False).get_concrete_function(*specs)
+    return tf.function(step, jit_compile=True, autograph=False).get_concrete_function(*specs)
