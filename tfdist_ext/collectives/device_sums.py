@@ -148,7 +148,8 @@ def _sum_in_batches(
     per_replica: _PerReplica,
     devices: Sequence[str],
 ) -> list[list[Value]]:
-    # TensorFlow concatenates the tensors of one call, whatever their dtypes.
+    # TensorFlow cannot pack tensors of unknown size, and concatenates those of one call whatever their dtypes.
+    options = compat.CommunicationOptions(0, options.timeout_seconds, options.implementation)
     by_dtype: dict[tf.DType, dict[int, compat.PerReplica]] = {}
     for index, values in enumerate(per_replica):
         encoded = _on(devices, _encode, values)
