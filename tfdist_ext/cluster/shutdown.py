@@ -16,6 +16,7 @@ from tfdist_ext.cluster.control import ShutdownNotice, call, shutdown_text
 from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.cluster.reachability import listening, to_standard_error
 from tfdist_ext.cluster.specification import ClusterSpecification, Task
+from tfdist_ext.daemon_threads import DaemonThread
 
 DEADLINE_SECONDS = 5.0
 _MAX_THREADS = 32
@@ -99,7 +100,7 @@ class ShutdownTeller:
         self._addresses.update(addresses)
         while self._num_threads < min(_MAX_THREADS, len(self._addresses)):
             self._num_threads += 1
-            threading.Thread(target=self._serve, name="tfdist_ext-shutdown", daemon=True).start()
+            DaemonThread(target=self._serve, name="tfdist_ext-shutdown").start()
 
     def chained(self, hook: Callable) -> Callable:
         """Makes an exception hook that takes note of an exception and goes on with another hook.

@@ -17,6 +17,7 @@ from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.cluster.reachability import to_standard_error
 from tfdist_ext.cluster.shutdown import say_at_exit
 from tfdist_ext.cluster.specification import ClusterSpecification, Task
+from tfdist_ext.daemon_threads import DaemonThread
 
 _BETWEEN_SECONDS = 0.5
 # With many tasks the chief would do little else.
@@ -85,8 +86,7 @@ class StopWatch:
         self._ask, self._pause = ask, pause
         self._between_seconds = max(_BETWEEN_SECONDS, _BETWEEN_SECONDS_PER_TASK * len(tasks))
         self._threads = [
-            threading.Thread(target=self._run, args=(task,), name=f"tfdist_ext-stop-{task}", daemon=True)
-            for task in tasks
+            DaemonThread(target=self._run, args=(task,), name=f"tfdist_ext-stop-{task}") for task in tasks
         ]
 
     def start(self) -> None:

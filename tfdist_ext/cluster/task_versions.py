@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 
@@ -11,6 +10,7 @@ from absl import logging
 
 from tfdist_ext.cluster import control, preflight
 from tfdist_ext.cluster.specification import Task
+from tfdist_ext.daemon_threads import DaemonThread
 
 # Tasks report their version since 0.3.0.
 _UNREPORTED = "0.2.0 or earlier"
@@ -53,7 +53,7 @@ def check_task_versions(
                 versions[task] = versions[chief]
 
     # TensorFlow's calls have no deadline, so each one runs in a thread that can be abandoned.
-    threads = [threading.Thread(target=ask, args=(task,), daemon=True) for task in tasks]
+    threads = [DaemonThread(target=ask, args=(task,), name="tfdist_ext-version") for task in tasks]
     for thread in threads:
         thread.start()
     deadline = time.monotonic() + timeout_seconds

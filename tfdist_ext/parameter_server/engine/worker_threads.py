@@ -19,6 +19,7 @@ from absl import logging
 from tfdist_ext import compat, errors, events
 from tfdist_ext.cluster import Task
 from tfdist_ext.cluster.reachability import answers, hang_up, listening
+from tfdist_ext.daemon_threads import DaemonThread
 from tfdist_ext.parameter_server.engine.lost_servers import LostServers
 from tfdist_ext.parameter_server.engine.membership import Do, Failure, Workers
 from tfdist_ext.parameter_server.engine.worker import Job, Owner, Probe, Worker
@@ -60,7 +61,7 @@ class WorkerThreads:
         self.members = Workers(count, time.monotonic())
         self.workers = [Worker(index) for index in range(count)]
         self._threads: dict[tuple[int, bool], threading.Thread] = {}
-        threading.Thread(target=self._watch, name="tfdist_ext-watch", daemon=True).start()
+        DaemonThread(target=self._watch, name="tfdist_ext-watch").start()
 
     @classmethod
     def shared(cls, specification, server_def) -> WorkerThreads:
@@ -108,9 +109,7 @@ class WorkerThreads:
         inbox.put(job)
         if key not in self._threads:
             name = f"tfdist_ext-{worker.task}{'-fetch' if fetches else ''}"
-            thread = threading.Thread(
-                target=self._serve, args=(worker, inbox, fetches), name=name, daemon=True
-            )
+            thread = DaemonThread(target=self._serve, args=(worker, inbox, fetches), name=name)
             if self._threads.setdefault(key, thread) is thread:
                 thread.start()
 
