@@ -11,6 +11,7 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.collectives.device_sums import on_each
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.tensorflow_all_reduce import TensorFlowAllReduce
 from tfdist_ext.collectives.watchdog import Watchdog
@@ -136,15 +137,6 @@ class DeviceGroup:
         self, function: Callable[[tf.Tensor], tf.Tensor], tensors: Sequence[tf.Tensor]
     ) -> list[tf.Tensor]:
         return on_each(self.devices, function, tensors)
-
-
-def on_each(devices: Sequence[str], function: Callable[..., Any], *arguments: Sequence[Any]) -> list[Any]:
-    """Calls a function on each device, with the corresponding element of each argument."""
-    results = []
-    for device, *own in zip(devices, *arguments, strict=True):
-        with tf.device(device):
-            results.append(function(*own))
-    return results
 
 
 def _in_order(rows: tf.Tensor, order: Sequence[int]) -> tf.Tensor:

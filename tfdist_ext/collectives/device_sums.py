@@ -80,11 +80,11 @@ def gather_on_devices(
     finish: Callable[[tf.IndexedSlices], tf.IndexedSlices] = lambda rows: rows,
 ) -> list[list[Value]]:
     """Like `sum_on_devices` for sparse values and TensorFlow's collectives, but leaves repeated rows to `finish`."""
-    encoded = [_on(devices, _encode, values) for values in per_replica]
+    encoded = [on_each(devices, _encode, values) for values in per_replica]
     gathered = device_rows.gather(operations, options, encoded, devices)
     compat.allow_calls_from_control_flow()
     return [
-        _on(devices, _decode, _on(devices, finish, rows), values)
+        on_each(devices, _decode, on_each(devices, finish, rows), values)
         for rows, values in zip(gathered, per_replica, strict=True)
     ]
 
@@ -96,7 +96,7 @@ def _sum_rows(
     devices: Sequence[str],
 ) -> list[list[Value]]:
     # The first sum may have any order, because only one replica computes it.
-    own = [_on(devices, local.sum_duplicate_rows, values) for values in per_replica]
+    own = [on_each(devices, local.sum_duplicate_rows, values) for values in per_replica]
     return gather_on_devices(operations, options, own, devices, local.sum_rows_in_order)
 
 
@@ -127,17 +127,17 @@ def _sum_in_packs(
 
     sums: dict[int, list[Value]] = {}
     for number, pack in enumerate(packs):
-        joined = _on(devices, join, *(per_replica[index] for index in pack))
+        joined = on_each(devices, join, *(per_replica[index] for index in pack))
         # The first pack has a new key, so that TensorFlow raises an error if the workers sum different things.
         key = compat.fixed_instance_key("sum", number, joined[0].dtype.name, joined[0].shape.as_list())
         totals = compat.launch_collective(
             operations,
             _ALL_REDUCE,
-            _on(devices, _encode, joined),
+            on_each(devices, _encode, joined),
             options,
             [key] * len(devices) if number else None,
         )
-        parts = _on(devices, functools.partial(divide, pack), _on(devices, _decode, totals, joined))
+        parts = on_each(devices, functools.partial(divide, pack), on_each(devices, _decode, totals, joined))
         sums.update(zip(pack, map(list, zip(*parts, strict=True)), strict=True))
     return [sums[index] for index in range(len(per_replica))]
 
@@ -152,7 +152,7 @@ def _sum_in_batches(
     options = compat.CommunicationOptions(0, options.timeout_seconds, options.implementation)
     by_dtype: dict[tf.DType, dict[int, compat.PerReplica]] = {}
     for index, values in enumerate(per_replica):
-        encoded = _on(devices, _encode, values)
+        encoded = on_each(devices, _encode, values)
         by_dtype.setdefault(encoded[0].dtype, {})[index] = compat.PerReplica(encoded)
     sums: dict[int, list[Value]] = {}
     for group in by_dtype.values():
@@ -161,12 +161,12 @@ def _sum_in_batches(
         for index, total in zip(group, reduced, strict=True):
             totals = total.values if isinstance(total, compat.DistributedValues) else [total] * len(devices)
             if isinstance(totals[0], tf.IndexedSlices):
-                totals = _on(devices, local.sum_rows_in_order, totals)
-            sums[index] = _on(devices, _decode, totals, per_replica[index])
+                totals = on_each(devices, local.sum_rows_in_order, totals)
+            sums[index] = on_each(devices, _decode, totals, per_replica[index])
     return [sums[index] for index in range(len(per_replica))]
 
 
-def _on(devices: Sequence[str], function: Callable[..., Any], *per_replica: Sequence[Any]) -> list[Any]:
+def on_each(devices: Sequence[str], function: Callable[..., Any], *per_replica: Sequence[Any]) -> list[Any]:
     """Calls a function on each device, with that replica's arguments."""
     results = []
     for device, *arguments in zip(devices, *per_replica, strict=True):

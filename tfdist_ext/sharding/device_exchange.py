@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
-from tfdist_ext.collectives.device_group import on_each
+from tfdist_ext.collectives.device_sums import on_each
 from tfdist_ext.sharding import packs
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.variable import resized

@@ -15,6 +15,7 @@ from tfdist_ext.step import replica_state, weighting
 from tfdist_ext.step.capture import Application, Gradient
 from tfdist_ext.synchronous.gradients import update
 from tfdist_ext.synchronous.gradients.path import GradientPath
+from tfdist_ext.synchronous.steps import xla
 
 _NO_GRADIENTS = "No gradients provided for any variable."
 
@@ -49,14 +50,15 @@ def apply_in_place(replica: replica_state.ReplicaState, call: Application) -> No
         is_single = len(extended.worker_devices) == 1
         per_replica = [[value] if is_single else list(value.values) for value in distributed]
         build_if_needed(call.optimizer, call.all_variables)
-        sums = path.finish(call.variables, per_replica, "gradients")
-        extended.update_each_local_replica(
-            lambda local: update.apply_if(
-                None if call.condition is None else sums[count][local] == 0,
-                call,
-                [copies[local] for copies in sums[:count]],
+        with xla.outside_of_clusters():
+            sums = path.finish(call.variables, per_replica, "gradients")
+            extended.update_each_local_replica(
+                lambda local: update.apply_if(
+                    None if call.condition is None else sums[count][local] == 0,
+                    call,
+                    [copies[local] for copies in sums[:count]],
+                )
             )
-        )
 
     try:
         replica_collectives.merge(merge, *values)

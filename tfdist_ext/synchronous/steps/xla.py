@@ -21,6 +21,7 @@ from tfdist_ext.synchronous import local_devices
 
 _Compute = Callable[[], list[Any]]
 _Result = TypeVar("_Result")
+_UNCLUSTERED = "unclustered"
 _compiles_commit = contextvars.ContextVar("compiles_commit", default=False)
 
 
@@ -115,8 +116,9 @@ def clustered(model: keras.Model, compute: _Compute) -> list[Any]:
     results = compute()
     operations = graph.get_operations()[first:]
     for op in set(operations) - computed_slices(operations):
-        if watchdog.NAME_SCOPE in op.name:
-            continue  # In one cluster, a collective would count as started only once it has finished.
+        # In one cluster with the watchdog, a collective would count as started only once it has finished.
+        if watchdog.NAME_SCOPE in op.name or _UNCLUSTERED in op.name:
+            continue
         has_lists = any(tensor.dtype == tf.variant for tensor in (*op.inputs, *op.outputs))
         if not has_lists and not op.type.startswith(
             ("Collective", "Nccl", "PyFunc", "Placeholder", "Assert")
@@ -138,6 +140,11 @@ def in_step_of(model: keras.Model) -> Iterator[None]:
 def compiles_commit() -> bool:
     """Returns whether `compiled_commit` would try to compile."""
     return _compiles_commit.get()
+
+
+def outside_of_clusters() -> contextlib.AbstractContextManager[object]:
+    """Returns a context for sums and updates in the middle of a step, which `compiled_commit` compiles instead."""
+    return tf.name_scope(_UNCLUSTERED) if compiles_commit() else contextlib.nullcontext()
 
 
 def compiled_commit(commit: Callable[[], _Result], otherwise: Callable[[], _Result] | None = None) -> _Result:
