@@ -106,7 +106,8 @@ def count(events: Sequence[Event], num_steps: int, weight_bytes: int) -> dict[st
         "size_gathers": sum(
             event.op in ("all-gather int32", "all-gather int64") and event.bytes <= 64 for event in nccl
         ),
-        "host_copies": sum(event.kind in ("to host", "to device") for event in events),
+        # Empty tensors stand for control edges.
+        "host_copies": sum(event.kind in ("to host", "to device") and event.bytes > 0 for event in events),
         "python_calls": sum(map(traffic.is_python, events)),
     }
     first_gpu = [event for event in events if event.device == "GPU:0"]

@@ -92,7 +92,8 @@ class Step(DistributedStep):
         checks = [tensor for feature in extended.features for tensor in feature.before_commit(sums)]
         if extended.num_workers > 1:
             digest = replica_values.digest_of(run.batch.data)
-            checks += packing.check_rows(sums[-1][0], tf.reduce_sum(run.batch.rows), digest)
+            with tf.device("/device:CPU:0"):  # Assertions read their conditions there.
+                checks += packing.check_rows(sums[-1][0], tf.reduce_sum(run.batch.rows), digest)
         with tf.control_dependencies(checks):
             logs = self._commit(extended, run.packing, sums)
         marks.end(run.batch.rows)
