@@ -61,7 +61,7 @@ def variables(name: str, num_cores: int, is_tuned: bool) -> dict[str, str]:
     """Returns the environment of a process. All runs of a workload get the same settings, including PyTorch's."""
     if not is_tuned:
         return {}
-    settings = Settings(onednn=True, keep_memory=True, xla=WORKLOADS[name].gains_from_xla)
+    settings = Settings(onednn=True, keep_memory=True, xla=WORKLOADS[name].gains_from_xla or None)
     return worker_runtime(settings, 0, host=Host(num_cpus=num_cores, pinnable_cpus=())).variables
 
 
