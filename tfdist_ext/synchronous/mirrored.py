@@ -65,7 +65,6 @@ class MirroredExtended(SynchronousExtended, compat.MirroredExtended):
         if len(devices) > 1 and isinstance(self._cross_device_ops, compat.TensorFlowCollectives):
             options = self._communication_options
             self.bytes_per_device_pack = pack_bytes(options)
-            self._communication_options = options.merge(compat.CommunicationOptions(pack_bytes(options)))
             self.backend = describe_collectives(options, devices)
         elif len(devices) > 1 and not self._sums_itself:
             self.backend = type(self._cross_device_ops).__name__
@@ -80,7 +79,7 @@ class MirroredExtended(SynchronousExtended, compat.MirroredExtended):
             ]
         return device_sums.sum_on_devices(
             self._cross_device_ops,
-            self._communication_options,
+            self._communication_options.merge(compat.CommunicationOptions(self.bytes_per_device_pack)),
             per_replica,
             self.worker_devices,
             self._own_sum,

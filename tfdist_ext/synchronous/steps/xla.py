@@ -21,6 +21,7 @@ from tfdist_ext.synchronous import local_devices
 
 _Compute = Callable[[], list[Any]]
 _Result = TypeVar("_Result")
+_RANDOM_OR_UNSUPPORTED = ("Random", "Shuffle", "Multinomial", "TruncatedNormal", "VariableShape")
 _UNCLUSTERED = "unclustered"
 _compiles_commit = contextvars.ContextVar("compiles_commit", default=False)
 
@@ -118,6 +119,9 @@ def clustered(model: keras.Model, compute: _Compute) -> list[Any]:
     for op in set(operations) - computed_slices(operations):
         # In one cluster with the watchdog, a collective would count as started only once it has finished.
         if watchdog.NAME_SCOPE in op.name or _UNCLUSTERED in op.name:
+            continue
+        # XLA draws other numbers, and replicas that share a draw need not compile the same clusters in the same step.
+        if _is_on_gpus(model) and any(part in op.type for part in _RANDOM_OR_UNSUPPORTED):
             continue
         has_lists = any(tensor.dtype == tf.variant for tensor in (*op.inputs, *op.outputs))
         if not has_lists and not op.type.startswith(
