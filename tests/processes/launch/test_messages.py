@@ -71,6 +71,17 @@ def test_the_cause_is_the_error_that_is_no_consequence():
     assert messages.last_words("culprit", 0) == ["ValueError: two", "lines"]
 
 
+def test_a_slow_exit_neither_shows_the_victims_error_nor_hides_the_cause():
+    messages = Messages()
+    messages.add("culprit", traceback("ValueError: two"), 0)
+    messages.add("victim", traceback(LOST, line=2), 0)
+    assert texts(messages.due(2 * HOLD_SECONDS)) == traceback("ValueError: two")
+    assert messages.cause("victim", 1) == "culprit"
+    assert texts(messages.due(3600)) == traceback(LOST, line=2)
+    messages.add("late victim", traceback(LOST), 3600)
+    assert messages.cause("late victim", 1) == "late victim"
+
+
 def test_stopping_tasks_share_five_lines():
     messages = Messages()
     messages.stop()

@@ -122,7 +122,9 @@ class Messages:
         while self._waiting and time - self._waiting[0][0] >= HOLD_SECONDS:
             shown += self._unseen(*self._waiting.popleft()[1:])
         for name, error in self.errors.items():
-            if time - error.time >= HOLD_SECONDS or len(error.lines) > _MAX_HELD_LINES:
+            # A task that only reports another's failure is about to exit, which can take long on a busy machine.
+            hold_seconds = _LAST_WORDS_SECONDS if error.is_consequence else HOLD_SECONDS
+            if time - error.time >= hold_seconds or len(error.lines) > _MAX_HELD_LINES:
                 shown += self.release(name)
         return shown
 
@@ -167,10 +169,11 @@ class Messages:
         # A program can catch the loss of a peer, and then exit or raise an error of its own.
         if code < 0 or (error is not None and not any(map(_CONSEQUENCE.match, error.lines))):
             return name
-        return next(
-            (task for task, e in self.errors.items() if e.is_held and task != name and not e.is_consequence),
-            name,
-        )
+        for task, other in self.errors.items():
+            is_recent = error is not None and abs(error.time - other.time) < _LAST_WORDS_SECONDS
+            if task != name and not other.is_consequence and (other.is_held or is_recent):
+                return task
+        return name
 
     def last_words(self, name: str, time: float) -> list[str]:
         """Returns what a task gave as the reason for its exit: an exception, or a line such as that of `sys.exit`."""
