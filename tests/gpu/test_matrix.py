@@ -36,6 +36,8 @@ LAYOUTS = {
     "NCCL 2x2": workers(2, 2),
     "ring 2x2": workers(2, 2, "ring"),
 }
+# A seed gives other numbers under XLA. These steps are compiled whole, so they equal plain Keras on one GPU instead.
+DRAWN_BY_XLA = {"boundary: one seeded scale"}
 MAIN_LAYOUTS = ("one host", "NCCL 2x1", "one host", "NCCL 2x2")
 
 
@@ -55,9 +57,13 @@ def run_on_gpus(name, layout):
 
 
 @pytest.fixture(scope="module")
-def reference(worker_pool):
-    options = {"num_workers": 1, "timeout_seconds": 240, "layout": "one device"}
-    return functools.cache(lambda name: worker_pool.run(running.run_case, name=name, **options)[0])
+def reference(worker_pool, gpus):
+    @functools.cache
+    def run(name):
+        call = functools.partial(gpus.call, gpus_per_worker=1) if name in DRAWN_BY_XLA else worker_pool.run
+        return call(running.run_case, num_workers=1, timeout_seconds=240, name=name, layout="one device")[0]
+
+    return run
 
 
 @pytest.mark.parametrize(("name", "layout"), cells())

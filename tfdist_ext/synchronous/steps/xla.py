@@ -121,7 +121,7 @@ def clustered(model: keras.Model, compute: _Compute) -> list[Any]:
         if watchdog.NAME_SCOPE in op.name or _UNCLUSTERED in op.name:
             continue
         # XLA draws other numbers, and replicas that share a draw need not compile the same clusters in the same step.
-        if _is_on_gpus(model) and any(part in op.type for part in _RANDOM_OR_UNSUPPORTED):
+        if any(part in op.type for part in _RANDOM_OR_UNSUPPORTED):
             continue
         has_lists = any(tensor.dtype == tf.variant for tensor in (*op.inputs, *op.outputs))
         if not has_lists and not op.type.startswith(
