@@ -2,16 +2,45 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import sys
-from collections.abc import Iterator, Sequence
+import threading
+import types
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import tensorflow as tf
 from keras.src.backend.tensorflow import rnn
 from tensorflow.core.framework import attr_value_pb2
 from tensorflow.python.ops import control_flow_ops, control_flow_util_v2
 
-from tfdist_ext.compat.keras_optimizers import replaced
+_lock = threading.Lock()
+# For each function that is replaced now, the original and the threads that get the replacement.
+_replaced: dict[tuple[types.ModuleType, str], tuple[Callable[..., Any], collections.Counter[int]]] = {}
+
+
+@contextlib.contextmanager
+def _in_this_thread(module: types.ModuleType, name: str, replacement: Callable[..., Any]) -> Iterator[None]:
+    """Replaces a function for the current thread. All threads that do so at once pass equivalent replacements."""
+    thread = threading.get_ident()
+    with _lock:
+        if (module, name) not in _replaced:
+            _replaced[module, name] = getattr(module, name), collections.Counter()
+        original, threads = _replaced[module, name]
+        threads[thread] += 1
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return (replacement if threads[threading.get_ident()] else original)(*args, **kwargs)
+
+        setattr(module, name, call)
+    try:
+        yield
+    finally:
+        with _lock:
+            threads[thread] -= 1
+            if not threads.total():
+                setattr(module, name, _replaced.pop((module, name))[0])
 
 
 def set_device(op: tf.Operation, device: str) -> None:
@@ -63,7 +92,7 @@ def compilable_control_flow() -> Iterator[None]:
     context = _CompilableContext()
     context.Enter()
     try:
-        with replaced(control_flow_util_v2, maybe_set_lowering_attr=set_lowering):
+        with _in_this_thread(control_flow_util_v2, "maybe_set_lowering_attr", set_lowering):
             yield
     finally:
         context.Exit()
@@ -78,9 +107,9 @@ def asks_for_xla(function: object) -> bool:
 def avoiding_gpu_only_operations() -> Iterator[None]:
     """Makes Keras' layers use operations that CPUs have too, although some task of the cluster has a GPU."""
     with contextlib.ExitStack() as stack:
-        stack.enter_context(replaced(rnn, _is_gpu_available=lambda: False))
+        stack.enter_context(_in_this_thread(rnn, "_is_gpu_available", lambda: False))
         for name in ("nn", "ops.nn"):  # Releases differ.
             module = sys.modules.get(f"keras.src.backend.tensorflow.{name}")
             if module is not None and "_cpu_only" in vars(module):
-                stack.enter_context(replaced(module, _cpu_only=lambda: True))
+                stack.enter_context(_in_this_thread(module, "_cpu_only", lambda: True))
         yield
