@@ -60,6 +60,7 @@ def main(argv: Sequence[str]) -> int:
             max_restarts=arguments.max_restarts,
             grace_seconds=arguments.grace_seconds,
             max_requeues=arguments.max_requeues if arguments.engine == "slurm" else 0,
+            heterogeneous=arguments.engine == "slurm" and arguments.heterogeneous,
             trusted_network=arguments.trusted_network,
             protect_traffic=arguments.protect_traffic,
         )
@@ -105,10 +106,15 @@ def _notes(request: Request, arguments: argparse.Namespace) -> Iterator[str]:
             "Without --volume, a pod that starts after training has finished cannot learn that, and fails the Job. "
             "Add a shared volume."
         )
-    if request.gpus and shape.num_ps and engine == "slurm":
+    if request.heterogeneous:
         yield (
             "The chief and the parameter servers form a component without GPUs, which needs a node of its own. "
             "Add options such as --partition to both components of the script."
+        )
+    elif request.gpus and shape.num_ps and engine == "slurm":
+        yield (
+            f"Slurm gives all tasks the same resources, so the {request.gpus * (shape.num_ps + 1)} GPUs of the chief "
+            "and the parameter servers will stay idle. Pass --heterogeneous to request GPUs for workers only."
         )
     if request.gpus > 1 and shape.num_ps:
         yield (
@@ -204,6 +210,11 @@ def _parser() -> argparse.ArgumentParser:
         default=MAX_REQUEUES,
         metavar="N",
         help=f"requeues after a time limit or preemption (default {MAX_REQUEUES})",
+    )
+    of_slurm.add_argument(
+        "--heterogeneous",
+        action="store_true",
+        help="with --ps and --gpus, allocate the chief and the servers on other nodes, without GPUs",
     )
     for engine in (of_kubernetes, of_slurm):
         _add_shape(engine)

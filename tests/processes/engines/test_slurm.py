@@ -100,7 +100,7 @@ def test_only_the_workers_of_parameter_servers_get_gpus(slurm, tmp_path, capsys)
         "print(s.task, s.address.split(':')[0], socket.gethostname(), os.getenv('CUDA_VISIBLE_DEVICES'))"
     )
     flags = ["--workers", "2", "--ps", "2", "--gpus", "1", "--", sys.executable, "-c", program]
-    assert manifest.main(["slurm", *flags]) == 0
+    assert manifest.main(["slurm", "--heterogeneous", *flags]) == 0
     script, written = tmp_path / "job.sh", tmp_path / "written"
     script.write_text(capsys.readouterr().out)
     # Applies to the first component, whose host then follows the workers' in Slurm's lists.

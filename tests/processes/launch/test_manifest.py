@@ -246,7 +246,7 @@ def test_slurm_starts_all_tasks_again_after_a_failure(
 
 
 def test_slurm_is_asked_for_what_the_flags_say(printed):
-    script = printed("slurm", *FULL, "--name", "run", "--grace-seconds", "60", *SCRIPT)
+    script = printed("slurm", "--heterogeneous", *FULL, "--name", "run", "--grace-seconds", "60", *SCRIPT)
     servers, workers = (
         dict(
             line.removeprefix("#SBATCH --").partition("=")[::2]
@@ -262,8 +262,15 @@ def test_slurm_is_asked_for_what_the_flags_say(printed):
     assert (workers["ntasks"], workers["gpus-per-task"]) == ("4", "2")
 
 
+def test_a_slurm_job_fits_one_node_by_default_and_reports_its_idle_gpus(capsys):
+    assert manifest.main(["slurm", *FULL, *SCRIPT]) == 0
+    script, notes = capsys.readouterr()
+    assert "het" not in script and "#SBATCH --ntasks=7\n" in script and "--gpus-per-task=2\n" in script
+    assert "the 6 GPUs of the chief" in notes and "--heterogeneous" in notes
+
+
 def test_slurms_tasks_are_those_of_the_flags(printed):
-    script = printed("slurm", *FULL, *SCRIPT)
+    script = printed("slurm", "--heterogeneous", *FULL, *SCRIPT)
     (listed,) = (
         line.partition("=")[2]
         for line in script.splitlines()
@@ -356,7 +363,11 @@ def test_security_flags_reach_the_tasks(printed, tmp_path, flags, name, expected
 
 @pytest.mark.parametrize(
     ("flags", "note"),
-    [([], "Add --trusted-network"), (["--ps", "2"], "component without GPUs"), (["--trusted-network"], "")],
+    [
+        ([], "Add --trusted-network"),
+        (["--ps", "2", "--heterogeneous"], "component without GPUs"),
+        (["--trusted-network"], ""),
+    ],
 )
 def test_notes_about_gpus(capsys, flags, note):
     assert manifest.main(["slurm", "--gpus", "1", *flags, *SCRIPT]) == 0

@@ -29,6 +29,7 @@ class Request:
         max_restarts: Restarts after a failure: per task on Kubernetes, and of all tasks together on Slurm.
         grace_seconds: Time to save in after SIGTERM.
         max_requeues: How often a Slurm job is requeued after SIGTERM.
+        heterogeneous: Whether Slurm allocates the tasks without GPUs separately from those with GPUs.
         trusted_network: Whether TensorFlow's unauthenticated collectives may run between hosts.
         protect_traffic: Whether parameter server traffic is authenticated and encrypted.
         elastic: The number of workers that may train, or None for a job of fixed size.
@@ -47,6 +48,7 @@ class Request:
     max_restarts: int = 3
     grace_seconds: int = 120
     max_requeues: int = MAX_REQUEUES
+    heterogeneous: bool = False
     trusted_network: bool = False
     protect_traffic: bool = False
     elastic: WorkerRange | None = None
@@ -63,6 +65,10 @@ class Request:
             )
         if self.protect_traffic and not self.shape.num_ps:
             raise ValueError(PROTECTION_NEEDS_PS)
+        if self.heterogeneous and not (self.gpus and self.shape.num_ps):
+            raise ValueError(
+                "--heterogeneous separates servers from GPU workers; add --ps and --gpus, or remove it"
+            )
         if not _NAME.fullmatch(self.name):
             raise ValueError(f"--name {self.name!r} must be lowercase letters, digits and dashes, 40 at most")
         if self.memory is not None and not _MEMORY.fullmatch(self.memory):

@@ -109,7 +109,9 @@ def script(request: Request) -> str:
 
 
 def _components(request: Request) -> list[dict[str, int]]:
-    """Groups the tasks by their number of GPUs, because all tasks of a component get the same resources."""
+    """Groups the tasks into the components of the job. All tasks of a component get the same resources."""
+    if not request.heterogeneous:
+        return [request.counts]
     components: dict[int, dict[str, int]] = {}
     for job, count in request.counts.items():
         components.setdefault(request.gpus_of(job), {})[job] = count
