@@ -57,7 +57,10 @@ def _one_by_one(context, call, value):
     between an update and the reads of other variables, drops the edges that say so, and then splits the `IdentityN`:
     a backward pass may then see a variable that was just updated.
     """
-    return call(value) if hooks_of(context.strategy) is None else tf.nest.map_structure(call, value)
+    if hooks_of(context.strategy) is None:
+        return call(value)
+    # Without the copy, `merge_call` would count an object that several replicas pass only once.
+    return tf.nest.map_structure(lambda one: call(tf.identity(one)), value)
 
 
 def _check_not_in_trial(replica: replica_state.ReplicaState | None) -> None:
@@ -114,9 +117,7 @@ def _all_gather(original):
             return tf.nest.map_structure(tf.identity, value)
         if not _in_step(replica) and (replica is None or replica.pulled is None):
             return _one_by_one(self, lambda one: _calling(original, self, one, axis, options), value)
-        return tf.nest.map_structure(
-            lambda tensor: gathered(replica, tf.convert_to_tensor(tensor), axis), value
-        )
+        return tf.nest.map_structure(lambda tensor: gathered(replica, tf.identity(tensor), axis), value)
 
     return all_gather
 

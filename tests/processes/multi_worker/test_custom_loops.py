@@ -2,8 +2,10 @@
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
+import tfdist_ext
 from tests.processes.multi_worker.agreement import assert_identical, linear_model, make_strategy, pairs
 
 
@@ -97,6 +99,28 @@ def test_reduce_and_gather(worker_pool):
         "gathered_columns": [[1, 2, 3, 4]],
         "sum_in_replica": [10.0, 10.0],
     }
+
+
+def collectives_of_shared_values(on_one_host):
+    strategy = tfdist_ext.MirroredStrategy(["CPU:0", "CPU:1"]) if on_one_host else make_strategy()
+    variable = tf.Variable(1.0)
+
+    def step(argument):
+        context = tf.distribute.get_replica_context()
+        return [*context.all_reduce("SUM", [argument, variable, 1.0]), context.all_gather(argument, 0)]
+
+    def run(argument):
+        results = strategy.experimental_local_results(strategy.run(step, (argument,)))
+        return [tf.reduce_sum(value) for value in tf.nest.flatten(results)]
+
+    return [float(total) for call in (run, tf.function(run)) for total in call(tf.ones(1))]
+
+
+@pytest.mark.parametrize("num_workers", [1, 2])
+def test_a_value_that_replicas_share_counts_once_for_each(worker_pool, num_workers):
+    options = {"num_workers": num_workers, "devices": 2, "on_one_host": num_workers == 1}
+    for totals in worker_pool.run(collectives_of_shared_values, **options):
+        assert totals == [2.0 * num_workers] * 16
 
 
 def train_on_datasets_from_function(rows_of_worker):
