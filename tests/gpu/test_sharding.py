@@ -247,7 +247,8 @@ BUDGETS = {
 }
 
 
-@pytest.mark.parametrize("name", short(["zero 2x2"], BUDGETS))
+@pytest.mark.full
+@pytest.mark.parametrize("name", BUDGETS)
 def test_the_cost_of_a_step(name, emulated_gpus):
     cluster, arguments, limit = BUDGETS[name]
     for step in emulated_gpus.call(measure_a_step, **cluster, **arguments):

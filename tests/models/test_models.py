@@ -9,7 +9,7 @@ from tests.models import comparison, running
 from tests.models.catalog import LAYOUTS, PROGRAMS
 from tests.processes.multi_worker.agreement import assert_identical
 
-CI = (("hard_negatives", "workers"), ("vae", "rounds"))
+CI = (("vae", "rounds"),)
 
 
 def cells(names, ci=()):

@@ -36,6 +36,7 @@ JOURNEY = [
 ]
 
 
+@pytest.mark.full
 def test_c2_c17_p16_state_moves_between_strategies_and_shards_to_the_last_bit(run, tmp_path):
     """Everywhere into a model whose layers and optimizer have no variables before the restore."""
     expected = None
