@@ -36,8 +36,11 @@ LAYOUTS = {
     "NCCL 2x2": workers(2, 2),
     "ring 2x2": workers(2, 2, "ring"),
 }
-# A seed gives other numbers under XLA. These steps are compiled whole, so they equal plain Keras on one GPU instead.
-DRAWN_BY_XLA = {"boundary: one seeded scale"}
+# Plain Keras itself gives other results on a GPU for these cases, so their reference is one GPU.
+DEPEND_ON_THE_DEVICE = {
+    "boundary: one seeded scale",  # XLA draws other numbers from a seed.
+    "masked LSTM",  # At padded steps cuDNN returns zeros, and a CPU repeats the last output.
+}
 MAIN_LAYOUTS = ("one host", "NCCL 2x1", "one host", "NCCL 2x2")
 
 
@@ -60,7 +63,8 @@ def run_on_gpus(name, layout):
 def reference(worker_pool, gpus):
     @functools.cache
     def run(name):
-        call = functools.partial(gpus.call, gpus_per_worker=1) if name in DRAWN_BY_XLA else worker_pool.run
+        on_gpu = functools.partial(gpus.call, gpus_per_worker=1)
+        call = on_gpu if name in DEPEND_ON_THE_DEVICE else worker_pool.run
         return call(running.run_case, num_workers=1, timeout_seconds=240, name=name, layout="one device")[0]
 
     return run

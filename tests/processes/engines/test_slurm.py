@@ -102,9 +102,10 @@ def test_only_the_workers_of_parameter_servers_get_gpus(slurm, tmp_path, capsys)
     flags = ["--workers", "2", "--ps", "2", "--gpus", "1", "--", sys.executable, "-c", program]
     assert manifest.main(["slurm", "--heterogeneous", *flags]) == 0
     script, written = tmp_path / "job.sh", tmp_path / "written"
-    script.write_text(capsys.readouterr().out)
-    # Applies to the first component, whose host then follows the workers' in Slurm's lists.
-    done = slurm.run("sbatch", "--wait", "--nodelist=host1", f"--output={written}", str(script))
+    # The first component's host then follows the workers' in Slurm's lists.
+    placed = "#SBATCH --nodelist=host1\n#SBATCH hetjob"
+    script.write_text(capsys.readouterr().out.replace("#SBATCH hetjob", placed))
+    done = slurm.run("sbatch", "--wait", f"--output={written}", str(script))
     assert done.returncode == 0, done.stderr + slurm.logs()
     assert sorted(written.read_text().splitlines()) == [
         "chief:0 host1 host1 None",
