@@ -253,7 +253,8 @@ def _add_shape(parser: argparse.ArgumentParser) -> None:
         type=int,
         default=0,
         metavar="N",
-        help="GPUs per task, except parameter servers and their chief (default 0)",
+        help="GPUs per task (default 0). Parameter servers and their chief get none; on Slurm that needs "
+        "--heterogeneous",
     )
     add(
         "--trusted-network",

@@ -269,6 +269,13 @@ def test_a_slurm_job_fits_one_node_by_default_and_reports_its_idle_gpus(capsys):
     assert "the 6 GPUs of the chief" in notes and "--heterogeneous" in notes
 
 
+@pytest.mark.parametrize("flags", [["--ps", "1"], ["--gpus", "1"]])
+def test_a_heterogeneous_job_needs_servers_and_gpus(capsys, flags):
+    with pytest.raises(SystemExit, match="2"):
+        manifest.main(["slurm", "--heterogeneous", *flags, *SCRIPT])
+    assert "add --ps and --gpus" in capsys.readouterr().err
+
+
 def test_slurms_tasks_are_those_of_the_flags(printed):
     script = printed("slurm", "--heterogeneous", *FULL, *SCRIPT)
     (listed,) = (
