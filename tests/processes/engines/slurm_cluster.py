@@ -38,6 +38,7 @@ SlurmUser=root
 SlurmdUser=root
 StateSaveLocation={folder}/state
 SlurmdSpoolDir={folder}/spool-%n
+TmpFS={folder}/private
 SlurmctldPidFile={folder}/slurmctld.pid
 SlurmdPidFile={folder}/slurmd-%n.pid
 SlurmctldLogFile={folder}/slurmctld.log
@@ -87,6 +88,7 @@ class SlurmCluster:
 
     def __enter__(self) -> SlurmCluster:
         try:
+            self._separate_hosts()
             self._start_munge()
             self._start(0, "slurmctld", "-D", "-c")
             for index, host in enumerate(self.hosts):
@@ -122,6 +124,13 @@ class SlurmCluster:
 
     def _environment(self) -> dict[str, str]:
         return {**os.environ, "SLURM_CONF": str(self._configuration)}
+
+    def _separate_hosts(self) -> None:
+        """Gives each node its own TmpFS and shared memory, without which PMIx and MPI confuse the nodes."""
+        (self.folder / "private").mkdir()
+        for host in self.hosts:
+            for path in (str(self.folder / "private"), "/dev/shm"):
+                host.run("mount", "-t", "tmpfs", "tmpfs", path)
 
     def _start_munge(self) -> None:
         user = pwd.getpwnam("munge")
