@@ -42,6 +42,10 @@ SLURM_JOBS = "TFDIST_EXT_SLURM_JOBS"
 # "MIN:MAX" workers of an elastic job, and the file in which a task reports its recovery mode. Launchers set both.
 ELASTIC = "TFDIST_EXT_ELASTIC"
 ELASTIC_MODE_FILE = "TFDIST_EXT_ELASTIC_MODE_FILE"
+# Set by manifests whose scheduler restarts single tasks: whether workers wait for each other at exit, and how many
+# restarts of this task have not been counted.
+END_TOGETHER = "TFDIST_EXT_END_TOGETHER"
+FREE_RESTARTS = "TFDIST_EXT_FREE_RESTARTS"
 # "0" leaves glibc's allocator as it is.
 KEEP_FREED_MEMORY = "TFDIST_EXT_KEEP_FREED_MEMORY"
 # Defaults for `jit_compile` and `bytes_per_pack`. Launchers set them from a settings file.
@@ -90,6 +94,21 @@ def protects_traffic(environ: Mapping[str, str] | None = None) -> bool:
         ValueError: The value is not 1, true, 0, false or empty.
     """
     return _is_on(PROTECT_TRAFFIC, environ)
+
+
+def ends_together(environ: Mapping[str, str] | None = None) -> bool:
+    """Returns whether TFDIST_EXT_END_TOGETHER makes workers wait for each other at exit.
+
+    Raises:
+        ValueError: The value is not 1, true, 0, false or empty.
+    """
+    return _is_on(END_TOGETHER, environ)
+
+
+def free_restarts(environ: Mapping[str, str] | None = None) -> int:
+    """Returns the number of restarts that the scheduler has not counted, from TFDIST_EXT_FREE_RESTARTS."""
+    text = variable(FREE_RESTARTS, environ) or ""
+    return int(text) if text.isdecimal() else 0
 
 
 def keeps_freed_memory(environ: Mapping[str, str] | None = None) -> bool:
