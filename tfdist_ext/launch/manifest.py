@@ -61,6 +61,7 @@ def main(argv: Sequence[str]) -> int:
             grace_seconds=arguments.grace_seconds,
             max_requeues=arguments.max_requeues if arguments.engine == "slurm" else 0,
             heterogeneous=arguments.engine == "slurm" and arguments.heterogeneous,
+            mpi=arguments.mpi if arguments.engine == "slurm" else None,
             trusted_network=arguments.trusted_network,
             protect_traffic=arguments.protect_traffic,
         )
@@ -105,6 +106,11 @@ def _notes(request: Request, arguments: argparse.Namespace) -> Iterator[str]:
         yield (
             "Without --volume, a pod that starts after training has finished cannot learn that, and fails the Job. "
             "Add a shared volume."
+        )
+    if request.mpi is not None and not request.trusted_network:
+        yield (
+            "MPI traffic is not authenticated, so it is disabled between hosts. Add --trusted-network if only "
+            "trusted hosts can reach the tasks."
         )
     if request.heterogeneous:
         yield (
@@ -215,6 +221,13 @@ def _parser() -> argparse.ArgumentParser:
         "--heterogeneous",
         action="store_true",
         help="with --ps and --gpus, allocate the chief and the servers on other nodes, without GPUs",
+    )
+    of_slurm.add_argument(
+        "--mpi",
+        nargs="?",
+        const="pmix",
+        metavar="PLUGIN",
+        help="send the collectives through MPI, which srun starts with this plugin (default pmix; pmi2 for MPICH)",
     )
     for engine in (of_kubernetes, of_slurm):
         _add_shape(engine)

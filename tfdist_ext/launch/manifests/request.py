@@ -30,6 +30,7 @@ class Request:
         grace_seconds: Time to save in after SIGTERM.
         max_requeues: How often a Slurm job is requeued after SIGTERM.
         heterogeneous: Whether Slurm allocates the tasks without GPUs separately from those with GPUs.
+        mpi: Slurm's MPI plugin if the steps communicate through MPI, or None.
         trusted_network: Whether TensorFlow's unauthenticated collectives may run between hosts.
         protect_traffic: Whether parameter server traffic is authenticated and encrypted.
         elastic: The number of workers that may train, or None for a job of fixed size.
@@ -49,6 +50,7 @@ class Request:
     grace_seconds: int = 120
     max_requeues: int = MAX_REQUEUES
     heterogeneous: bool = False
+    mpi: str | None = None
     trusted_network: bool = False
     protect_traffic: bool = False
     elastic: WorkerRange | None = None
@@ -68,6 +70,12 @@ class Request:
         if self.heterogeneous and not (self.gpus and self.shape.num_ps):
             raise ValueError(
                 "--heterogeneous separates servers from GPU workers; add --ps and --gpus, or remove it"
+            )
+        if self.mpi is not None and (self.shape.num_ps or self.shape.evaluator):
+            raise ValueError("--mpi requires that all tasks train synchronously; remove --ps and --evaluator")
+        if self.mpi is not None and not re.fullmatch(r"\w+", self.mpi, re.ASCII):
+            raise ValueError(
+                f"--mpi {self.mpi!r} must be a plugin that `srun --mpi=list` shows, such as pmix"
             )
         if not _NAME.fullmatch(self.name):
             raise ValueError(f"--name {self.name!r} must be lowercase letters, digits and dashes, 40 at most")
