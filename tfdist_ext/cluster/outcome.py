@@ -27,6 +27,8 @@ PREEMPTED = 143
 MAX_FREE_RESTARTS = 20
 # How long the exit of a task that reports another's failure waits for the exit of that task.
 CAUSE_WAIT_SECONDS = 5.0
+# How long a worker that has finished waits for a leader that is alive.
+LONGEST_EXPORT_SECONDS = 24 * 3600.0
 
 
 class Exit(enum.Enum):

@@ -86,6 +86,13 @@ class Session:
         """The workers that last trained together with this one."""
         return sorted(process.worker for process in self._trained_with)
 
+    def wait_for_leader(self) -> str | None:
+        """Waits for the end of the last leader's program. Returns its name if it is lost first."""
+        if self.count is None or not self._trained_with or self.is_leader:
+            return None
+        leader = self._trained_with[0]
+        return None if self.waiting.has_finished(leader) else self.waiting.names[leader.worker]
+
     def finish(self, has_succeeded: bool) -> None:
         """Closes the connections. After a success, first tells the launcher and the other workers."""
         count = self.count if has_succeeded else None

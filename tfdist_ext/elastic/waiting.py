@@ -11,7 +11,7 @@ from typing import Any
 from absl import logging
 
 from tfdist_ext import errors
-from tfdist_ext.cluster import completion
+from tfdist_ext.cluster import completion, outcome
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.collectives.future import Future
@@ -26,6 +26,8 @@ _NOTICE_SECONDS = 20.0
 _PATIENCE_AFTER_TIMEOUT_SECONDS = 5.0
 # Each doubt costs every worker a connection.
 _MOST_DOUBTED = 4
+# A worker is out of reach for a moment when a connection or a hub changes.
+_ABSENCE_SECONDS = 5.0
 
 
 class JobFinished(SystemExit):
@@ -112,6 +114,21 @@ class Waiting:
                 self.rendezvous.membership.finish(count)
             completion.mark_finished()
         self.rendezvous.close()
+
+    def has_finished(self, process: Process) -> bool:
+        """Waits while another process runs, and returns whether its program has succeeded."""
+        membership = self.rendezvous.membership
+        began = seen_at = time.monotonic()
+        with self.rendezvous.changed:
+            while not any(peer.phase is Phase.FINISHED for peer in membership.peers.values()):
+                now, peer = time.monotonic(), membership.peers.get(process.worker)
+                # A follower of a large job learns of changes late, so its peer may have no status.
+                if process.worker in membership.status.reaches and (peer is None or peer.process == process):
+                    seen_at = now
+                if now - seen_at > _ABSENCE_SECONDS or now - began > outcome.LONGEST_EXPORT_SECONDS:
+                    return completion.is_finished()
+                self.rendezvous.changed.wait(_POLL_SECONDS)
+        return True
 
     def result_of(self, future: Future) -> Any:
         """Waits for a collective that may take long."""

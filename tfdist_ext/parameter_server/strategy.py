@@ -18,7 +18,7 @@ from absl import logging
 
 from tfdist_ext import cluster as clusters
 from tfdist_ext import compat, deprecated, errors
-from tfdist_ext.cluster import environment, protection
+from tfdist_ext.cluster import environment, protection, task_exit
 from tfdist_ext.cluster.reachability import wait_for_tasks
 from tfdist_ext.cluster.resolver import resolve_for_parameter_servers
 from tfdist_ext.cluster.serving import serve_until_chief_ends
@@ -276,6 +276,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
             )
         secret = protection.required_secret(protect_traffic, cluster_secret)
         require_one_cluster(specification)
+        task_exit.watch()
         wait_for_tasks(specification, timeout_seconds=environment.seconds_to_start(startup_timeout_seconds))
         protect(specification, secret, environment.seconds_to_start(startup_timeout_seconds))
         resolver = clusters.as_tf_resolver(specification)

@@ -17,10 +17,11 @@ from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat, errors
-from tfdist_ext.cluster import mpi_session, mpirun
+from tfdist_ext.cluster import mpi_session, mpirun, task_exit
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.collectives.mpi.group import MpiGroup
 from tfdist_ext.contracts import ElasticJob
+from tfdist_ext.synchronous import ending
 
 DEFAULT_TIMEOUT_SECONDS = 600.0
 # Above a power of two, so that the bias beside a kernel does not cost messages of its own.
@@ -150,6 +151,9 @@ def join(cluster: cluster_lib.ClusterSpecification, all_reduce: str, options: Op
             logging.info("Recreating the process group after: %s", existing.group.last_failure)
             existing.group.close()
             del _groups[key]
+        if len(tasks) > 1:
+            compat.shorten_tracebacks()
+            task_exit.watch()
         group = ProcessGroup.connect(
             [cluster.address_of(task) for task in tasks],
             cluster.rank,
@@ -168,6 +172,7 @@ def join(cluster: cluster_lib.ClusterSpecification, all_reduce: str, options: Op
         cluster_lib.check_records(group.hellos, on_mismatch=options.on_mismatch)
         if mpi_session.current is not None:
             mpi_session.current.watch(group, options.timeout_seconds)
+        ending.end_together(group)
         _groups[key] = GroupMembership(group, settings)
         return _groups[key]
 

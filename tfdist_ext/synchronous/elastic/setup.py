@@ -6,6 +6,7 @@ import atexit
 import dataclasses
 import functools
 import os
+import signal
 import sys
 from collections.abc import Mapping
 from typing import Any
@@ -14,7 +15,7 @@ from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat
-from tfdist_ext.cluster import completion, elastic_launch, environment
+from tfdist_ext.cluster import completion, elastic_launch, environment, outcome, task_exit
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.elastic.generation import Generation, Limits
 from tfdist_ext.elastic.options import Elastic, of_launcher
@@ -104,6 +105,8 @@ def join(cluster: cluster_lib.ClusterSpecification, settings: Settings) -> Job:
         settings = dataclasses.replace(settings, secret=secret, insecure=settings.insecure and not secret)
     addresses = tuple(map(cluster.address_of, cluster.training_tasks))
     if addresses not in _jobs:
+        compat.shorten_tracebacks()
+        task_exit.watch()
         job = Job(_start(cluster, addresses, settings), settings.elastic.evict)
         _jobs[addresses] = job, settings
         process_groups.elastic_jobs.append(job)
@@ -174,5 +177,15 @@ def _connect(names: list[str], worker: int, settings: Settings, generation: Gene
 
 
 def _finish(job: Job, process_id: int) -> None:
-    if os.getpid() == process_id:
-        job.session.finish(has_succeeded=job.is_between_loops and "last_value" not in vars(sys))
+    if os.getpid() != process_id:
+        return
+    session, code, together = job.session, task_exit.code(), environment.ends_together()
+    # A launcher reports the code of `sys.exit` itself, whereas a scheduler restarts the worker, which needs its peers.
+    is_cut_short = "last_value" in vars(sys) or code == outcome.PREEMPTED or (together and code != 0)
+    has_succeeded = job.is_between_loops and not is_cut_short
+    lost_leader = session.wait_for_leader() if together and has_succeeded else None
+    session.finish(has_succeeded and lost_leader is None)
+    if lost_leader is not None:
+        task_exit.exit_for_lost_peer(lost_leader)
+    if together and has_succeeded:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)

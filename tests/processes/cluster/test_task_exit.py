@@ -1,0 +1,40 @@
+"""Tasks exit with the codes of the outcome rule, and their exit handlers know the code."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tfdist_ext.cluster import outcome
+
+PROGRAM = """
+import atexit, contextlib, sys, threading
+from tfdist_ext import errors
+from tfdist_ext.cluster import task_exit
+task_exit.watch()
+atexit.register(lambda: print(task_exit.code()))
+"""
+
+
+@pytest.mark.parametrize(
+    ("ending", "free_restarts", "expected"),
+    [
+        ("sys.exit(3)", "", 3),
+        ("raise SystemExit('a message')", "", 1),
+        ("exit(-1)", "", 255),
+        ("try:\n  sys.exit(4)\nexcept SystemExit as caught:\n  assert caught.code == 4", "", 0),
+        ("threading.Thread(target=sys.exit, args=[5]).start()", "", 0),
+        ("raise errors.CollectiveTimeoutError('the cause')", "", 1),
+        ("raise errors.StartupTimeoutError('the cause')", "", 83),
+        ("raise errors.PeerLostError('the cause')", "", 84),
+        ("raise errors.ParameterServerLostError('the cause')", outcome.MAX_FREE_RESTARTS - 1, 84),
+        ("raise errors.PeerLostError('the cause')", outcome.MAX_FREE_RESTARTS, 1),
+    ],
+)
+def test_exit_handlers_know_the_exit_code(ending, free_restarts, expected):
+    variables = {**os.environ, "TFDIST_EXT_FREE_RESTARTS": str(free_restarts)}
+    command = [sys.executable, "-c", PROGRAM + ending]
+    ended = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=120)
+    assert (ended.returncode, int(ended.stdout)) == (expected, expected), ended.stderr
+    assert ended.stderr.count("Error: the cause") == ending.count("the cause")
