@@ -56,6 +56,19 @@ def test_a_worker_with_ps_is_restarted_alone_a_bounded_number_of_times():
     assert job.first_failure == Failure(WORKER0, 1)
 
 
+def test_the_chief_finishes_without_a_worker_that_has_used_up_its_restarts():
+    job = JobDecisions([PS, CHIEF, WORKER0, WORKER1], Rules(worker_restarts=0))
+    assert job.task_exited(WORKER0, -9, time=1) == [] and job.retired == [WORKER0]
+    assert [job.task_exited(task, 0, time=2) for task in (CHIEF, WORKER1, PS)] == [[], [], [Finish(0, None)]]
+
+
+@pytest.mark.parametrize("code", [143, -15, 82])
+def test_an_evicted_or_disconnected_worker_keeps_its_restarts(code):
+    job = JobDecisions([PS, CHIEF, WORKER0], RULES)
+    assert [job.task_exited(WORKER0, code, time) for time in range(50)] == [[Restart(WORKER0, None)]] * 50
+    assert job.task_exited(WORKER0, 1, time=50) == [Restart(WORKER0, 1)]
+
+
 @pytest.mark.parametrize("task", [PS, CHIEF])
 def test_ps_and_chief_are_never_restarted(task):
     job = JobDecisions([PS, CHIEF, WORKER0], RULES)
@@ -169,7 +182,10 @@ def test_any_history_ends_once_with_the_first_unmended_failure(shape, worker_res
             phase = job.phase
             actions = job.task_exited(task, code, time)
             running.remove(task)
-            if code and not any(isinstance(action, Restart) for action in actions):
+            if task in job.retired:
+                assert shape.chief and shape.num_ps and task.type == "worker"
+                assert len(job.retired) < shape.num_workers and restarts.count(task) == worker_restarts
+            elif code and not any(isinstance(action, Restart) for action in actions):
                 if phase is Phase.TRAINING or (phase is Phase.DRAINING and task.type == "evaluator"):
                     failures.append(Failure(task, code))
         elif event == "tick":
@@ -180,7 +196,8 @@ def test_any_history_ends_once_with_the_first_unmended_failure(shape, worker_res
         for action in actions:
             if isinstance(action, Restart):
                 assert shape.num_ps and action.task.type == "worker" and not was_stopping
-                restarts.append(action.task)
+                assert (action.attempt is None) == (code == -15)
+                restarts += [action.task] * (code != -15)
                 running.add(action.task)
             elif isinstance(action, SendSignal):
                 was_stopping = True
@@ -201,7 +218,7 @@ def test_once_stopping_everything_is_killed_within_the_grace(shape, data):
     tasks = shape.tasks()
     job = JobDecisions(tasks, Rules(grace_seconds=5, worker_restarts=0))
     failed = data.draw(st.sampled_from(tasks))
-    job.task_exited(failed, 1, time=10)
+    job.task_exited(failed, 127 if failed in job.workers else 1, time=10)
     if job.running:
         assert job.deadline == 15
         assert {action.task for action in job.tick(15)} == set(tasks) - {failed}

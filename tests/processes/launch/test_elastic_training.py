@@ -53,9 +53,11 @@ def test_an_error_after_training_fails_the_job(tmp_path):
 
 
 @pytest.mark.full
-def test_a_leader_that_is_killed_after_training_fails_the_job(tmp_path):
-    done, _ = run(tmp_path, "kill export")
-    assert done.returncode == 137 and "the leader was lost after training" in done.stderr, done.stderr
+def test_a_leader_that_is_killed_after_training_in_every_attempt_fails_the_job(tmp_path):
+    done, _ = run(tmp_path, "kill export", "--max-restarts", "1")
+    assert done.returncode == 137 and done.stderr.count("the leader was lost after training") == 2, (
+        done.stderr
+    )
 
 
 @pytest.mark.full

@@ -122,6 +122,12 @@ def test_rules_are_validated(arguments):
         RestartRules(**arguments)
 
 
+@pytest.mark.parametrize(("code", "expected"), [(143, 21), (-15, 21), (84, 1)])
+def test_preemptions_have_their_own_limit_but_a_lost_peer_without_a_cause_counts(code, expected):
+    _, delays = run_attempts(RestartRules(max_restarts=1), [failed(code)] * 30)
+    assert delays == [1.0] * expected
+
+
 @hypothesis.given(
     st.integers(0, 5),
     st.floats(0, 100),
@@ -131,8 +137,9 @@ def test_any_history_is_bounded_and_told_in_full(max_restarts, backoff_seconds, 
     failures = [failed(code, seconds=seconds) for code, seconds in endings]
     rules = RestartRules(max_restarts=max_restarts, backoff_seconds=backoff_seconds)
     restarts, delays = run_attempts(rules, failures)
-    assert len(delays) <= max_restarts
-    assert delays == sorted(delays) and all(0 <= delay <= max(60, backoff_seconds) for delay in delays)
+    counted = [delay for delay, failure in zip(delays, failures, strict=False) if failure.code != 143]
+    assert len(counted) <= max_restarts and (max_restarts or not delays)
+    assert counted == sorted(counted) and all(0 <= delay <= max(60, backoff_seconds) for delay in delays)
     # Only the last attempt may have said that the command is wrong.
     assert all(failure.code not in (2, 127) for failure in restarts.history[:-1])
     lines = restarts.report("failed")

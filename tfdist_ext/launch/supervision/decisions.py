@@ -3,7 +3,7 @@
 Time is an argument and actions are returned, so that every rule here is tested without a process:
 
 - a failed task stops the job, and the first one to fail gives the job its name and its exit code;
-- a failed `worker` of a job that has `ps` is restarted alone, a bounded number of times;
+- `cluster.outcome` says which tasks restart alone instead, and which exits count against their budget;
 - once training is done (the chief of a job with ps, else everybody who trains, has ended well), the tasks
   that only serve get time to end by themselves, and are then stopped without blame;
 - an evaluator gets a longer time to finish its last evaluation;
@@ -17,7 +17,8 @@ import enum
 import signal
 from collections.abc import Sequence
 
-from tfdist_ext.cluster import Task
+from tfdist_ext.cluster import Task, outcome
+from tfdist_ext.cluster.outcome import exit_status
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -27,7 +28,7 @@ class Rules:
     Attributes:
         grace_seconds: Time between asking tasks to stop and killing them; also what serving tasks get to end
             by themselves when training is done.
-        worker_restarts: How often each worker of a job with ps may be restarted.
+        worker_restarts: How often each worker that restarts alone may fail.
         evaluator_timeout_seconds: How long an evaluator may run after training; at least `grace_seconds`.
     """
 
@@ -58,10 +59,10 @@ class Failure:
 
 @dataclasses.dataclass(frozen=True)
 class Restart:
-    """Start this task again; it is its attempt-th restart."""
+    """Start this task again. `attempt` is the number of its counted restarts, or None if this one is not counted."""
 
     task: Task
-    attempt: int
+    attempt: int | None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -93,22 +94,6 @@ class Phase(enum.Enum):
     DONE = "no task runs"
 
 
-def exit_status(code: int) -> int:
-    """Turns a `subprocess` return code into a shell's exit code.
-
-    Args:
-        code: The return code; negative for a signal.
-
-    Returns:
-        128 + the signal's number for a signal.
-
-    Example:
-        >>> exit_status(3), exit_status(-9)
-        (3, 137)
-    """
-    return 128 - code if code < 0 else code
-
-
 def ending(code: int) -> str:
     """Says how a process ended.
 
@@ -136,6 +121,8 @@ class JobDecisions:
     Attributes:
         phase: Where the job is.
         running: The tasks that run, or are about to be restarted.
+        workers: The tasks that may restart alone.
+        retired: Those that have used up their restarts.
         deadline: When `tick` must be called, or None.
         first_failure: The first failure that was not mended by a restart.
         failed_at: The time of it.
@@ -152,7 +139,10 @@ class JobDecisions:
         self._rules = rules
         self._has_ps = any(task.type == "ps" for task in tasks)
         self._leaders = _leaders(tasks)
-        self._num_restarts = dict.fromkeys(tasks, 0)
+        self.workers = [task for task in tasks if self._role_of(task) is outcome.Role.REPLACEABLE]
+        self.retired: list[Task] = []
+        self._num_failures = dict.fromkeys(tasks, 0)
+        self._restarted: set[Task] = set()
         self._interrupted_by: int | None = None
         self._training_ended_at = 0.0
 
@@ -180,9 +170,14 @@ class JobDecisions:
             What to do.
         """
         self.running.remove(task)
-        if code != 0 and self._may_restart(task):
-            return self._restart_exited(task)
-        if code != 0 and self._is_failure(task):
+        response = outcome.response(self._role_of(task), outcome.exit_of(code))
+        if self.phase is Phase.TRAINING and response.action is outcome.Action.RESTART_TASK:
+            if self._may_restart(task, response):
+                return self._restart_exited(task, response)
+            if task in self._leaders or len(self.retired) + 1 == len(self.workers):
+                return self._fail_with(task, code, time)
+            self.retired.append(task)
+        elif code != 0 and self._is_failure(task):
             return self._fail_with(task, code, time)
         if self.phase is Phase.TRAINING and not self._leaders & set(self.running):
             self.phase = Phase.DRAINING
@@ -226,23 +221,22 @@ class JobDecisions:
             return []
         return self._stop(signal.SIGTERM, time) if self.phase is Phase.DRAINING else self._kill()
 
-    def _restart_exited(self, task: Task) -> list[Action]:
+    def _role_of(self, task: Task) -> outcome.Role:
+        return outcome.role_of(task.type, has_ps=self._has_ps)
+
+    def _may_restart(self, task: Task, response: outcome.Response) -> bool:
+        return not response.is_counted or self._num_failures[task] < self._rules.worker_restarts
+
+    def _restart_exited(self, task: Task, response: outcome.Response) -> list[Action]:
         self.running.append(task)
-        self._num_restarts[task] += 1
-        return [Restart(task, self._num_restarts[task])]
+        self._restarted.add(task)
+        self._num_failures[task] += response.is_counted
+        return [Restart(task, self._num_failures[task] if response.is_counted else None)]
 
     def _fail_with(self, task: Task, code: int, time: float) -> list[Action]:
         self.first_failure = Failure(task, code)
         self.failed_at = time
         return self._stop(signal.SIGTERM, time)
-
-    def _may_restart(self, task: Task) -> bool:
-        return (
-            self.phase is Phase.TRAINING
-            and self._has_ps
-            and task.type == "worker"
-            and self._num_restarts[task] < self._rules.worker_restarts
-        )
 
     def _is_failure(self, task: Task) -> bool:
         """While draining, only an evaluator still has work of its own; the others have lost their chief."""

@@ -7,7 +7,7 @@ Workers that regroup in place:
 - When all workers have failed, the training state is lost, and the group restarts from the last checkpoint.
 - A worker exits with 0 only when training has finished. Workers that are still starting are then killed, and so,
   after the grace period, are those that did not train last, such as a frozen one.
-- The job fails if the last leader does not reach the end of its program, where it may export the model.
+- The group restarts if the last leader is lost before the end of its program, where it may export the model.
 
 Workers that cannot regroup stop together, and the group restarts without the lost ones. With parameter servers, only
 the first rule applies.
@@ -19,14 +19,12 @@ import dataclasses
 import signal
 from collections.abc import Mapping, Sequence
 
-from tfdist_ext.cluster import Task
+from tfdist_ext.cluster import Task, outcome
 from tfdist_ext.cluster.elastic_launch import FINISHED, REGROUP, RESTART
 from tfdist_ext.launch.supervision.decisions import Action, JobDecisions, Phase, Rules, SendSignal
-from tfdist_ext.launch.supervision.restarts import INVALID_COMMAND_CODES
 
 # Errors on all workers within this time have one cause, even if the first workers are already back.
 COMMON_ERROR_SECONDS = 10.0
-_PREEMPTED = 128 + signal.SIGTERM
 
 
 @dataclasses.dataclass(frozen=True)
@@ -53,19 +51,17 @@ class ElasticDecisions(JobDecisions):
     Attributes:
         workers: The tasks that train, which include a chief unless there are parameter servers.
         mode: The recovery mode that the workers announced, or None before the first one did.
-        retired: The workers that have used up their restarts.
         lost: The workers that caused a restart of the group in restart mode.
         has_finished: Whether a worker has reported the end of training by exiting with 0.
-        has_lost_leader: Whether the job failed because the leader was lost after training.
+        has_lost_leader: Whether the attempt failed because the leader was lost after training.
         final_reason: Why a restart of the group would not help, or None.
     """
 
     def __init__(self, tasks: Sequence[Task], rules: Rules, bounds: WorkerRange):
         super().__init__(tasks, rules)
-        types = ("worker",) if self._has_ps else ("chief", "worker")
-        self.workers = [task for task in tasks if task.type in types]
+        roles = {task: outcome.role_of(task.type, has_ps=self._has_ps, is_elastic=True) for task in tasks}
+        self.workers = [task for task, role in roles.items() if role is outcome.Role.REPLACEABLE]
         self.mode: str | None = None
-        self.retired: list[Task] = []
         self.lost: list[Task] = []
         self.has_finished = self.has_lost_leader = False
         self.final_reason: str | None = None
@@ -114,7 +110,7 @@ class ElasticDecisions(JobDecisions):
             return [*self._finish(task, time), *self._ended(task, time)]
         # An error after training, as in an export, is the program's. A kill matters only on the leader.
         is_after_training = self.has_finished or self._finishing.keys() - {task}
-        if is_after_training and code > 0 and code != _PREEMPTED and task in self._announced:
+        if is_after_training and code > 0 and code != outcome.PREEMPTED and task in self._announced:
             self.final_reason = "training had finished"
             return self._fail(task, code, time)
         if self.has_finished:
@@ -132,22 +128,24 @@ class ElasticDecisions(JobDecisions):
         self._failure_codes[task] = code
         if code > 0:
             self._errors_at[task] = time
-        if code in INVALID_COMMAND_CODES:
+        response = outcome.response(outcome.Role.REPLACEABLE, outcome.exit_of(code))
+        if response.action is outcome.Action.END_JOB:
             return self._fail(task, code, time)
-        has_restarts = self._num_restarts[task] < self._rules.worker_restarts
+        has_restarts = self._may_restart(task, response)
         if not has_restarts and len(self.workers) - len(self.retired) <= self._bounds.min_workers:
             self.final_reason = f"too few workers have restarts left for --elastic {self._bounds}"
             return self._fail(task, code, time)
         if not self._has_ps and self._all_failed(task, time):
             return self._fail(task, code, time)
         if has_restarts:
-            return self._restart(task)
+            self.running.remove(task)
+            return self._restart_exited(task, response)
         self.retired.append(task)
         return super().task_exited(task, 0, time)
 
     def _all_failed(self, failed: Task, time: float) -> bool:
         others = [task for task in self.workers if task in self.running and task != failed]
-        if not any(task in self._announced or not self._num_restarts[task] for task in others):
+        if not any(task in self._announced or task not in self._restarted for task in others):
             return True
         # Spares survive an error of the program, but they have no training state.
         num_errors = sum(time - at <= COMMON_ERROR_SECONDS for at in self._errors_at.values())
@@ -158,7 +156,6 @@ class ElasticDecisions(JobDecisions):
         leader = next((one for one in self.workers if [str(one)] == self._last_members[:1]), None)
         is_last = [one for one in self.workers if one in self.running] == [task]
         if is_last and leader is not None and leader in self._failure_codes and leader not in self._finishing:
-            self.final_reason = "training had finished"
             self.has_lost_leader = True
             self.running.remove(task)
             return self._fail_with(leader, self._failure_codes[leader], time)
@@ -183,10 +180,6 @@ class ElasticDecisions(JobDecisions):
             self.lost.append(task)
         elif code != 0 and self.phase is Phase.TRAINING:
             self.lost.append(task)
-
-    def _restart(self, task: Task) -> list[Action]:
-        self.running.remove(task)
-        return self._restart_exited(task)
 
     def _fail(self, task: Task, code: int, time: float) -> list[Action]:
         self.running.remove(task)

@@ -118,15 +118,12 @@ class ElasticSupervisor(Supervisor):
                 self._console.narrate(
                     f"training has finished; stopping {', '.join(starting)}, which had not joined yet"
                 )
-        elif task in decisions.retired:
-            left = len(decisions.workers) - len(decisions.retired)
-            self._say(f"{task} {ending(code)} and has no restarts left; continuing with {left}")
         elif had_finished and code and decisions.first_failure is None:
             self._say(f"{task} {ending(code)} after training had finished")
         if decisions.has_lost_leader and task in decisions.workers:
             self._say(
-                "the leader was lost after training, so its remaining work, such as an export, may be incomplete. "
-                "Run the command again to resume from the last checkpoint"
+                "the leader was lost after training. A restart from the last checkpoint repeats its remaining work, "
+                "such as an export"
             )
         return actions
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import enum
 
-from tfdist_ext.cluster import Task
+from tfdist_ext.cluster import Task, outcome
 
-WAIT_SECONDS = 5.0
+WAIT_SECONDS = outcome.CAUSE_WAIT_SECONDS
 
 
 class Blame(enum.IntEnum):

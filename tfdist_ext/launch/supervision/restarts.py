@@ -7,8 +7,8 @@ Rules:
 - the wait before it doubles with each restart, up to a minute;
 - exit codes that say that the command itself is wrong start nothing, and neither does a job that was
   interrupted from outside;
-- a task that was asked by SIGTERM to save and stop ends with 143. Came the signal to that task alone, then it
-  was preempted: the job is not done, and the group starts again.
+- the restart after a preemption is not counted, as `cluster.outcome` says. With `max_restarts=0` there is none, so that
+  a scheduler that runs the launcher sees the preemption.
 """
 
 from __future__ import annotations
@@ -16,16 +16,13 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import itertools
-import signal
 
-from tfdist_ext.launch.supervision.decisions import ending, exit_status
+from tfdist_ext.cluster import outcome as outcome_lib
+from tfdist_ext.launch.supervision.decisions import ending
 
 MAX_BACKOFF_SECONDS = 60.0
 # An attempt that fails so soon has hardly begun to train.
 CRASH_LOOP_SECONDS = 5.0
-# What a shell gives for a wrong use of a program, one that cannot be run, and one that is not there.
-INVALID_COMMAND_CODES = (2, 126, 127)
-_PREEMPTED = 128 + signal.SIGTERM
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -33,7 +30,7 @@ class RestartRules:
     """What the user may choose.
 
     Attributes:
-        max_restarts: How often the whole group may be started again, in total.
+        max_restarts: How often the whole group may be started again after a failure, in total.
         backoff_seconds: Wait before the first restart; each further one waits twice as long, but no longer than
             60 s, or than this where it is longer.
     """
@@ -96,6 +93,8 @@ class GroupRestarts:
         self.num_attempts = 0
         self._rules = rules
         self._reason = ""
+        self._num_counted = self._num_free = 0
+        self._is_free = False
 
     def begin(self) -> int:
         """Counts an attempt that begins.
@@ -120,17 +119,25 @@ class GroupRestarts:
             Seconds to wait before the group is started again; None ends the job.
         """
         self.history.append(failed)
-        status = exit_status(failed.code)
+        status = outcome_lib.exit_status(failed.code)
+        kind = outcome_lib.exit_of(status)
+        response = outcome_lib.response(outcome_lib.Role.DECIDING, kind)
+        # A lost peer comes first only if the exit of its cause never came.
+        is_counted = response.is_counted or kind is outcome_lib.Exit.LOST_PEER
+        has_free_restarts = self._rules.max_restarts > 0 and self._num_free < outcome_lib.MAX_FREE_RESTARTS
+        self._is_free = has_free_restarts and not is_counted
         if final_reason is not None:
             self._reason = f"; {final_reason}, so the job was not restarted"
-        elif self.num_attempts > self._rules.max_restarts:
+        elif self._num_counted >= self._rules.max_restarts and not self._is_free:
             self._reason = self._crash_loop()
         elif interrupted:
             self._reason = "; a signal asked the job to stop, so it was not restarted"
-        elif status in INVALID_COMMAND_CODES:
+        elif response.action is outcome_lib.Action.END_JOB:
             self._reason = f"; exit code {status} indicates an invalid command, so it was not restarted"
         else:
-            return self._rules.delay_seconds(self.num_attempts)
+            self._num_free += self._is_free
+            self._num_counted += not self._is_free
+            return self._rules.delay_seconds(1 if self._is_free else self._num_counted)
         return None
 
     def announcement(self, delay_seconds: float) -> str:
@@ -142,7 +149,8 @@ class GroupRestarts:
         Returns:
             A line.
         """
-        times = f"restart {self.num_attempts} of {self._rules.max_restarts}"
+        counted = f"restart {self._num_counted} of {self._rules.max_restarts}"
+        times = "preempted, not counted" if self._is_free else counted
         return f"restarting all tasks in {delay_seconds:g} s ({times})"
 
     def report(self, outcome: str) -> list[str]:
@@ -179,7 +187,7 @@ def _was_quick(failed: FailedAttempt) -> bool:
 
 
 def _line(number: int, failed: FailedAttempt) -> str:
-    preempted = " (preempted)" if exit_status(failed.code) == _PREEMPTED else ""
+    preempted = " (preempted)" if outcome_lib.exit_of(failed.code) is outcome_lib.Exit.PREEMPTION else ""
     return (
         f"attempt {number} failed at {failed.failed_at:%Y-%m-%d %H:%M:%S}, {failed.seconds:.1f} s after its "
         f"start: {failed.name} {ending(failed.code)}{preempted}"

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from types import FrameType
 from typing import Protocol
 
-from tfdist_ext.cluster import Task
+from tfdist_ext.cluster import Task, outcome
 from tfdist_ext.launch.supervision.children import Child, Guard, RunningTask
 from tfdist_ext.launch.supervision.console import Console, OneProcessConsole
 from tfdist_ext.launch.supervision.decisions import (
@@ -198,10 +198,10 @@ class Supervisor:
 
     def _ended(self, finish: Finish) -> int:
         """Tells how the job ended, the last failure last."""
-        outcome = "failed" if finish.first_failure else "finished"
+        result = "failed" if finish.first_failure else "finished"
         if finish.code and not finish.first_failure:
-            outcome = f"stopped by {signal.Signals(finish.code - 128).name}"
-        failure, history = finish.first_failure, self._restarts.report(outcome)
+            result = f"stopped by {signal.Signals(finish.code - 128).name}"
+        failure, history = finish.first_failure, self._restarts.report(result)
         if failure is None and self._decisions.first_failure is None:
             self._console.finish(list(map(self._name, self._children)), self._decisions.was_interrupted)
         for line in history:
@@ -271,7 +271,7 @@ class Supervisor:
             return Blame.CAUSE
         self._children[exited.task].join_output(_OUTPUT_SECONDS)
         name = self._name(exited.task)
-        if self._console.is_victim(name):
+        if exited.code in outcome.CONSEQUENCE_CODES or self._console.is_victim(name):
             return Blame.VICTIM
         return Blame.CAUSE if self._console.leader in (None, name) else Blame.FOLLOWER
 
@@ -299,8 +299,12 @@ class Supervisor:
             )
         for action in actions:
             if isinstance(action, Restart):
-                times = f"restart {action.attempt} of {self._rules.worker_restarts}"
+                counted = f"restart {action.attempt} of {self._rules.worker_restarts}"
+                times = "not counted" if action.attempt is None else counted
                 self._say(f"{self._name(task)} {ending(code)}; restarting it alone ({times})")
+        if task in self._decisions.retired:
+            left = len(self._decisions.workers) - len(self._decisions.retired)
+            self._say(f"{self._name(task)} {ending(code)} and has no restarts left; continuing with {left}")
         return actions
 
     def _perform(self, action: Action) -> None:
