@@ -1,7 +1,6 @@
 """What `tfdist-ext manifest` prints is valid, and each of its tasks knows who it is."""
 
 import os
-import subprocess
 
 import jsonschema
 import kubernetes_validate
@@ -10,7 +9,7 @@ import yaml
 
 from tests.processes.engines import kubelet
 from tests.processes.launch.arguments import ARGUMENTS
-from tfdist_ext.cluster import from_slurm, from_tf_config
+from tfdist_ext.cluster import from_tf_config
 from tfdist_ext.launch import manifest
 from tfdist_ext.parameter_server import elastic_setup
 from tfdist_ext.synchronous.elastic import setup as synchronous_setup
@@ -194,116 +193,6 @@ def test_a_wrong_flag_is_named(capsys, argv, words):
     assert ended.value.code == 2 and words in capsys.readouterr().err
 
 
-# Says what the script has asked for, and ends as told.
-FAKE_SRUN = """\
-#!/bin/bash
-printf '%s\\n' "$TFDIST_RESTART_COUNT $*" >> "$FAKE/asked"
-code=$(head -n 1 "$FAKE/codes"); sed -i 1d "$FAKE/codes"
-exit "${code:-0}"
-"""
-FAKE_SCONTROL = '#!/bin/bash\nprintf "%s\\n" "$*" >> "$FAKE/requeued"\n'
-
-
-def attempts(script, folder, codes, **of_slurm):
-    """Runs a batch script whose `srun` ends with these codes; returns its own, and what it asked for."""
-    for name, text in (("srun", FAKE_SRUN), ("scontrol", FAKE_SCONTROL)):
-        (folder / name).write_text(text)
-        (folder / name).chmod(0o755)
-    (folder / "codes").write_text("".join(f"{code}\n" for code in codes))
-    variables = {
-        "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}",
-        "FAKE": str(folder),
-        "SLURM_JOB_ID": "7",
-        **of_slurm,
-    }
-    ended = subprocess.run(["bash", "-c", script], env=variables, capture_output=True, text=True, check=False)
-    requeued = folder / "requeued"
-    asked = (folder / "asked").read_text().splitlines()
-    return ended.returncode, asked, requeued.read_text() if requeued.exists() else ""
-
-
-@pytest.mark.parametrize(
-    ("codes", "expected", "num_attempts", "requeued"),
-    [
-        ([0], 0, 1, ""),
-        ([137, 0], 0, 2, ""),
-        ([1, 1, 1, 1], 1, 3, ""),
-        # No restart mends a wrong command.
-        ([127], 127, 1, ""),
-        # Everybody has saved: Slurm starts the job again when there are nodes.
-        ([143], 0, 1, "requeue 7\n"),
-    ],
-)
-def test_slurm_starts_all_tasks_again_after_a_failure(
-    printed, tmp_path, codes, expected, num_attempts, requeued
-):
-    script = printed("slurm", "--max-restarts", "2", *SCRIPT)
-    code, asked, again = attempts(script, tmp_path, codes)
-    assert (code, len(asked), again) == (expected, num_attempts, requeued)
-    assert [line.split()[0] for line in asked] == [str(number) for number in range(num_attempts)]
-    # The command is handed on as it was given.
-    assert asked[0].endswith("python train.py --name a b")
-
-
-def test_slurm_is_asked_for_what_the_flags_say(printed):
-    script = printed("slurm", "--heterogeneous", *FULL, "--name", "run", "--grace-seconds", "60", *SCRIPT)
-    servers, workers = (
-        dict(
-            line.removeprefix("#SBATCH --").partition("=")[::2]
-            for line in component.splitlines()
-            if line.startswith("#SBATCH")
-        )
-        for component in script.split("#SBATCH hetjob\n")
-    )
-    for options in (servers, workers):
-        assert options["job-name"] == "run" and options["signal"] == "TERM@60" and "requeue" in options
-        assert (options["cpus-per-task"], options["mem-per-cpu"]) == ("4", "2048M")
-    assert (servers["ntasks"], servers.get("gpus-per-task")) == ("3", None)
-    assert (workers["ntasks"], workers["gpus-per-task"]) == ("4", "2")
-
-
-def test_a_slurm_job_fits_one_node_by_default_and_reports_its_idle_gpus(capsys):
-    assert manifest.main(["slurm", *FULL, *SCRIPT]) == 0
-    script, notes = capsys.readouterr()
-    assert "het" not in script and "#SBATCH --ntasks=7\n" in script and "--gpus-per-task=2\n" in script
-    assert "the 6 GPUs of the chief" in notes and "--heterogeneous" in notes
-
-
-@pytest.mark.parametrize("flags", [["--ps", "1"], ["--gpus", "1"]])
-def test_a_heterogeneous_job_needs_servers_and_gpus(capsys, flags):
-    with pytest.raises(SystemExit, match="2"):
-        manifest.main(["slurm", "--heterogeneous", *flags, *SCRIPT])
-    assert "add --ps and --gpus" in capsys.readouterr().err
-
-
-def test_slurms_tasks_are_those_of_the_flags(printed):
-    script = printed("slurm", "--heterogeneous", *FULL, *SCRIPT)
-    (listed,) = (
-        line.partition("=")[2]
-        for line in script.splitlines()
-        if line.startswith("export TFDIST_EXT_SLURM_JOBS")
-    )
-    variables = {
-        "SLURM_STEP_NODELIST": "n[1-7]", "SLURM_STEP_TASKS_PER_NODE": "1(x7)", "TFDIST_EXT_SLURM_JOBS": listed,
-    }  # fmt: skip
-    tasks = [str(from_slurm(environ={**variables, "SLURM_PROCID": str(rank)}).task) for rank in range(7)]
-    # The component without GPUs comes first.
-    jobs = ("chief", "ps", "worker", "evaluator")
-    assert tasks == [f"{job}:{index}" for job in jobs for index in range(COUNTS[job])]
-    assert f"SLURM_PROCID < {tasks.index('worker:0')} || SLURM_PROCID > {tasks.index('worker:2')} " in script
-
-
-def test_one_secret_for_all_tasks_and_none_in_the_script(printed):
-    script = printed("slurm", *SCRIPT)
-    assert "TFDIST_EXT_CLUSTER_SECRET" in script
-    told = subprocess.run(
-        ["bash", "-c", script.split("\n\n", 2)[1] + '\necho "$TFDIST_EXT_CLUSTER_SECRET"'],
-        capture_output=True, text=True, check=True, env={"PATH": os.environ["PATH"]},
-    )  # fmt: skip
-    assert len(told.stdout.strip()) == 64 and int(told.stdout, 16)
-    assert told.stdout.strip() not in script
-
-
 def worker_pod(text):
     spec = list(yaml.safe_load_all(text))[-1]["spec"]
     return spec.get("tfReplicaSpecs", {"Worker": spec})["Worker"]["template"]["spec"]
@@ -322,35 +211,6 @@ def test_kubernetes_passes_arguments_unchanged(printed, kind):
     assert "command" in bare and not bare & set(ARGUMENTS)
 
 
-def output_of_task(script, folder, **of_slurm):
-    """Runs a batch script with an `srun` that starts one task, and returns the output."""
-    assert "\r" not in script
-    srun = """srun() {
-      local export=${SLURM_EXPORT_ENV:-ALL}
-      while [[ $1 == --* ]]; do if [[ $1 == --export=* ]]; then export=${1#*=}; fi; shift; done
-      if [[ $export != ALL ]]; then set -- -i "PATH=$PATH" "$@"; fi
-      for word; do if [[ $word == : ]]; then return 2; fi; done
-      env "$@"
-    }
-    """
-    variables = {"PATH": os.environ["PATH"], "SLURM_JOB_ID": "7", "SLURM_PROCID": "1", **of_slurm}
-    return subprocess.check_output(["bash", "-c", srun + script], env=variables, cwd=folder, timeout=60)
-
-
-@pytest.mark.parametrize("flags", [[], ["--ps", "1"]])
-@pytest.mark.parametrize("omitted", [":", None])
-def test_slurm_passes_arguments_unchanged(printed, tmp_path, flags, omitted):
-    arguments = [*(word for word in ARGUMENTS if word != omitted), os.fsdecode(b"\xff")]
-    output = output_of_task(printed("slurm", *flags, "--", "printf", r"%s\0", *arguments), tmp_path)
-    assert output.split(b"\0")[:-1] == list(map(os.fsencode, arguments))
-
-
-def test_protected_traffic_is_rejected_without_parameter_servers(capsys):
-    with pytest.raises(SystemExit):
-        manifest.main(["slurm", "--protect-traffic", *SCRIPT])
-    assert "add --ps" in capsys.readouterr().err
-
-
 @pytest.mark.parametrize(
     ("flags", "name", "expected"),
     [
@@ -360,37 +220,10 @@ def test_protected_traffic_is_rejected_without_parameter_servers(capsys):
         (["--ps", "1", "--protect-traffic"], "TFDIST_EXT_PROTECT_TRAFFIC", "1"),
     ],
 )
-def test_security_flags_reach_the_tasks(printed, tmp_path, flags, name, expected):
+def test_security_flags_reach_the_tasks(printed, flags, name, expected):
     for kind in ("job", "tfjob"):
         container = worker_container(printed(*KUBERNETES, "--kind", kind, *flags, *SCRIPT))
         assert values(container, 0).get(name, "") == expected
-    script = printed("slurm", *flags, "--", "bash", "-c", f'printf %s "${name}"')
-    assert output_of_task(script, tmp_path).decode() == expected
-
-
-@pytest.mark.parametrize(
-    ("flags", "note"),
-    [
-        ([], "Add --trusted-network"),
-        (["--ps", "2", "--heterogeneous"], "component without GPUs"),
-        (["--trusted-network"], ""),
-    ],
-)
-def test_notes_about_gpus(capsys, flags, note):
-    assert manifest.main(["slurm", "--gpus", "1", *flags, *SCRIPT]) == 0
-    written = capsys.readouterr().err
-    assert note in written and bool(written) == bool(note)
-
-
-def test_srun_gets_the_cpus_and_does_not_bind_gpus(printed, tmp_path):
-    _, (asked,), _ = attempts(printed("slurm", "--cpus", "4", "--gpus", "1", *SCRIPT), tmp_path, [0])
-    assert {"--cpus-per-task=4", "--gpu-bind=none"} <= set(asked.split())
-
-
-@pytest.mark.parametrize(("count", "expected"), [("19", (0, "requeue 7\n")), ("20", (143, ""))])
-def test_slurm_limits_requeues(printed, tmp_path, count, expected):
-    code, asked, requeued = attempts(printed("slurm", *SCRIPT), tmp_path, [143], SLURM_RESTART_COUNT=count)
-    assert (code, requeued) == expected and len(asked) == 1
 
 
 def test_a_tfjob_allows_every_restart_and_has_no_readiness_probe(printed):
@@ -399,14 +232,11 @@ def test_a_tfjob_allows_every_restart_and_has_no_readiness_probe(printed):
     assert "readinessProbe" not in text
 
 
-def test_parameter_server_jobs_get_a_completion_file(printed, tmp_path):
+def test_parameter_server_jobs_get_a_completion_file(printed):
     name = "TFDIST_EXT_COMPLETION_FILE"
     jobs = list(yaml.safe_load_all(printed(*KUBERNETES, *FULL, *SCRIPT)))[3:]
     found = {values(container, 0)[name] for container in containers(jobs).values()}
     assert found == {"/checkpoints/.tfdist-ext/default.train/uid"}
-    script = printed("slurm", "--ps", "1", "--", "bash", "-c", f'mkdir -p "${name}"; printf %s "${name}"')
-    assert output_of_task(script, tmp_path).decode() == f"{tmp_path}/.tfdist-ext-7/0-0"
-    assert not list(tmp_path.iterdir())
 
 
 def test_elastic_pods_know_the_range_and_share_a_completion_file(printed):
@@ -438,11 +268,6 @@ def test_unsupported_elastic_jobs_are_rejected(capsys, flags, message):
     with pytest.raises(SystemExit, match="2"):
         manifest.main([*flags, "--elastic", "2:3", *SCRIPT])
     assert message in capsys.readouterr().err
-
-
-def test_slurms_tasks_get_their_variables_after_sbatch_export_none(printed, tmp_path):
-    script = printed("slurm", "--ps", "1", "--", "printenv", "TFDIST_EXT_SLURM_JOBS")
-    assert output_of_task(script, tmp_path, SLURM_EXPORT_ENV="NONE") == b"chief=1,worker=2,ps=1\n"
 
 
 @pytest.mark.parametrize(

@@ -1,40 +1,123 @@
-"""What makes a training job of Slurm?
+"""Generates the batch script of a Slurm job.
 
-`srun` starts the tasks, and its variables tell each of them who it is: TF_CONFIG is not needed.
+`srun` starts the tasks, which derive the cluster from its variables. The exit code of `srun` is the highest of all
+tasks, so it says neither which task failed first nor whether that matters. Each task therefore reports its exit on
+standard error, and the script applies `cluster.outcome` to these reports. This needs only bash, and no shared files.
 """
 
 from __future__ import annotations
 
-import itertools
 import os
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from tfdist_ext.cluster import environment as environment_lib
-from tfdist_ext.cluster.completion import COMPLETION_FILE
+from tfdist_ext.cluster import mpirun, outcome
+from tfdist_ext.cluster.outcome import Action, Response, Role
 from tfdist_ext.launch.manifests.request import Request
 
-_SCRIPT = """\
-#!/bin/bash
+_SCRIPT = r"""#!/bin/bash
 {options}
 
-# Tasks let nobody in who does not have this.
-export {secret}="${{{secret}:-$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \\n')}}"
-# What Slurm's tasks do, in the order of their numbers.
+# Tasks accept connections only from peers that have this secret.
+export {secret}="${{{secret}:-$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n')}}"
+# The task types, in the order of Slurm's ranks.
 export {jobs}={listed}
 export PYTHONUNBUFFERED=1
-{variables}{trusted_network}{protect_traffic}{worker}
+{variables}
+# Whether the exit of a rank decides the job's outcome, and whether the rank restarts alone instead.
+decides() {{ (({deciding})); }}
+restarts_alone() {{ (({replaceable})); }}
+
+# Runs one task, and reports its exit to `supervise`.
+task() {{
+  local code stopping=0 failures=0
+  # Slurm signals the command too.
+  trap 'stopping=1' TERM INT
+  trap : HUP USR1 USR2
+  # Like srun, find the command in the working directory too.
+  if [[ -x $1 ]] && ! type -P -- "$1" > /dev/null; then set -- "./$1" "${{@:2}}"; fi
+  while true; do
+    "$@"
+    code=$?
+    restarts_alone "$SLURM_PROCID" || break
+    case $code in
+      0 | {invalid}) break ;;
+      {uncounted}) ;;
+      *) ((failures++ < {max_restarts})) || break ;;
+    esac
+    if ((!stopping)); then sleep 1; fi
+    if ((stopping)); then exit "$code"; fi
+    echo "tfdist-ext: restarting task $SLURM_PROCID alone after exit code $code" >&2
+  done
+  echo "tfdist-ext: task $SLURM_PROCID ended with exit code $code" >&2
+  exit "$code"
+}}
+export -f restarts_alone task
+
+# Passes on srun's standard error, stops the tasks once the outcome is known, and returns the deciding exit code.
+supervise() {{
+  local LC_ALL=C line='' part rank code step status=1 cause='' stop_at='' kill_at=''
+  local trained=0 deciding={num_deciding} workers={num_replaceable}
+  local report='^(.*)tfdist-ext: task ([0-9]+) ended with exit code ([0-9]+)$'
+  trap '' TERM  # Without a reader, srun would kill tasks that are saving.
+  while true; do
+    if [[ $stop_at && ! $kill_at ]] && ((SECONDS >= stop_at)); then
+      scancel --quiet --signal=TERM "$SLURM_JOB_ID"
+      kill_at=$((SECONDS + {grace_seconds}))
+    elif [[ $kill_at ]] && ((SECONDS >= kill_at)); then
+      kill "$step"  # srun kills the remaining tasks.
+      kill_at=$((SECONDS + 10))
+    fi
+    IFS= read -r ${{stop_at:+-t 1}} part || {{ (($? > 128)) && line+=$part && continue; }} || break
+    part=$line$part line=''
+    case $part in
+      'tfdist-ext: srun started as '*) step=${{part##* }} && continue ;;
+      *'tfdist-ext: srun returned '*) status=${{part##* }} && break ;;
+    esac
+    if ! [[ $part =~ $report ]]; then printf '%s\n' "$part" >&2 && continue; fi
+    rank=${{BASH_REMATCH[2]}} code=${{BASH_REMATCH[3]}}
+    if ((code == 0)); then
+      printf %s "${{BASH_REMATCH[1]}}" >&2
+      if ((rank == 0)); then trained=1; fi
+      if decides "$rank" && ((--deciding == 0)); then stop_at=$((SECONDS + {wait_seconds})); fi
+      continue
+    fi
+    printf '%s\n' "$part" >&2
+    # Later exits are consequences.
+    if [[ $stop_at ]] && ((SECONDS >= stop_at)); then continue; fi
+    if ((trained)) && ! decides "$rank"; then continue; fi
+    case $code in
+      {invalid}) ;;
+      # The job continues without a worker that has used up its restarts, unless that was the last one.
+      *) if restarts_alone "$rank" && ((--workers > 0)); then continue; fi ;;
+    esac
+    case $code in
+      # Another task has failed, and its own exit may follow.
+      {consequences}) cause=${{cause:-$code}} stop_at=${{stop_at:-$((SECONDS + {wait_seconds}))}} ;;
+      *) cause=$code stop_at=$SECONDS ;;
+    esac
+  done
+  if ((deciding == 0)); then return 0; fi
+  return "${{cause:-$status}}"
+}}
+
 for ((attempt = 0; attempt <= {max_restarts}; attempt++)); do
-  export {restarts}=$((attempt + ${{SLURM_RESTART_COUNT:-0}})){completion}
-  # Who loses a partner ends by itself. Ended by srun instead, it would look as if it had been asked to save.
-  srun {step_options} {command}
+  export {restarts}=$((attempt + ${{SLURM_RESTART_COUNT:-0}}))
+  {{
+    {{
+      srun {step_options} \
+        bash -c 'task "$@"' task {command} 2>&1 >&3 3>&- &
+      echo "tfdist-ext: srun started as $!"
+      wait $!
+      echo "tfdist-ext: srun returned $?"
+    }} | supervise
+  }} 3>&1
   code=$?
   case $code in
-    0) exit 0 ;;
-    # The command itself is wrong.
-    2 | 126 | 127) exit $code ;;
+    0 | {invalid}) exit $code ;;
     # A time limit or preemption. Tasks without checkpoints exit with the same code, so requeues are limited.
-    143)
+    {preempted})
       if ((${{SLURM_RESTART_COUNT:-0}} >= {max_requeues})); then
         echo "tfdist-ext: reached --max-requeues {max_requeues}; submit the job again to resume it" >&2
         exit $code
@@ -43,27 +126,10 @@ for ((attempt = 0; attempt <= {max_restarts}; attempt++)); do
       ;;
   esac
   echo "tfdist-ext: attempt $((attempt + 1)) of {attempts} ended with exit code $code" >&2
+  sleep 1  # A signal for this attempt must not reach the next one.
 done
 exit $code
 """
-_WORKER = """
-# A worker that dies is started again alone, and meanwhile the others go on. What else fails ends the attempt.
-task() {{
-  trap : TERM  # Wait for what it does about SIGTERM.
-  for ((again = 0; ; again++)); do
-    "$@"
-    code=$?
-    if ((SLURM_PROCID < {first} || SLURM_PROCID > {last} || again == {max_restarts})); then exit $code; fi
-    # It has served to the end, the chief is gone, or somebody wants it to end.
-    case $code in 0 | 2 | 8[123] | 126 | 127 | 130 | 143) exit $code ;; esac
-  done
-}}
-export -f task
-# A worker that restarts after the chief has finished finds that recorded here.
-completions="$PWD/.tfdist-ext-$SLURM_JOB_ID"
-trap 'rm -rf "$completions"' EXIT
-"""
-_COMPLETION = f'\n  export {COMPLETION_FILE}="$completions/${{SLURM_RESTART_COUNT:-0}}-$attempt"'
 
 
 def script(request: Request) -> str:
@@ -72,14 +138,13 @@ def script(request: Request) -> str:
     Args:
         request: The job.
     """
-    has_ps = bool(request.shape.num_ps)
     command = _quoted(request.command)
     if ":" in request.command:
         # srun reads a lone colon as the separator of a heterogeneous step, even among the command's arguments.
         command = _quoted(["bash", "-c", f"exec {command}"])
     components = _components(request)
     counts = {job: count for component in components for job, count in component.items()}
-    first = sum(itertools.islice(counts.values(), list(counts).index("worker"))) if "worker" in counts else 0
+    deciding, replaceable = (_ranks(counts, role) for role in (Role.DECIDING, Role.REPLACEABLE))
     return _SCRIPT.format(
         options="\n#SBATCH hetjob\n".join(
             "\n".join(f"#SBATCH --{option}" for option in _options(request, component))
@@ -89,23 +154,51 @@ def script(request: Request) -> str:
         jobs=environment_lib.SLURM_JOBS,
         restarts=environment_lib.RESTART_COUNT,
         listed=",".join(f"{job}={count}" for job, count in counts.items()),
-        worker=_WORKER.format(
-            first=first, last=first + request.shape.num_workers - 1, max_restarts=request.max_restarts
-        )
-        if has_ps
-        else "",
-        command=f"bash -c 'task \"$@\"' task {command}" if has_ps else command,
+        variables="".join(f"export {assignment}\n" for assignment in _assignments(request)),
+        deciding=_is_among(deciding),
+        replaceable=_is_among(replaceable),
+        num_deciding=sum(map(len, deciding)),
+        num_replaceable=sum(map(len, replaceable)),
+        invalid=_pattern(outcome.codes_for(Role.DECIDING, Response(Action.END_JOB))),
+        uncounted=_pattern(outcome.codes_for(Role.REPLACEABLE, Response(Action.RESTART_TASK))),
+        consequences=_pattern(outcome.CONSEQUENCE_CODES),
+        preempted=outcome.PREEMPTED,
+        wait_seconds=round(outcome.CAUSE_WAIT_SECONDS),
+        grace_seconds=request.grace_seconds,
+        command=command,
         max_restarts=request.max_restarts,
         attempts=request.max_restarts + 1,
         max_requeues=request.max_requeues,
         step_options=" ".join(_step_options(request)),
-        completion=_COMPLETION if has_ps else "",
-        variables="".join(
-            f'export {name}="${{{name}:-{value}}}"\n' for name, value in request.variables.items()
-        ),
-        trusted_network=f"export {environment_lib.TRUSTED_NETWORK}=1\n" if request.trusted_network else "",
-        protect_traffic=f"export {environment_lib.PROTECT_TRAFFIC}=1\n" if request.protect_traffic else "",
     )
+
+
+def _ranks(counts: dict[str, int], role: Role) -> list[range]:
+    """Returns the ranks of the tasks with a role, for each task type."""
+    ranks, first = [], 0
+    for job, count in counts.items():
+        if outcome.role_of(job, has_ps="ps" in counts) is role:
+            ranks.append(range(first, first + count))
+        first += count
+    return ranks
+
+
+def _is_among(ranks: Sequence[range]) -> str:
+    return " || ".join(f"$1 >= {one.start} && $1 < {one.stop}" for one in ranks) or "0"
+
+
+def _pattern(codes: Iterable[int]) -> str:
+    return " | ".join(map(str, codes))
+
+
+def _assignments(request: Request) -> list[str]:
+    switches = {
+        f"{environment_lib.TRUSTED_NETWORK}=1": request.trusted_network,
+        f"{environment_lib.PROTECT_TRAFFIC}=1": request.protect_traffic,
+        f"{mpirun.ALL_REDUCE}=mpi": request.mpi is not None,
+    }
+    defaults = [f'{name}="${{{name}:-{value}}}"' for name, value in request.variables.items()]
+    return defaults + [assignment for assignment, is_set in switches.items() if is_set]
 
 
 def _components(request: Request) -> list[dict[str, int]]:
@@ -130,7 +223,9 @@ def _quoted(command: Sequence[str]) -> str:
 def _step_options(request: Request) -> list[str]:
     options = [
         "--distribution=block",
+        # The script stops the tasks. A site's defaults would kill them while they save or export.
         "--kill-on-bad-exit=0",
+        "--wait=0",
         # srun inherits `sbatch --export=NONE`, and would drop the variables and the function that the script exports.
         "--export=ALL",
         # From Slurm 22.05 to 23.11, srun does not inherit this from sbatch.
@@ -139,6 +234,8 @@ def _step_options(request: Request) -> list[str]:
     if request.gpus and not request.shape.num_ps:
         # NCCL fails between tasks of a node that cannot see each other's GPUs. `own_gpus` divides them instead.
         options.append("--gpu-bind=none")
+    if request.mpi is not None:
+        options.append(f"--mpi={request.mpi}")
     if len(_components(request)) > 1:
         options.append("--het-group=0,1")
     return options
