@@ -51,6 +51,18 @@ class ElasticJob(abc.ABC):
         """Returns whether any worker that trains passes True. Returns True while `is_skipping`."""
 
 
+class StopSignal:
+    """SIGTERM in a process whose checkpoint manager defers it.
+
+    Attributes:
+        is_listening: Whether the signal is deferred now.
+        received: Whether it has arrived.
+    """
+
+    is_listening = False
+    received = False
+
+
 class SavableStrategy:
     """What a checkpoint takes of a strategy besides its variables; here that of a strategy that has nothing.
 
@@ -85,6 +97,13 @@ class SavableStrategy:
     @property
     def stop_was_requested(self) -> bool:
         """Whether a task that does not run this program was asked to stop: who sees it saves, and ends the process."""
+        return False
+
+    def follow_stops(self, signal: StopSignal) -> None:
+        """Called whenever a checkpoint manager starts to defer SIGTERM until the end of a step."""
+
+    def begins_pause(self) -> bool:
+        """Called between two steps. Returns whether training now pauses for lack of workers, so that it is saved."""
         return False
 
     def note_stop(self) -> None:

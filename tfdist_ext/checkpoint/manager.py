@@ -101,7 +101,7 @@ class TrainingCheckpointManager:
         self.statistics: dict[str, float] = {
             "num_saves": 0, "blocking_seconds": 0.0, "waited_seconds": 0.0, "persist_seconds": 0.0, "num_bytes": 0,
         }  # fmt: skip
-        self._stop = preemption.StopRequest() if stop_on_sigterm else None
+        self._stop = preemption.StopRequest(savable(state.strategy).follow_stops) if stop_on_sigterm else None
         self.participants = state.participants
         self._asynchronous = asynchronous and not self.participants.reads_together
         self._writer = BackgroundWriter((self.directory.path, self.participants.index))
@@ -199,6 +199,8 @@ class TrainingCheckpointManager:
         reason, stops = self._decision.made(step, now, self._stop_requested)
         if stops:
             self._save_and_exit(metrics)
+        if self._stop is not None and savable(self.state.strategy).begins_pause():
+            reason = reason or "training pauses until workers return"
         if reason is None:
             return False
         logging.info("Saving step %d: %s.", step, reason)
@@ -319,8 +321,9 @@ class TrainingCheckpointManager:
     @property
     def _stop_requested(self) -> bool:
         # Under parameter servers the signal may have come to a task that does not train.
-        elsewhere = savable(self.state.strategy).stop_was_requested
-        return self._stop is not None and (self._stop.received or elsewhere)
+        return self._stop is not None and (
+            self._stop.received or savable(self.state.strategy).stop_was_requested
+        )
 
     def _save_and_exit(self, metrics) -> None:
         logging.warning("Received SIGTERM: saving step %d and exiting.", self.state.step)

@@ -22,6 +22,7 @@ TOKEN = "tfdist_ext_control"
 LEAVING = "notice"
 PING = "ping"
 ABOUT_STOP = "about stop"
+RELEASE = "release"
 _MAX_REASON = 300
 
 
@@ -30,14 +31,34 @@ class ShutdownNotice:
     """The last word of a chief.
 
     Attributes:
-        failed: Whether its process ends because of an uncaught exception.
-        reason: That exception, in one line; else empty.
-        stopped: Whether it ends because some task was asked to stop by SIGTERM.
+        failed: Whether its process ends because of an uncaught exception, or with an exit code of failure.
+        reason: That exception or code, in one line; else empty.
+        stopped: Whether it ends because it or a ps received SIGTERM.
+        lost_peer: Whether the failure is the loss of a ps or of the workers.
     """
 
     failed: bool = False
     reason: str = ""
     stopped: bool = False
+    lost_peer: bool = False
+
+
+@dataclasses.dataclass(frozen=True)
+class StopPoll:
+    """The chief's question whether a task has received SIGTERM.
+
+    Attributes:
+        interval_seconds: When the next one follows.
+    """
+
+    interval_seconds: float
+
+
+class Release:
+    """The chief's permission for a worker that has received SIGTERM to exit."""
+
+
+Command = ShutdownNotice | StopPoll | Release | None
 
 
 def device_of(task: Task) -> str:
@@ -65,7 +86,7 @@ def shutdown_text(notice: ShutdownNotice) -> str:
     Returns:
         A text for `call`.
     """
-    fields = {"failed": notice.failed, "reason": one_line(notice.reason), "stopped": notice.stopped}
+    fields = {**dataclasses.asdict(notice), "reason": one_line(notice.reason)}
     return json.dumps({"command": LEAVING, **fields})
 
 
@@ -128,13 +149,14 @@ def ping(task: Task) -> dict[str, Any]:
     return call(task, json.dumps({"command": PING}))
 
 
-def ask_about_stop(task: Task) -> dict[str, Any]:
+def ask_about_stop(task: Task, interval_seconds: float = 0.0) -> dict[str, Any]:
     """Asks a serving task whether it was asked to stop, and has it note that from now on; see `stopping`.
 
     Runs on: chief, once it is connected; in any thread.
 
     Args:
         task: A ps or worker.
+        interval_seconds: When the next call follows. A worker exits on its own if that call is overdue.
 
     Returns:
         What `ping` returns, and `asked_to_stop`.
@@ -142,7 +164,12 @@ def ask_about_stop(task: Task) -> dict[str, Any]:
     Raises:
         tf.errors.OpError: The task is gone, or does not serve by `serve_until_chief_ends`.
     """
-    return call(task, json.dumps({"command": ABOUT_STOP}))
+    return call(task, json.dumps({"command": ABOUT_STOP, "interval_seconds": interval_seconds}))
+
+
+def release(task: Task) -> None:
+    """Lets a worker that has received SIGTERM exit. Raises as `call` does."""
+    call(task, json.dumps({"command": RELEASE}))
 
 
 class Control:
@@ -150,7 +177,7 @@ class Control:
 
     Args:
         task: The task that serves, for messages.
-        on_command: Is called for every command, in a thread of TensorFlow; given the notice, if it is one.
+        on_command: Is called for every command, in a thread of TensorFlow; with None for a ping.
         about_stop: Is called when the chief wants to know whether this task was asked to stop, and says so.
         gpus: The result of `idle_gpus.keep_needed_gpu`, if the task sees a GPU.
     """
@@ -158,7 +185,7 @@ class Control:
     def __init__(
         self,
         task: Task,
-        on_command: Callable[[ShutdownNotice | None], None],
+        on_command: Callable[[Command], None],
         about_stop: Callable[[], bool] = lambda: False,
         gpus: Mapping[str, Any] | None = None,
     ):
@@ -180,19 +207,27 @@ class Control:
             text: JSON with `command`.
 
         Returns:
-            JSON: who serves, or `error` where the command is none of the three.
+            JSON: who serves, or `error` where the command is unknown.
         """
         try:
             command = json.loads(text)
         except (TypeError, ValueError):
             command = None
         name = command.get("command") if isinstance(command, Mapping) else None
-        if name not in (LEAVING, PING, ABOUT_STOP):
+        if name not in (LEAVING, PING, ABOUT_STOP, RELEASE):
             return json.dumps({"error": "unknown command"}).encode()
-        notice = None
+        heard: Command = None
         if name == LEAVING:
             reason = one_line(str(command.get("reason", "")))
-            notice = ShutdownNotice(bool(command.get("failed")), reason, bool(command.get("stopped")))
-        self._on_command(notice)
+            failed, stopped, lost_peer = (
+                bool(command.get(key)) for key in ("failed", "stopped", "lost_peer")
+            )
+            heard = ShutdownNotice(failed, reason, stopped, lost_peer)
+        elif name == ABOUT_STOP:
+            interval = command.get("interval_seconds")
+            heard = StopPoll(float(interval) if isinstance(interval, (int, float)) else 0.0)
+        elif name == RELEASE:
+            heard = Release()
+        self._on_command(heard)
         more = {"asked_to_stop": self._about_stop()} if name == ABOUT_STOP else {}
         return json.dumps({**self._identity, **more}).encode()

@@ -37,6 +37,8 @@ SPILL = "TFDIST_EXT_SPILL"
 START_TIMEOUT = "TFDIST_EXT_START_TIMEOUT_SECONDS"
 # How long those of parameter servers do, where nobody says: they are many, and come one after the other.
 PATIENCE_SECONDS = 600.0
+# Seconds for which the chief or a parameter server may not respond, because it is frozen or unreachable.
+UNRESPONSIVE_TIMEOUT = "TFDIST_EXT_UNRESPONSIVE_TIMEOUT_SECONDS"
 # Which of the tasks that Slurm starts do what, in the order of their numbers: "chief=1,worker=4,ps=2".
 SLURM_JOBS = "TFDIST_EXT_SLURM_JOBS"
 # "MIN:MAX" workers of an elastic job, and the file in which a task reports its recovery mode. Launchers set both.
@@ -217,6 +219,27 @@ def seconds_to_start(given: float | None) -> float:
         given: What the program says, or None.
     """
     return start_timeout_seconds(default=PATIENCE_SECONDS) if given is None else given
+
+
+def unresponsive_timeout_seconds(given: float | None) -> float:
+    """Returns how long the chief or a parameter server may not respond, TFDIST_EXT_UNRESPONSIVE_TIMEOUT_SECONDS.
+
+    Args:
+        given: The strategy's `startup_timeout_seconds`, which takes precedence.
+
+    Raises:
+        ValueError: The variable is not a positive number.
+    """
+    text = variable(UNRESPONSIVE_TIMEOUT)
+    if given or not text:
+        return given or PATIENCE_SECONDS
+    try:
+        seconds = float(text)
+    except ValueError:
+        seconds = 0.0
+    if not seconds > 0:
+        raise ValueError(f"{UNRESPONSIVE_TIMEOUT} must be a positive number of seconds; received {text!r}.")
+    return seconds
 
 
 def report_directory(environ: Mapping[str, str] | None = None) -> str | None:

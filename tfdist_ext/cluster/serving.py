@@ -6,19 +6,28 @@ with which code, is decided in `ChiefWatch`, which knows no sockets and is told 
 
 from __future__ import annotations
 
+import atexit
+import contextlib
 import dataclasses
 import enum
 import os
 import queue
+import sys
 import threading
 import time
-from typing import Any
+from typing import Any, NoReturn
 
-from tfdist_ext.cluster import completion, environment, idle_gpus, protection
+from tfdist_ext.cluster import completion, environment, idle_gpus, protection, task_exit
 from tfdist_ext.cluster.addresses import split_address, words_if_elsewhere
-from tfdist_ext.cluster.control import TOKEN, Control, ShutdownNotice
+from tfdist_ext.cluster.control import TOKEN, Command, Control, Release, ShutdownNotice, StopPoll
 from tfdist_ext.cluster.ports import socket_of_both_families
-from tfdist_ext.cluster.reachability import QUIET_SECONDS, Listening, how_it_listens, to_standard_error
+from tfdist_ext.cluster.reachability import (
+    QUIET_SECONDS,
+    Listening,
+    answers,
+    how_it_listens,
+    to_standard_error,
+)
 from tfdist_ext.cluster.server import keep_freed_memory, start_server
 from tfdist_ext.cluster.specification import ClusterSpecification, Task
 from tfdist_ext.cluster.stopping import StopNote
@@ -32,19 +41,23 @@ _BETWEEN_SECONDS_AT_FIRST = 0.25
 _BETWEEN_SECONDS_AT_THE_END = 0.1
 # The chief says notice a moment before its end; what it does in that moment may still need this task.
 _LINGER_SECONDS = 10.0
+# How late the chief's next poll may be before a worker that has received SIGTERM exits without a release.
+_LATE_POLL_SECONDS = 3.0
+# A longer gap between two probes means that this process was suspended, probably together with the chief.
+_LONGEST_GAP_SECONDS = 15.0
 
 
 class ServingExit(enum.IntEnum):
     """The exit codes of a task that served.
 
     Attributes:
-        CHIEF_ENDED: The chief's script finished or called `sys.exit`.
-        CHIEF_FAILED: The chief reported an uncaught exception.
-        CHIEF_LOST: The chief was killed, crashed or became unreachable.
+        CHIEF_ENDED: The chief exited with code 0.
+        CHIEF_FAILED: The chief reported an uncaught exception or another exit code.
+        CHIEF_LOST: The chief was killed, crashed, stopped responding, or lost a ps or all workers.
         CHIEF_NEVER_CAME: Nothing ever listened at the address of the chief.
         INTERRUPTED: SIGINT (Ctrl-C).
-        STOPPED: A task received SIGTERM, and the chief saved and exited. Without checkpointing, SIGTERM has its
-            default effect.
+        STOPPED: This worker received SIGTERM. Or the chief or a ps did, and the chief saved and exited; without
+            checkpointing, SIGTERM has its default effect on these two.
     """
 
     CHIEF_ENDED = 0
@@ -75,9 +88,10 @@ class ChiefWatch:
         chief: How to name the chief, with its address.
         startup_timeout_seconds: How long to wait for the chief to be there at all.
         chief_timeout_seconds: How long a chief that was there may be away, while its machine answers.
-        silence_timeout_seconds: How long its machine, or the way to it, may give no answer at all. The chief waits as
-            long for a ps.
+        silence_timeout_seconds: How long its server may not respond, because it is frozen or unreachable. The chief
+            waits as long for a ps.
         started: The time of the beginning, in seconds.
+        leaves_alone: Whether this task exits after SIGTERM while the chief continues, as a worker does.
     """
 
     def __init__(
@@ -88,6 +102,7 @@ class ChiefWatch:
         chief_timeout_seconds: float,
         silence_timeout_seconds: float | None = None,
         started: float,
+        leaves_alone: bool = False,
     ):
         self._chief = chief
         self._startup_timeout_seconds = startup_timeout_seconds
@@ -98,7 +113,11 @@ class ChiefWatch:
         self._started = started
         self._last_seen: float | None = None
         self._notice: ShutdownNotice | None = None
-        self._is_asked_to_stop = False
+        self._leaves_alone = leaves_alone
+        self._last_answer: float | None = None
+        self._is_asked_to_stop = self._is_released = False
+        self._poll_interval: float | None = None
+        self._stays_until = started
         self._linger_until = 0.0
         self._next_words = started + QUIET_SECONDS
 
@@ -109,52 +128,99 @@ class ChiefWatch:
             return _BETWEEN_SECONDS_AT_THE_END
         return _BETWEEN_SECONDS_AT_FIRST if self._last_seen is None else _BETWEEN_SECONDS
 
-    def heard(self, notice: ShutdownNotice | None, now: float) -> None:
+    def heard(self, command: Command, now: float) -> None:
         """Learns that the chief has sent a command.
 
         Args:
-            notice: Its last word, if it was that; of two, the first counts.
+            command: The command. Of two shutdown notices, the first counts.
             now: The time, in seconds.
         """
-        self._last_seen = now
-        if notice is not None and self._notice is None:
-            self._notice = notice
+        self._last_seen = self._last_answer = now
+        if isinstance(command, ShutdownNotice) and self._notice is None:
+            self._notice = command
             self._linger_until = now + _LINGER_SECONDS
+        elif isinstance(command, StopPoll):
+            self._poll_interval = command.interval_seconds
+            self._await_poll(now)
+        elif isinstance(command, Release):
+            self._is_released = True
 
-    def asked_to_stop(self) -> None:
-        """Learns that this task got SIGTERM, and that the chief knows or will."""
+    def asked_to_stop(self, now: float) -> None:
+        """Learns that this task got SIGTERM."""
         self._is_asked_to_stop = True
+        self._await_poll(now)
 
-    def probed(self, alive: bool, now: float, is_silent: bool = False) -> Ending | None:
+    def _await_poll(self, now: float) -> None:
+        if self._poll_interval is not None:
+            self._stays_until = now + self._poll_interval + _LATE_POLL_SECONDS
+
+    def suspended(self, seconds: float) -> None:
+        """Excludes time in which this process did not run from the timeouts for a chief that has been seen."""
+        if self._last_seen is not None:
+            self._last_seen += seconds
+        if self._last_answer is not None:
+            self._last_answer += seconds
+
+    def needs_answer(self, now: float) -> bool:
+        """Returns whether the next probe must check that the chief responds. A recent command has shown that."""
+        if self._notice is not None or self._is_asked_to_stop and self._leaves_alone:
+            return False
+        return self._last_answer is None or now - self._last_answer >= _BETWEEN_SECONDS
+
+    def departure(self, now: float) -> Ending | None:
+        """Returns the ending of a worker that has received SIGTERM, once the chief no longer needs it."""
+        if not (self._leaves_alone and self._is_asked_to_stop and self._notice is None):
+            return None
+        if self._is_released or now >= self._stays_until:
+            return Ending(ServingExit.STOPPED, "it received SIGTERM, and the job can continue without it")
+        return None
+
+    def probed(
+        self, alive: bool, now: float, is_silent: bool = False, answered: bool = True
+    ) -> Ending | None:
         """Learns whether something listens at the address of the chief.
 
         Args:
-            alive: Whether the chief's process can be reached.
+            alive: Whether the chief's port accepts connections, as that of a frozen process does too.
             now: The time, in seconds.
             is_silent: Whether there was no answer at all, so that nobody knows.
+            answered: Whether the chief's server has responded to this probe, if the port is open.
 
         Returns:
             How to end, or None to go on.
         """
         if alive:
             self._last_seen = now
+            if answered:
+                self._last_answer = now
         if self._notice is not None:
             return None if alive and now < self._linger_until else self._ending_after(self._notice)
         if self._is_asked_to_stop and not alive:
             return Ending(ServingExit.STOPPED, f"SIGTERM, and {self._chief} is unreachable")
         if self._last_seen is None:
             return self._ending_of_nobody(now - self._started)
+        if alive or is_silent:
+            return self._ending_of_silence(now, "it is frozen" if alive else "its host is unreachable")
         gone = now - self._last_seen
-        if gone < (self._silence_timeout_seconds if is_silent else self._chief_timeout_seconds):
+        if gone < self._chief_timeout_seconds:
             return None
-        why = (
-            "its host is unreachable (startup_timeout_seconds)"
-            if is_silent
-            else "it was killed, or this task cannot reach it any more"
-        )
         return Ending(
             ServingExit.CHIEF_LOST,
-            f"{self._chief} has been gone for {gone:.0f} s without a shutdown notice: {why}",
+            f"{self._chief} has been gone for {gone:.0f} s without a shutdown notice: it was killed, or this task "
+            "cannot reach it any more",
+        )
+
+    def _ending_of_silence(self, now: float, cause: str) -> Ending | None:
+        if self._last_answer is None:  # The server is still starting.
+            since, timeout = self._started, max(self._startup_timeout_seconds, self._silence_timeout_seconds)
+        else:
+            since, timeout = self._last_answer, self._silence_timeout_seconds
+        if now - since < timeout:
+            return None
+        return Ending(
+            ServingExit.CHIEF_LOST,
+            f"{self._chief} has not responded for {now - since:.0f} s: {cause}. To wait longer, set "
+            f"{environment.UNRESPONSIVE_TIMEOUT} or `startup_timeout_seconds`",
         )
 
     def words(self, now: float) -> str | None:
@@ -176,7 +242,8 @@ class ChiefWatch:
             return Ending(ServingExit.STOPPED, f"{self._chief} has saved and ended, because of SIGTERM")
         if not notice.failed:
             return Ending(ServingExit.CHIEF_ENDED, f"{self._chief} has ended")
-        return Ending(ServingExit.CHIEF_FAILED, f"{self._chief} has failed: {notice.reason}")
+        code = ServingExit.CHIEF_LOST if notice.lost_peer else ServingExit.CHIEF_FAILED
+        return Ending(code, f"{self._chief} has failed: {notice.reason}")
 
     def _ending_of_nobody(self, waited: float) -> Ending | None:
         if waited < self._startup_timeout_seconds:
@@ -201,15 +268,15 @@ def serve_until_chief_ends(
     protect_traffic: bool | None = None,
     cluster_secret: str | None = None,
 ) -> int:
-    """Serves this task to the chief until the chief's process ends.
+    """Serves this task to the chief until the chief's process ends, or until this worker receives SIGTERM.
 
     Runs on: ps and workers, in the main thread.
 
     Args:
         specification: The cluster as this task sees it.
         startup_timeout_seconds: Timeout for the chief to start; progress is written to standard error. Defaults to
-            TFDIST_EXT_START_TIMEOUT_SECONDS, or 600. The argument also sets how long the chief's host may be
-            unreachable later (600 by default).
+            TFDIST_EXT_START_TIMEOUT_SECONDS, or 600. The argument also sets how long the chief may be frozen or
+            unreachable later, which defaults to TFDIST_EXT_UNRESPONSIVE_TIMEOUT_SECONDS, or 600.
         chief_timeout_seconds: How long the port of a previously running chief may be closed while its host is
             reachable.
         protect_traffic: See `ParameterServerStrategy`.
@@ -234,28 +301,29 @@ def serve_until_chief_ends(
     """
     chief = _chief_of(specification)
     secret = protection.required_secret(protect_traffic, cluster_secret)
-    commands: queue.SimpleQueue[ShutdownNotice | _Word | None] = queue.SimpleQueue()
-    note = StopNote(specification.task, lambda: commands.put(_Word.ASKED_TO_STOP))
-
-    def about_stop() -> bool:
-        commands.put(_Word.HOLD)
-        return note.is_asked
-
-    completion.register()
-    usage = idle_gpus.keep_needed_gpu(specification, computes=specification.task.type == "worker")
-    control = Control(specification.task, commands.put, about_stop, usage if usage["offered"] else None)
-    _start_once(specification, control, secret)
+    task, is_worker = specification.task, specification.task.type == "worker"
     watch = ChiefWatch(
         f"{chief} at {specification.address_of(chief)}",
         startup_timeout_seconds=environment.seconds_to_start(startup_timeout_seconds),
         chief_timeout_seconds=chief_timeout_seconds,
-        silence_timeout_seconds=startup_timeout_seconds or environment.PATIENCE_SECONDS,
+        silence_timeout_seconds=environment.unresponsive_timeout_seconds(startup_timeout_seconds),
         started=time.monotonic(),
+        leaves_alone=is_worker,
     )
+    commands: queue.SimpleQueue[Command | _Sigterm] = queue.SimpleQueue()
+    note = StopNote(lambda: commands.put(_Sigterm()))
     try:
-        ending = _follow(watch, specification.address_of(chief), commands, note)
+        if is_worker:
+            note.hold()
+        completion.register()
+        usage = idle_gpus.keep_needed_gpu(specification, computes=is_worker)
+        control = Control(task, commands.put, lambda: note.is_asked, usage if usage["offered"] else None)
+        _start_once(specification, control, secret)
+        ending = _follow(task, watch, specification.address_of(chief), commands, note)
     except KeyboardInterrupt:
         ending = Ending(ServingExit.INTERRUPTED, "interrupted")
+    finally:
+        note.let_go()
     if ending.code is not ServingExit.CHIEF_ENDED:
         message = (
             f"{specification.task} ends with exit code {ending.code:d}: {ending.message.removesuffix('.')}."
@@ -266,34 +334,73 @@ def serve_until_chief_ends(
     return int(ending.code)
 
 
-class _Word(enum.Enum):
-    """What the main thread hears besides the chief's commands."""
+def exit_task(code: int) -> NoReturn:
+    """Raises `SystemExit` for a task that has served, and ends the process right after its exit handlers.
 
-    HOLD = "note SIGTERM from now on"
-    ASKED_TO_STOP = "SIGTERM has come"
+    The chief may still call the server. A call that needs Python while the interpreter shuts down aborts the process.
+    """
+    if code:
+        task_exit.record_code()
+        atexit.register(id, _ExitAfterHandlers())
+    sys.exit(code)
 
 
-def _follow(watch: ChiefWatch, address: str, commands: queue.SimpleQueue, note: StopNote) -> Ending:
-    """Probes the chief and hears what it says until it is time to end."""
-    while True:
-        found = how_it_listens(address, _PROBE_SECONDS)
-        alive, is_silent = found is Listening.ACCEPTED, found is Listening.SILENT
-        if not alive and completion.is_finished():
-            watch.heard(ShutdownNotice(), time.monotonic())
-        if (ending := watch.probed(alive, time.monotonic(), is_silent)) is not None:
-            return ending
-        if (words := watch.words(time.monotonic())) is not None:
-            to_standard_error(words)
+class _ExitAfterHandlers:
+    """Ends the process when `atexit` releases its arguments, which it does after the last handler."""
+
+    def __del__(self) -> None:
+        for stream in (sys.stdout, sys.stderr):
+            with contextlib.suppress(OSError, ValueError):
+                stream.flush()
+        os._exit(task_exit.code())
+
+
+class _Sigterm:
+    """Wakes the main thread after the signal."""
+
+
+def _follow(
+    task: Task, watch: ChiefWatch, address: str, commands: queue.SimpleQueue, note: StopNote
+) -> Ending:
+    """Probes the chief and receives its commands until it is time to end."""
+    probed_at = now = time.monotonic()
+    ending = None if note.is_asked else _probe(watch, address)
+    while ending is None:
         try:
-            word = commands.get(timeout=watch.pause_seconds)
+            command = commands.get(timeout=max(0.0, probed_at + watch.pause_seconds - time.monotonic()))
         except queue.Empty:
-            continue
-        if word is _Word.HOLD:
-            note.hold()
-        elif word is _Word.ASKED_TO_STOP:
-            watch.asked_to_stop()
+            pass
         else:
-            watch.heard(word, time.monotonic())
+            if isinstance(command, _Sigterm):
+                watch.asked_to_stop(time.monotonic())
+                if task.type == "ps":
+                    to_standard_error(
+                        f"{task} was asked to stop by SIGTERM; it ends when the chief has saved"
+                    )
+            else:
+                watch.heard(command, time.monotonic())
+                if isinstance(command, StopPoll):
+                    note.hold()
+        before, now = now, time.monotonic()
+        if now - before > _LONGEST_GAP_SECONDS:
+            watch.suspended(now - before)
+        ending = watch.departure(now)
+        if ending is None and now >= probed_at + watch.pause_seconds:
+            ending, probed_at = _probe(watch, address), time.monotonic()
+    return ending
+
+
+def _probe(watch: ChiefWatch, address: str) -> Ending | None:
+    found = how_it_listens(address, _PROBE_SECONDS)
+    alive, is_silent = found is Listening.ACCEPTED, found is Listening.SILENT
+    # gRPC's own threads respond, so a chief that holds the interpreter's lock does too.
+    answered = alive and watch.needs_answer(time.monotonic()) and answers(address, _PROBE_SECONDS)
+    if not alive and completion.is_finished():
+        watch.heard(ShutdownNotice(), time.monotonic())
+    ending = watch.probed(alive, time.monotonic(), is_silent, answered)
+    if ending is None and (words := watch.words(time.monotonic())) is not None:
+        to_standard_error(words)
+    return ending
 
 
 def _chief_of(specification: ClusterSpecification) -> Task:

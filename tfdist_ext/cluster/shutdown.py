@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import dataclasses
 import os
 import queue
 import sys
@@ -11,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from types import TracebackType
 
-from tfdist_ext.cluster import completion
+from tfdist_ext.cluster import completion, outcome, task_exit
 from tfdist_ext.cluster.control import ShutdownNotice, call, shutdown_text
 from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.cluster.reachability import listening, to_standard_error
@@ -53,6 +54,7 @@ def tell_of_shutdown_at_exit(
         if _teller is None:
             _teller = ShutdownTeller(_tell)
             sys.excepthook = _teller.chained(sys.excepthook)
+            task_exit.record_code()
             atexit.register(_teller.say)
         _teller.add(addresses)
 
@@ -67,6 +69,17 @@ def say_at_exit(notice: ShutdownNotice) -> None:
     """
     if _teller is not None:
         _teller.notice = notice
+
+
+def notice_for_exit(notice: ShutdownNotice, code: int) -> ShutdownNotice:
+    """Returns what the tasks are told about a chief that has chosen `notice` and exits with `code`."""
+    kind = outcome.exit_of(code)
+    if kind is outcome.Exit.SUCCESS or notice.stopped:
+        return notice
+    if kind is outcome.Exit.PREEMPTION:
+        return ShutdownNotice(stopped=True)
+    notice = notice if notice.failed else ShutdownNotice(failed=True, reason=f"exit code {code}")
+    return dataclasses.replace(notice, lost_peer=kind is outcome.Exit.LOST_PEER)
 
 
 class ShutdownTeller:
@@ -129,6 +142,7 @@ class ShutdownTeller:
         # A forked child that ends is not the chief that ends.
         if os.getpid() != self._pid:
             return
+        self.notice = notice_for_exit(self.notice, task_exit.code())
         if not (self.notice.failed or self.notice.stopped):
             completion.mark_finished()
         deadline = time.monotonic() + deadline_seconds

@@ -1,7 +1,7 @@
-"""How does the chief learn that a ps or a worker was asked to stop, in time to save?
+"""Lets the chief learn that a ps has received SIGTERM, in time to save.
 
-TensorFlow's servers are called and never call. So the chief asks each task now and then, once somebody on the chief
-wants to know; from then on SIGTERM does not end the task on the spot, but with the chief.
+TensorFlow's servers cannot call the chief, so it polls each ps once a checkpoint manager needs to know. From then on,
+SIGTERM ends a ps only together with the chief. For workers, see `parameter_server.engine.departures`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from typing import Any
 
 from tfdist_ext.cluster.control import ShutdownNotice, ask_about_stop
 from tfdist_ext.cluster.in_process import runs_in_this_process
-from tfdist_ext.cluster.reachability import to_standard_error
 from tfdist_ext.cluster.shutdown import say_at_exit
 from tfdist_ext.cluster.specification import ClusterSpecification, Task
 from tfdist_ext.daemon_threads import DaemonThread
@@ -33,17 +32,17 @@ class StopNote:
     """SIGTERM at a task that serves.
 
     Args:
-        task: The task.
         wake: Called when the signal has come, in the main thread.
 
     Attributes:
         is_asked: True once it has come.
     """
 
-    def __init__(self, task: Task, wake: Callable[[], None]):
+    def __init__(self, wake: Callable[[], None]):
         self.is_asked = False
-        self._task, self._wake = task, wake
+        self._wake = wake
         self._holds = False
+        self._previous: Any = None
 
     def hold(self) -> None:
         """Takes the signal over. Repeating it has no effect, because the chief needs this task to save.
@@ -54,13 +53,17 @@ class StopNote:
             return
         if signal.getsignal(signal.SIGTERM) is signal.SIG_IGN:
             return  # Whoever had it ignored wants the task to go on.
-        signal.signal(signal.SIGTERM, self._note)
+        self._previous = signal.signal(signal.SIGTERM, self._note)
         self._holds = True
+
+    def let_go(self) -> None:
+        """Restores the previous handler, unless the signal has arrived."""
+        if self._holds and not self.is_asked:
+            signal.signal(signal.SIGTERM, self._previous or signal.SIG_DFL)
 
     def _note(self, signum: int, frame: Any) -> None:
         self.is_asked = True
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        to_standard_error(f"{self._task} was asked to stop by SIGTERM; it ends when the chief has saved")
         self._wake()
 
 
@@ -107,7 +110,7 @@ class StopWatch:
 
 
 def asked_to_stop(specification: ClusterSpecification) -> Task | None:
-    """Returns a ps or worker that got SIGTERM, None where there is none.
+    """Returns a ps that got SIGTERM, None where there is none.
 
     Runs on: chief, once it is connected. From the first call on the tasks note the signal and go on serving until the
     chief ends, which they expect to happen soon: they end at once if it is not there. Of a cluster inside this process
@@ -119,7 +122,7 @@ def asked_to_stop(specification: ClusterSpecification) -> Task | None:
     global _watch
     with _lock:
         if _watch is None:
-            tasks = [task for task, _ in specification.members if task.type in ("ps", "worker")]
+            tasks = [task for task, _ in specification.members if task.type == "ps"]
             _watch = StopWatch([] if runs_in_this_process(specification) else tasks, ask_about_stop)
             _watch.start()
     return _watch.task

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import sys
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -21,10 +20,10 @@ from tfdist_ext import compat, deprecated, errors
 from tfdist_ext.cluster import environment, protection, task_exit
 from tfdist_ext.cluster.reachability import wait_for_tasks
 from tfdist_ext.cluster.resolver import resolve_for_parameter_servers
-from tfdist_ext.cluster.serving import serve_until_chief_ends
+from tfdist_ext.cluster.serving import exit_task, serve_until_chief_ends
 from tfdist_ext.cluster.shutdown import tell_of_shutdown_at_exit
 from tfdist_ext.cluster.stopping import asked_to_stop, stop_all_at_exit
-from tfdist_ext.contracts import SavableStrategy
+from tfdist_ext.contracts import SavableStrategy, StopSignal
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.elastic.options import Elastic
 from tfdist_ext.keras_seams.hooks import HookedStrategy
@@ -39,7 +38,7 @@ from tfdist_ext.parameter_server.saved_ledger import SavedLedger
 from tfdist_ext.parameter_server.variables import FULL_PS_BYTES, VariablePlacer, device_of_task
 from tfdist_ext.placement import PlacementTable
 from tfdist_ext.step import replica_state
-from tfdist_ext.update_policies import Asynchronous
+from tfdist_ext.update_policies import Asynchronous, Synchronous
 
 _TOO_FEW = ("wait", "shrink", "fail")
 
@@ -152,7 +151,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
     Runs on: every task, with the same script. On the chief, the constructor connects to the cluster. On an
     evaluator, the strategy uses one local device. On a ps or worker, the constructor serves until the chief exits
     and then exits the process: with code 0 on success, 81 if the chief raised an exception, 82 if it was lost, and
-    83 if it never started.
+    83 if it never started. A worker that receives SIGTERM hands back its batches and exits alone, with 143.
 
     Each batch produces one push of gradients. `update_policy` decides which pushes are applied, when, and at what
     staleness. Dropped pushes are counted in `statistics` and emitted as events. No update is applied while the
@@ -181,8 +180,9 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         transfer_dtype: "bfloat16" rounds variables and gradients for transfer, which halves the traffic.
         delay_compensation: `tfdist_ext.DelayCompensation`, or None.
         startup_timeout_seconds: Timeout for all tasks to start. Defaults to TFDIST_EXT_START_TIMEOUT_SECONDS, or
-            600. The argument also sets the timeouts for a step, an unresponsive ps and an unreachable chief (600 by
-            default), so both sides of a network partition exit after at most this time.
+            600. The argument also sets the timeout for a step (600 by default), and that for a frozen or unreachable
+            ps or chief (TFDIST_EXT_UNRESPONSIVE_TIMEOUT_SECONDS, or 600), so both sides of a network partition exit
+            after at most this time.
         elastic: A `tfdist_ext.Elastic`. Workers beyond `max_workers` are spares, `evict` replaces slow workers, and
             training pauses for up to `timeout_seconds` with fewer than `min_workers`. Defaults to the range of
             `tfdist-ext run --elastic`, or else to using every available worker.
@@ -266,7 +266,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         # Refuses here what does not fit the number of workers, and not when training begins.
         self.update_policy.rule(self.max_workers, too_few_workers)
         if specification.task.type in ("ps", "worker"):
-            sys.exit(
+            exit_task(
                 serve_until_chief_ends(
                     specification,
                     startup_timeout_seconds=startup_timeout_seconds,
@@ -275,6 +275,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
                 )
             )
         secret = protection.required_secret(protect_traffic, cluster_secret)
+        unresponsive_seconds = environment.unresponsive_timeout_seconds(startup_timeout_seconds)
         require_one_cluster(specification)
         task_exit.watch()
         wait_for_tasks(specification, timeout_seconds=environment.seconds_to_start(startup_timeout_seconds))
@@ -286,6 +287,9 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         tell_of_shutdown_at_exit(specification)
         self.idle_gpus = check_tasks(specification)
         self.patience_seconds = startup_timeout_seconds or environment.PATIENCE_SECONDS
+        self._threads = WorkerThreads.shared(specification, self._connection.server_def)
+        self._threads.members.timeout_seconds = self.worker_timeout_seconds
+        self._threads.servers.account.patience_seconds = unresponsive_seconds
         keras_loop.install()
         self.keras_hooks = keras_loop.ParameterServerHooks(self)
         self.tell_that_it_was_made(
@@ -358,12 +362,13 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
 
     @functools.cached_property
     def worker_threads(self) -> WorkerThreads:
-        """The threads of the workers, started at first use; all strategies of the process share them."""
+        """The threads of the workers; all strategies of the process share them."""
         if self.runs_alone:
             raise RuntimeError(
                 "An evaluator is not connected to the workers. Create the coordinator on the chief only."
             )
-        return WorkerThreads.shared(self.specification, self._connection.server_def)
+        self._threads.is_in_use = True
+        return self._threads
 
     def version_variable(self) -> tf.Variable:
         """Returns the variable on ps:0 that counts the steps applied in this cluster."""
@@ -374,11 +379,25 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
 
     @property
     def stop_was_requested(self) -> bool:
-        """Whether a worker or ps has received SIGTERM.
+        """Whether a ps has received SIGTERM.
 
-        After the first query, tasks only record the signal. The caller must then save and exit.
+        After the first query, they only record the signal. The caller must then save and exit.
         """
         return not self.runs_alone and asked_to_stop(self.specification) is not None
+
+    def follow_stops(self, signal: StopSignal) -> None:
+        """See `SavableStrategy`."""
+        if self.runs_alone:
+            return
+        needed = 1 if self.active_workers is None else self.active_workers.min_workers
+        if self.too_few_workers == "fail" and isinstance(self.update_policy, Synchronous):
+            needed = max(needed, self.max_workers - self.update_policy.num_backup_workers)
+        self._threads.departures.follow(signal, needed)
+        asked_to_stop(self.specification)  # From now on, a ps defers the signal too.
+
+    def begins_pause(self) -> bool:
+        """See `SavableStrategy`."""
+        return not self.runs_alone and self._threads.departures.begins_pause()
 
     def note_stop(self) -> None:
         """Has the workers and ps end with exit code 143 when this process ends."""

@@ -36,7 +36,7 @@ class WholeStepProgram(BatchProgram):
     """
 
     halves = fetch = None
-    steps_locally = False
+    steps_locally = updates_directly = False
     sends_at_once = True
     # A batch alone needs no random numbers.
     traced = types.SimpleNamespace(uses_stream_index=False)

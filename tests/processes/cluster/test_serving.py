@@ -11,7 +11,7 @@ import pytest
 
 from tests.unit.cluster.processes import Job, environment_of_a_task
 from tfdist_ext.cluster import ClusterSpecification, ServingExit, Task, serve_until_chief_ends
-from tfdist_ext.cluster.control import Control, ShutdownNotice, shutdown_text
+from tfdist_ext.cluster.control import Control, ShutdownNotice, StopPoll, shutdown_text
 from tfdist_ext.cluster.reachability import Listening, how_it_listens
 from tfdist_ext.cluster.serving import ChiefWatch
 from tfdist_ext.cluster.stopping import StopWatch
@@ -116,7 +116,7 @@ def test_after_a_goodbye_the_task_serves_until_the_chief_is_gone(notice, code, m
 def test_a_task_that_was_asked_to_stop_waits_for_the_chief_while_that_is_there():
     asked = watch()
     asked.probed(True, 10.0)
-    asked.asked_to_stop()
+    asked.asked_to_stop(10.0)
     assert asked.probed(True, 30.0) is None
     # Nobody can save any more: 143 is 128 + SIGTERM.
     ending = asked.probed(False, 30.1)
@@ -129,7 +129,7 @@ def test_a_task_says_whether_it_was_asked_to_stop():
     asked = [json.loads(control(b'{"command": "about stop"}'))["asked_to_stop"] for _ in range(2)]
     assert asked == [False, True]
     assert "asked_to_stop" not in json.loads(control(b'{"command": "ping"}'))
-    assert heard == [None, None, None]
+    assert heard == [StopPoll(0.0), StopPoll(0.0), None]
 
 
 def test_the_chief_learns_who_was_asked_to_stop_though_another_task_is_gone():
@@ -149,7 +149,7 @@ def test_the_chief_learns_who_was_asked_to_stop_though_another_task_is_gone():
     assert set(pauses) == {0.5, 2.0}
 
 
-def test_a_task_obeys_three_commands_and_nothing_else():
+def test_a_task_obeys_its_commands_and_nothing_else():
     heard = []
     control = Control(Task("worker", 1), heard.append)
     identity = json.loads(control(b'{"command": "ping"}'))

@@ -75,12 +75,12 @@ def saved_steps(directory):
 
 
 @pytest.mark.parametrize("size", short([1], [1, 5]))
-def test_c6_sigterm_at_a_worker_makes_the_chief_save_and_everybody_end_with_143(tmp_path, size):
+def test_sigterm_at_a_ps_makes_the_chief_save_and_everybody_end_with_143(tmp_path, size):
     with Job(tmp_path, step=25, steps_per_execution=size) as job:
         job.read("at the step")
-        job.processes[Task("worker", 0)].send_signal(signal.SIGTERM)
+        job.processes[Task("ps", 0)].send_signal(signal.SIGTERM)
         assert job.exit_codes() == {str(task): int(ServingExit.STOPPED) for task in TASKS}
-    assert "worker:0 was asked to stop by SIGTERM" in (tmp_path / "worker-0.log").read_text()
+    assert "ps:0 was asked to stop by SIGTERM" in (tmp_path / "ps-0.log").read_text()
     # Saved where it was, and not only at the last tenth step.
     assert saved_steps(tmp_path)[-1] >= 25
 

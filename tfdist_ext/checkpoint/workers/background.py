@@ -14,6 +14,7 @@ from collections.abc import Callable, Hashable
 from absl import logging
 
 from tfdist_ext import errors
+from tfdist_ext.cluster import control, shutdown
 
 _SAY_WAITING_AFTER_SECONDS = 5.0
 # To the scheduler a thread of this niceness is worth a thirtieth of one of training: it gets what training leaves, and
@@ -39,6 +40,11 @@ def _end_with_unheard_errors() -> None:
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(1)
+
+
+def _report_unheard_errors() -> None:
+    if _unheard:
+        shutdown.say_at_exit(control.ShutdownNotice(failed=True, reason="its last checkpoint was not saved"))
 
 
 class BackgroundWriter:
@@ -108,6 +114,7 @@ class BackgroundWriter:
         except BaseException as error:  # noqa: BLE001 - raised again by the next call
             self._error = error
             _unheard.append(error)
+            atexit.register(_report_unheard_errors)  # Runs before the handler that notifies the other tasks.
             logging.error("A checkpoint could not be saved: %s", error)
 
 

@@ -5,39 +5,47 @@ from __future__ import annotations
 import atexit
 import signal
 import threading
+from collections.abc import Callable
 from typing import Any
 
 from absl import logging
+
+from tfdist_ext.contracts import StopSignal
 
 # 128 + SIGTERM, what a shell shows for a process that SIGTERM ended.
 EXIT_CODE = 143
 
 
-class StopRequest:
+class StopRequest(StopSignal):
     """Notes SIGTERM for the training loop, which saves and ends at the next step.
 
     Further signals have no effect until `stop_listening`, because launchers forward the signal that a host has already
     sent to every process.
+
+    Args:
+        on_listen: Called with this object when it takes the signal over.
     """
 
-    def __init__(self):
+    def __init__(self, on_listen: Callable[[StopSignal], None] = lambda signal: None):
+        self._on_listen = on_listen
         self.received = False
         self._previous: Any = None
-        self._installed = False
+        self.is_listening = False
 
     def listen(self) -> None:
         """Takes the signal over; does nothing on a thread that is not the main one, where Python forbids it."""
-        if self._installed or threading.current_thread() is not threading.main_thread():
+        if self.is_listening or threading.current_thread() is not threading.main_thread():
             return
         self._previous = signal.signal(signal.SIGTERM, self._note)
-        self._installed = True
+        self.is_listening = True
+        self._on_listen(self)
 
     def stop_listening(self) -> None:
         """Gives the signal back."""
-        if self._installed and threading.current_thread() is threading.main_thread():
+        if self.is_listening and threading.current_thread() is threading.main_thread():
             if signal.getsignal(signal.SIGTERM) == self._note:
                 signal.signal(signal.SIGTERM, self._previous or signal.SIG_DFL)
-            self._installed = False
+            self.is_listening = False
 
     def request(self) -> None:
         """Asks for the same as a signal."""

@@ -61,7 +61,7 @@ class Dispatcher(Owner):
         """Catches up with the workers that joined or left, and starts jobs. Called under the lock."""
 
     def _take_over(self) -> None:
-        self._threads.take_over(self, self._timeout_seconds, self._patience_seconds)
+        self._threads.take_over(self, self._timeout_seconds)
 
     def _resume(self) -> None:
         """Takes the workers back if another dispatcher has used them."""
@@ -101,7 +101,19 @@ class Dispatcher(Owner):
         Raises:
             ParameterServerLostError: The wait timed out, and a parameter server does not answer.
             WorkersLostError: The wait timed out for another reason.
+            SystemExit: With code 143, if the job received SIGTERM and has too few workers for another step.
         """
+        with self._threads.departures.needing_workers():
+            self._await(is_done, what, reason, step, pause or self._pause)
+
+    def _await(
+        self,
+        is_done: Callable[[], bool],
+        what: str,
+        reason: Callable[[], str],
+        step: int | None,
+        pause: Callable[[], None],
+    ) -> None:
         started, active, is_short = time.monotonic(), self._active, False
         warn_at = started + _WARN_AFTER_SECONDS
 
@@ -113,10 +125,11 @@ class Dispatcher(Owner):
             return f"{what} for {now - started:.0f} s. {why}" + (f" Missing: {missing}." if missing else "")
 
         while not is_done():
-            (pause or self._pause)()
+            pause()
             if is_done():
                 return
             now = time.monotonic()
+            self._threads.departures.exit_if_stranded()
             if active and active.is_short != is_short:
                 started, is_short = now, active.is_short
             if now > warn_at and (self._threads.missing() or now - started > _SLOW_STEP_SECONDS):

@@ -89,6 +89,8 @@ class Driver(Dispatcher):
         self._arguments: list = []
         self._data: Any = None
         self._to_release: set[int] = set()
+        # Workers that finish their pushes before they leave, and get no further ones.
+        self._leaving: set[int] = set()
         self._num_drops_seen = 0
         self._bytes = TransferredBytes(len(threads.workers))
         self.counts = TrainingCounts(self.ledger, self.lock, self._bytes)
@@ -401,6 +403,8 @@ class Driver(Dispatcher):
             self._error = self._too_few_workers(str(error), self.ledger.version)
             return
         for dispatch in started:
+            if dispatch.worker in self._leaving:
+                continue
             job = self._make_push_job(self, dispatch, self._data, self._program, self._epoch, self._arguments)
             self._threads.submit(dispatch.worker, job)
         self._announce_drops()
@@ -409,6 +413,7 @@ class Driver(Dispatcher):
         for computed in self._pushes.values():
             holds_it = computed.needs_others or not computed.is_sent
             computed.lost = computed.lost or (computed.worker == index and holds_it)
+        self._leaving.discard(index)
         self.ledger.lost(index)
 
     def _announce_drops(self) -> None:
@@ -517,6 +522,15 @@ class Driver(Dispatcher):
         with self._changed:
             self._crew.worker_lost(index)
             self._dispatch()
+
+    def may_lose(self, index: int) -> bool:
+        """See `worker.Owner`. A step that updates variables on the worker must not be computed twice."""
+        with self._changed:
+            if not self._program.updates_directly:
+                return True
+            self._leaving.add(index)
+            has_push = any(computed.worker == index for computed in self._pushes.values())
+            return not (has_push or self._threads.is_busy(index))
 
     def worker_joined(self, index: int) -> None:
         """See `worker.Owner`."""

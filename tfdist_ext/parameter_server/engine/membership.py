@@ -72,6 +72,7 @@ class _Member:
         is_there: False from its death until it is connected again.
         is_slow: True while a call lasts that nobody waits for any more.
         is_leaving: True while it is taken out of TensorFlow's list.
+        has_notice: True from when its batches are handed back after SIGTERM until its replacement is connected.
         is_cut_off: True when its own thread does not know yet that it was left out of that list, or cut off.
         calls: Which of its two threads is in a call, and since when.
         failures: Calls that failed in a row.
@@ -83,6 +84,7 @@ class _Member:
     is_there: bool = True
     is_slow: bool = False
     is_leaving: bool = False
+    has_notice: bool = False
     is_cut_off: bool = False
     calls: dict[bool, float] = dataclasses.field(default_factory=dict)
     failures: int = 0
@@ -91,7 +93,7 @@ class _Member:
 
     @property
     def is_present(self) -> bool:
-        return self.is_there and not self.is_slow
+        return self.is_there and not (self.is_slow or self.has_notice)
 
 
 class Workers:
@@ -122,7 +124,7 @@ class Workers:
     def absent(self) -> dict[int, str]:
         """Returns the other ones, and "slow" or "" for each."""
         return {
-            index: "slow" if member.is_there else ""
+            index: "slow" if member.is_there and not member.has_notice else ""
             for index, member in enumerate(self._members)
             if not member.is_present
         }
@@ -130,6 +132,19 @@ class Workers:
     def incarnations(self) -> dict[int, int]:
         """Returns for those that are present how often they came back."""
         return {index: self._members[index].incarnation for index in self.present()}
+
+    def incarnation(self, index: int) -> int | None:
+        """Returns how often a worker came back, or None while it is known to be dead."""
+        member = self._members[index]
+        return member.incarnation if member.is_there else None
+
+    def has_notice(self, index: int) -> bool:
+        """Returns whether a worker is leaving, or has left, because of SIGTERM."""
+        return self._members[index].has_notice
+
+    def is_calling(self, index: int) -> bool:
+        """Returns whether a call to a worker is in flight."""
+        return bool(self._members[index].calls)
 
     def is_watched(self, index: int) -> bool:
         """Whether somebody has to look if a worker answers: its calls have no deadline of their own."""
@@ -162,7 +177,7 @@ class Workers:
         """A call is over, and what followed from it is done: a slow worker has answered."""
         self.call_returned(index, fetches)
         member = self._members[index]
-        if not (member.is_slow and member.is_there):
+        if member.has_notice or not (member.is_slow and member.is_there):
             return Do.NOTHING
         member.is_slow = False
         return Do.TELL_JOINED
@@ -210,6 +225,10 @@ class Workers:
             What to do, and why.
         """
         member = self._members[index]
+        if member.has_notice and member.is_there and not member.calls and answers:
+            # The answer may be that of the replacement, which only a call reveals.
+            member.answered = now
+            return Do.PROBE, "has received SIGTERM"
         if answers:
             member.answered = now
             if any(now - began > self.timeout_seconds for began in list(member.calls.values())):
@@ -224,6 +243,22 @@ class Workers:
             # Again and again, because TensorFlow connects again.
             return stops | Do.HANG_UP, "does not answer; its connections are cut"
         return Do.NOTHING, ""
+
+    def looked_at_unused(self, index: int, answers: bool, now: float) -> Do:
+        """Somebody has looked at a worker before any job was given to one. A silent one blocks new functions."""
+        member = self._members[index]
+        if answers:
+            member.answered = now
+        return Do.HANG_UP if now - member.answered > self.timeout_seconds else Do.NOTHING
+
+    def notice(self, index: int, incarnation: int) -> Do:
+        """A worker has received SIGTERM. It gets no more jobs, and its exit counts against no limit."""
+        member = self._members[index]
+        if member.incarnation != incarnation or not member.is_there or member.has_notice:
+            return Do.NOTHING
+        member.has_notice = member.is_cut_off = True
+        member.failures = member.connections = 0
+        return Do.TELL_LOST
 
     def _stop_waiting(self, member: _Member) -> Do:
         if not member.is_present:
@@ -247,7 +282,7 @@ class Workers:
         for index, member in enumerate(self._members):
             if index == joining:
                 member.is_cut_off = False
-            elif not answering.get(index, False):
+            elif member.has_notice or not answering.get(index, False):
                 absent.add(index)
                 if member.is_there:
                     member.is_cut_off = True
@@ -279,6 +314,7 @@ class Workers:
         member = self._members[index]
         member.incarnation += 1
         member.answered = now
+        member.has_notice = False
         member.is_there, member.is_slow, member.failures = True, False, 0
 
 

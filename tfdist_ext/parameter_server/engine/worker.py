@@ -38,6 +38,10 @@ class Owner(Protocol):
         """A worker is there again, or answers again."""
         ...
 
+    def may_lose(self, index: int) -> bool:
+        """Asked repeatedly about a worker that is leaving. Returns whether others can repeat its unfinished jobs."""
+        return True
+
     def failed(self, error: Exception) -> None:
         """Training cannot go on."""
         ...

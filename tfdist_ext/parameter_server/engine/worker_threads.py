@@ -17,9 +17,11 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors, events
-from tfdist_ext.cluster import Task
+from tfdist_ext.cluster import Task, control
+from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.cluster.reachability import answers, hang_up, listening
 from tfdist_ext.daemon_threads import DaemonThread
+from tfdist_ext.parameter_server.engine.departures import Departures
 from tfdist_ext.parameter_server.engine.lost_servers import LostServers
 from tfdist_ext.parameter_server.engine.membership import Do, Failure, Workers
 from tfdist_ext.parameter_server.engine.worker import Job, Owner, Probe, Worker
@@ -29,6 +31,8 @@ _LONGEST_WATCH_SECONDS = 2.0
 _LONGEST_CHANGE_SECONDS = 10.0
 # How long a returning worker may take to finish the calls it received before it was lost. One may never end.
 _OLD_CALLS_SECONDS = 30.0
+# How long the calls of a leaving worker may take to end, which spares TensorFlow's warnings about broken ones.
+_LAST_CALLS_SECONDS = 0.5
 
 
 class WorkerThreads:
@@ -42,6 +46,9 @@ class WorkerThreads:
         members: `Workers`, who is there. A worker's own threads and the one that watches tell it; each call changes
             one thing that Python changes at once, so that no lock is held.
         servers: `LostServers`.
+        departures: `Departures`.
+        is_in_use: False while TensorFlow's coordinator may manage the workers instead. Until then, nothing here
+            reconnects to a worker, and the watch only cuts the connections to silent tasks.
     """
 
     _of_this_process: WorkerThreads | None = None
@@ -60,6 +67,8 @@ class WorkerThreads:
         count = len(specification.jobs["worker"])
         self.members = Workers(count, time.monotonic())
         self.workers = [Worker(index) for index in range(count)]
+        self.departures = Departures(self)
+        self.is_in_use = False
         self._threads: dict[tuple[int, bool], threading.Thread] = {}
         DaemonThread(target=self._watch, name="tfdist_ext-watch").start()
 
@@ -71,6 +80,8 @@ class WorkerThreads:
         """
         if cls._of_this_process is None:
             cls._of_this_process = cls(specification, server_def)
+            if not runs_in_this_process(specification):
+                cls._of_this_process.departures.start()
         return cls._of_this_process
 
     def missing(self) -> tuple[str, ...]:
@@ -80,10 +91,9 @@ class WorkerThreads:
             for index, why in self.members.absent().items()
         )
 
-    def take_over(self, owner: Owner, timeout_seconds: float, patience_seconds: float) -> None:
+    def take_over(self, owner: Owner, timeout_seconds: float) -> None:
         """Makes `owner` the one that hears of workers; the one before is suspended until it takes over again."""
-        self.members.timeout_seconds = timeout_seconds
-        self.servers.account.patience_seconds = patience_seconds
+        self.members.timeout_seconds, self.is_in_use = timeout_seconds, True
         with self._owner_lock:
             before, self._owner = self._owner, owner
         if before is not None and before is not owner:
@@ -117,6 +127,48 @@ class WorkerThreads:
         """Returns `host:port` of a worker."""
         return self.specification.address_of(Task("worker", index))
 
+    # --- for `Departures` ------------------------------------------------------------------------------------------
+    def is_busy(self, index: int) -> bool:
+        """Returns whether a worker has a job, running or queued."""
+        return not self.workers[index].inbox.empty() or self.members.is_calling(index)
+
+    def may_hand_back(self, index: int) -> bool:
+        """See `Owner.may_lose`."""
+        return (owner := self._owner) is None or owner.may_lose(index)
+
+    def hand_back(self, index: int, incarnation: int) -> None:
+        """Gives the jobs of a worker that has received SIGTERM to the others. Late results are ignored."""
+        if self.is_in_use and Do.TELL_LOST in self.members.notice(index, incarnation):
+            worker = self.workers[index]
+            logging.warning(
+                "%s at %s received SIGTERM and leaves; the job continues without it.",
+                worker.task,
+                self.address(index),
+            )
+            events.emit("worker_lost", task=str(worker.task), reason="SIGTERM")
+            self._abandon(worker)
+
+    def release(self, worker: Worker) -> bool:
+        """Lets a worker exit after `hand_back`. Returns False if this must be repeated."""
+        deadline = time.monotonic() + _LAST_CALLS_SECONDS
+        while self.is_busy(worker.index) and time.monotonic() < deadline:
+            time.sleep(_LAST_CALLS_SECONDS / 25)
+        # A change of TensorFlow's list that includes a dead worker would wait for its replacement.
+        if not self._connecting.acquire(timeout=_LAST_CALLS_SECONDS):
+            return False
+        try:
+            control.release(worker.task)
+        except (tf.errors.OpError, RuntimeError, ValueError):
+            pass  # It has exited before its reply, or exits when the polls end.
+        finally:
+            self._connecting.release()
+        return True
+
+    def _abandon(self, worker: Worker) -> None:
+        for job in list(worker.jobs.values()):
+            job.lost(worker)
+        self._tell_lost(worker)
+
     # --- on the thread that watches ------------------------------------------------------------------------------
     def _watch(self) -> None:
         """A call to a process that is stopped, or to a machine that is cut off, would last for ever."""
@@ -135,14 +187,16 @@ class WorkerThreads:
     def _look_at(self, worker: Worker) -> None:
         address = self.address(worker.index)
         greets = answers(address)
+        if not self.is_in_use:
+            if Do.HANG_UP in self.members.looked_at_unused(worker.index, greets, time.monotonic()):
+                hang_up(address)
+            return
         listens = greets or listening(address)
         do, why = self.members.seen(worker.index, answers=greets, listens=listens, now=time.monotonic())
         if Do.TELL_LOST in do:
             logging.warning("%s at %s %s; training continues without it.", worker.task, address, why)
             events.emit("worker_overdue", task=str(worker.task), reason=why)
-            for job in list(worker.jobs.values()):
-                job.lost(worker)
-            self._tell_lost(worker)
+            self._abandon(worker)
         if Do.PROBE in do:
             self.submit(worker.index, Probe())
         if Do.HANG_UP in do:
@@ -210,13 +264,14 @@ class WorkerThreads:
 
     def _connect_again(self, worker: Worker, job: Job, error: Exception) -> None:
         address, reason = self.address(worker.index), compat.first_line(error)
-        logging.warning(
-            "%s at %s is lost; training continues without it (%s). Restart it to restore throughput.",
-            worker.task,
-            address,
-            reason,
-        )
-        events.emit("worker_lost", task=str(worker.task), reason=reason)
+        if not self.members.has_notice(worker.index):
+            logging.warning(
+                "%s at %s is lost; training continues without it (%s). Restart it to restore throughput.",
+                worker.task,
+                address,
+                reason,
+            )
+            events.emit("worker_lost", task=str(worker.task), reason=reason)
         worker.forget()
         job.lost(worker)
         self._tell_lost(worker)
@@ -256,7 +311,8 @@ class WorkerThreads:
 
     def _leave_out(self, worker: Worker) -> None:
         """Takes a worker that does not answer out of TensorFlow's list, to all of which every new function is sent."""
-        if not listening(self.address(worker.index)):
+        address = self.address(worker.index)
+        if not listening(address) or (self.members.has_notice(worker.index) and answers(address)):
             return  # A call to it fails at once.
         self.members.leaves(worker.index, True)
         try:

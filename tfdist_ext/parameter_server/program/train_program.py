@@ -43,7 +43,10 @@ class TrainProgram(WorkerComputation):
 
     Attributes:
         steps_locally: Whether workers train the copies that they have cached.
+        updates_directly: Whether computing a push already changes variables, which bypasses the update policy.
     """
+
+    updates_directly = False
 
     def __init__(self, *args, steps_locally: bool = False, **kwargs):
         super().__init__(*args, **kwargs)

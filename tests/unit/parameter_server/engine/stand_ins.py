@@ -1,5 +1,6 @@
 """What stands for workers' threads, for data and for traced programs: nothing happens until a test says so."""
 
+import contextlib
 import types
 
 from tfdist_ext.data.workers.chief_feed import ChiefFeed
@@ -25,6 +26,9 @@ class Threads:
             are_reached=lambda: True,
             number=1,
         )
+        self.departures = types.SimpleNamespace(
+            needing_workers=contextlib.nullcontext, exit_if_stranded=lambda: None
+        )
         self.jobs = []
         self.specification = None
 
@@ -41,6 +45,9 @@ class Threads:
 
     def submit(self, index, job):
         self.jobs.append((index, job))
+
+    def is_busy(self, index):
+        return any(one == index for one, _ in self.jobs)
 
     def fetch(self, index, job):
         job.run(self.workers[index])
@@ -74,7 +81,7 @@ def pass_over(elements, num_shards):
 class CountingProgram:
     """Stands for a traced step: a push is the text of its batches, and applying it appends that to `applied`."""
 
-    sends_at_once = steps_locally = False
+    sends_at_once = steps_locally = updates_directly = False
     traced = types.SimpleNamespace(uses_stream_index=False)
     fetch = halves = None
 

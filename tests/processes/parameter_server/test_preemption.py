@@ -1,0 +1,121 @@
+"""A worker that receives SIGTERM leaves alone. Only the chief or a ps stops the job."""
+
+import signal
+
+import pytest
+
+from tests.processes.parameter_server.scheduled_job import Job
+from tfdist_ext.cluster import environment
+
+pytestmark = pytest.mark.usefixtures("preloaded_python")
+
+PROTECTED = {environment.PROTECT_TRAFFIC: "1", environment.CLUSTER_SECRET: "the secret of this cluster"}
+JOBS = {
+    "no manager": {},
+    "synchronous": {"policy": "synchronous", "saves": True, "validates": True},
+    "backup": {"policy": "backup", "workers": 3},
+    "bounded": {"policy": "bounded", "own_data": True},
+    "executions": {"size": 25, "saves": True, "sharded": True, "ps": 2},
+    "synchronous executions": {"size": 10, "policy": "synchronous"},
+    "backup executions": {"size": 10, "policy": "backup", "workers": 3},
+    "bounded executions": {"size": 10, "policy": "bounded", "own_data": True},
+    "cached variables": {"strategy": {"fetch_every_steps": 3, "push_every_steps": 2}},
+    "evaluate and predict": {"loop": "infer"},
+    "custom loop": {"loop": "deferred", "saves": True},
+    "direct updates": {"loop": "direct"},
+    "elastic": {"elastic": [2, 2], "workers": 3, "saves": True},
+    "protected": {"variables": PROTECTED, "size": 10},
+}
+
+
+def full(cases):
+    return [pytest.param(case, id=name, marks=pytest.mark.full) for name, case in cases.items()]
+
+
+def assert_quiet(job):
+    for text in ("Traceback", "is lost", "trying again", "worker_overdue", "no notice"):
+        assert text not in job.log(), job.log()[-4000:]
+
+
+@pytest.mark.parametrize("options", full(JOBS))
+def test_evicted_workers_are_replaced_and_each_example_is_trained_once(tmp_path, options):
+    with Job(tmp_path, **options) as job:
+        for task in ("worker:0", "worker:1", "worker:0"):
+            job.read("step")
+            job.evict(task)
+            assert job.read(f"worker_lost {task}") == "SIGTERM"
+            job.read("step")
+            job.replace(task)
+        job.finish()
+        assert set(job.exit_codes().values()) == {0}
+        assert_quiet(job)
+        assert ("updates variables directly" in job.log()) == (options.get("loop") == "direct")
+
+
+def test_a_job_survives_one_eviction_and_saves_when_its_last_worker_leaves(tmp_path):
+    with Job(tmp_path, saves=True) as job:
+        job.read("step")
+        job.evict("worker:0")
+        assert job.read("worker_lost worker:0") == "SIGTERM"
+        step = int(job.read("step").split()[0])
+        assert job.saved_steps() == []
+        job.evict("worker:1")
+        job.replace("worker:0")
+        job.finish()
+        assert job.saved_steps()[0] >= step
+        assert job.exit_codes() == {"chief:0": 0, "worker:0": 0, "worker:1": 143, "ps:0": 0}
+        assert "Traceback" not in job.log()
+
+
+@pytest.mark.full
+def test_evictions_of_the_only_worker_before_any_step_use_up_no_limit(tmp_path):
+    """Five connections in a row without a successful call end a job whose worker crashes."""
+    with Job(tmp_path, workers=1, waits_after=True, epochs=1) as job:
+        job.read("waiting for end")
+        for _ in range(7):
+            job.evict("worker:0")
+            job.replace("worker:0")
+        job.touch("end")
+        job.finish()
+        assert set(job.exit_codes().values()) == {0}
+
+
+@pytest.mark.full
+def test_a_worker_leaves_before_fit_and_its_replacement_trains(tmp_path):
+    with Job(tmp_path, workers=1, waits_before=True, epochs=1, saves=True) as job:
+        job.read("waiting for begin")
+        job.evict("worker:0")
+        job.touch("begin")
+        job.replace("worker:0")
+        job.finish()
+        assert set(job.exit_codes().values()) == {0}
+
+
+@pytest.mark.full
+def test_the_wait_for_a_replacement_has_a_deadline(tmp_path):
+    with Job(tmp_path, workers=1, strategy={"startup_timeout_seconds": 20}) as job:
+        job.read("step")
+        job.evict("worker:0")
+        assert job.exit_codes() == {"chief:0": 84, "worker:0": 143, "ps:0": 82}
+        assert "WorkersLostError" in job.log()
+
+
+STOPPED_JOBS = {"fit": {}, "executions": {"size": 10}, "custom loop": {"loop": "deferred"}}
+
+
+@pytest.mark.parametrize("order", ["chief first", "workers first", "workers long before"])
+@pytest.mark.parametrize("options", full(STOPPED_JOBS))
+def test_sigterm_at_all_tasks_saves_an_exact_checkpoint(tmp_path, options, order):
+    with Job(tmp_path, saves=True, **options) as job:
+        step = int(job.read("step").split()[0])
+        if order == "workers long before":
+            job.signal(signal.SIGTERM, "worker:0", "worker:1")
+            assert job.exit_code("worker:0") == job.exit_code("worker:1") == 143
+        tasks = ["chief:0", "ps:0", "worker:0", "worker:1"]
+        job.signal(signal.SIGTERM, *(tasks if order == "chief first" else tasks[::-1]))
+        assert set(job.exit_codes().values()) == {143}
+        assert "Traceback" not in job.log()
+        assert job.saved_steps()[-1] >= step
+    with Job(tmp_path, saves=True, **options) as job:
+        assert int(job.read("step").split()[0]) > step
+        job.finish()
