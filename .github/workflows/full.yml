@@ -30,6 +30,7 @@ jobs:
           - lab
           - ray
           - kubectl
+          - kubernetes
           - bazel
           - gcs
           - elastic
@@ -64,11 +65,19 @@ jobs:
         run: |
           sudo apt-get update
           sudo apt-get install --yes iproute2 nftables slurm-wlm munge
+      - name: Install the network tools
+        if: matrix.area == 'kubernetes'
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes iproute2 nftables
+      - name: Install micromamba
+        if: matrix.area == 'kubernetes'
+        uses: mamba-org/setup-micromamba@v2
       - name: Run the area as root
-        if: matrix.area == 'lab'
+        if: matrix.area == 'lab' || matrix.area == 'kubernetes'
         run: sudo env "PATH=$PATH" .ci/full "$AREA"
       - name: Run the area
-        if: matrix.area != 'lab'
+        if: matrix.area != 'lab' && matrix.area != 'kubernetes'
         run: .ci/full "$AREA"
         env:
           COLAB_PYTHON: ${{ steps.colab.outputs.python-path }}

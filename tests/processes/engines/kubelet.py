@@ -1,149 +1,26 @@
-"""What Kubernetes does with the Jobs of a manifest, done on this machine: a pod is a process, its name a port.
+"""A stand-in for the scheduler, the kubelet and DNS, which runs each pod's first container on a new lab host.
 
-Of the controller of Jobs there are the pods' numbers, `podFailurePolicy`, `backoffLimitPerIndex` and the number of a
-`successPolicy`, and of the kubelet the environment, the readiness probe, and SIGTERM. Images, volumes, quotas and
-the network policy are not played.
+As in a cluster, a replaced pod has a new address, and a name resolves only while a pod has it. The stand-in implements
+the environment with the downward API, exec liveness probes, grace periods and a private /dev/shm. It ignores images,
+users, resources, other containers and network policies; a volume's mount path must exist on the machine.
 """
 
-from __future__ import annotations
-
+import base64
+import contextlib
+import itertools
 import os
-import pathlib
 import re
 import signal
 import subprocess
-import sys
 import threading
 import time
-import uuid
 
-import yaml
+from tests import preloaded
+from tests.processes.engines.control_plane import unless_outdated
+from tfdist_ext.testing import lab
 
-from tfdist_ext.cluster.ports import ReservedPorts
-
-# Kubernetes waits ten seconds before it makes a pod again.
-_BACKOFF_SECONDS = 0.5
-
-
-class Pod:
-    """A pod of a Job, made again as its Job says.
-
-    Attributes:
-        name: Its host name.
-        lines: What all its containers wrote, one after the other.
-        codes: Their exit codes.
-        is_failed: Whether the Job has given it up.
-    """
-
-    def __init__(self, name, job, index, secrets, places):
-        self.name, self._job, self.lines, self.codes, self.is_failed = name, job, [], [], False
-        (self._container,) = job["spec"]["template"]["spec"]["containers"]
-        uid = job["metadata"].setdefault("uid", str(uuid.uuid4()))
-        self._variables = variables(self._container, index, secrets, places, uid)
-        self._news, self._is_disrupted, self._is_wanted = threading.Condition(), False, True
-        self._before_return = lambda: None
-        job.setdefault("pods", []).append(self)
-        self._process = self._start()
-        self._thread = threading.Thread(target=self._keep, daemon=True)
-        self._thread.start()
-
-    def _start(self):
-        return subprocess.Popen(
-            [expand(word, self._variables) for word in self._container["command"]], env=self._variables,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True,
-        )  # fmt: skip
-
-    def _keep(self):
-        while True:
-            for line in self._process.stdout:
-                with self._news:
-                    self.lines.append(line.rstrip())
-                    self._news.notify_all()
-            code = self._process.wait()
-            # A shell says 128 + N of signal N, and so does Kubernetes.
-            self.codes.append(128 - code if code < 0 else code)
-            action = action_after(self._job, self.codes[-1], self._is_disrupted)
-            counted = self._job.setdefault("failures", [])
-            if action == "Count":
-                counted.append(self.name)
-            is_exhausted = counted.count(self.name) > self._job["spec"]["backoffLimitPerIndex"]
-            self.is_failed = action == "FailJob" or is_exhausted
-            if action == "Complete" and "successPolicy" in self._job["spec"]:
-                for pod in self._job["pods"]:
-                    pod.remove()
-            if action == "Complete" or self.is_failed:
-                return
-            self._before_return()
-            time.sleep(_BACKOFF_SECONDS)
-            with self._news:
-                if not self._is_wanted:
-                    return
-                self._is_disrupted = False
-                self._process = self._start()
-
-    def wait_for(self, text, timeout_seconds=120.0):
-        """Waits for a line that has a text; returns it."""
-        deadline = time.monotonic() + timeout_seconds
-        with self._news:
-            while not (found := [line for line in self.lines if text in line]):
-                left = deadline - time.monotonic()
-                assert left > 0 and self._thread.is_alive(), (
-                    f"{self.name} said no {text!r}: {self.last_lines()}"
-                )
-                self._news.wait(min(left, 0.5))
-        return found[0]
-
-    def wait(self, timeout_seconds=240.0):
-        """Waits until its Job wants it no more; returns the exit codes."""
-        self._thread.join(timeout_seconds)
-        assert not self._thread.is_alive(), f"{self.name} has not ended: {self.last_lines()}"
-        return self.codes
-
-    def last_lines(self):
-        """Returns what it wrote last."""
-        return "\n".join(self.lines[-30:])
-
-    def is_ready(self):
-        """Runs the readiness probe."""
-        probe = self._container["readinessProbe"]["exec"]["command"]
-        return subprocess.run(probe, env=self._variables, capture_output=True, check=False).returncode == 0
-
-    def disrupt(self, signum=signal.SIGTERM, before_return=lambda: None):
-        """Takes it from its node: SIGTERM where the node is drained, SIGKILL where it is gone.
-
-        Args:
-            signum: The signal.
-            before_return: Called before it is made again; returns when there is room for it.
-        """
-        self._is_disrupted, self._before_return = True, before_return
-        os.killpg(self._process.pid, signum)
-
-    def remove(self, signum=signal.SIGTERM):
-        """Ends it, and it is not made again."""
-        with self._news:
-            self._is_wanted = False
-            if self._process.poll() is None:
-                os.killpg(self._process.pid, signum)
-
-    def close(self):
-        """Ends it at once."""
-        self.remove(signal.SIGKILL)
-        self._thread.join(10)
-
-
-def action_after(job, code, is_disrupted):
-    """Returns what `podFailurePolicy` says of a container's end: its first rule that fits.
-
-    https://kubernetes.io/docs/concepts/workloads/controllers/job/#pod-failure-policy
-    """
-    if code == 0:
-        return "Complete"
-    for rule in job["spec"]["podFailurePolicy"]["rules"]:
-        if code in rule.get("onExitCodes", {}).get("values", []):
-            return rule["action"]
-        if is_disrupted and rule.get("onPodConditions", [{}])[0].get("type") == "DisruptionTarget":
-            return rule["action"]
-    return "Count"
+_HOSTS_FILE_BYTES = 4096
+_DISRUPTED = {"type": "DisruptionTarget", "status": "True", "reason": "DeletionByPodGC"}
 
 
 def expand(text, values):
@@ -153,73 +30,249 @@ def expand(text, values):
     )
 
 
-def fields(index, uid="uid"):
-    """Returns the values of the downward API for a pod of a Job."""
-    return {
-        "metadata.annotations['batch.kubernetes.io/job-completion-index']": str(index),
-        "metadata.labels['batch.kubernetes.io/controller-uid']": uid,
-        "metadata.namespace": "default",
-    }
-
-
-def variables(container, index, secrets, places, uid):
-    """Returns the environment of a container, as the kubelet expands it.
-
-    Args:
-        container: Of the pod.
-        index: Number of the pod in its Job.
-        secrets: Values by key.
-        places: What stands for each `host:port`.
-        uid: UID of the Job.
-    """
-    expanded = {"PATH": os.pathsep.join([str(pathlib.Path(sys.executable).parent), os.environ["PATH"]])}
+def variables(container, metadata, read_secret=lambda name, key: "secret"):
+    """Returns the variables that the kubelet sets in a container of the pod with this metadata."""
+    values = {}
     for entry in container["env"]:
         source = entry.get("valueFrom", {})
         if "fieldRef" in source:
-            text = fields(index, uid)[source["fieldRef"]["fieldPath"]]
+            path = source["fieldRef"]["fieldPath"]
+            field, key = re.fullmatch(r"metadata\.(\w+)(?:\['(.*)'\])?", path).groups()
+            values[entry["name"]] = metadata.get(field, {}).get(key, "") if key else metadata[field]
+        elif source:
+            values[entry["name"]] = read_secret(**source["secretKeyRef"])
         else:
-            text = secrets[source["secretKeyRef"]["key"]] if source else expand(entry["value"], expanded)
-        for place, address in places.items():
-            text = text.replace(place, address)
-        expanded[entry["name"]] = text
-    return expanded
+            values[entry["name"]] = expand(entry.get("value", ""), values)
+    return values
+
+
+class Pod:
+    """A pod that was started.
+
+    Attributes:
+        task: Its task, such as `"worker:1"`.
+        variables: Its environment.
+        code: The exit code, or None while it runs.
+        failed_liveness: Whether its liveness probe ended it.
+    """
+
+    def __init__(self, api, pod, host, environment, log):
+        self._api, self._spec, self.host, self._log = api, pod["spec"], host, log
+        about, self._container = pod["metadata"], pod["spec"]["containers"][0]
+        self.name, self.labels, self.code, self.failed_liveness = about["name"], about["labels"], None, False
+        index = about["annotations"]["batch.kubernetes.io/job-completion-index"]
+        self.task = f"{self.labels['app.kubernetes.io/component']}:{index}"
+        self._namespace = f"/api/v1/namespaces/{about['namespace']}"
+        self._path = f"{self._namespace}/pods/{self.name}"
+        self.variables = {**environment, **variables(self._container, about, self._read_secret)}
+        self._kill_at, self._is_lost, self._process = None, False, None
+        self._probe, self._num_failed_probes = None, 0
+        self._probe_at = time.monotonic() + self._liveness.get("initialDelaySeconds", 0)
+
+    @property
+    def _liveness(self):
+        return self._container.get("livenessProbe", {})
+
+    @property
+    def dns_name(self):
+        return f"{self._spec['hostname']}.{self._spec.get('subdomain')}"
+
+    @property
+    def output(self):
+        return self._log.read_text(errors="replace")
+
+    def start(self):
+        self.host.run("mount", "-t", "tmpfs", "tmpfs", "/dev/shm")
+        words = [*self._container["command"], *self._container.get("args", [])]
+        with self._log.open("wb") as log:
+            self._process = self._run([expand(word, self.variables) for word in words], log)
+        self._started = _now()
+        self._report("Running", {"running": {"startedAt": self._started}})
+
+    def is_ready(self):
+        """Runs the readiness probe."""
+        return self._run(self._container["readinessProbe"]["exec"]["command"]).wait(120) == 0
+
+    def signal(self, number):
+        """Signals the program, as the kernel's OOM killer or a debugger would."""
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(preloaded.pid_of(self._process.pid), number)
+
+    def evict(self):
+        """Evicts the pod with notice, as `kubectl drain` does."""
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": self.name}}
+        self._api(f"{self._path}/eviction", "POST", eviction)
+
+    def lose(self, *, silently=False):
+        """Removes the pod without notice, as when its node is deleted. If `silently`, no connection is closed."""
+        self._is_lost = True
+        if silently:
+            self.host.unplug()
+        self.kill()
+
+    def kill(self):
+        for process in filter(None, (self._process, self._probe)):
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+
+    def synchronize(self, pod):
+        """Acts on the pod's current object, which is None if it was deleted by force."""
+        about = pod["metadata"] if pod else {"deletionGracePeriodSeconds": 0}
+        if self.code is None and (code := self._process.poll()) is not None:
+            self._finish(128 - code if code < 0 else code)
+        elif self.code is None:
+            if "deletionGracePeriodSeconds" in about:
+                self._terminate(about["deletionGracePeriodSeconds"])
+            if self._kill_at is None:
+                self._check_liveness()
+            elif time.monotonic() > self._kill_at:
+                self.kill()
+        if self.code is not None and about.get("deletionGracePeriodSeconds"):
+            self._delete()
+
+    def _finish(self, code):
+        self.kill()
+        self.host.close()
+        self.code = code
+        if self._is_lost:
+            # Nothing reports the container's exit.
+            status = {"phase": "Failed", "conditions": [{**_DISRUPTED, "lastTransitionTime": _now()}]}
+            with unless_outdated():
+                self._api(f"{self._path}/status", "PATCH", {"status": status})
+            self._delete()
+        else:
+            ended = {"exitCode": code, "startedAt": self._started, "finishedAt": _now()}
+            self._report("Failed" if code else "Succeeded", {"terminated": ended})
+
+    def _terminate(self, grace_seconds):
+        if self._kill_at is None:
+            self._kill_at = time.monotonic() + grace_seconds
+            self._process.terminate()
+
+    def _check_liveness(self):
+        probe = self._liveness
+        if self._probe is None and probe and time.monotonic() >= self._probe_at:
+            self._probe_at = time.monotonic() + probe["periodSeconds"]
+            self._probe = self._run([expand(word, {}) for word in probe["exec"]["command"]])
+        elif self._probe is not None and (code := self._probe.poll()) is not None:
+            self._probe, self._num_failed_probes = None, self._num_failed_probes + 1 if code else 0
+            if self._num_failed_probes >= probe["failureThreshold"]:
+                self.failed_liveness = True
+                self._terminate({**self._spec, **probe}["terminationGracePeriodSeconds"])
+
+    def _run(self, command, output=subprocess.DEVNULL):
+        return subprocess.Popen(
+            self.host.command(command), env=self.variables, stdin=subprocess.DEVNULL, stdout=output,
+            stderr=output, start_new_session=True,
+        )  # fmt: skip
+
+    def _report(self, phase, state):
+        container = {
+            "name": self._container["name"], "image": self._container["image"], "imageID": "",
+            "ready": phase == "Running", "restartCount": 0, "state": state,
+        }  # fmt: skip
+        status = {"phase": phase, "containerStatuses": [container]}
+        with unless_outdated():
+            self._api(f"{self._path}/status", "PATCH", {"status": status})
+
+    def _delete(self):
+        with unless_outdated():
+            self._api(f"{self._path}?gracePeriodSeconds=0", "DELETE")
+
+    def _read_secret(self, name, key):
+        return base64.b64decode(self._api(f"{self._namespace}/secrets/{name}")["data"][key]).decode()
+
+
+class Network:
+    """Creates lab hosts with unused addresses, on the subnet of an existing one."""
+
+    def __init__(self, first_host):
+        self._router, self._indices = first_host._router, itertools.count(1)
+        self._lock = threading.Lock()
+
+    def add_host(self, name, hosts_file):
+        with self._lock:
+            # A test's first pods have ended long before their addresses are used again.
+            index = next(self._indices) % 249 + 1
+        return lab.Host(name, index, 0, self._router, str(hosts_file))
 
 
 class Kubelet:
-    """Runs the pods of a manifest; all of them end with the `with`.
+    """Runs the pods of one namespace.
 
     Args:
-        manifest: What `tfdist-ext manifest kubernetes` has printed.
-        **variables_of_image: What the image sets.
+        api: `ControlPlane.api`.
+        namespace: The namespace.
+        network: A `Network`.
+        folder: An empty folder for the output of the pods.
+        environment: The variables that the image sets.
 
     Attributes:
-        pods: `Pod` by name.
+        pods: Every `Pod` so far, by UID, in the order of their start.
+        can_schedule: A function of a task's name. The task's new pods stay pending while it returns False.
     """
 
-    def __init__(self, manifest, **variables_of_image):
-        objects = list(yaml.safe_load_all(manifest))
-        jobs = [one for one in objects if one["kind"] == "Job"]
-        (secrets,) = (one["stringData"] for one in objects if one["kind"] == "Secret")
-        names = {
-            f"{job['metadata']['name']}-{index}": (job, index)
-            for job in jobs
-            for index in range(job["spec"]["completions"])
-        }
-        reserved = ReservedPorts(len(names))
-        places = {}
-        for (name, (job, _)), port in zip(names.items(), reserved.ports, strict=True):
-            template = job["spec"]["template"]["spec"]
-            (listening,) = template["containers"][0]["ports"]
-            places[f"{name}.{template['subdomain']}:{listening['containerPort']}"] = f"127.0.0.1:{port}"
-        for job in jobs:
-            of_image = [{"name": name, "value": value} for name, value in variables_of_image.items()]
-            job["spec"]["template"]["spec"]["containers"][0]["env"][:0] = of_image
-        reserved.release()
-        self.pods = {name: Pod(name, job, index, secrets, places) for name, (job, index) in names.items()}
+    def __init__(self, api, namespace, network, folder, environment):
+        self._api, self._path, self._network = api, f"/api/v1/namespaces/{namespace}", network
+        self._folder, self._environment, self._hosts_file = folder, environment, folder / "hosts"
+        self.pods, self.can_schedule, self._published = {}, lambda task: True, None
+        self._hosts_file.touch()
+        self._publish_names()
 
-    def __enter__(self):
-        return self
+    def synchronize(self):
+        """Starts, probes, stops and reports pods."""
+        found = {pod["metadata"]["uid"]: pod for pod in self._api(f"{self._path}/pods")["items"]}
+        for uid, pod in list(self.pods.items()):
+            if pod.code is None or uid in found:
+                pod.synchronize(found.get(uid))
+        new = {}
+        for uid, pod in found.items():
+            if uid not in self.pods and self._is_startable(pod):
+                with unless_outdated():
+                    new[uid] = self._bind(pod)
+        self._publish_names(new.values())
+        for uid, pod in new.items():
+            pod.start()
+            self.pods = {**self.pods, uid: pod}
 
-    def __exit__(self, *exception):
+    def close(self):
         for pod in self.pods.values():
-            pod.close()
+            if pod.code is None:
+                pod.kill()
+                pod.host.close()
+
+    def _is_startable(self, pod):
+        about = pod["metadata"]
+        index = about["annotations"]["batch.kubernetes.io/job-completion-index"]
+        task = f"{about['labels']['app.kubernetes.io/component']}:{index}"
+        return "deletionTimestamp" not in about and self.can_schedule(task)
+
+    def _bind(self, pod):
+        name = pod["metadata"]["name"]
+        binding = {"metadata": {"name": name}, "target": {"name": "node"}}
+        self._api(f"{self._path}/pods/{name}/binding", "POST", binding)
+        host = self._network.add_host(pod["spec"]["hostname"], self._hosts_file)
+        return Pod(self._api, pod, host, self._environment, self._folder / f"{name}.log")
+
+    def _publish_names(self, new=()):
+        running = [pod for pod in (*self.pods.values(), *new) if pod.code is None]
+        if running == self._published:
+            return
+        self._published, lines = running, ["127.0.0.1 localhost"]
+        for service in self._api(f"{self._path}/services")["items"]:
+            spec = service["spec"]
+            if spec["clusterIP"] == "None" and spec.get("publishNotReadyAddresses"):
+                lines += [
+                    f"{pod.host.address} {pod.dns_name} {pod.host.name}"
+                    for pod in running
+                    if pod.dns_name.endswith(f".{service['metadata']['name']}")
+                    and spec["selector"].items() <= pod.labels.items()
+                ]
+        # One write of a fixed size, so that a reader never finds the file empty.
+        with self._hosts_file.open("r+") as file:
+            file.write("\n".join(lines).ljust(_HOSTS_FILE_BYTES - 1) + "\n")
+
+
+def _now():
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())

@@ -76,15 +76,14 @@ def containers(jobs):
 
 
 def values(container, index):
-    """Returns the environment of a pod, as Kubernetes expands it; without secrets."""
-    expanded = {}
-    for entry in container["env"]:
-        source = entry.get("valueFrom", {})
-        if "fieldRef" in source:
-            expanded[entry["name"]] = kubelet.fields(index)[source["fieldRef"]["fieldPath"]]
-        elif "value" in entry:
-            expanded[entry["name"]] = kubelet.expand(entry["value"], expanded)
-    return expanded
+    """Returns the environment of a pod, as Kubernetes expands it."""
+    metadata = {
+        "namespace": "default",
+        "uid": "pod",
+        "annotations": {"batch.kubernetes.io/job-completion-index": str(index)},
+        "labels": {"batch.kubernetes.io/controller-uid": "uid"},
+    }
+    return kubelet.variables(container, metadata)
 
 
 @pytest.mark.parametrize("flags", [[], FULL, ["--chief"], ["--workers", "1"]])

@@ -188,7 +188,7 @@ def pod_spec(request: Request, pods: Pods, job: str, *, container: str = _CONTAI
         "ports": [{"name": "cluster", "containerPort": PORT}],
         # Without a limit of CPUs: they are shared out by the requests, and nobody is slowed down while some are free.
         "resources": {"requests": {**amounts, **gpus}, **({"limits": limits} if limits else {})},
-        "securityContext": {"allowPrivilegeEscalation": False},
+        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
     }  # fmt: skip
     if not gpus:
         # With NVIDIA's images, a container that requests no GPU sees all GPUs of its node.
@@ -204,6 +204,10 @@ def pod_spec(request: Request, pods: Pods, job: str, *, container: str = _CONTAI
         "automountServiceAccountToken": False, "enableServiceLinks": False,
         # Otherwise the command is process 1, for which Linux drops SIGTERM unless it has a handler.
         "shareProcessNamespace": True,
+        "securityContext": {
+            "runAsNonRoot": True, "runAsUser": 1000, "runAsGroup": 1000, "fsGroup": 1000,
+            "seccompProfile": {"type": "RuntimeDefault"},
+        },
         "terminationGracePeriodSeconds": request.grace_seconds, "containers": [main],
     }  # fmt: skip
     if pods.volume is not None:
