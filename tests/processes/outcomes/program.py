@@ -34,6 +34,7 @@ def write(path, text):
 
 
 def main(folder, kind, pause_at):
+    os.environ["TFDIST_EXT_UNRESPONSIVE_TIMEOUT_SECONDS"] = "30"
     import keras
     import numpy as np
     import tensorflow as tf

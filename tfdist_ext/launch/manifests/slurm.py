@@ -102,6 +102,8 @@ supervise() {{
   return "${{cause:-$status}}"
 }}
 
+# If Slurm ends the job, exit only once the tasks have, so that the log is complete.
+trap 'exit {preempted}' TERM
 for ((attempt = 0; attempt <= {max_restarts}; attempt++)); do
   export {restarts}=$((attempt + ${{SLURM_RESTART_COUNT:-0}}))
   {{
