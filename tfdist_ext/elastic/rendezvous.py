@@ -56,6 +56,7 @@ class Rendezvous:
         changed: Guards all other attributes, and is notified when they change.
         membership: The state machine. Call `publish` after changing it.
         mismatches: Why each incompatible worker is ignored.
+        rejected_by: The workers that seem to have a different cluster secret.
         progress: The latest result of a running worker's `describe_progress`, or None.
         describe_progress: Returns what a worker that is behind needs to catch up, or None. Runs in the thread.
         records: Timing records that other workers sent to this one.
@@ -77,6 +78,7 @@ class Rendezvous:
         self.changed = threading.Condition()
         self.membership = Membership(Process(worker, secrets.randbits(62)), limits)
         self.mismatches: dict[int, errors.ConfigurationMismatchError] = {}
+        self.rejected_by: list[int] = []
         self.progress: Fields | None = None
         self.describe_progress: Callable[[], Fields | None] = lambda: None
         self.records: collections.deque[dict[str, Any]] = collections.deque(maxlen=100_000)
@@ -161,6 +163,7 @@ class Rendezvous:
         now, route = time.monotonic(), self._routing
         route.advance(now, self._links.up, self.mismatches.keys())
         with self.changed:
+            self.rejected_by = [worker for worker in self._links if self._links[worker].is_rejected]
             self.membership.connect(route.reaches)
             stopped = self._stopped - route.reaches if now - self._probed_at < 2 * _PROBE_SECONDS else ()
             self.membership.advance(now, stopped, time.time_ns(), may_propose=not route.is_settling)

@@ -270,7 +270,12 @@ class Waiting:
     def _situation(self) -> str:
         membership = self.rendezvous.membership
         present = topology.listed([self.names[worker] for worker in membership.waiting_workers])
-        if (
+        if rejecting := [self.names[worker] for worker in self.rendezvous.rejected_by]:
+            reason = (
+                f"the handshake with {topology.listed(rejecting)} fails, which indicates a different cluster secret; "
+                "give all workers the same TFDIST_EXT_CLUSTER_SECRET"
+            )
+        elif (
             membership.obstacle is Obstacle.TOO_FEW
             and len(membership.waiting_workers) >= self.limits.min_workers
         ):

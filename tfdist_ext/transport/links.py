@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import errno
 import socket
 import threading
 from collections.abc import Iterator
@@ -36,6 +37,9 @@ class LinkEvent(enum.Enum):
 
 
 _EVENTS = {zmq.EVENT_HANDSHAKE_SUCCEEDED: LinkEvent.UP, zmq.EVENT_DISCONNECTED: LinkEvent.DOWN}
+_HANDSHAKE_FAILURES = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+# A peer with another secret closes every handshake, whereas one that is exiting may close one or two.
+_CLOSED_HANDSHAKES_OF_A_REJECTION = 3
 
 
 class Link:
@@ -47,6 +51,7 @@ class Link:
 
     Attributes:
         num_sent: Messages sent since the last `restart_sequence`; the sequence number of the next.
+        is_rejected: Whether the handshakes since the last connection have failed as they do between different secrets.
     """
 
     def __init__(
@@ -59,6 +64,7 @@ class Link:
     ):
         self._reports_retries = reports_retries
         self.num_sent = 0
+        self.is_rejected, self._num_closed_handshakes = False, 0
         self._socket = context.socket(zmq.PUSH)
         self._socket.linger = 0
         # Unlimited: the layer above decides what is in flight, and a full queue here would block the only
@@ -81,7 +87,7 @@ class Link:
         if curve is not None:
             curve.protect_connector(self._socket)
         retries = zmq.EVENT_CONNECT_RETRIED if self._family is None or reports_retries else 0
-        self.monitor = self._socket.get_monitor_socket(sum(_EVENTS) | retries)
+        self.monitor = self._socket.get_monitor_socket(sum(_EVENTS) | _HANDSHAKE_FAILURES | retries)
         self._socket.connect(address.connect_endpoint)
 
     def restart_sequence(self) -> None:
@@ -109,9 +115,10 @@ class Link:
         happened, has_retried = [], False
         while self.monitor.poll(0):
             event = zmq.utils.monitor.recv_monitor_message(self.monitor)
+            self._note_handshake(event["event"], event["value"])
             if event["event"] in _EVENTS:
                 happened.append(_EVENTS[event["event"]])
-            else:
+            elif event["event"] == zmq.EVENT_CONNECT_RETRIED:
                 has_retried = True
         if self._family is None:
             self._family = socket.AF_INET if happened else family_of(self._address)
@@ -121,6 +128,15 @@ class Link:
                 self._socket.ipv6 = True
                 self._socket.connect(self._address.connect_endpoint)
         return happened or [LinkEvent.RETRYING] * (has_retried and self._reports_retries)
+
+    def _note_handshake(self, event: int, detail: int) -> None:
+        if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+            self.is_rejected, self._num_closed_handshakes = False, 0
+        elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:  # Only one side has a secret.
+            self.is_rejected = True
+        elif event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and detail == errno.EPIPE:
+            self._num_closed_handshakes += 1
+            self.is_rejected = self._num_closed_handshakes >= _CLOSED_HANDSHAKES_OF_A_REJECTION
 
     def close(self, linger_seconds: float = 0.0) -> None:
         """Closes the link, giving what is queued `linger_seconds` to leave."""
