@@ -130,6 +130,12 @@ def _protect_downloads(keras: object) -> None:
     downloads.install_in_a_cluster()
 
 
+def _answer_liveness_probes(keras: object) -> None:
+    from tfdist_ext.cluster import liveness
+
+    liveness.start()
+
+
 def __getattr__(name: str) -> Any:
     """Loads a public name when it is first used (PEP 562)."""
     try:
@@ -144,3 +150,4 @@ deprecated.install_import_paths()
 deprecated.add_module_aliases(__name__)
 after_import.call("keras.distribution", keras_import.prepare_distribution)
 after_import.call("keras", _protect_downloads)
+after_import.call("keras", _answer_liveness_probes)

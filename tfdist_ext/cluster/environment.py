@@ -48,6 +48,8 @@ ELASTIC_MODE_FILE = "TFDIST_EXT_ELASTIC_MODE_FILE"
 # restarts of this task have not been counted.
 END_TOGETHER = "TFDIST_EXT_END_TOGETHER"
 FREE_RESTARTS = "TFDIST_EXT_FREE_RESTARTS"
+# The file through which a task answers the liveness probe of a Kubernetes manifest.
+LIVENESS_FILE = "TFDIST_EXT_LIVENESS_FILE"
 # "0" leaves glibc's allocator as it is.
 KEEP_FREED_MEMORY = "TFDIST_EXT_KEEP_FREED_MEMORY"
 # Defaults for `jit_compile` and `bytes_per_pack`. Launchers set them from a settings file.
