@@ -35,6 +35,14 @@ def worker_pool():
         yield pool
 
 
+@pytest.fixture(scope="session", autouse=True)
+def private_state_directory(tmp_path_factory):
+    """Keeps the key of `tfdist-ext manifest` out of the user's home directory."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        yield
+
+
 @pytest.fixture
 def preloaded_python():
     """Python programs that a test starts do not import TensorFlow each for itself; see tests/preloaded."""

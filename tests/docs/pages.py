@@ -21,7 +21,7 @@ _PARTS = re.compile(
     r"<!-- program(?P<program>[^\n]*?) -->"
     r"|<!-- setup\n(?P<setup>.*?)\n-->"
     r"|<!-- file (?P<name>\S+)\n(?P<file>.*?)\n-->"
-    r"|<!-- save (?P<saved_name>\S+) -->\s+```python\n(?P<saved>.*?)\n```$"
+    r"|<!-- save (?P<saved_name>\S+) -->\s+```[a-z]+\n(?P<saved>.*?)\n```$"
     r"|^```(?P<language>[a-z-]*)\n(?P<block>.*?)\n```$",
     re.DOTALL | re.MULTILINE,
 )

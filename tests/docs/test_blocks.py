@@ -23,7 +23,7 @@ RUN_BY_CI = {
     *(command for page, _, command in COMMANDS if page.path == "README.md" and "pytest" in command),
 }
 # Nothing else on a page may be of another language than these.
-LANGUAGES = {"python", "bash", "text", "json", "toctree", "eval-rst", ""}
+LANGUAGES = {"python", "bash", "text", "json", "yaml", "toctree", "eval-rst", ""}
 # The scripts that a new user starts from.
 WITHOUT_WARNINGS = {
     "README",

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import pathlib
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from tfdist_ext.launch import manifest_secret
 from tfdist_ext.launch.defaults import Default, given
-from tfdist_ext.launch.manifests import kubernetes, slurm, tfjob
+from tfdist_ext.launch.manifests import jobset, kubernetes, slurm, tfjob
+from tfdist_ext.launch.manifests.pod_template import PodTemplate
+from tfdist_ext.launch.manifests.pods import Pods
 from tfdist_ext.launch.manifests.request import MAX_REQUEUES, Request
 from tfdist_ext.launch.plan import SETTINGS_EXCLUDE_PS, job_shape
-from tfdist_ext.launch.run import secret_of_job, worker_range
+from tfdist_ext.launch.run import worker_range
 from tfdist_ext.launch.tuning import host_gpus, settings_file
 from tfdist_ext.launch.tuning.host import Host
 from tfdist_ext.launch.tuning.settings import worker_runtime
 
+_KINDS = {"job": kubernetes.objects, "jobset": jobset.objects, "tfjob": tfjob.objects}
 _EPILOG = """\
 Prints the manifest without submitting it. Use the same script as with `tfdist-ext run`.
 
@@ -66,7 +71,9 @@ def main(argv: Sequence[str]) -> int:
             protect_traffic=arguments.protect_traffic,
         )
         request, notes = _with_settings(request, arguments)
-        text = slurm.script(request) if arguments.engine == "slurm" else _kubernetes(request, arguments)
+        text = (
+            slurm.script(request) if arguments.engine == "slurm" else _kubernetes(request, arguments, notes)
+        )
     except ValueError as error:
         parser.error(str(error))
     for note in (*notes, *_notes(request, arguments)):
@@ -103,8 +110,9 @@ def _with_settings(request: Request, arguments: argparse.Namespace) -> tuple[Req
 def _notes(request: Request, arguments: argparse.Namespace) -> Iterator[str]:
     shape, engine = request.shape, arguments.engine
     if request.elastic is not None and not shape.num_ps and arguments.volume is None:
+        result = "may repeat the end of training" if arguments.kind == "jobset" else "fails the Job"
         yield (
-            "Without --volume, a pod that starts after training has finished cannot learn that, and fails the Job. "
+            f"Without --volume, a pod that starts after training has finished cannot learn that, and {result}. "
             "Add a shared volume."
         )
     if request.mpi is not None and not request.trusted_network:
@@ -139,10 +147,26 @@ def _notes(request: Request, arguments: argparse.Namespace) -> Iterator[str]:
         )
 
 
-def _kubernetes(request: Request, arguments: argparse.Namespace) -> str:
-    pods = kubernetes.Pods(image=arguments.image, volume=arguments.volume, secret=secret_of_job())
-    make = tfjob.objects if arguments.kind == "tfjob" else kubernetes.objects
-    return as_yaml(make(request, pods))
+def _kubernetes(request: Request, arguments: argparse.Namespace, notes: list[str]) -> str:
+    template = PodTemplate()
+    if (path := arguments.pod_template) is not None:
+        try:
+            template = PodTemplate.parse(pathlib.Path(path).read_text(encoding="utf-8"))
+        except OSError as error:
+            raise ValueError(f"--pod-template {path}: {error.strerror}") from None
+        except ValueError as error:
+            raise ValueError(f"--pod-template {path}: {error}") from None
+    secret, warning = manifest_secret.secret_of(request.name)
+    if warning is not None:
+        notes.append(warning)
+    pods = Pods(
+        image=arguments.image,
+        volume=arguments.volume,
+        secret=secret,
+        template=template,
+        queue=arguments.queue,
+    )
+    return as_yaml(_KINDS[arguments.kind](request, pods))
 
 
 def as_yaml(documents: Sequence[dict[str, Any]]) -> str:
@@ -197,13 +221,22 @@ def _parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     engines = parser.add_subparsers(dest="engine", required=True, metavar="kubernetes|slurm")
-    of_kubernetes = engines.add_parser("kubernetes", help="Jobs, or a TFJob of Kubeflow", allow_abbrev=False)
+    of_kubernetes = engines.add_parser("kubernetes", help="Jobs, a JobSet or a TFJob", allow_abbrev=False)
     of_kubernetes.add_argument(
         "--image", required=True, help="container image with the script and this package"
     )
     of_kubernetes.add_argument(
-        "--kind", choices=("job", "tfjob"), default="job", help="plain Jobs (default), or Kubeflow's TFJob"
+        "--kind",
+        choices=tuple(_KINDS),
+        default="job",
+        help="plain Jobs (default), a JobSet, which restarts and ends as a unit, or Kubeflow's TFJob",
     )
+    of_kubernetes.add_argument(
+        "--pod-template",
+        metavar="FILE",
+        help="YAML with a pod's `metadata` and `spec`, which are merged into the generated pods",
+    )
+    of_kubernetes.add_argument("--queue", metavar="NAME", help="Kueue's local queue that admits the job")
     of_kubernetes.add_argument(
         "--volume",
         metavar="CLAIM:/PATH",
@@ -246,7 +279,7 @@ def _add_shape(parser: argparse.ArgumentParser) -> None:
     add(
         "--elastic",
         metavar="MIN:MAX",
-        help="continue with MIN to MAX workers while failed pods restart; Kubernetes Jobs only",
+        help="continue with MIN to MAX workers while failed pods restart; Kubernetes Jobs and JobSets only",
     )
     add(
         "--chief",
@@ -281,7 +314,7 @@ def _add_shape(parser: argparse.ArgumentParser) -> None:
         default=3,
         metavar="R",
         help="restarts after a failure: of each task of a Kubernetes Job, per task on average in a TFJob, "
-        "or of all tasks together on Slurm (default 3)",
+        "or of all tasks together in a JobSet and on Slurm (default 3)",
     )
     add(
         "--grace-seconds", type=int, default=120, metavar="S", help="time to save after SIGTERM (default 120)"

@@ -12,7 +12,7 @@ import json
 import os
 import re
 
-from tests.processes.engines.control_plane import unless_outdated
+from tests.processes.engines.control_plane import unless_outdated, wait_until
 
 _GROUP, _VERSION = "jobset.x-k8s.io", "v1alpha2"
 _PREFIX = "jobset.sigs.k8s.io/"
@@ -32,7 +32,9 @@ _DEFINITION = {
 def install(control_plane):
     """Defines the resource."""
     control_plane.kubectl("create", "-f", os.environ.get("JOBSET_CRD", "-"), text=json.dumps(_DEFINITION))
-    control_plane.kubectl("wait", "--for=condition=Established", "--timeout=100s", f"crd/jobsets.{_GROUP}")
+    wait_until(
+        lambda: not control_plane.kubectl("get", "jobsets", check=False).returncode, lambda: "no JobSets"
+    )
 
 
 def path(namespace):
@@ -117,7 +119,7 @@ def _job(jobset, replicated, restarts):
         for field in ("labels", "annotations"):
             values = owner.setdefault("metadata", {}).setdefault(field, {})
             values.update({_PREFIX + key: value for key, value in marks.items()})
-    job["metadata"]["name"] = f"{about['name']}-{replicated['name']}-0"
+    job["metadata"] |= _child(jobset, f"{about['name']}-{replicated['name']}-0")
     job["spec"]["suspend"] = jobset["spec"].get("suspend", False)
     job["spec"]["template"]["spec"]["subdomain"] = jobset["spec"]["network"]["subdomain"]
     return {"apiVersion": "batch/v1", "kind": "Job", **job}
@@ -130,7 +132,13 @@ def _service(jobset):
         "clusterIP": "None", "selector": {f"{_PREFIX}jobset-name": jobset["metadata"]["name"]},
         "publishNotReadyAddresses": network["publishNotReadyAddresses"],
     }  # fmt: skip
-    return {"metadata": {"name": network["subdomain"]}, "spec": spec}
+    return {"metadata": _child(jobset, network["subdomain"]), "spec": spec}
+
+
+def _child(jobset, name):
+    about = jobset["metadata"]
+    owner = {"apiVersion": jobset["apiVersion"], "kind": "JobSet", "name": about["name"], "uid": about["uid"]}
+    return {"name": name, "ownerReferences": [owner]}
 
 
 def _label(job, key):

@@ -78,6 +78,11 @@ class Pod:
         return f"{self._spec['hostname']}.{self._spec.get('subdomain')}"
 
     @property
+    def is_terminating(self):
+        """Whether the pod has been sent SIGTERM."""
+        return self._kill_at is not None
+
+    @property
     def output(self):
         return self._log.read_text(errors="replace")
 
@@ -147,8 +152,8 @@ class Pod:
 
     def _terminate(self, grace_seconds):
         if self._kill_at is None:
-            self._kill_at = time.monotonic() + grace_seconds
             self._process.terminate()
+            self._kill_at = time.monotonic() + grace_seconds
 
     def _check_liveness(self):
         probe = self._liveness

@@ -23,6 +23,8 @@ from tests.processes.engines.control_plane import ControlPlane, wait_until
 from tests.processes.engines.kubelet import Kubelet, Network
 from tfdist_ext.testing import lab
 
+# A pod template under which a frozen pod is replaced after ten seconds.
+FAST_LIVENESS = "spec: {containers: [{name: main, livenessProbe: {periodSeconds: 1, failureThreshold: 10}}]}"
 # The variables of this process that every pod inherits.
 _INHERITED = ("PRELOADED_PYTHON", "PYTHONPATH")
 _IMAGE = {"TF_NUM_INTRAOP_THREADS": "1", "TF_CPP_MIN_LOG_LEVEL": "3"}
@@ -144,6 +146,8 @@ class Namespace:
 
     def has_ended(self):
         """Returns whether nothing is active, and no pod runs."""
+        if self._error is not None:
+            raise self._error
         return "Active" not in self.states().values() and all(pod.code is not None for pod in self.pods())
 
     def wait(self, timeout_seconds=300.0):

@@ -7,7 +7,6 @@ import sys
 
 import pytest
 
-from tests.processes.engines.kubelet import Kubelet
 from tfdist_ext.launch import manifest
 
 pytestmark = pytest.mark.full
@@ -47,14 +46,6 @@ def generate(capsys, tmp_path):
         return capsys.readouterr().out
 
     return call
-
-
-@pytest.mark.parametrize(("flags", "num_tasks", "result"), JOBS)
-def test_the_pods_train_one_model(generate, flags, num_tasks, result):
-    with Kubelet(generate("kubernetes", "--image", "any", *flags)) as kubelet:
-        pods = list(kubelet.pods.values())
-        assert [pod.wait() for pod in pods] == [[0]] * num_tasks, [pod.last_lines() for pod in pods]
-        assert [line for pod in pods for line in pod.lines if line.startswith("result")] == [result]
 
 
 @pytest.mark.parametrize(("flags", "num_tasks", "result"), JOBS)

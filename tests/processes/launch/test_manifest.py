@@ -1,5 +1,6 @@
 """What `tfdist-ext manifest` prints is valid, and each of its tasks knows who it is."""
 
+import base64
 import os
 
 import jsonschema
@@ -151,9 +152,9 @@ def test_gpus_are_for_those_who_train(printed):
     gpus = {
         name: one["resources"]["requests"].get("nvidia.com/gpu", 0) for name, one in containers(jobs).items()
     }
-    assert gpus == {"chief": 0, "worker": 2, "ps": 0, "evaluator": 2}
+    assert gpus == {"chief": 0, "worker": "2", "ps": 0, "evaluator": "2"}
     jobs = list(yaml.safe_load_all(printed(*KUBERNETES, "--chief", "--gpus", "2", *SCRIPT)))[3:]
-    assert containers(jobs)["chief"]["resources"]["limits"] == {"nvidia.com/gpu": 2}
+    assert containers(jobs)["chief"]["resources"]["limits"] == {"nvidia.com/gpu": "2"}
 
 
 def test_only_pods_of_the_job_reach_it(printed):
@@ -161,13 +162,51 @@ def test_only_pods_of_the_job_reach_it(printed):
     ours = policy["spec"]["podSelector"]["matchLabels"]
     assert policy["spec"]["ingress"] == [{"from": [{"podSelector": {"matchLabels": ours}}]}]
     assert ours.items() <= job["spec"]["template"]["metadata"]["labels"].items()
-    assert len(secret["stringData"]["cluster-secret"]) >= 32
+    assert secret["immutable"] and len(base64.b64decode(secret["data"]["cluster-secret"])) == 64
 
 
-def test_each_job_has_a_secret_of_its_own(printed, monkeypatch):
+@pytest.fixture
+def secret(printed, monkeypatch, tmp_path):
     monkeypatch.delenv("TFDIST_EXT_CLUSTER_SECRET", raising=False)
-    first, second = (next(yaml.safe_load_all(printed(*KUBERNETES, *SCRIPT))) for _ in range(2))
-    assert first["stringData"] != second["stringData"]
+
+    def call(*flags, state="first"):
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / state))
+        data = next(yaml.safe_load_all(printed(*KUBERNETES, *flags, *SCRIPT)))["data"]
+        return base64.b64decode(data["cluster-secret"]).decode()
+
+    return call
+
+
+def test_the_secret_depends_only_on_the_name_and_on_a_private_key(secret, tmp_path):
+    assert secret() == secret() == secret("--kind", "jobset", "--workers", "5")
+    # With the same public values, another user gets another secret.
+    assert len({secret(), secret("--name", "other"), secret(state="second")}) == 3
+    (key,) = (tmp_path / "first/tfdist-ext").iterdir()
+    assert key.stat().st_mode & 0o777 == 0o600 and key.read_bytes().hex() != secret()
+
+
+def test_a_given_secret_is_used_and_stores_no_key(secret, monkeypatch, tmp_path, capsys):
+    monkeypatch.setenv("TFDIST_EXT_CLUSTER_SECRET", "sixteen characters")
+    assert secret() == "sixteen characters" and not list(tmp_path.iterdir())
+    monkeypatch.setenv("TFDIST_EXT_CLUSTER_SECRET", "short")
+    with pytest.raises(SystemExit, match="2"):
+        secret()
+    assert "at least 16 characters" in capsys.readouterr().err
+
+
+def test_without_a_place_for_the_key_each_secret_is_random(secret, tmp_path, capsys):
+    (tmp_path / "file").touch()
+    assert secret(state="file") != secret(state="file")
+    assert manifest.main([*KUBERNETES, *SCRIPT]) == 0
+    assert "will have a different secret" in capsys.readouterr().err
+
+
+def test_a_truncated_key_is_rejected(secret, tmp_path, capsys):
+    secret()
+    (tmp_path / "first/tfdist-ext/manifest-key").write_bytes(b"")
+    with pytest.raises(SystemExit, match="2"):
+        secret()
+    assert "is damaged" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -183,6 +222,7 @@ def test_each_job_has_a_secret_of_its_own(printed, monkeypatch):
         (["slurm", "--image", "i", *SCRIPT], "--image"),
         (["slurm", "--max-requeues", "-1", *SCRIPT], "--max-requeues must be at least 0"),
         ([*KUBERNETES, *SCRIPT, os.fsdecode(b"\xff")], "valid UTF-8"),
+        ([*KUBERNETES, "--ps", "1", "--queue", "team", *SCRIPT], "add --kind jobset"),
         (["nomad", *SCRIPT], "invalid choice"),
     ],
 )
@@ -302,3 +342,67 @@ def test_pods_receive_sigterm_and_see_only_the_gpus_that_they_request(printed, k
         text = printed(*KUBERNETES, "--kind", kind, "--gpus", gpus, *SCRIPT)
         assert values(worker_container(text), 0).get("CUDA_VISIBLE_DEVICES") == visible
         assert worker_pod(text)["shareProcessNamespace"] is True
+
+
+def actions(spec):
+    """Returns the action of a Job for each listed exit code, and for a disruption."""
+    found = {}
+    for rule in spec["podFailurePolicy"]["rules"]:
+        for key in rule.get("onExitCodes", {}).get("values", ["disruption"]):
+            assert found.setdefault(key, rule["action"]) == rule["action"]
+    return found
+
+
+INVALID = dict.fromkeys([2, 126, 127], "FailJob")
+
+
+@pytest.mark.parametrize(
+    ("flags", "fail_without_peers"),
+    [([], []), (["--evaluator"], []), (["--chief"], ["chief", "worker"]), (FULL, ["chief", "worker", "ps"])],
+)
+def test_plain_jobs_count_only_failures(printed, flags, fail_without_peers):
+    jobs = list(yaml.safe_load_all(printed(*KUBERNETES, *flags, *SCRIPT)))[3:]
+    for job, (name, container) in zip(jobs, containers(jobs).items(), strict=True):
+        expected = INVALID | dict.fromkeys(["disruption", 82, 84, 143], "Ignore")
+        assert actions(job["spec"]) == expected | ({83: "FailJob"} if name in fail_without_peers else {})
+        assert values(container, 0).get("TFDIST_EXT_END_TOGETHER") == (None if name == "evaluator" else "1")
+
+
+@pytest.mark.parametrize(
+    ("flags", "deciding", "alone"),
+    [
+        ([], ["worker"], []),
+        (["--chief", "--evaluator"], ["chief", "worker", "evaluator"], ["evaluator"]),
+        (["--elastic", "2:3"], ["worker"], ["worker"]),
+        (FULL, ["chief", "evaluator"], ["worker", "evaluator"]),
+    ],
+)
+def test_a_jobset_restarts_only_for_the_cause(printed, flags, deciding, alone):
+    *_, jobset = yaml.safe_load_all(printed(*KUBERNETES, "--kind", "jobset", *flags, *SCRIPT))
+    spec = jobset["spec"]
+    assert spec["successPolicy"]["targetReplicatedJobs"] == deciding
+    assert spec["failurePolicy"]["maxRestarts"] == 3
+    for replicated in spec["replicatedJobs"]:
+        job, is_alone = (
+            {"apiVersion": "batch/v1", "kind": "Job", **replicated["template"]},
+            replicated["name"] in alone,
+        )
+        kubernetes_validate.validate(job, kubernetes_validate.latest_version(), strict=True)
+        expected = INVALID | dict.fromkeys([81, 82, 84, 143], "Ignore")
+        assert actions(job["spec"]) == expected | {"disruption": "Ignore" if is_alone else "FailJob"}
+        assert job["spec"]["backoffLimitPerIndex"] == (3 if is_alone else 0)
+        cluster = from_tf_config(values(job["spec"]["template"]["spec"]["containers"][0], 0)["TF_CONFIG"])
+        assert cluster.jobs["worker"][1] == "train-worker-0-1.train:2222"
+
+
+@pytest.mark.parametrize("kind", ["job", "jobset", "tfjob"])
+def test_the_queue_labels_the_workload(printed, kind):
+    text = printed(*KUBERNETES, "--kind", kind, "--queue", "team", *SCRIPT)
+    assert list(yaml.safe_load_all(text))[-1]["metadata"]["labels"]["kueue.x-k8s.io/queue-name"] == "team"
+    assert text.count("queue-name") == 1
+
+
+@pytest.mark.parametrize(("flags", "policy"), [([], "AllWorkers"), (["--ps", "1"], None)])
+def test_all_synchronous_workers_of_a_tfjob_decide(printed, flags, policy):
+    *_, job = yaml.safe_load_all(printed(*KUBERNETES, "--kind", "tfjob", *flags, *SCRIPT))
+    assert job["spec"].get("successPolicy") == policy

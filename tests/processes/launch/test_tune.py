@@ -265,4 +265,4 @@ def test_manifests_carry_the_settings(settings, kind, capsys):
         assert "--cpus-per-task=4\n" in text and 'TF_ENABLE_ONEDNN_OPTS="${TF_ENABLE_ONEDNN_OPTS:-1}"' in text
     else:
         job = json.dumps(list(yaml.safe_load_all(text))[-1])
-        assert '"cpu": 4' in job and '{"name": "TF_ENABLE_ONEDNN_OPTS", "value": "1"}' in job
+        assert '"cpu": "4"' in job and '{"name": "TF_ENABLE_ONEDNN_OPTS", "value": "1"}' in job

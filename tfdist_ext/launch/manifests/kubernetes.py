@@ -1,217 +1,176 @@
-"""What makes a training job of plain Kubernetes?
+"""Generates plain Kubernetes objects: an indexed Job per task type, and a headless Service that names their pods.
 
-An indexed Job for each kind of task, and one headless Service that gives every pod the name `JOB-INDEX.SERVICE`.
-TF_CONFIG is the same text for all pods of a Job: Kubernetes puts the number in.
+Jobs cannot restart each other. A restart of the whole job therefore spreads through the tasks: each one that loses a
+peer exits, and its Job replaces it.
 """
 
 from __future__ import annotations
 
-import dataclasses
+import base64
 import json
+from collections.abc import Iterable, Sequence
 from typing import Any
 
-from tfdist_ext.cluster import environment as environment_lib
-from tfdist_ext.cluster import gpus as gpus_lib
+from tfdist_ext.cluster import environment, outcome
 from tfdist_ext.cluster.completion import COMPLETION_FILE
+from tfdist_ext.launch.manifests import pod_template
+from tfdist_ext.launch.manifests import pods as pods_lib
+from tfdist_ext.launch.manifests.pods import Pods, from_field, value
 from tfdist_ext.launch.manifests.request import Request
 
-PORT = 2222
-_CONTAINER = "main"
-_SECRET_KEY = "cluster-secret"
-_LABEL = "app.kubernetes.io/instance"
-_INDEX = "TASK_INDEX"
+JOB_UID_LABEL = "batch.kubernetes.io/controller-uid"
+DISRUPTION = "DisruptionTarget"
+FIRST_SUCCESS_COMPLETES = {"successPolicy": {"rules": [{"succeededCount": 1}]}}
 _INDEX_FIELD = "metadata.annotations['batch.kubernetes.io/job-completion-index']"
-_JOB_UID_FIELD = "metadata.labels['batch.kubernetes.io/controller-uid']"
-# Images are pulled and nodes are added meanwhile, and pods that failed come back at different times.
-_START_SECONDS = 1800
-# A wrong use of the command, one that cannot be run, one that is not there: no restart mends that.
-_WRONG_COMMAND = [2, 126, 127]
-_SAVED_ON_SIGTERM = 143
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class Pods:
-    """What the pods need besides the job.
-
-    Attributes:
-        image: Container image, with the script and this package in it.
-        volume: `"CLAIM:/path"`: a PersistentVolumeClaim that all pods may write to, and where they see it; or None.
-        secret: The cluster secret.
-    """
-
-    image: str
-    volume: str | None = None
-    secret: str = ""
-
-    def __post_init__(self) -> None:
-        claim, _, path = (self.volume or "claim:/path").partition(":")
-        if not claim or not path.startswith("/"):
-            raise ValueError(
-                f"--volume {self.volume!r} must be like checkpoints:/checkpoints, a claim and a path"
-            )
+_FREE_RESTARTS_FIELD = "metadata.annotations['batch.kubernetes.io/job-index-ignored-failure-count']"
+_READINESS_PROBE = {
+    "exec": {"command": ["tfdist-ext", "doctor", "--ready"]}, "periodSeconds": 30, "timeoutSeconds": 20,
+}  # fmt: skip
 
 
 def objects(request: Request, pods: Pods) -> list[dict[str, Any]]:
-    """Returns the objects to apply.
+    """Returns the Secret, Service, NetworkPolicy and Jobs.
+
+    Raises:
+        ValueError: The job has a queue, which would admit its Jobs separately.
+    """
+    if pods.queue and len(request.counts) > 1:
+        raise ValueError("with --queue, each type of task would be admitted separately; add --kind jobset")
+    secret, policy = protection(request, pods)
+    service = {
+        "apiVersion": "v1", "kind": "Service", "metadata": secret["metadata"],
+        # Tasks connect to each other before any of them is ready.
+        "spec": {
+            "clusterIP": "None", "publishNotReadyAddresses": True, "selector": secret["metadata"]["labels"],
+            "ports": [{"name": "cluster", "port": pods_lib.PORT}],
+        },
+    }  # fmt: skip
+    return [secret, service, policy, *(_job(request, pods, task_type) for task_type in request.counts)]
+
+
+def protection(request: Request, pods: Pods) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Returns the Secret and the NetworkPolicy."""
+    ours = {pod_template.JOB_LABEL: request.name}
+    about = {"name": request.name, "labels": ours}
+    try:
+        encoded = base64.b64encode(pods.secret.encode()).decode()
+    except UnicodeEncodeError:
+        raise ValueError("Kubernetes requires the secret to be valid UTF-8") from None
+    secret = {
+        "apiVersion": "v1", "kind": "Secret", "metadata": about, "type": "Opaque",
+        # A pod that started with a new secret could not join those that are running.
+        "immutable": True, "data": {pods_lib.SECRET_KEY: encoded},
+    }  # fmt: skip
+    # TensorFlow's servers are unauthenticated.
+    policy = {
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": about,
+        "spec": {
+            "podSelector": {"matchLabels": ours}, "policyTypes": ["Ingress"],
+            "ingress": [{"from": [{"podSelector": {"matchLabels": ours}}]}],
+        },
+    }  # fmt: skip
+    return secret, policy
+
+
+def _job(request: Request, pods: Pods, task_type: str) -> dict[str, Any]:
+    role = role_of(request, task_type)
+    fatal = fatal_codes(role)
+    if task_type != "evaluator" and len(request.counts.keys() - {"evaluator"}) > 1:
+        # The missing task's Job may have failed, and a restart would only wait for it again.
+        fatal.append(outcome.PEER_NEVER_STARTED)
+    # `CHIEF_FAILED` counts, so that the other Jobs fail together with a chief that keeps raising.
+    rules = [on_disruption("Ignore"), on_codes("FailJob", fatal), on_codes("Ignore", uncounted_codes(role))]
+    probe: dict[str, Any] = {} if task_type == "evaluator" else {"readinessProbe": _READINESS_PROBE}
+    variables = task_variables(request, pods, task_type, job_suffix="", uid_label=JOB_UID_LABEL)
+    pod = pods_lib.pod(request, pods, task_type, variables=variables, **probe)
+    spec = job_spec(request, task_type, pod, rules, request.max_restarts)
+    if request.shape.num_ps and role is not outcome.Role.DECIDING:
+        # These exit with 0 only after the chief has. A pod that starts later would wait for it in vain.
+        spec |= FIRST_SUCCESS_COMPLETES
+    labels = pods.workload_labels(request) | pod["metadata"]["labels"]
+    about = {"name": f"{request.name}-{task_type}", "labels": labels}
+    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": about, "spec": spec}
+
+
+def job_spec(
+    request: Request, task_type: str, pod: dict[str, Any], rules: Sequence[dict[str, Any]], max_restarts: int
+) -> dict[str, Any]:
+    """Returns an indexed Job's `spec`, which fails when too few of its tasks have restarts left."""
+    count = required = request.counts[task_type]
+    if role_of(request, task_type) is outcome.Role.REPLACEABLE:
+        required = 1 if request.elastic is None else request.elastic.min_workers
+    return {
+        "completionMode": "Indexed", "completions": count, "parallelism": count,
+        # Under the Job-wide `backoffLimit`, every pod that ends, even an ignored one, doubles the delay of all.
+        "backoffLimitPerIndex": max_restarts, "maxFailedIndexes": count - required,
+        "podFailurePolicy": {"rules": list(rules)},
+        "template": {**pod, "spec": {**pod["spec"], "restartPolicy": "Never", "subdomain": request.name}},
+    }  # fmt: skip
+
+
+def task_variables(
+    request: Request, pods: Pods, task_type: str, *, job_suffix: str, uid_label: str
+) -> list[dict[str, Any]]:
+    """Returns the variables of a pod in an indexed Job.
 
     Args:
         request: The job.
-        pods: What its pods need.
-
-    Returns:
-        Plain data: Secret, Service, NetworkPolicy, and a Job for each kind of task.
+        pods: What it needs on Kubernetes.
+        task_type: The type of the task.
+        job_suffix: What follows `NAME-TYPE` in the name of each Job.
+        uid_label: The label whose value identifies the run in its completion record.
     """
-    ours = {_LABEL: request.name}
-    about = {"name": request.name, "labels": ours}
-    return [
-        {
-            "apiVersion": "v1", "kind": "Secret", "metadata": about, "type": "Opaque",
-            "stringData": {_SECRET_KEY: pods.secret},
-        },
-        {
-            "apiVersion": "v1", "kind": "Service", "metadata": about,
-            # Tasks look for each other before any of them is ready.
-            "spec": {
-                "clusterIP": "None", "publishNotReadyAddresses": True, "selector": ours,
-                "ports": [{"name": "cluster", "port": PORT}],
-            },
-        },
-        {
-            # TensorFlow's servers ask nobody who he is.
-            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": about,
-            "spec": {
-                "podSelector": {"matchLabels": ours}, "policyTypes": ["Ingress"],
-                "ingress": [{"from": [{"podSelector": {"matchLabels": ours}}]}],
-            },
-        },
-        *(_job(request, pods, job, count) for job, count in request.counts.items()),
-    ]  # fmt: skip
-
-
-def _job(request: Request, pods: Pods, job: str, count: int) -> dict[str, Any]:
-    labels = {_LABEL: request.name, "app.kubernetes.io/component": job}
-    pod = pod_spec(request, pods, job)
-    pod |= {"restartPolicy": "Never", "subdomain": request.name}
-    pod["containers"][0]["env"][:0] = [
-        _from_field(_INDEX, _INDEX_FIELD),
-        {"name": environment_lib.TF_CONFIG, "value": _tf_config(request, job)},
+    name, index = request.name, pod_template.INDEX_VARIABLE
+    cluster = {
+        kind: [f"{name}-{kind}{job_suffix}-{number}.{name}:{pods_lib.PORT}" for number in range(count)]
+        for kind, count in request.counts.items()
+        if kind != "evaluator"
+    }
+    task = {"type": task_type, "index": f"$({index})"}
+    variables = [
+        from_field(index, _INDEX_FIELD),
+        value(environment.TF_CONFIG, json.dumps({"cluster": cluster, "task": task})),
+        from_field(environment.FREE_RESTARTS, _FREE_RESTARTS_FIELD),
     ]
     if request.elastic is not None:
-        pod["containers"][0]["env"].append({"name": environment_lib.ELASTIC, "value": str(request.elastic)})
-    # Elastic workers have no success policy, which would stop the leader while it still exports the model.
-    restarts_alone = "ps" in request.counts or (request.elastic is not None and job == "worker")
-    if restarts_alone and pods.volume is not None:
-        directory = f"{_literal(pods.volume.partition(':')[2])}/.tfdist-ext/$(JOB_NAMESPACE).{request.name}"
-        pod["containers"][0]["env"] += [
-            _from_field("JOB_NAMESPACE", "metadata.namespace"),
-            _from_field("JOB_UID", _JOB_UID_FIELD),
-            {"name": COMPLETION_FILE, "value": f"{directory}/$(JOB_UID)"},
+        variables.append(value(environment.ELASTIC, str(request.elastic)))
+    if pods.volume is not None and (
+        request.shape.num_ps or role_of(request, task_type) is outcome.Role.REPLACEABLE
+    ):
+        directory = f"{pods_lib.literal(pods.volume.partition(':')[2])}/.tfdist-ext/$(JOB_NAMESPACE).{name}"
+        variables += [
+            from_field("JOB_NAMESPACE", "metadata.namespace"),
+            from_field("JOB_UID", f"metadata.labels['{uid_label}']"),
+            value(COMPLETION_FILE, f"{directory}/$(JOB_UID)"),
         ]
-    # These serve until the chief ends well. A pod that comes back only then would wait for it in vain.
-    serves = "ps" in request.counts and job in ("worker", "ps")
-    return {
-        "apiVersion": "batch/v1", "kind": "Job",
-        "metadata": {"name": f"{request.name}-{job}", "labels": labels},
-        "spec": {
-            "completionMode": "Indexed", "completions": count, "parallelism": count,
-            **({"successPolicy": {"rules": [{"succeededCount": 1}]}} if serves else {}),
-            # Under the Job-wide `backoffLimit`, every pod that ends, even an ignored one, doubles the delay of all.
-            "backoffLimitPerIndex": request.max_restarts,
-            "maxFailedIndexes": count - _num_required(request, job, count),
-            "podFailurePolicy": {
-                "rules": [
-                    {"action": "FailJob", "onExitCodes": _exit_codes(_WRONG_COMMAND)},
-                    # Preempted, or its node drained: that is no failure of the job.
-                    {"action": "Ignore", "onExitCodes": _exit_codes([_SAVED_ON_SIGTERM])},
-                    {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]},
-                ]
-            },
-            "template": {"metadata": {"labels": labels}, "spec": pod},
-        },
-    }  # fmt: skip
+    return variables
 
 
-def _num_required(request: Request, job: str, count: int) -> int:
-    """Returns the number of a Job's pods without which training cannot continue."""
-    if job != "worker":
-        return count
-    if request.elastic is not None:
-        return request.elastic.min_workers
-    return 1 if "ps" in request.counts else count
+def role_of(request: Request, task_type: str) -> outcome.Role:
+    """Returns the role of a type of task."""
+    return outcome.role_of(
+        task_type, has_ps=bool(request.shape.num_ps), is_elastic=request.elastic is not None
+    )
 
 
-def _from_field(name: str, field: str) -> dict[str, Any]:
-    return {"name": name, "valueFrom": {"fieldRef": {"fieldPath": field}}}
+def fatal_codes(role: outcome.Role) -> list[int]:
+    """Returns the exit codes that end the job."""
+    return outcome.codes_for(role, outcome.Response(outcome.Action.END_JOB))
 
 
-def _literal(value: str) -> str:
-    """Escapes an argument or a variable's value, in which the kubelet expands `$(NAME)` and reduces `$$` to `$`."""
-    return value.replace("$", "$$")
+def uncounted_codes(role: outcome.Role) -> list[int]:
+    """Returns the exit codes after which a restart is not counted."""
+    restarts = (outcome.Action.RESTART_TASK, outcome.Action.RESTART_JOB)
+    responses = (outcome.Response(action, is_counted=False) for action in restarts)
+    return [code for response in responses for code in outcome.codes_for(role, response)]
 
 
-def _exit_codes(codes: list[int]) -> dict[str, Any]:
-    return {"containerName": _CONTAINER, "operator": "In", "values": codes}
+def on_codes(action: str, codes: Iterable[int]) -> dict[str, Any]:
+    """Returns a rule of `podFailurePolicy` for exit codes of the task."""
+    match = {"containerName": pod_template.CONTAINER, "operator": "In", "values": sorted(set(codes))}
+    return {"action": action, "onExitCodes": match}
 
 
-def _tf_config(request: Request, job: str) -> str:
-    cluster = {
-        one: [f"{request.name}-{one}-{index}.{request.name}:{PORT}" for index in range(count)]
-        for one, count in request.counts.items()
-        if one != "evaluator"
-    }
-    return json.dumps({"cluster": cluster, "task": {"type": job, "index": f"$({_INDEX})"}})
-
-
-def pod_spec(request: Request, pods: Pods, job: str, *, container: str = _CONTAINER) -> dict[str, Any]:
-    """Returns what the pods of a task have whoever makes them.
-
-    Args:
-        request: The job.
-        pods: What its pods need.
-        job: Kind of task.
-        container: Name of the container.
-    """
-    secret = {"secretKeyRef": {"name": request.name, "key": _SECRET_KEY}}
-    amounts: dict[str, Any] = {"cpu": request.cpus}
-    if request.memory is not None:
-        amounts["memory"] = request.memory
-    gpus = {"nvidia.com/gpu": request.gpus_of(job)} if request.gpus_of(job) else {}
-    limits = {key: value for key, value in {**amounts, **gpus}.items() if key != "cpu"}
-    main: dict[str, Any] = {
-        "name": container, "image": pods.image, "command": [_literal(word) for word in request.command],
-        "env": [
-            {"name": environment_lib.CLUSTER_SECRET, "valueFrom": secret},
-            {"name": environment_lib.START_TIMEOUT, "value": str(_START_SECONDS)},
-            {"name": "PYTHONUNBUFFERED", "value": "1"},
-            *({"name": name, "value": value} for name, value in request.variables.items()),
-        ],
-        "ports": [{"name": "cluster", "containerPort": PORT}],
-        # Without a limit of CPUs: they are shared out by the requests, and nobody is slowed down while some are free.
-        "resources": {"requests": {**amounts, **gpus}, **({"limits": limits} if limits else {})},
-        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
-    }  # fmt: skip
-    if not gpus:
-        # With NVIDIA's images, a container that requests no GPU sees all GPUs of its node.
-        main["env"].append({"name": gpus_lib.VISIBLE_DEVICES, "value": ""})
-    if request.trusted_network:
-        main["env"].append({"name": environment_lib.TRUSTED_NETWORK, "value": "1"})
-    if request.protect_traffic:
-        main["env"].append({"name": environment_lib.PROTECT_TRAFFIC, "value": "1"})
-    if job != "evaluator":
-        probe = {"command": ["tfdist-ext", "doctor", "--ready"]}
-        main["readinessProbe"] = {"exec": probe, "periodSeconds": 30, "timeoutSeconds": 20}
-    spec: dict[str, Any] = {
-        "automountServiceAccountToken": False, "enableServiceLinks": False,
-        # Otherwise the command is process 1, for which Linux drops SIGTERM unless it has a handler.
-        "shareProcessNamespace": True,
-        "securityContext": {
-            "runAsNonRoot": True, "runAsUser": 1000, "runAsGroup": 1000, "fsGroup": 1000,
-            "seccompProfile": {"type": "RuntimeDefault"},
-        },
-        "terminationGracePeriodSeconds": request.grace_seconds, "containers": [main],
-    }  # fmt: skip
-    if pods.volume is not None:
-        claim, _, path = pods.volume.partition(":")
-        main["volumeMounts"] = [{"name": "checkpoints", "mountPath": path}]
-        spec["volumes"] = [{"name": "checkpoints", "persistentVolumeClaim": {"claimName": claim}}]
-    return spec
+def on_disruption(action: str) -> dict[str, Any]:
+    """Returns a rule of `podFailurePolicy` for a pod that was preempted or evicted, or whose node is gone."""
+    return {"action": action, "onPodConditions": [{"type": DISRUPTION, "status": "True"}]}

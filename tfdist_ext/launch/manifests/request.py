@@ -26,7 +26,7 @@ class Request:
         cpus: CPUs of each task.
         memory: Memory of each task, for instance `"8Gi"`; None for what the cluster gives.
         gpus: GPUs of each task that trains.
-        max_restarts: Restarts after a failure: per task on Kubernetes, and of all tasks together on Slurm.
+        max_restarts: Restarts after a failure: per task in Kubernetes Jobs, otherwise of the whole job.
         grace_seconds: Time to save in after SIGTERM.
         max_requeues: How often a Slurm job is requeued after SIGTERM.
         heterogeneous: Whether Slurm allocates the tasks without GPUs separately from those with GPUs.

@@ -1,4 +1,6 @@
-"""What makes a training job of Kubeflow's Training Operator, which gives TF_CONFIG itself?
+"""Generates a TFJob for Kubeflow's Training Operator, which sets TF_CONFIG itself.
+
+The operator cannot exempt exit codes from its budget. Of the outcome rule, it can only express whose success decides.
 
 References:
     Kubeflow Training Operator 1.9, `kubeflow.org/v1` TFJob.
@@ -8,46 +10,39 @@ from __future__ import annotations
 
 from typing import Any
 
+from tfdist_ext.cluster import outcome
 from tfdist_ext.launch.manifests import kubernetes
+from tfdist_ext.launch.manifests import pods as pods_lib
 from tfdist_ext.launch.manifests.request import Request
 
 _KINDS = {"chief": "Chief", "worker": "Worker", "ps": "PS", "evaluator": "Evaluator"}
-# The operator looks for a container of this name.
+# The operator looks for a container and a port with these names.
 _CONTAINER = "tensorflow"
+_PORTS = [{"name": "tfjob-port", "containerPort": pods_lib.PORT, "protocol": "TCP"}]
 
 
-def objects(request: Request, pods: kubernetes.Pods) -> list[dict[str, Any]]:
-    """Returns the objects to apply.
-
-    Args:
-        request: The job.
-        pods: What its pods need.
-
-    Returns:
-        Plain data: Secret, NetworkPolicy and TFJob.
+def objects(request: Request, pods: pods_lib.Pods) -> list[dict[str, Any]]:
+    """Returns the Secret, NetworkPolicy and TFJob.
 
     Raises:
         ValueError: The job is elastic.
     """
     if request.elastic is not None:
-        raise ValueError("--elastic is unsupported with --kind tfjob; use the default --kind job")
-    secret, _, policy, *_ = kubernetes.objects(request, pods)
-    labels = secret["metadata"]["labels"]
+        raise ValueError("--elastic is unsupported with --kind tfjob; use --kind jobset or --kind job")
     replicas = {}
-    for job, count in request.counts.items():
-        spec = kubernetes.pod_spec(request, pods, job, container=_CONTAINER)
-        spec["containers"][0]["ports"] = [{"name": "tfjob-port", "containerPort": kubernetes.PORT}]
-        # The operator's Services resolve only ready pods, and tasks need each other's names to become ready.
-        spec["containers"][0].pop("readinessProbe", None)
-        replicas[_KINDS[job]] = {
-            "replicas": count,
-            # By "ExitCode" the operator would take the failure of a task whose partner was lost for final.
-            "restartPolicy": "OnFailure",
-            "template": {"metadata": {"labels": labels}, "spec": spec},
-        }
-    whole = {
-        "apiVersion": "kubeflow.org/v1", "kind": "TFJob", "metadata": secret["metadata"],
+    for task_type, count in request.counts.items():
+        # There is no readiness probe, because the operator's Services resolve only ready pods.
+        pod = pods_lib.pod(request, pods, task_type, ports=_PORTS)
+        pod["spec"]["containers"][0]["name"] = _CONTAINER
+        # With "ExitCode", the operator would take the exit of a task that lost a peer as final.
+        replicas[_KINDS[task_type]] = {"replicas": count, "restartPolicy": "OnFailure", "template": pod}
+    workers_decide = kubernetes.role_of(request, "worker") is outcome.Role.DECIDING
+    tfjob = {
+        "apiVersion": "kubeflow.org/v1", "kind": "TFJob",
+        "metadata": {"name": request.name, "labels": pods.workload_labels(request)},
         "spec": {
+            # By default, worker 0 decides. A chief always does.
+            **({"successPolicy": "AllWorkers"} if workers_decide else {}),
             "runPolicy": {
                 "cleanPodPolicy": "Running",
                 # The operator fails the job when restarts reach the limit, not when they exceed it.
@@ -56,4 +51,4 @@ def objects(request: Request, pods: kubernetes.Pods) -> list[dict[str, Any]]:
             "tfReplicaSpecs": replicas,
         },
     }  # fmt: skip
-    return [secret, policy, whole]
+    return [*kubernetes.protection(request, pods), tfjob]
