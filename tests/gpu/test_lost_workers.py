@@ -70,7 +70,7 @@ def test_without_a_launcher_the_survivor_names_the_lost_worker(gpus, tmp_path, e
         gpus.environment(4),
         Workers(tmp_path, 2, prefix=own_gpus(2), **PROGRAM, strategy={}, faults=KILLED) as job,
     ):
-        assert job.start().wait(0) == 1, job.output(0)
+        assert job.start().wait(0) == 84, job.output(0)
         (error,) = job.notes("error", 0)
         assert error["type"] == "PeerLostError" and "worker:1" in error["message"]
         assert job.wait(1) == -signal.SIGKILL

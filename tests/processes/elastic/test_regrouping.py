@@ -57,7 +57,7 @@ def test_a_spare_replaces_a_worker_and_an_unused_one_exits(tmp_path, reference):
 def test_too_few_workers_exit_with_a_named_error_and_the_job_resumes(tmp_path, reference):
     settings = {**STANDARD, "elastic": {"min_workers": 2, "timeout_seconds": 3}}
     with Workers(tmp_path, 2, **settings, faults={"worker:1 step 17": "SIGKILL"}) as workers:
-        assert workers.start().wait(0) == 1
+        assert workers.start().wait(0) == 84
         (error,) = workers.notes("error", 0)
         assert error["type"] == "WorkersLostError"
         assert "fewer than min_workers=2" in error["message"] and workers.addresses[1] in error["message"]

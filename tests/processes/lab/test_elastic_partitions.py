@@ -39,7 +39,7 @@ def test_only_the_majority_trains(tmp_path, majority, minority, is_healed_in_tim
             workers.until_step(regrouped_at + 10)
             if not is_healed_in_time:
                 for index in minority:
-                    assert workers.wait(index) == 1
+                    assert workers.wait(index) == 84
                     (error,) = workers.notes("error", index)
                     assert error["type"] == "WorkersLostError" and "not a majority" in error["message"]
                 assert workers.saved_steps()
