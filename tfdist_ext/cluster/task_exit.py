@@ -67,6 +67,10 @@ def record_code() -> None:
                 raise
 
         sys.exit = leave_with_instance
+        # Modules that have run `from sys import exit`.
+        for names in gc.get_referrers(leave):
+            if isinstance(names, dict) and "__spec__" in names:
+                names.update({name: leave_with_instance for name, value in names.items() if value is leave})
 
 
 def code() -> int:

@@ -10,6 +10,7 @@ from tfdist_ext.cluster import outcome
 
 PROGRAM = """
 import atexit, contextlib, sys, threading
+from sys import exit as leave
 from tfdist_ext import errors
 from tfdist_ext.cluster import task_exit
 task_exit.watch()
@@ -22,6 +23,7 @@ atexit.register(lambda: print(task_exit.code()))
     [
         ("sys.exit(3)", "", 3),
         ("raise SystemExit('a message')", "", 1),
+        ("leave(6)", "", 6),
         ("exit(-1)", "", 255),
         ("try:\n  sys.exit(4)\nexcept SystemExit as caught:\n  assert caught.code == 4", "", 0),
         ("threading.Thread(target=sys.exit, args=[5]).start()", "", 0),
