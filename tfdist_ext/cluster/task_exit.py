@@ -91,7 +91,7 @@ def code_of(error: BaseException) -> int:
 
 
 def exit_for_lost_peer(peer: str) -> NoReturn:
-    """Ends a task whose program has succeeded, from its last exit handler, so that it restarts with a lost peer."""
+    """Ends this process at once, so that it restarts together with a lost peer."""
     status = _lost_peer_code()
     to_standard_error(
         f"{peer} failed before the end of its program. Exiting with code {status}, so that all workers restart from "

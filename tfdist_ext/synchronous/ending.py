@@ -1,37 +1,63 @@
-"""Makes synchronous workers end together, for schedulers that never restart a task that has exited with 0.
+"""Makes synchronous workers end together, for schedulers that restart single tasks and never stop the others.
 
-Otherwise a leader that is evicted during its export would restart without its peers, and wait for them in vain.
+Otherwise a leader that is evicted during its export would restart without its peers, which have exited with 0. And the
+restarted peers of a worker whose program hangs would wait for it in vain.
 """
 
 from __future__ import annotations
 
 import os
 import signal
+import threading
 import weakref
 
 from tfdist_ext import errors
 from tfdist_ext.cluster import environment, outcome, task_exit
 from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.daemon_threads import DaemonThread
 
-_finalizer: weakref.finalize | None = None
+# How long a program may outlive a peer, for example to complete a checkpoint or to create a new strategy.
+PATIENCE_SECONDS = 300.0
+_POLL_SECONDS = 1.0
+
+_latest: _Ending | None = None
 
 
 def end_together(group: ProcessGroup) -> None:
-    """Makes a successful exit wait for the workers of the latest group, if TFDIST_EXT_END_TOGETHER asks for it."""
-    global _finalizer
-    if _finalizer is not None:
-        _finalizer.detach()
-    if environment.ends_together():
+    """Ties the end of this process to the workers of its latest group, if TFDIST_EXT_END_TOGETHER asks for it."""
+    global _latest
+    if _latest is not None:
+        _latest.cancel()
+    _latest = _Ending(group) if environment.ends_together() else None
+
+
+class _Ending:
+    def __init__(self, group: ProcessGroup) -> None:
+        self._group, self._process_id = group, os.getpid()
+        self._is_over = threading.Event()
         # Finalizers run after the program's exit handlers, and this one before the group closes.
-        _finalizer = weakref.finalize(group, _wait, group, os.getpid())
+        weakref.finalize(self, self._wait_at_exit)
+        DaemonThread(target=self._watch, name="tfdist_ext-ending").start()
 
+    def cancel(self) -> None:
+        self._is_over.set()
 
-def _wait(group: ProcessGroup, process_id: int) -> None:
-    if os.getpid() != process_id or task_exit.code():
-        return
-    try:
-        group.barrier("exit", "exit", outcome.LONGEST_EXPORT_SECONDS)
-    except errors.CollectiveError as error:
-        task_exit.exit_for_lost_peer(error.task or "A worker")
-    # The others are exiting with 0, so a restart of this worker could not succeed.
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    def _watch(self) -> None:
+        while not self._is_over.wait(_POLL_SECONDS):
+            failure = self._group.last_failure
+            lost = [failure.task] if isinstance(failure, errors.PeerLostError) else self._group.departed_tasks
+            if lost and not self._is_over.wait(PATIENCE_SECONDS):
+                task_exit.exit_for_lost_peer(lost[0])
+
+    def _wait_at_exit(self) -> None:
+        if self._is_over.is_set() or os.getpid() != self._process_id:
+            return
+        self.cancel()
+        if task_exit.code():
+            return
+        try:
+            self._group.barrier("exit", "exit", outcome.LONGEST_EXPORT_SECONDS)
+        except errors.CollectiveError as error:
+            task_exit.exit_for_lost_peer(error.task or "A worker")
+        # The others are exiting with 0, so a restart of this worker could not succeed.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
