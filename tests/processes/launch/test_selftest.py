@@ -14,7 +14,7 @@ import sys
 from tfdist_ext.keras_seams import optimizers
 from tfdist_ext.launch import selftest
 apply = optimizers.apply
-optimizers.apply = lambda optimizer, gradients, *rest: apply(optimizer, [2 * g for g in gradients], *rest)
+optimizers.apply = lambda optimizer, grads, *rest, **named: apply(optimizer, [2 * g for g in grads], *rest, **named)
 sys.exit(selftest.main([]))
 """
 
