@@ -64,7 +64,7 @@ jobs:
         if: matrix.area == 'lab'
         run: |
           sudo apt-get update
-          sudo apt-get install --yes iproute2 nftables slurm-wlm munge
+          sudo apt-get install --yes iproute2 nftables slurm-wlm munge openmpi-bin libpmix-dev
       - name: Install the network tools
         if: matrix.area == 'kubernetes'
         run: |

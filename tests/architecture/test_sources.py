@@ -114,8 +114,9 @@ def test_private_names_of_tensorflow_and_keras_only_in_compat(violations):
 
 def test_private_attributes_of_other_objects_only_in_compat(violations):
     def rule(tree):
-        # `os._exit` is public despite its name.
-        return [found for found in foreign_private_attributes(tree) if found[0] != "_exit"]
+        # These functions of `os` and `sys` are documented despite their names.
+        public = ("_exit", "_current_exceptions", "_getframe")
+        return [found for found in foreign_private_attributes(tree) if found[0] not in public]
 
     assert violations(rule, exempt="compat/") == []
 

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tfdist_ext import after_import
-from tfdist_ext.cluster import environment, mpirun, slurm
+from tfdist_ext.cluster import environment, launchers, slurm
 from tfdist_ext.cluster.file_locks import locked
 
 _Function = Callable[..., Any]
@@ -27,7 +27,7 @@ _Function = Callable[..., Any]
 
 def install_in_a_cluster() -> None:
     """Calls `install` if the environment makes this process one task of a cluster."""
-    if environment.tf_config() is not None or mpirun.num_ranks() > 1 or slurm.is_several_tasks():
+    if environment.tf_config() is not None or launchers.several_ranks() or slurm.is_several_tasks():
         install()
 
 

@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 
 from tfdist_ext.cluster import environment as environment_lib
+from tfdist_ext.cluster import launchers
 from tfdist_ext.cluster.slurm import is_several_tasks
 
 # What each engine sets in every process that it starts.
@@ -62,6 +63,10 @@ def _slurm(environ: Mapping[str, str] | None) -> Engine:
     if is_several_tasks(environ):
         count = environment_lib.variable("SLURM_STEP_NUM_TASKS", environ)
         return Engine("Slurm", f"This is one of {count} tasks that srun has started in Slurm's job {job}.")
+    if launch := launchers.several_ranks(environ):
+        return Engine(
+            "Slurm", f"This is a rank that {launch.launcher.name} has started in Slurm's job {job}."
+        )
     wanted = (environment_lib.variable("SLURM_NTASKS", environ) or "1").strip()
     outside = environment_lib.variable("SLURM_PROCID", environ) is None or not _is_step(environ)
     if wanted.isdecimal() and int(wanted) > 1 and outside and not environment_lib.tf_config(environ):

@@ -50,6 +50,10 @@ END_TOGETHER = "TFDIST_EXT_END_TOGETHER"
 FREE_RESTARTS = "TFDIST_EXT_FREE_RESTARTS"
 # The file through which a task answers the liveness probe of a Kubernetes manifest.
 LIVENESS_FILE = "TFDIST_EXT_LIVENESS_FILE"
+# "1" makes each process that mpirun, srun or another launcher starts train its own model.
+INDEPENDENT_TASKS = "TFDIST_EXT_INDEPENDENT_TASKS"
+# Where a worker of `tfdist-ext run --mpi` receives its rank; empty once it has.
+MPI_SOCKET = "TFDIST_EXT_MPI_SOCKET"
 # "0" leaves glibc's allocator as it is.
 KEEP_FREED_MEMORY = "TFDIST_EXT_KEEP_FREED_MEMORY"
 # Defaults for `jit_compile` and `bytes_per_pack`. Launchers set them from a settings file.
@@ -89,6 +93,15 @@ def trusts_network(environ: Mapping[str, str] | None = None) -> bool:
         ValueError: The value is not 1, true, 0, false or empty.
     """
     return _is_on(TRUSTED_NETWORK, environ)
+
+
+def are_tasks_independent(environ: Mapping[str, str] | None = None) -> bool:
+    """Returns whether TFDIST_EXT_INDEPENDENT_TASKS declares that a launcher's processes form no cluster.
+
+    Raises:
+        ValueError: The value is not 1, true, 0, false or empty.
+    """
+    return _is_on(INDEPENDENT_TASKS, environ)
 
 
 def protects_traffic(environ: Mapping[str, str] | None = None) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tfdist_ext import errors
-from tfdist_ext.cluster import environment, mpirun
+from tfdist_ext.cluster import environment, launchers
 from tfdist_ext.cluster.resolver import resolve
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ def evaluator_name(strategy: tf.distribute.Strategy) -> str | None:
     resolver = strategy.cluster_resolver
     if resolver is not None:
         return f"evaluator:{resolver.task_id}" if resolver.task_type == "evaluator" else None
-    if environment.tf_config() is None and mpirun.num_ranks() > 1:
+    if environment.tf_config() is None and launchers.several_ranks():
         return None  # All ranks are workers, and `resolve` would wait for them.
     try:
         task = resolve().task

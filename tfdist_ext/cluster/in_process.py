@@ -10,8 +10,9 @@ import dataclasses
 import threading
 from typing import TYPE_CHECKING, Any
 
+from tfdist_ext.cluster.cpus import num_cpus
 from tfdist_ext.cluster.ports import ReservedPorts
-from tfdist_ext.cluster.server import num_cpus, start_server
+from tfdist_ext.cluster.server import start_server
 from tfdist_ext.cluster.specification import ClusterSpecification
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from absl import logging
 
 from tfdist_ext.cluster import environment as environment_lib
-from tfdist_ext.cluster import mpirun, slurm
+from tfdist_ext.cluster import launchers, mpirun, slurm
 from tfdist_ext.cluster.addresses import is_loopback
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.cluster.specification import ClusterSpecification
@@ -59,21 +59,64 @@ def resolve_workers(cluster_resolver: Any, uses_mpi: bool, timeout_seconds: floa
         uses_mpi: Whether to ask MPI for its ranks even if no known launcher has set its variables.
         timeout_seconds: How long to wait for the ranks.
     """
-    is_of_mpirun = mpirun.num_ranks() > 1
-    asks_mpi = environment_lib.tf_config() is None and (
-        is_of_mpirun or (uses_mpi and not slurm.is_several_tasks())
+    launch = launchers.several_ranks()
+    is_unknown = environment_lib.tf_config() is None and not slurm.is_several_tasks()
+    asks_mpi = is_unknown and (
+        launch is not None or (uses_mpi and not environment_lib.are_tasks_independent())
     )
     cluster = ClusterSpecification() if asks_mpi and cluster_resolver is None else resolve(cluster_resolver)
     # Without TF_CONFIG, TensorFlow's default resolver lists no tasks.
-    if asks_mpi and not cluster.members and not isinstance(cluster_resolver, ClusterSpecification):
-        return mpirun.join(timeout_seconds)
-    if is_of_mpirun and cluster.world_size == 1 and cluster.task.type != "evaluator":
-        logging.warning(
-            "mpirun has started %d ranks, but TF_CONFIG or `cluster_resolver` specifies one task: each rank trains a "
-            "separate model. Remove it to train one model.",
-            mpirun.num_ranks(),
+    if is_unknown and not cluster.members and not isinstance(cluster_resolver, ClusterSpecification):
+        if launch is not None:
+            return _join(launch, timeout_seconds, is_required=uses_mpi)
+        if asks_mpi:
+            cluster = mpirun.join(None, timeout_seconds)
+        if not cluster.members:
+            _warn_once(launchers.separate_copies())
+    mpirun.adapt_without_joining()
+    if cluster.world_size == 1 and cluster.task.type != "evaluator":
+        if (launch is not None and launch.min_size > 1) or slurm.is_several_tasks():
+            _warn_once(
+                f"{launch.launcher.name if launch else 'srun'} has started several tasks, but TF_CONFIG or "
+                "`cluster_resolver` specifies one: each rank trains a separate model. Remove it to train one model. "
+                f"{launchers.IF_INTENDED}"
+            )
+    return cluster
+
+
+def is_one_task(*, certainly: bool = False) -> bool:
+    """Returns whether TF_CONFIG or a launcher makes this process one task of a job, without initializing MPI.
+
+    Args:
+        certainly: Whether to return False for the first rank of a launcher that does not state the number of ranks.
+    """
+    launch = launchers.several_ranks()
+    is_rank = launch is not None and (launch.min_size > 1 or not certainly)
+    return is_rank or environment_lib.tf_config() is not None or slurm.is_several_tasks()
+
+
+def _join(
+    launch: launchers.Launch, timeout_seconds: float | None = None, *, is_required: bool = False
+) -> ClusterSpecification:
+    """Joins the ranks. A process that may be the only one trains alone if it cannot; any further rank raises."""
+    try:
+        cluster, reason = mpirun.join(launch, timeout_seconds), "MPI reports only one."
+    except (ImportError, ClusterSpecError) as error:
+        if is_required or launch.min_size > 1:
+            raise
+        cluster, reason = ClusterSpecification(), str(error)
+    if not cluster.members:
+        _warn_once(
+            f"This process trains alone, although {launch.launcher.name} may have started further ranks. {reason} "
+            f"{launchers.IF_INTENDED}"
         )
     return cluster
+
+
+@functools.cache
+def _warn_once(message: str | None) -> None:
+    if message is not None:
+        logging.warning("%s", message)
 
 
 def resolve_for_parameter_servers(cluster_resolver: Any) -> ClusterSpecification:
@@ -104,13 +147,19 @@ def from_environment(environ: Mapping[str, str] | None = None) -> tuple[ClusterS
     Raises:
         ClusterSpecError: It describes no usable cluster.
     """
-    text = environment_lib.tf_config(environ)
+    text, launch = environment_lib.tf_config(environ), launchers.several_ranks(environ)
+    if environ is None and (text is not None or launch is None):
+        mpirun.adapt_without_joining()
     if text is not None:
         cluster = from_tf_config(text)
         return cluster, "MPI" if mpirun.job_of(cluster) else environment_lib.TF_CONFIG
-    if mpirun.num_ranks(environ) > 1:
-        return mpirun.join(), "MPI"
-    return (slurm.from_slurm(environ=environ), "Slurm") if slurm.is_several_tasks(environ) else (None, "")
+    if launch is not None:
+        cluster = _join(launch)
+        return (cluster, "MPI") if cluster.members else (None, "")
+    if slurm.is_several_tasks(environ):
+        return slurm.from_slurm(environ=environ), "Slurm"
+    _warn_once(launchers.separate_copies(environ))
+    return None, ""
 
 
 def as_tf_resolver(

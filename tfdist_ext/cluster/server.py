@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import os
 from typing import Any
 
 from tfdist_ext.cluster import environment, listeners
+from tfdist_ext.cluster.cpus import num_cpus
 
 _MIN_THREADS = 2
 # A worker's two calls, to compute and to send, each hold a thread while another one runs their operations.
@@ -21,19 +21,23 @@ _MIN_INTER_OP_THREADS = 3
 _THREADS_OF_EXECUTION = 2
 # Options of glibc's `mallopt`, from its header malloc.h.
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
-# What a heap may hold unused at its end; from which size a tensor has pages of its own, the largest that glibc takes.
+# What a heap may hold unused at its end; from which size a tensor has pages of its own, the most that old glibc takes.
 _KEPT_BYTES, _OWN_PAGES_FROM_BYTES = 256 << 20, 32 << 20
 _SAID_BY_USERS = ("GLIBC_TUNABLES", "MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_")
 
 
 def keep_freed_memory() -> None:
     """Lets this process use the memory of dropped tensors again, unless its environment says something about that."""
-    if any(environment.variable(name) for name in _SAID_BY_USERS):
-        return
+    threshold = environment.variable("MALLOC_MMAP_THRESHOLD_") or ""
     with contextlib.suppress(AttributeError):  # Neither macOS nor musl has it.
         change = ctypes.CDLL(None).mallopt
-        change(_TRIM_THRESHOLD, _KEPT_BYTES)
-        change(_MMAP_THRESHOLD, _OWN_PAGES_FROM_BYTES)
+        if not any(environment.variable(name) for name in _SAID_BY_USERS):
+            change(_TRIM_THRESHOLD, _KEPT_BYTES)
+            change(_MMAP_THRESHOLD, _OWN_PAGES_FROM_BYTES)
+        elif threshold.isdecimal() and _OWN_PAGES_FROM_BYTES < int(threshold) < 2**31:
+            # Before 2.35, glibc rejects such a threshold, like that of the setting `keep_memory`, and keeps 128 KiB.
+            if not change(_MMAP_THRESHOLD, int(threshold)):
+                change(_MMAP_THRESHOLD, _OWN_PAGES_FROM_BYTES)
 
 
 def start_server(cluster: Any, job: str, index: int, protocol: str, num_threads: int | None = None) -> Any:
@@ -90,17 +94,6 @@ def _configure_gpus(config: Any, job: str) -> None:
     config.device_count["GPU"] = len(visible)
     config.gpu_options.visible_device_list = ",".join(str(physical.index(gpu)) for gpu in visible)
     config.gpu_options.allow_growth = not environment.forbids_memory_growth()
-
-
-def num_cpus() -> int:
-    """Counts the CPUs that this process may use, which in a container are fewer than the machine has.
-
-    Returns:
-        The count.
-    """
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
 
 
 def _num_threads(configured: int, variable: str) -> int:

@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 
 from tfdist_ext.cluster import environment as environment_lib
+from tfdist_ext.cluster import launchers
 from tfdist_ext.cluster.specification import JOBS, ClusterSpecification, Task
 from tfdist_ext.errors import ClusterSpecError
 
@@ -82,12 +83,21 @@ def from_slurm(
 def is_several_tasks(environ: Mapping[str, str] | None = None) -> bool:
     """Says whether this process is one of several that `srun` has started together.
 
+    False for the ranks of an `mpirun` whose daemons `srun` has started, and for tasks that are declared independent.
+
     Args:
         environ: Variables to read instead of the process's.
     """
+    return _is_in_step(environ) and not environment_lib.are_tasks_independent(environ)
+
+
+def _is_in_step(environ: Mapping[str, str] | None) -> bool:
     count = (environment_lib.variable("SLURM_STEP_NUM_TASKS", environ) or "").strip()
     return (
-        count.isdecimal() and int(count) > 1 and environment_lib.variable("SLURM_PROCID", environ) is not None
+        count.isdecimal()
+        and int(count) > 1
+        and environment_lib.variable("SLURM_PROCID", environ) is not None
+        and launchers.mpi_launch(environ) is None
     )
 
 
@@ -112,7 +122,7 @@ def own_gpus(num_gpus: int, environ: Mapping[str, str] | None = None) -> range |
         range(2, 4)
     """
     on_host = (environment_lib.variable("SLURM_GPUS_ON_NODE", environ) or "").strip()
-    if not is_several_tasks(environ) or on_host != str(num_gpus):
+    if not _is_in_step(environ) or on_host != str(num_gpus):
         return None
     counts = _counts(_read(environ, "SLURM_STEP_TASKS_PER_NODE"))
     num_tasks = counts[min(_number(environ, "SLURM_NODEID"), len(counts) - 1)]

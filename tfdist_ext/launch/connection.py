@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 import dataclasses
 import socket
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from tfdist_ext.cluster import Task
-from tfdist_ext.cluster.addresses import split_address
+from tfdist_ext.cluster.addresses import is_loopback, split_address
 
 ANSWERS = "answers"
 REFUSED = "refused"
 TIMEOUT = "timeout"
 NAME_UNKNOWN = "name unknown"
+_POLL_SECONDS = 0.1
 
 ADVICE = {
     REFUSED: "the host is reachable, but nothing listens on the port: start that task, or correct the port",
@@ -40,20 +43,58 @@ class Probe:
     seconds: float
 
 
-def probe_all(members: Sequence[tuple[Task, str]], *, timeout_seconds: float) -> list[Probe]:
+def probe_all(
+    members: Sequence[tuple[Task, str]], *, timeout_seconds: float, retry_seconds: float = 0.0
+) -> list[Probe]:
     """Tries a TCP connection to every address, all at the same time.
 
     Args:
         members: Tasks and their addresses.
         timeout_seconds: Deadline of each connection.
+        retry_seconds: How long to repeat refused connections, for tasks that start later.
 
     Returns:
         One outcome each, in the same order.
     """
     if not members:
         return []
+    deadline = time.monotonic() + retry_seconds
+
+    def probe(member: tuple[Task, str]) -> Probe:
+        while (found := _probe(*member, timeout_seconds)).outcome == REFUSED and time.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)
+        return found
+
     with concurrent.futures.ThreadPoolExecutor(min(len(members), 64)) as pool:
-        return list(pool.map(lambda member: _probe(member[0], member[1], timeout_seconds), members))
+        return list(pool.map(probe, members))
+
+
+@contextlib.contextmanager
+def answering(address: str, num_probes: int, wait_seconds: float) -> Iterator[None]:
+    """Accepts connections at a task's address. The context ends after `num_probes` of them, or after the wait.
+
+    Raises:
+        OSError: The port is not available.
+    """
+    _, port = split_address(address)
+    is_dual = not is_loopback(address) and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if is_dual else socket.AF_INET
+    host = "127.0.0.1" if is_loopback(address) else ""
+    deadline = time.monotonic() + wait_seconds
+    with socket.create_server(
+        (host, port), family=family, backlog=num_probes, dualstack_ipv6=is_dual
+    ) as listener:
+
+        def accept() -> None:
+            with contextlib.suppress(OSError):
+                for _ in range(num_probes):
+                    listener.settimeout(max(_POLL_SECONDS, deadline - time.monotonic()))
+                    listener.accept()[0].close()
+
+        thread = threading.Thread(target=accept, name="tfdist_ext doctor", daemon=True)
+        thread.start()
+        yield
+        thread.join()
 
 
 def _probe(task: Task, address: str, timeout_seconds: float) -> Probe:

@@ -3,20 +3,31 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import dataclasses
 import sys
 from collections.abc import Sequence
 
-from tfdist_ext.cluster import ClusterSpecification, environment, from_tf_config, json_input, listeners
+from tfdist_ext.cluster import (
+    ClusterSpecification,
+    environment,
+    from_tf_config,
+    json_input,
+    launchers,
+    listeners,
+    mpirun,
+)
 from tfdist_ext.cluster.addresses import SERVERS_LISTEN_EVERYWHERE, is_loopback, split_address
 from tfdist_ext.cluster.engines import engines
 from tfdist_ext.cluster.resolver import from_environment
 from tfdist_ext.cluster.tf_config import EXAMPLE, faults_in
-from tfdist_ext.errors import ClusterSpecError
+from tfdist_ext.errors import TfdistError
 from tfdist_ext.launch import patches_report
-from tfdist_ext.launch.connection import ADVICE, ANSWERS, Probe, probe_all
+from tfdist_ext.launch.connection import ADVICE, ANSWERS, Probe, answering, probe_all
 
 _MAX_LISTED = 20
+# How much later than this one the other copies of this command may start.
+_START_SECONDS = 30.0
 _MAX_LINE_LENGTH = 2000
 
 
@@ -58,28 +69,44 @@ def main(argv: Sequence[str]) -> int:
         return _tell(Diagnosis(tuple(engine.fact for engine in around), (*faults, *about_builds)))
     try:
         cluster = from_environment()[0] if text is None else from_tf_config(text)
-    except ClusterSpecError as error:
+    except (TfdistError, ImportError, ValueError) as error:
         return _tell(Diagnosis(tuple(engine.fact for engine in around), (str(error), *about_builds)))
     if arguments.ready:
         return _say_whether_ready(cluster, arguments.timeout_seconds)
     secret = environment.cluster_secret()
     try:
-        is_protected = environment.protects_traffic()
+        is_protected, is_trusted = environment.protects_traffic(), environment.trusts_network()
+        start_seconds = environment.start_timeout_seconds(default=_START_SECONDS)
     except ValueError as error:
         return _tell(Diagnosis((), (str(error), *about_builds)))
-    diagnosis = diagnose(cluster, has_secret=secret is not None, is_protected=is_protected)
-    missing = (engine.problem for engine in around if engine.problem is not None)
+    diagnosis = diagnose(
+        cluster, has_secret=secret is not None, is_protected=is_protected, is_trusted=is_trusted
+    )
+    missing = [engine.problem for engine in around if engine.problem is not None]
+    if cluster is None:
+        missing += filter(None, [launchers.separate_copies()])
+    elif job := mpirun.job_of(cluster):
+        missing += job.unshared.values()
     diagnosis = Diagnosis(
         (*installed, *(engine.fact for engine in around), *diagnosis.facts, *listeners.proxy_facts()),
         (*diagnosis.problems, *missing, *_problems_with_secret(secret), *about_builds),
     )
     if arguments.connect and cluster is not None:
         others = [member for member in cluster.members if member[0] != cluster.task]
-        probes = probe_all(others, timeout_seconds=arguments.timeout_seconds)
+        # A launcher runs this command in place of every task, so its copies answer each other.
+        wait_seconds = start_seconds if text is None else 0.0
+        with contextlib.ExitStack() as stack:
+            problems = []
+            if wait_seconds and cluster.address is not None:
+                try:
+                    stack.enter_context(answering(cluster.address, len(others), wait_seconds))
+                except OSError as error:
+                    problems.append(f"{cluster.task} cannot listen at {cluster.address}: {error.strerror}.")
+            probes = probe_all(others, timeout_seconds=arguments.timeout_seconds, retry_seconds=wait_seconds)
         diagnosis = dataclasses.replace(
             diagnosis,
             facts=(*diagnosis.facts, *_first(_table(probes))),
-            problems=(*diagnosis.problems, *_problems_of(probes)),
+            problems=(*diagnosis.problems, *problems, *_problems_of(probes)),
         )
     return _tell(diagnosis)
 
@@ -100,13 +127,16 @@ def _say_whether_ready(cluster: ClusterSpecification | None, timeout_seconds: fl
     )
 
 
-def diagnose(cluster: ClusterSpecification | None, *, has_secret: bool, is_protected: bool) -> Diagnosis:
+def diagnose(
+    cluster: ClusterSpecification | None, *, has_secret: bool, is_protected: bool, is_trusted: bool = False
+) -> Diagnosis:
     """Explains a valid cluster; pure.
 
     Args:
         cluster: The cluster, or None if TF_CONFIG is unset.
         has_secret: Whether the environment has a cluster secret.
         is_protected: Whether the environment turns on protected traffic.
+        is_trusted: Whether the environment declares the network trusted.
 
     Returns:
         Facts and problems.
@@ -131,6 +161,8 @@ def diagnose(cluster: ClusterSpecification | None, *, has_secret: bool, is_prote
         facts.append(f"Addresses reach beyond this machine. {SERVERS_LISTEN_EVERYWHERE}")
     elif has_secret:
         facts.append(f"Addresses reach beyond this machine, and {environment.CLUSTER_SECRET} is set.")
+    elif is_trusted:
+        facts.append(f"Addresses reach beyond this machine, and {environment.TRUSTED_NETWORK} allows that.")
     elif cluster.world_size > 1:
         problems = (
             f"The address {remote[0]} reaches beyond this machine, and {environment.CLUSTER_SECRET} is not set. "
@@ -249,7 +281,11 @@ def _parser() -> argparse.ArgumentParser:
         help="TF_CONFIG as a JSON string or file (default: the environment variable)",
     )
     add("--patches", action="store_true", help="list the patched TensorFlow and Keras functions")
-    add("--connect", action="store_true", help="try a TCP connection to every other task")
+    add(
+        "--connect",
+        action="store_true",
+        help="try a TCP connection to every other task; under srun or mpirun, to the other copies of this command",
+    )
     add("--ready", action="store_true", help="only check that this task is listening (for readiness probes)")
     add(
         "--timeout-seconds",

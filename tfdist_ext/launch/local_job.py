@@ -6,8 +6,8 @@ import dataclasses
 from collections.abc import Callable, Mapping
 
 from tfdist_ext.cluster import Task
+from tfdist_ext.cluster.cpus import num_cpus
 from tfdist_ext.cluster.ports import ReservedPorts
-from tfdist_ext.cluster.server import num_cpus
 from tfdist_ext.launch.plan import HOST, JobShape, plan_environments, tasks_with_address
 from tfdist_ext.launch.tuning.settings import Settings, WorkerRuntime, worker_runtime
 

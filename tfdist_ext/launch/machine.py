@@ -10,7 +10,7 @@ import platform
 import sys
 from typing import Any
 
-from tfdist_ext.cluster.server import num_cpus
+from tfdist_ext.cluster.cpus import num_cpus
 
 _PACKAGES = ("tensorflow", "keras", "numpy", "pyzmq")
 

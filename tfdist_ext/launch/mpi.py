@@ -26,6 +26,8 @@ Plan = Callable[[JobShape, int], dict[Task, dict[str, str]]]
 
 _HELPER = (sys.executable, "-m", mpi_rank.__name__)
 _END_SECONDS = 5.0
+# With these, `mpiexec` would spread the ranks over the hosts of a scheduler's allocation.
+_ALLOCATION_PREFIXES = ("SLURM_", "PBS_", "LSB_", "PE_HOSTFILE")
 # Defaults for one host: shared memory instead of TCP ports, and any number of ranks (Open MPI 4 and 5).
 LOCAL = {
     "UCX_TLS": "self,sm",
@@ -79,7 +81,8 @@ class LocalMpi(contextlib.AbstractContextManager["LocalMpi"]):
         inherited = {
             name: value
             for name, value in environment.inherited().items()
-            if all(own.get(name) == value for own in environments.values())
+            if not name.startswith(_ALLOCATION_PREFIXES)
+            and all(own.get(name) == value for own in environments.values())
         }
         self._start(sockets, folder, LOCAL | inherited)
         return environments
@@ -119,7 +122,15 @@ def is_installed() -> bool:
 
 def default_mpiexec() -> str | None:
     """Returns the `mpiexec` on the PATH or beside Python, if there is one."""
-    return shutil.which("mpiexec") or shutil.which("mpiexec", path=pathlib.Path(sys.executable).parent)
+    on_path, beside = (
+        shutil.which("mpiexec"),
+        shutil.which("mpiexec", path=pathlib.Path(sys.executable).parent),
+    )
+    # mpi4py prefers the library of its own environment to the system's.
+    has_own = sys.prefix != "/usr" and any(pathlib.Path(sys.prefix, "lib").glob("libmpi.*"))
+    return (
+        (beside or on_path) if has_own and not environment.variable("MPI4PY_LIBMPI") else (on_path or beside)
+    )
 
 
 def find_mpiexec() -> str:

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 
 from tfdist_ext.cluster import environment
 
-SOCKET = "TFDIST_EXT_MPI_SOCKET"
+SOCKET = environment.MPI_SOCKET
 LOCK = "lock"
 _DESCRIPTOR = "PMI_FD"
 _TIMEOUT_SECONDS = 60.0
@@ -62,7 +62,7 @@ def take(command: Sequence[str]) -> None:
     """Replaces this process with the command, as the rank that was planned for it, if any."""
     variables = environment.inherited()
     if path := variables.pop(SOCKET, None):
-        variables |= receive(path)
+        variables |= receive(path) | {SOCKET: ""}
     # Python ignores these, and the command would inherit that.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)

@@ -5,17 +5,13 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from tfdist_ext.cluster import ClusterSpecification, Task, gpus, to_tf_config
+from tfdist_ext.cluster import ClusterSpecification, Task, cpus, gpus, to_tf_config
 from tfdist_ext.cluster import environment as environment_lib
 
 HOST = "127.0.0.1"
 PROTECTION_NEEDS_PS = "--protect-traffic applies only to parameter server jobs; add --ps, or remove the flag"
 SETTINGS_EXCLUDE_PS = "--settings applies only to synchronous jobs; remove it, or remove --ps"
-INTRA_OP = "TF_NUM_INTRAOP_THREADS"
-INTER_OP = "TF_NUM_INTEROP_THREADS"
-OPEN_MP = "OMP_NUM_THREADS"
-# A ps or worker whose only inter-op thread waits in a blocking op can serve nobody: the job hangs.
-MIN_INTER_OP_THREADS = 2
+INTRA_OP, OPEN_MP = cpus.INTRA_OP, cpus.OPEN_MP
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -136,7 +132,7 @@ def plan_environments(
     for task, port, host in zip(tasks_with_address(shape), ports, hosts or [HOST] * len(ports), strict=True):
         jobs.setdefault(task.type, []).append(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
     tasks = shape.tasks()
-    threads = _thread_variables(max(1, num_threads // len(tasks)), {} if force else inherited)
+    threads = cpus.thread_variables(max(1, num_threads // len(tasks)), {} if force else inherited)
     with_gpus = [task for task in tasks if task.type in ("worker", "evaluator" if shape.num_ps else "chief")]
     environments = {}
     for task in tasks:
@@ -156,13 +152,3 @@ def plan_environments(
             own[environment_lib.CLUSTER_SECRET] = secret
         environments[task] = {**inherited, **threads, **own}
     return environments
-
-
-def _thread_variables(share: int, users: Mapping[str, str]) -> dict[str, str]:
-    inter_op = users.get(INTER_OP, "")
-    wanted = int(inter_op) if inter_op.isdecimal() and int(inter_op) else share
-    return {
-        INTRA_OP: users.get(INTRA_OP) or str(share),
-        INTER_OP: str(max(MIN_INTER_OP_THREADS, wanted)),
-        OPEN_MP: users.get(OPEN_MP) or str(share),
-    }

@@ -11,7 +11,7 @@ import shutil
 import tempfile
 from collections.abc import Mapping, Sequence
 
-from tfdist_ext.cluster import elastic_launch, mpirun
+from tfdist_ext.cluster import elastic_launch, launchers, mpirun, slurm
 from tfdist_ext.cluster import environment as environment_lib
 from tfdist_ext.launch import lone_training, machine, report
 from tfdist_ext.launch.defaults import Default, given
@@ -101,6 +101,7 @@ def launch(
         parser.error(str(error))
     if problem := problem_with(command):
         parser.error(problem)
+    _warn_of_copies()
     announce = (lambda text: None) if as_one_process else say
     job = LocalJob(
         inherited, secret_of_job(), num_threads=arguments.threads, settings=settings, announce=announce
@@ -130,6 +131,17 @@ def launch(
     if report_dir is not None:
         _report(report_dir)
     return code
+
+
+def _warn_of_copies() -> None:
+    launch = launchers.several_ranks()
+    if (launch is not None and launch.min_size > 1) or slurm.is_several_tasks():
+        say(
+            f"{launch.launcher.name if launch else 'srun'} has started this command several times, and each copy "
+            f"trains a separate model. To train one model, let it start the script itself. {launchers.IF_INTENDED}"
+        )
+    elif warning := launchers.separate_copies():
+        say(warning)
 
 
 def parse_with_command(

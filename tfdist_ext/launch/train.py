@@ -16,8 +16,8 @@ import traceback
 from collections.abc import Sequence
 
 from tfdist_ext import builds, errors
-from tfdist_ext.cluster import ClusterSpecification, elastic_launch, environment, gpu_hardware, mpirun, slurm
-from tfdist_ext.cluster.resolver import from_environment
+from tfdist_ext.cluster import ClusterSpecification, elastic_launch, environment, gpu_hardware
+from tfdist_ext.cluster.resolver import from_environment, is_one_task
 from tfdist_ext.cluster.tpu_chips import find_tpu
 from tfdist_ext.launch import run, train_flags
 from tfdist_ext.launch.defaults import given
@@ -59,7 +59,7 @@ def main(argv: Sequence[str]) -> int:
     except SyntaxError as error:
         traceback.print_exception(error, limit=0)
         return 1
-    if environment.tf_config() is None and mpirun.num_ranks() == 1 and not slurm.is_several_tasks():
+    if not is_one_task(certainly=bool(run.given_flags(arguments))):
         return _start_tasks(parser, arguments, argv, script)
     if arguments.drawn_seed is None and (flags := run.given_flags(arguments)):
         parser.error(
@@ -143,8 +143,7 @@ def _check(
 
 def _run_task(parser: argparse.ArgumentParser, arguments: argparse.Namespace, script: Script) -> int:
     try:
-        cluster = from_environment()[0]
-        assert cluster is not None
+        cluster = from_environment()[0] or ClusterSpecification()
         _check(parser, arguments, script, has_servers=cluster.has_parameter_servers)
         if cluster.task.type == "evaluator" and not script.strategies:
             say(f"the evaluator has nothing to do, because {script.path} creates no strategy")

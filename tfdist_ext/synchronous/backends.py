@@ -87,6 +87,9 @@ def protection(
     Raises:
         AuthenticationError: The backend would send unencrypted gradients to another host without permission.
     """
+    job = mpirun.job_of(cluster)
+    if not secret and job is not None and environment.CLUSTER_SECRET in job.unshared:
+        raise errors.AuthenticationError(job.unshared[environment.CLUSTER_SECRET])
     is_trusted = insecure or environment.trusts_network()
     exposed = [a for task, a in cluster.members if task in cluster.training_tasks and not is_loopback(a)]
     if backend in _UNENCRYPTED:
@@ -98,7 +101,7 @@ def protection(
     elif insecure and secret:
         return secret, insecure  # The process group rejects the contradiction.
     secret = secret or environment.cluster_secret()
-    if not secret and (job := mpirun.job_of(cluster)) and (is_trusted or not exposed):
+    if not secret and job is not None and (is_trusted or not exposed):
         secret = job.secret
     return secret, is_trusted and not secret
 

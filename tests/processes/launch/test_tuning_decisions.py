@@ -218,6 +218,17 @@ def test_a_cgroup_quota_limits_the_cpus_and_prevents_pinning(group, files, tmp_p
     assert this_host(tmp_path) == Host(num_cpus=3)
 
 
+def test_pinned_workers_stay_within_numa_nodes(tmp_path, monkeypatch):
+    """One socket has two nodes, whose CPUs are numbered alternately."""
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(10)))
+    for cpu in range(10):
+        (tmp_path / f"sys/devices/system/cpu/cpu{cpu}/node{cpu % 2}").mkdir(parents=True)
+    host = this_host(tmp_path)
+    assert host.shares(1) == [(0, 2, 4, 6, 8, 1, 3, 5, 7, 9)]
+    assert host.shares(2) == [(0, 2, 4, 6, 8), (1, 3, 5, 7, 9)]
+    assert host.shares(4) == [(0, 2), (4, 6), (1, 3), (5, 7)]
+
+
 def test_thread_counts_apply_only_to_the_tuned_share_of_cpus(tmp_path):
     tuned = settings_file.Tuned(settings=Settings(onednn=True, intra_op_threads=4), num_cpus=8)
     settings_file.write(tmp_path / "tuned.json", tuned)

@@ -1,8 +1,11 @@
 """The MPI ranks that the tests of a file share."""
 
+import os
+from unittest import mock
+
 import pytest
 
-from tests.processes.mpi.ranks import MpiPool
+from tests.processes.mpi.ranks import OPEN_MPI_ON_ANY_MACHINE, MpiPool
 from tfdist_ext.launch import mpi
 
 
@@ -10,6 +13,8 @@ from tfdist_ext.launch import mpi
 def requires_mpi():
     if not mpi.is_installed():
         pytest.skip("needs mpi4py and mpiexec")
+    with mock.patch.dict(os.environ, OPEN_MPI_ON_ANY_MACHINE):
+        yield
 
 
 @pytest.fixture(scope="module")

@@ -2,11 +2,33 @@
 
 import contextlib
 import os
+import pathlib
+import subprocess
 
 from tfdist_ext.launch import mpi_rank
-from tfdist_ext.launch.mpi import LocalMpi
+from tfdist_ext.launch.mpi import LOCAL, LocalMpi, default_mpiexec
 from tfdist_ext.launch.plan import JobShape
 from tfdist_ext.testing.worker_group import start_group
+
+# Open MPI refuses root, and more ranks than cores.
+OPEN_MPI_ON_ANY_MACHINE = {
+    "OMPI_ALLOW_RUN_AS_ROOT": "1",
+    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+    **{name: value for name, value in LOCAL.items() if "rmaps" in name},
+}
+
+
+def mpiexec(*arguments, num_ranks=2, **variables):
+    """Runs a job on this host under the MPI library's own launcher."""
+    return subprocess.run(
+        [default_mpiexec(), "-n", str(num_ranks), *arguments],
+        env={**os.environ, **LOCAL, **variables},
+        cwd=pathlib.Path(__file__).parents[3],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=180,
+    )
 
 
 def become_rank(variables):

@@ -62,10 +62,11 @@ def check_all(group, length, dtype):
 
 def run_collectives():
     group = mpi_group()
-    with mock.patch.object(communicator, "WINDOW_BYTES", 256):
+    with mock.patch.multiple(communicator, WINDOW_BYTES=256, SMALL_SUM_BYTES=8):
         for dtype in DTYPES:
             for length in (0, 1, 200):
                 check_all(group, length, dtype)
+    check_all(group, 200, "float32")
     check_all(group, 100_000, "float32")
     if group.rank:
         check_all(group.among([1, 2]), 5, "float32")

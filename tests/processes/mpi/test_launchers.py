@@ -1,9 +1,7 @@
 """Jobs under `mpiexec` and under the supervisor end when a rank is lost, and resume exactly."""
 
 import json
-import os
 import pathlib
-import shutil
 import subprocess
 import sys
 
@@ -11,6 +9,7 @@ import numpy as np
 import pytest
 
 from tests.processes.launch.test_tune import MODEL
+from tests.processes.mpi.ranks import mpiexec
 from tfdist_ext.launch.tuning.settings import Settings
 from tfdist_ext.launch.tuning.trial import PythonCommand, run_trial
 
@@ -25,19 +24,6 @@ def assert_resumed(folder):
         np.testing.assert_array_equal(result["weights"], np.full(24, 2.0))
         assert 0 < result["num_steps"] < 12
         assert list(result["facts"]) == ["MPI", str(rank == 0), f"worker:{rank}"]
-
-
-def mpiexec(*command):
-    launcher = shutil.which("mpiexec") or pathlib.Path(sys.executable).with_name("mpiexec")
-    return subprocess.run(
-        [launcher, "-n", "2", *command],
-        env={**os.environ, "UCX_TLS": "self,sm"},
-        cwd=ROOT,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=180,
-    )
 
 
 @pytest.mark.full
@@ -146,6 +132,7 @@ def test_a_failing_mpiexec_is_reported_with_its_output(tmp_path, monkeypatch):
     (tmp_path / "mpiexec").write_text("#!/bin/sh\necho no slots\nexit 1\n")
     (tmp_path / "mpiexec").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("MPI4PY_LIBMPI", "another")
     done = launch("--mpi", "--", sys.executable)
     assert (
         done.returncode == 126 and "mpiexec failed. Its output:" in done.stderr and "no slots" in done.stderr

@@ -7,7 +7,9 @@ import os
 import pytest
 import tensorflow as tf
 
-from tfdist_ext.cluster import environment, server
+from tfdist_ext.cluster import cpus, environment, server
+from tfdist_ext.launch.local_job import LocalJob
+from tfdist_ext.launch.plan import JobShape
 
 
 class LibC:
@@ -42,6 +44,32 @@ def test_what_users_say_about_memory_counts(libc, monkeypatch):
     assert libc.told == {}
 
 
+@pytest.mark.parametrize(
+    ("limit", "expected"), [(32 << 20, 32 << 20), (1 << 40, 1 << 30)], ids=["2.34", "2.35"]
+)
+def test_a_threshold_that_glibc_rejects_becomes_the_largest_valid_one(libc, monkeypatch, limit, expected):
+    def mallopt(option, value):
+        if value <= limit:
+            libc.told[option] = value
+        return int(value <= limit)
+
+    libc.mallopt = mallopt
+    monkeypatch.setenv("MALLOC_MMAP_THRESHOLD_", str(1 << 30))
+    server.keep_freed_memory()
+    assert libc.told == {-3: expected}
+
+
+def test_servers_and_local_jobs_stay_within_the_cgroup_quota(monkeypatch, tmp_path):
+    for name, text in {"proc/self/cgroup": "0::/", "sys/fs/cgroup/cpu.max": "600000 100000"}.items():
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr(cpus, "ROOT", tmp_path)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(64)))
+    assert server._num_threads(0, "UNSET") == 6
+    environments = LocalJob({}, "secret").plan(JobShape(num_workers=2), 0)
+    assert [variables[cpus.INTRA_OP] for variables in environments.values()] == ["3", "3"]
+
+
 def test_a_c_library_without_such_options_is_left_alone(monkeypatch):
     monkeypatch.setattr(ctypes, "CDLL", lambda name: object())
     server.keep_freed_memory()
@@ -54,6 +82,7 @@ def test_as_many_threads_as_asked_for_and_at_least_two(monkeypatch):
     assert server._num_threads(5, "TF_NUM_INTEROP_THREADS") == 5
     assert server._num_threads(1, "TF_NUM_INTEROP_THREADS") == 2
     monkeypatch.setenv("TF_NUM_INTEROP_THREADS", "many")
+    monkeypatch.setattr(cpus, "quotas", lambda: ())
     monkeypatch.setattr(os, "cpu_count", lambda: 128)
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {4, 5, 6, 7})
     assert server._num_threads(0, "TF_NUM_INTEROP_THREADS") == 4

@@ -39,7 +39,7 @@ def test_an_unknown_default_names_the_variable():
 
 def job_on(monkeypatch, *hosts):
     records = [
-        {"node": host, "host": host, "port": 2222 + rank, "gpus": None, "secret": "new"}
+        {"node": host, "host": host, "port": 2222 + rank, "gpus": None, "secret": "new", "variables": []}
         for rank, host in enumerate(hosts)
     ]
     monkeypatch.setattr(mpirun, "current", mpirun.plan_job(0, records))

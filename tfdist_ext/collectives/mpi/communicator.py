@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -20,6 +20,11 @@ WINDOW_BYTES = 64 << 20
 # MPICH's MPI_Iallgatherv cuts all segments into pieces as small as the shortest one, and takes quadratic time in their
 # number. Segments that differ by more than this are broadcast instead.
 _UNEVEN_BYTES = 64 << 10
+# Open MPI's MPI_Ireduce_scatter sums the whole buffer on rank 0. It is used only up to this size, where its few
+# messages matter more than their bytes.
+SMALL_SUM_BYTES = 32 << 10
+
+_ByRank = Sequence[np.ndarray] | Mapping[int, np.ndarray]
 
 
 class Communicator:
@@ -33,6 +38,7 @@ class Communicator:
         self.num_completed = 0
         self._session, self._ranks = session, ranks
         self._rank, self._size = ranks.rank, ranks.size
+        self._peers = [(self._rank + offset) % self._size for offset in range(1, self._size)]
         self._buffers = BufferPool(max_buffers_of_a_size=1)
 
     def among(self, ranks: Sequence[int]) -> Communicator:
@@ -45,6 +51,17 @@ class Communicator:
         self._session.wait(self._ranks.Iallreduce(mpi.IN_PLACE, extremes, mpi.MAX), extremes)
         self.num_completed += 1
         return extremes[0] == -extremes[1], bool(extremes[2])
+
+    def confirm_delivery(self) -> None:
+        """Returns once all ranks have their results, if this rank may otherwise leave data in the library.
+
+        Nothing calls MPI between operations. A rank that went on to wait for a peer over the group's own connections
+        would never send what that peer still needs.
+        """
+        if self._session.may_hold_sends:
+            # The same messages as in `compare`, so their connections exist and are drained.
+            mpi, nothing = self._session.mpi, np.zeros(3, np.int64)
+            self._wait(self._ranks.Iallreduce(mpi.IN_PLACE, nothing, mpi.MAX), nothing)
 
     def all_reduce(self, buffer: np.ndarray, divisor: int = 1) -> np.ndarray:
         """Sums a vector in place.
@@ -59,28 +76,32 @@ class Communicator:
 
     def reduce_scatter(self, buffer: np.ndarray, bounds: Sequence[int], divisor: int = 1) -> np.ndarray:
         """Sums `buffer[bounds[r]:bounds[r + 1]]` on rank r, in place."""
-        for window, counts, starts in _segments(buffer, bounds):
-            own = window[starts[self._rank] :][: counts[self._rank]]
+        segments = np.split(buffer, bounds[1:-1])
+        if 0 < buffer.nbytes <= SMALL_SUM_BYTES and accumulator_dtype(buffer.dtype) == buffer.dtype:
+            own = segments[self._rank]
+            total = np.empty_like(own)
+            self._wait(self._ranks.Ireduce_scatter(buffer, total, list(map(len, segments))), buffer, total)
             with quietly():
-                if accumulator_dtype(buffer.dtype) == buffer.dtype:
-                    total = self._buffers.take(own.size, own.dtype)
-                    self._wait(self._ranks.Ireduce_scatter(window, total, counts), window, total)
-                else:
-                    total = self._sum_in_float32(window, counts, starts)
                 own[:] = total if divisor == 1 else total / divisor
+            return buffer
+        length = max(1, WINDOW_BYTES // buffer.itemsize // self._size)
+        for start in range(0, max(map(len, segments)), length):
+            self._sum_pieces([segment[start : start + length] for segment in segments], divisor)
         return buffer
 
-    def _sum_in_float32(self, window: np.ndarray, counts: list[int], starts: list[int]) -> np.ndarray:
-        """Transfers 16-bit values as they are; MPI has no such types, and would round each partial sum."""
-        length = counts[self._rank]
-        parts = self._buffers.take(self._size * length, window.dtype)
-        sent = [window.view(np.uint16), (counts, starts)]
-        self._wait(self._ranks.Ialltoallv(sent, [parts.view(np.uint16), length]), window, parts)
-        total, *others = parts.reshape(self._size, length)
-        total = total.astype(np.float32)
-        for part in others:
-            np.add(total, part, out=total, dtype=np.float32)
-        return total
+    def _sum_pieces(self, pieces: Sequence[np.ndarray], divisor: int) -> None:
+        """Sends each rank its piece, and adds those that arrive. 16-bit values are added in float32."""
+        own = pieces[self._rank]
+        parts = self._buffers.take((self._size - 1) * own.size, own.dtype).reshape(self._size - 1, own.size)
+        self._exchange(dict(zip(self._peers, parts, strict=True)), pieces)
+        total = own.astype(accumulator_dtype(own.dtype), copy=False)
+        with quietly():
+            for part in parts:
+                np.add(total, part, out=total, dtype=total.dtype)
+            if divisor != 1:
+                total /= divisor
+            if total is not own:
+                own[:] = total
 
     def gather_segments(self, buffer: np.ndarray, bounds: Sequence[int]) -> np.ndarray:
         """Copies `buffer[bounds[r]:bounds[r + 1]]` from rank r to all others."""
@@ -117,17 +138,19 @@ class Communicator:
         lengths = np.empty_like(own)
         self._wait(self._ranks.Ialltoall(own, lengths), own, lengths)
         received = [np.empty(length, arrays[0].dtype) for length in lengths]
-        peers = [(self._rank + offset) % self._size for offset in range(1, self._size)]
+        received[self._rank][:] = arrays[self._rank]
+        self._exchange(received, arrays)
+        return received
+
+    def _exchange(self, received: _ByRank, sent: _ByRank) -> None:
         requests = [
             transfer(window, peer)
-            for transfer, vectors in ((self._ranks.Irecv, received), (self._ranks.Isend, arrays))
-            for peer in peers
+            for transfer, vectors in ((self._ranks.Irecv, received), (self._ranks.Isend, sent))
+            for peer in self._peers
             for window in _windows(_bytes(vectors[peer]))
         ]
-        received[self._rank][:] = arrays[self._rank]
         for request in requests:
             self._wait(request, requests)
-        return received
 
     def broadcast(self, array: np.ndarray, root: int) -> np.ndarray:
         """Overwrites the array with that of the root."""

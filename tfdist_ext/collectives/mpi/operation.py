@@ -115,6 +115,7 @@ class Operation(Future):
                 )
                 raise self._channel.mismatch
             value = transfer(communicator)
+            communicator.confirm_delivery()
         except self._session.mpi.Exception as error:
             self._fail(self._cause_of(error))
         except Exception as error:

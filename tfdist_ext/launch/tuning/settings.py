@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Collection, Mapping
 
 from tfdist_ext.cluster import environment, mpirun
-from tfdist_ext.launch.plan import INTER_OP, INTRA_OP, MIN_INTER_OP_THREADS, OPEN_MP
+from tfdist_ext.cluster.cpus import INTER_OP, INTRA_OP, MIN_INTER_OP_THREADS, OPEN_MP
 from tfdist_ext.launch.tuning.host import Host, this_host
 
 _ONEDNN = "TF_ENABLE_ONEDNN_OPTS"
@@ -113,7 +113,7 @@ def worker_runtime(
     variables = _variables(settings, share, set_by_user(inherited))
     return WorkerRuntime(
         {name: value for name, value in variables.items() if not inherited.get(name)},
-        host.pinnable_cpus[index * share : (index + 1) * share] if is_pinned else None,
+        host.shares(settings.num_workers)[index] if is_pinned else None,
     )
 
 
