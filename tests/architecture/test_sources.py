@@ -153,6 +153,21 @@ def test_the_environment_is_read_in_one_file(violations):
     assert violations(rule)
 
 
+def test_nothing_uses_functions_that_the_python_of_conda_lacks(violations):
+    """It is built against an old glibc and old kernel headers. The names are those that conda-forge's 3.11 lacks."""
+    missing = (
+        "os.memfd_create", "os.MFD_", "os.pidfd_open", "os.P_PIDFD", "os.copy_file_range", "os.RWF_",
+        "signal.pidfd_send_signal", "socket.TCP_NOTSENT_LOWAT", "socket.SO_INCOMING_CPU", "socket.IPPROTO_MPTCP",
+        "select.EPOLLEXCLUSIVE", "mmap.MADV_FREE", "fcntl.F_SEAL_", "fcntl.F_ADD_SEALS", "fcntl.F_GET_SEALS",
+    )  # fmt: skip
+
+    def rule(tree):
+        return [found for found in imports_and_names(tree) if found[0].startswith(missing)]
+
+    assert rule(ast.parse("import os\nos.memfd_create('a')"))
+    assert violations(rule) == []
+
+
 def test_the_check_sees_attributes_of_others():
     code = "class A:\n  def f(self, b):\n    self._x = b._y\n    return b._x"
     assert list(foreign_private_attributes(ast.parse(code))) == [("_y", 3)]

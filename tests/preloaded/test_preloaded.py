@@ -63,12 +63,10 @@ def test_both_processes_end_by_the_same_signal(signum, hits):
     process = subprocess.Popen([sys.executable, "-c", WAITS], stdout=subprocess.PIPE, text=True)
     pid = int(process.stdout.readline())
     assert pid == preloaded.pid_of(process.pid) != process.pid
-    runs = os.pidfd_open(pid)
     os.kill(process.pid if hits == "the one started" else pid, signum)
     assert process.wait(30) == -signum
     process.stdout.read()  # Nobody holds the other end any more.
     process.stdout.close()
-    os.close(runs)
 
 
 def test_the_pid_is_recorded_only_while_the_program_runs():

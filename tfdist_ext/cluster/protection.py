@@ -61,6 +61,7 @@ def start(
     secret: str | None,
     peers: Sequence[Task],
     timeout_seconds: float | None = None,
+    outage_seconds: float = environment.PATIENCE_SECONDS,
 ) -> None:
     """Starts this task's TLS proxy if there is a secret, and compares the setting with that of running tasks.
 
@@ -69,6 +70,7 @@ def start(
         secret: The result of `required_secret`.
         peers: The tasks to compare with.
         timeout_seconds: How long to wait for each peer to authenticate. None skips peers that do not answer.
+        outage_seconds: For how long the job waits for an unreachable chief or ps.
 
     Raises:
         AuthenticationError: A peer has another secret.
@@ -78,7 +80,10 @@ def start(
     proxy, own = tunnel.current, specification.task
     if proxy is None and secret is not None:
         cluster = [address for _, address in specification.members]
-        proxy = tunnel.Tunnel(str(own), specification.address_of(own), cluster, secret)
+        awaited = [address for task, address in specification.members if task.type != "worker"]
+        proxy = tunnel.Tunnel(
+            str(own), specification.address_of(own), cluster, secret, awaited, outage_seconds
+        )
     addresses = {peer: specification.address_of(peer) for peer in peers}
     pending = reachability.ReadinessProbe(addresses, timeout_seconds or 0.0, time.monotonic())
     try:

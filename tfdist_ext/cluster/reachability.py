@@ -271,7 +271,12 @@ def wait_for_tasks(
     with concurrent.futures.ThreadPoolExecutor(min(_MAX_PROBES, len(addresses)), "tfdist_ext_probe") as pool:
         while True:
             probe_seconds = min(_PROBE_SECONDS, max(0.05, started + timeout_seconds - time.monotonic()))
+            is_whole_round = len(roll.missing) == len(addresses)
             roll.answered(_listening_now(pool, roll.missing, probe_seconds))
+            if not (roll.missing or is_whole_round):
+                # A task may have been preempted since it answered.
+                roll.missing = dict(addresses)
+                roll.answered(_listening_now(pool, roll.missing, _PROBE_SECONDS))
             now = time.monotonic()
             if not roll.missing:
                 return

@@ -302,11 +302,12 @@ def serve_until_chief_ends(
     chief = _chief_of(specification)
     secret = protection.required_secret(protect_traffic, cluster_secret)
     task, is_worker = specification.task, specification.task.type == "worker"
+    outage_seconds = environment.unresponsive_timeout_seconds(startup_timeout_seconds)
     watch = ChiefWatch(
         f"{chief} at {specification.address_of(chief)}",
         startup_timeout_seconds=environment.seconds_to_start(startup_timeout_seconds),
         chief_timeout_seconds=chief_timeout_seconds,
-        silence_timeout_seconds=environment.unresponsive_timeout_seconds(startup_timeout_seconds),
+        silence_timeout_seconds=outage_seconds,
         started=time.monotonic(),
         leaves_alone=is_worker,
     )
@@ -318,7 +319,7 @@ def serve_until_chief_ends(
         completion.register()
         usage = idle_gpus.keep_needed_gpu(specification, computes=is_worker)
         control = Control(task, commands.put, lambda: note.is_asked, usage if usage["offered"] else None)
-        _start_once(specification, control, secret)
+        _start_once(specification, control, secret, outage_seconds)
         ending = _follow(task, watch, specification.address_of(chief), commands, note)
     except KeyboardInterrupt:
         ending = Ending(ServingExit.INTERRUPTED, "interrupted")
@@ -415,7 +416,9 @@ def _chief_of(specification: ClusterSpecification) -> Task:
     return Task("chief", 0)
 
 
-def _start_once(specification: ClusterSpecification, control: Control, secret: str | None) -> None:
+def _start_once(
+    specification: ClusterSpecification, control: Control, secret: str | None, outage_seconds: float
+) -> None:
     from tfdist_ext import compat
     from tfdist_ext.cluster import scheduling
 
@@ -427,7 +430,7 @@ def _start_once(specification: ClusterSpecification, control: Control, secret: s
                 f"This process is already serving as {_serves}; a process can serve only once."
             )
         _check_free(task, specification.address_of(task))
-        protection.start(specification, secret, [Task("chief", 0)])
+        protection.start(specification, secret, [Task("chief", 0)], outage_seconds=outage_seconds)
         # Before the server listens: who finds it can already call.
         compat.register_python_function(TOKEN, control)
         scheduling.register()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import datetime
 import hashlib
 import os
@@ -22,6 +23,7 @@ from tfdist_ext.cluster.ports import ReservedPorts, socket_of_both_families
 _START_SECONDS = 60.0
 _COMMAND_SECONDS = 5.0
 _PROXY_OPTION = "grpc.http_proxy="
+_MFD_CLOEXEC = 1  # From <sys/mman.h>.
 
 # The tunnel of this process, set by `protection.start`.
 current: Tunnel | None = None
@@ -58,6 +60,8 @@ class Tunnel:
         address: The task's address. The proxy takes its port, which refuses connections until `listen`.
         addresses: All addresses of the cluster. If all are loopback, the proxy listens on loopback only.
         secret: The cluster secret.
+        awaited: The addresses of the tasks that cannot be replaced.
+        outage_seconds: For how long the job waits for one of those. Connections to them outlast such an outage.
 
     Attributes:
         process: The proxy.
@@ -65,12 +69,20 @@ class Tunnel:
         url: The HTTP proxy through which gRPC channels reach other tasks.
     """
 
-    def __init__(self, task: str, address: str, addresses: Sequence[str], secret: str):
+    def __init__(
+        self,
+        task: str,
+        address: str,
+        addresses: Sequence[str],
+        secret: str,
+        awaited: Sequence[str] = (),
+        outage_seconds: float = environment.PATIENCE_SECONDS,
+    ):
         self._task, self._is_closed = task, False
         with (
             socket_of_both_families() as public,
             socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN) as local,
-            open(os.memfd_create("credentials"), "wb", buffering=0) as pem,
+            open(_memory_file(), "wb", buffering=0) as pem,
         ):
             if all(map(is_loopback, addresses)):
                 public.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
@@ -94,7 +106,8 @@ class Tunnel:
                     "-S",
                     tunnel_proxy.__file__,
                     task,
-                    *map(str, [os.getpid(), *descriptors]),
+                    *map(str, [os.getpid(), *descriptors, outage_seconds]),
+                    *awaited,
                 ],
                 stdin=lifeline,
                 stdout=subprocess.DEVNULL,
@@ -165,6 +178,16 @@ class Tunnel:
                 code,
             )
             os._exit(1)
+
+
+def _memory_file() -> int:
+    """Returns the descriptor of a new file in memory. conda's Python is built without `os.memfd_create`."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"credentials", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(
+            ctypes.get_errno(), f"Cannot create a file in memory: {os.strerror(ctypes.get_errno())}"
+        )
+    return descriptor
 
 
 def _free_port(excluded: set[int]) -> int:

@@ -3,7 +3,7 @@
 `tunnel.Tunnel` runs this file as a script, so it imports only the standard library. A thread in the task would stall
 whenever the task holds the interpreter lock. The task makes one HTTP request per connection to the local socket:
 
-    CONNECT host:port   Relays the connection to the proxy at that address.
+    CONNECT host:port   Relays the connection to the proxy at that address, or resets it if that fails.
     HANGUP host:port    Cuts all connections that were relayed to that address.
     LISTEN port         Opens the public port, and relays authenticated connections to this loopback port.
 """
@@ -18,10 +18,11 @@ import select
 import signal
 import socket
 import ssl
+import struct
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from http import HTTPStatus
 
 # The reply to a client that does not speak TLS. It lets a task without the option report the cause.
@@ -29,6 +30,10 @@ TLS_REQUIRED = b"TLS only\n"
 # Equal to gRPC's own timeout for a connection attempt.
 _CONNECT_SECONDS = 20.0
 _POLL_SECONDS = 0.2
+_KEEPALIVE_SECONDS = 10
+# As for the connections of gRPC's servers. It is short because a worker's name may move to another host.
+_WORKER_OUTAGE_SECONDS = 20.0
+_LONGEST_TIMEOUT_MILLISECONDS = 2**31 - 1
 _SECONDS_BETWEEN_WARNINGS = 10.0
 _BUFFER_BYTES = 256 * 1024
 _MAX_REQUEST_BYTES = 4096
@@ -51,6 +56,16 @@ def _tls_context(protocol: int, credentials_path: str) -> ssl.SSLContext:
     if protocol == ssl.PROTOCOL_TLS_SERVER:
         context.num_tickets = 0
     return context
+
+
+def _limit_outages(connection: socket.socket, seconds: float) -> None:
+    """Lets the kernel end a connection whose other host has vanished, or has dropped it during an outage."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_SECONDS)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_SECONDS)
+    # The kernel counts from the last packet, which can precede the outage by one interval.
+    milliseconds = min((seconds + _KEEPALIVE_SECONDS) * 1000, _LONGEST_TIMEOUT_MILLISECONDS)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(milliseconds))
 
 
 def _copy(source: socket.socket, target: socket.socket) -> Iterator[_Wait]:
@@ -116,8 +131,16 @@ def _reply(connection: socket.socket, status: HTTPStatus) -> None:
 
 
 class _Proxy:
-    def __init__(self, task: str, credentials_path: str, public: socket.socket):
+    def __init__(
+        self,
+        task: str,
+        credentials_path: str,
+        public: socket.socket,
+        outage_seconds: float,
+        awaited: Collection[str],
+    ):
         self._task, self._public = task, public
+        self._outage_seconds, self._awaited = outage_seconds, awaited
         self._client = _tls_context(ssl.PROTOCOL_TLS_CLIENT, credentials_path)
         self._server = _tls_context(ssl.PROTOCOL_TLS_SERVER, credentials_path)
         self._server_port = 0
@@ -161,16 +184,21 @@ class _Proxy:
             track(local)
             try:
                 plain = socket.create_connection((host.strip("[]"), int(port)), _CONNECT_SECONDS)
+                _limit_outages(
+                    plain, self._outage_seconds if target in self._awaited else _WORKER_OUTAGE_SECONDS
+                )
                 remote = self._client.wrap_socket(plain, do_handshake_on_connect=False)
                 track(remote)
                 remote.do_handshake()
-                status = HTTPStatus.OK if remote.recv(1) == _ACCEPTED else HTTPStatus.BAD_GATEWAY
+                if remote.recv(1) != _ACCEPTED:
+                    raise ConnectionResetError
             except ssl.SSLCertVerificationError:
-                status = HTTPStatus.FORBIDDEN
+                _reply(local, HTTPStatus.FORBIDDEN)
             except OSError:
-                status = HTTPStatus.BAD_GATEWAY
-            _reply(local, status)
-            if status is HTTPStatus.OK:
+                # The task is dead or unreachable. gRPC would report an error status as a fault of an HTTP proxy.
+                local.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            else:
+                _reply(local, HTTPStatus.OK)
                 _relay(local, remote)
 
     def _handle_public(self, plain: socket.socket) -> None:
@@ -182,6 +210,7 @@ class _Proxy:
             plain.recv(_MAX_REQUEST_BYTES)  # Closing with unread data would reset the connection.
             plain.sendall(TLS_REQUIRED)
             return
+        _limit_outages(plain, self._outage_seconds)
         try:
             remote = self._server.wrap_socket(plain, server_side=True)
         except ssl.SSLError as error:
@@ -202,15 +231,25 @@ class _Proxy:
                 )
 
 
-def main(task: str, parent: int, credentials: int, local: int, public: int) -> None:
-    """Serves until the process `parent` ends. The last three arguments are inherited file descriptors."""
+def main(
+    task: str,
+    parent: int,
+    credentials: int,
+    local: int,
+    public: int,
+    outage_seconds: float,
+    awaited: Collection[str],
+) -> None:
+    """Serves until the process `parent` ends. The three arguments after it are inherited file descriptors."""
     # Signals to the task's process group must not end the proxy: the task still saves and sends notices.
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(signum, signal.SIG_IGN)
     # Each connection takes two descriptors here.
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
-    proxy = _Proxy(task, f"/proc/self/fd/{credentials}", socket.socket(fileno=public))
+    proxy = _Proxy(
+        task, f"/proc/self/fd/{credentials}", socket.socket(fileno=public), outage_seconds, awaited
+    )
     _serve(socket.socket(fileno=local), proxy.handle_local)
     # Standard input closes with the task, unless a forked child of the task still holds it.
     while os.getppid() == parent and not select.select([sys.stdin], [], [], _POLL_SECONDS)[0]:
@@ -219,4 +258,5 @@ def main(task: str, parent: int, credentials: int, local: int, public: int) -> N
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], *map(int, sys.argv[2:]))
+    _parent, _credentials, _local, _public = map(int, sys.argv[2:6])
+    main(sys.argv[1], _parent, _credentials, _local, _public, float(sys.argv[6]), frozenset(sys.argv[7:]))

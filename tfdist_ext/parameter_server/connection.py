@@ -61,7 +61,9 @@ def require_one_cluster(specification: ClusterSpecification) -> None:
         )
 
 
-def protect(specification: ClusterSpecification, secret: str | None, timeout_seconds: float) -> None:
+def protect(
+    specification: ClusterSpecification, secret: str | None, timeout_seconds: float, outage_seconds: float
+) -> None:
     """Starts the chief's TLS proxy if there is a `secret`, and checks that all tasks made the same choice.
 
     Raises:
@@ -71,7 +73,7 @@ def protect(specification: ClusterSpecification, secret: str | None, timeout_sec
         return
     if _connection is None:
         tasks = [task for task, _ in specification.members if task.type in ("ps", "worker")]
-        protection.start(specification, secret, tasks, timeout_seconds)
+        protection.start(specification, secret, tasks, timeout_seconds, outage_seconds)
     elif secret is not None and tunnel.current is None:
         raise RuntimeError(
             "This process is already connected to its cluster without protection. Pass `protect_traffic=True` to "

@@ -290,7 +290,6 @@ class ClusterCoordinator:
             if (reason := why_whole(error)) is None:
                 raise
         program = traced(direct_step)
-        program.updates_directly = True
         logging.warning(
             "`strategy.run` updates variables directly in this step, so the update policy does not apply and results "
             "are those of asynchronous training. %s",

@@ -279,7 +279,9 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         require_one_cluster(specification)
         task_exit.watch()
         wait_for_tasks(specification, timeout_seconds=environment.seconds_to_start(startup_timeout_seconds))
-        protect(specification, secret, environment.seconds_to_start(startup_timeout_seconds))
+        protect(
+            specification, secret, environment.seconds_to_start(startup_timeout_seconds), unresponsive_seconds
+        )
         resolver = clusters.as_tf_resolver(specification)
         super().__init__(resolver, variable_partitioner)
         # Again, with an extended object of ours in place of TensorFlow's.
@@ -287,7 +289,6 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         tell_of_shutdown_at_exit(specification)
         self.idle_gpus = check_tasks(specification)
         self.patience_seconds = startup_timeout_seconds or environment.PATIENCE_SECONDS
-        self._threads = WorkerThreads.shared(specification, self._connection.server_def)
         self._threads.members.timeout_seconds = self.worker_timeout_seconds
         self._threads.servers.account.patience_seconds = unresponsive_seconds
         keras_loop.install()
@@ -369,6 +370,10 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
             )
         self._threads.is_in_use = True
         return self._threads
+
+    @property
+    def _threads(self) -> WorkerThreads:
+        return WorkerThreads.shared(self.specification, self._connection.server_def)
 
     def version_variable(self) -> tf.Variable:
         """Returns the variable on ps:0 that counts the steps applied in this cluster."""

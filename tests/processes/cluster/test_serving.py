@@ -11,9 +11,10 @@ import pytest
 
 from tests.unit.cluster.processes import Job, environment_of_a_task
 from tfdist_ext.cluster import ClusterSpecification, ServingExit, Task, serve_until_chief_ends
-from tfdist_ext.cluster.control import Control, ShutdownNotice, StopPoll, shutdown_text
+from tfdist_ext.cluster.control import Control, Release, ShutdownNotice, StopPoll, shutdown_text
 from tfdist_ext.cluster.reachability import Listening, how_it_listens
 from tfdist_ext.cluster.serving import ChiefWatch
+from tfdist_ext.cluster.shutdown import notice_for_exit
 from tfdist_ext.cluster.stopping import StopWatch
 from tfdist_ext.errors import ClusterSpecError
 
@@ -121,6 +122,61 @@ def test_a_task_that_was_asked_to_stop_waits_for_the_chief_while_that_is_there()
     # Nobody can save any more: 143 is 128 + SIGTERM.
     ending = asked.probed(False, 30.1)
     assert (ending.code, ending.message) == (143, f"SIGTERM, and {CHIEF} is unreachable")
+
+
+def test_a_chief_whose_port_is_open_but_that_does_not_respond_is_lost():
+    frozen = ChiefWatch(
+        CHIEF, startup_timeout_seconds=600, chief_timeout_seconds=20, silence_timeout_seconds=30, started=0
+    )
+    # A server that is starting has the time for the start.
+    assert frozen.probed(True, 100.0, answered=False) is None
+    frozen.heard(None, 110.0)
+    assert not frozen.needs_answer(111.0) and frozen.needs_answer(112.0)
+    assert frozen.probed(True, 139.9, answered=False) is None
+    frozen.suspended(1000.0)
+    assert frozen.probed(True, 1139.9, answered=False) is None
+    ending = frozen.probed(True, 1140.0, answered=False)
+    assert ending.code == 82 and ending.message.startswith(
+        f"{CHIEF} has not responded for 30 s: it is frozen"
+    )
+
+
+def test_a_worker_leaves_after_sigterm_when_it_is_released_or_no_longer_polled():
+    def worker(polled):
+        one = ChiefWatch(
+            CHIEF, startup_timeout_seconds=600, chief_timeout_seconds=20, started=0, leaves_alone=True
+        )
+        if polled:
+            one.heard(StopPoll(0.5), 5.0)
+        assert one.departure(9.0) is None
+        one.asked_to_stop(10.0)
+        return one
+
+    assert worker(polled=False).departure(10.0).code == 143
+    released, forgotten = worker(polled=True), worker(polled=True)
+    released.heard(Release(), 10.2)
+    assert released.departure(10.2).code == 143
+    # The interval of 0.5 s, and 3 s for a late poll.
+    forgotten.heard(StopPoll(0.5), 13.0)
+    assert forgotten.departure(16.4) is None
+    assert forgotten.departure(16.5).code == 143
+
+
+@pytest.mark.parametrize(
+    ("notice", "code", "of_others"),
+    [
+        (ShutdownNotice(), 0, 0),
+        (ShutdownNotice(), 3, 81),
+        (ShutdownNotice(), 143, 143),
+        (ShutdownNotice(True, "ValueError: x"), 1, 81),
+        (ShutdownNotice(True, "ParameterServerLostError: x"), 84, 82),
+    ],
+)
+def test_the_exit_code_of_the_chief_decides_that_of_the_others(notice, code, of_others):
+    ends = watch()
+    control = Control(Task("ps", 0), lambda command: ends.heard(command, 1.0))
+    control(shutdown_text(notice_for_exit(notice, code)).encode())
+    assert ends.probed(False, 2.0).code == of_others
 
 
 def test_a_task_says_whether_it_was_asked_to_stop():

@@ -25,6 +25,7 @@ DIRECTIONS = ("both", "in", "out")
 KINDS = {
     "synchronous": ({"worker:0": 0, "worker:1": 1}, "worker:0"),
     "parameter servers": ({"chief:0": 0, "worker:0": 0, "worker:1": 1, "ps:0": 1}, "chief:0"),
+    "protected parameter servers": ({"chief:0": 0, "worker:0": 0, "worker:1": 1, "ps:0": 1}, "chief:0"),
 }
 ERROR = re.compile(r"^(?:tfdist_ext\.errors\.)?(\w+Error: .*)|ends with (exit code \d+: .*)")
 
@@ -76,6 +77,7 @@ def happen(cut: Cut) -> Outcome:
         tasks = start_cluster(
             here, ["-m", "tests.processes.lab.job", directory], most_restarts=9,
             TFDIST_EXT_START_TIMEOUT_SECONDS="300", TF_NUM_INTRAOP_THREADS="1",
+            TFDIST_EXT_PROTECT_TRAFFIC=str(int(cut.kind.startswith("protected"))),
         )  # fmt: skip
         try:
             tasks[leader].wait_for(f"at {cut.phase}", 240.0)

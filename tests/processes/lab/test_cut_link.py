@@ -8,12 +8,19 @@ import time
 import pytest
 
 from tests.processes.parameter_server.cluster import Cluster
-from tfdist_ext.cluster import ServingExit, Task
+from tfdist_ext.cluster import ServingExit, Task, environment
 from tfdist_ext.testing import lab
 
 WHY_NOT = lab.why_not()
 pytestmark = pytest.mark.skipif(WHY_NOT is not None, reason=str(WHY_NOT))
 each_size = pytest.mark.parametrize("size", [1, 25], ids="{} steps per execution".format)
+
+
+@pytest.fixture(autouse=True, params=["unprotected", "protected"])
+def _protection(request, monkeypatch):
+    if request.param == "protected":
+        monkeypatch.setenv(environment.PROTECT_TRAFFIC, "1")
+        monkeypatch.setenv(environment.CLUSTER_SECRET, "the secret of this cluster")
 
 
 def cluster_on(hosts, **arguments):
@@ -29,11 +36,12 @@ def begin(cluster, host, timeout_seconds, size):
 
 
 @pytest.mark.full
-@each_size
-def test_a_link_that_is_cut_for_ten_seconds_costs_no_row_and_none_counts_twice(size):
+@pytest.mark.parametrize(("size", "seconds"), [(1, 10.0), (25, 10.0), (1, 40.0), (25, 40.0)])
+def test_a_link_that_is_cut_for_a_while_costs_no_row_and_none_counts_twice(size, seconds):
+    """The longer outage exceeds the timeouts of gRPC's servers and of the proxies' connections to workers."""
     with lab.Lab(2) as hosts, cluster_on(hosts.hosts) as cluster:
         begin(cluster, hosts.hosts[0], 600.0, size)
-        time.sleep(10.0)  # The cut.
+        time.sleep(seconds)  # The cut.
         assert cluster.is_running()
         hosts.hosts[0].plug()
         fact = cluster.result()
@@ -48,6 +56,7 @@ def test_a_link_that_stays_cut_ends_both_sides_after_the_time_that_both_were_giv
         begin(cluster, hosts.hosts[0], 12.0, size)
         fact = cluster.result()
         assert fact["task"] == "ps:0" and "has not answered for" in fact["text"]
+        assert "HTTP proxy" not in cluster.output()
         assert cluster.wait_for("training waits").endswith("training waits 12 s for it.")
         for job, index in (("ps", 0), ("worker", 1)):
             assert cluster.exit_code(job, index) == ServingExit.CHIEF_LOST

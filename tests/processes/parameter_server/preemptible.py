@@ -4,6 +4,7 @@ The weight of an example rises by 1 whenever it is trained on. Training continue
 or for `epochs`.
 """
 
+import ctypes
 import json
 import os
 import pathlib
@@ -29,6 +30,7 @@ POLICIES = {
 }
 
 directory, options = pathlib.Path(sys.argv[1]), json.loads(sys.argv[2])
+(directory / f"{tfdist_ext.cluster.resolve().task}.pid").write_text(str(os.getpid()))
 elastic = options.get("elastic")
 strategy = tfdist_ext.ParameterServerStrategy(
     update_policy=POLICIES[options.get("policy", "asynchronous")],
@@ -113,16 +115,10 @@ def deferred_step(iterator):
 
 
 def direct_step(iterator):
-    """Updates a variable in a loop, which cannot be deferred."""
-
-    def count(rows):
-        def body(i):
-            model.weights[0].assign_add(tf.one_hot(rows[i], NUM_ROWS)[:, None])
-            return (i + 1,)
-
-        return tf.while_loop(lambda i: i < tf.size(rows), body, (0,), parallel_iterations=1)[0]
-
-    return strategy.run(count, args=(next(iterator)[0],))
+    """Updates a `tf.Variable` while it computes, so a repeated batch would count twice."""
+    rows = next(iterator)[0]
+    table.assign_add(tf.reduce_sum(tf.one_hot(rows, NUM_ROWS), 0)[:, None], use_locking=True)
+    return tf.size(rows)
 
 
 def custom_loop(step):
@@ -144,6 +140,7 @@ def custom_loop(step):
     return state.epoch
 
 
+say("started")
 if options.get("waits_before"):
     wait_for("begin")
 loop = options.get("loop", "fit")
@@ -155,6 +152,7 @@ with strategy.scope():
     loss = keras.losses.MeanAbsoluteError(reduction="sum")
     model.compile(keras.optimizers.SGD(1.0), loss, steps_per_execution=options.get("size", 1))
     model.optimizer.build(model.trainable_variables)
+    table = tf.Variable(tf.zeros([NUM_ROWS, 1]), trainable=False) if loop == "direct" else None
 data = strategy.distribute_datasets_from_function(dataset) if options.get("own_data") else dataset()
 if loop in ("deferred", "direct"):
     data = strategy.experimental_distribute_dataset(data)
@@ -169,7 +167,16 @@ loops = {
     "direct": lambda: custom_loop(direct_step),
 }
 epochs = loops[loop]()
+ctypes.PyDLL(None).sleep(options.get("holds_lock_seconds", 0))
 if options.get("waits_after"):
     wait_for("end")
-say("result", json.dumps({"epochs": epochs, "counts": np.unique(model.get_weights()[0]).tolist()}))
+say(
+    "result",
+    json.dumps(
+        {
+            "epochs": epochs,
+            "counts": np.unique(model.get_weights()[0] if table is None else table.numpy()).tolist(),
+        }
+    ),
+)
 sys.exit(options.get("exit_code", 0))

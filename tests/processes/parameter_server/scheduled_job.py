@@ -1,42 +1,47 @@
 """The processes of one job of `preemptible.py`, for tests that act as its scheduler."""
 
 import json
+import os
 import pathlib
 import signal
 import subprocess
 import sys
 import time
 
+from tests import preloaded
 from tests.unit.cluster.processes import environment_of_a_task
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
-from tfdist_ext.cluster import ClusterSpecification, Task, to_tf_config
+from tfdist_ext.cluster import ClusterSpecification, Task, environment, to_tf_config
 from tfdist_ext.cluster.ports import ReservedPorts
 
 SCRIPT = pathlib.Path(__file__).with_name("preemptible.py")
 DEADLINE_SECONDS = 90
+PROTECTED = {environment.PROTECT_TRAFFIC: "1", environment.CLUSTER_SECRET: "the secret of this cluster"}
 
 
 class Job:
-    """Starts all tasks, which are named as in "worker:0". What runs at the end of the `with` is killed."""
+    """Starts all tasks except `late`; they are named as in "worker:0". What runs at the end of the `with` is killed."""
 
-    def __init__(self, directory, workers=2, ps=1, variables=(), **options):
+    def __init__(self, directory, workers=2, ps=1, variables=(), late=(), **options):
         self.directory, self._options, self._variables = directory, options, dict(variables)
         counts = {"chief": 1, "worker": workers, "ps": ps}
         reserved = ReservedPorts(sum(counts.values()))
         ports = iter(reserved.ports)
         self._jobs = {job: [f"127.0.0.1:{next(ports)}" for _ in range(n)] for job, n in counts.items()}
         reserved.release()
-        self.processes, self._position = {}, 0
+        self.processes, self._position, self._frozen = {}, 0, []
         for job, count in counts.items():
             for index in range(count):
-                self.start(f"{job}:{index}")
+                if f"{job}:{index}" not in late:
+                    self.start(f"{job}:{index}")
 
     def __enter__(self):
         return self
 
     def __exit__(self, *error):
+        for pid in self._frozen:
+            os.kill(pid, signal.SIGKILL)
         for process in self.processes.values():
-            process.send_signal(signal.SIGCONT)
             process.kill()
             process.wait()
 
@@ -70,6 +75,10 @@ class Job:
     def signal(self, signum, *tasks):
         for task in tasks:
             self.processes[task].send_signal(signum)
+
+    def freeze(self, task):
+        self._frozen.append(preloaded.pid_of(self.processes[task].pid))
+        os.kill(self._frozen[-1], signal.SIGSTOP)
 
     def exit_code(self, task):
         return self.processes[task].wait(DEADLINE_SECONDS)

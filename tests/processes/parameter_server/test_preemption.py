@@ -1,15 +1,21 @@
 """A worker that receives SIGTERM leaves alone. Only the chief or a ps stops the job."""
 
+import contextlib
+import json
+import os
+import random
 import signal
+import subprocess
+import sys
+import time
 
 import pytest
 
-from tests.processes.parameter_server.scheduled_job import Job
-from tfdist_ext.cluster import environment
+from tests.processes.parameter_server.scheduled_job import DEADLINE_SECONDS, PROTECTED, SCRIPT, Job
+from tests.unit.cluster.processes import environment_of_a_task
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
-PROTECTED = {environment.PROTECT_TRAFFIC: "1", environment.CLUSTER_SECRET: "the secret of this cluster"}
 JOBS = {
     "no manager": {},
     "synchronous": {"policy": "synchronous", "saves": True, "validates": True},
@@ -49,7 +55,6 @@ def test_evicted_workers_are_replaced_and_each_example_is_trained_once(tmp_path,
         job.finish()
         assert set(job.exit_codes().values()) == {0}
         assert_quiet(job)
-        assert ("updates variables directly" in job.log()) == (options.get("loop") == "direct")
 
 
 def test_a_job_survives_one_eviction_and_saves_when_its_last_worker_leaves(tmp_path):
@@ -92,12 +97,64 @@ def test_a_worker_leaves_before_fit_and_its_replacement_trains(tmp_path):
 
 
 @pytest.mark.full
+def test_a_worker_leaves_while_the_cluster_starts_and_the_chief_waits_for_its_replacement(tmp_path):
+    with Job(tmp_path, late=["worker:1"], epochs=1) as job:
+        while "worker:0" in job.read("[tfdist-ext] waiting for"):
+            pass
+        job.evict("worker:0")
+        job.start("worker:1")
+        assert job.read("[tfdist-ext] waiting for").startswith("worker:0")
+        job.start("worker:0")
+        job.finish()
+        assert set(job.exit_codes().values()) == {0}
+
+
+@pytest.mark.full
 def test_the_wait_for_a_replacement_has_a_deadline(tmp_path):
     with Job(tmp_path, workers=1, strategy={"startup_timeout_seconds": 20}) as job:
         job.read("step")
         job.evict("worker:0")
         assert job.exit_codes() == {"chief:0": 84, "worker:0": 143, "ps:0": 82}
         assert "WorkersLostError" in job.log()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("size", [1, 25])
+def test_a_launched_job_finishes_with_a_worker_evicted_every_few_seconds(tmp_path, size):
+    """The evictions also hit workers that are starting or connecting."""
+    launcher = [sys.executable, "-m", "tfdist_ext.launch.command", "run", "--chief", "--workers=4", "--ps=1"]
+    options = json.dumps({"size": size, "saves": True, "sharded": True})
+    log, choices, num_evictions = tmp_path / "log", random.Random(size), 0
+    with open(log, "wb") as output:
+        job = subprocess.Popen(
+            [*launcher, "--max-restarts=1", "--", sys.executable, str(SCRIPT), str(tmp_path), options],
+            env=environment_of_a_task(),
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+        )
+    try:
+        deadline = time.monotonic() + 10 * DEADLINE_SECONDS
+        while num_evictions < 20:
+            assert job.poll() is None and time.monotonic() < deadline, log.read_text()[-4000:]
+            time.sleep(choices.uniform(0.5, 3.0))
+            if "] step" in log.read_text() and (pids := sorted(tmp_path.glob("worker:*.pid"))):
+                with contextlib.suppress(ValueError):  # The file is being written.
+                    pid = int((path := choices.choice(pids)).read_text())
+                    path.unlink()
+                    os.kill(pid, signal.SIGTERM)
+                    num_evictions += 1
+        (tmp_path / "enough").touch()
+        assert job.wait(DEADLINE_SECONDS) == 0, log.read_text()[-4000:]
+    finally:
+        job.terminate()
+        job.wait()
+    lines = [line.split()[1:] for line in log.read_text().splitlines() if line.startswith("[chief:0] ")]
+    (result,) = [json.loads(" ".join(words[1:])) for words in lines if words[:1] == ["result"]]
+    assert result["counts"] == [result["epochs"]]
+    assert lines.count(["started"]) == 1 and "Traceback" not in log.read_text()
+    # Three for each worker, and a few for the job.
+    assert max(int(words[2]) for words in lines if words[:1] == ["step"]) <= 3 * 4 + 15
 
 
 STOPPED_JOBS = {"fit": {}, "executions": {"size": 10}, "custom loop": {"loop": "deferred"}}

@@ -88,6 +88,7 @@ def no_cluster(monkeypatch):
     """Connecting works, whatever listens there: TensorFlow knows no task of these tests."""
     monkeypatch.setattr(worker_threads.compat, "update_cluster", lambda *arguments: None)
     monkeypatch.setattr(worker_threads.compat, "close_worker_context", lambda *arguments: True)
+    monkeypatch.setattr(worker_threads.Departures, "has_signal", lambda self, worker: False)
     monkeypatch.setattr(worker_threads.LostServers, "reach_all", lambda self: None)
 
 

@@ -1,11 +1,11 @@
 """A process forked from one that has imported TensorFlow is like one that was started, only sooner."""
 
 import os
-import select
 import signal
 import socket
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -128,11 +128,13 @@ def test_nothing_stays_when_the_process_ends():
 
 def _ends(pid):
     """Whether a process that is no child of ours ends within ten seconds."""
-    try:
-        descriptor = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return True
-    try:
-        return bool(select.select([descriptor], [], [], 10.0)[0])
-    finally:
-        os.close(descriptor)
+    deadline = time.monotonic() + 10.0
+    while time.monotonic() < deadline:
+        try:
+            with open(f"/proc/{pid}/stat") as stat:
+                if stat.read().rpartition(")")[2].split()[0] == "Z":
+                    return True
+        except (FileNotFoundError, ProcessLookupError):
+            return True
+        time.sleep(0.02)
+    return False

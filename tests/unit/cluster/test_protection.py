@@ -11,10 +11,19 @@ import sys
 import time
 from unittest import mock
 
+import grpc
 import pytest
 
 from tfdist_ext import errors
-from tfdist_ext.cluster import ClusterSpecification, Task, environment, listeners, protection, tunnel
+from tfdist_ext.cluster import (
+    ClusterSpecification,
+    Task,
+    environment,
+    listeners,
+    protection,
+    tunnel,
+    tunnel_proxy,
+)
 from tfdist_ext.cluster.addresses import split_address
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.cluster.reachability import Listening, answers, hang_up, how_it_listens, listening
@@ -221,6 +230,48 @@ def test_probes_tell_running_stopped_and_dead_tasks_apart(stack):
     assert listening(address) and not answers(address, 0.1)
     dead = free_address()
     assert how_it_listens(dead) is Listening.REFUSED and not answers(dead)
+
+
+def test_the_proxy_starts_on_a_python_without_memfd_create(stack, monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    address, server, _ = protected_ps(stack)
+    start_chief(address)
+    near, far = connect(stack, address, server)
+    near.sendall(b"x")
+    assert far.recv(1) == b"x"
+
+
+def test_grpc_reports_a_dead_task_as_a_failed_connection(stack):
+    start_chief(dead := free_address())
+    os.environ["no_grpc_proxy"] = ""
+    with grpc.insecure_channel(dead, options=[("grpc.http_proxy", tunnel.current.url)]) as channel:
+        with pytest.raises(grpc.RpcError) as caught:
+            channel.unary_unary("/any/Method")(b"", timeout=DEADLINE_SECONDS)
+    assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert "reset by peer" in caught.value.details() and "HTTP proxy" not in caught.value.details()
+
+
+def test_connections_between_proxies_have_keepalive_and_a_timeout_for_their_kind_of_task(stack, tmp_path):
+    address, worker = protected_ps(stack)[0], protected_ps(stack)[0]
+    (tmp_path / "pem").write_bytes(tunnel.credentials(SECRET))
+    proxy = tunnel_proxy._Proxy("chief:0", str(tmp_path / "pem"), None, 100.0, [address])
+    seen = []
+    with mock.patch.object(tunnel_proxy, "_relay", lambda _, remote: seen.append(options_of(remote))):
+        for target in (address, worker):
+            _, local = map(stack.enter_context, socket.socketpair())
+            proxy._connect(local, target)
+    # Each timeout is the outage plus one keepalive interval of 10 s.
+    assert seen == [(1, 10, 110_000), (1, 10, 30_000)]
+
+
+def options_of(connection):
+    tcp = socket.IPPROTO_TCP
+    names = (
+        (socket.SOL_SOCKET, socket.SO_KEEPALIVE),
+        (tcp, socket.TCP_KEEPIDLE),
+        (tcp, socket.TCP_USER_TIMEOUT),
+    )
+    return tuple(connection.getsockopt(*name) for name in names)
 
 
 def test_hang_up_cuts_only_the_connections_to_one_task(stack):

@@ -69,16 +69,18 @@ class Departures:
     def __init__(self, threads: WorkerThreads):
         self._threads, self._members = threads, threads.members
         self._signals: weakref.WeakSet[StopSignal] = weakref.WeakSet()
+        self._interval = max(_POLL_SECONDS, _POLL_SECONDS_PER_WORKER * len(threads.workers))
         self._min_workers = 1
         self._needed_at = -math.inf
         self._staying: dict[int, _Notice] = {}
-        self._was_paused = self._is_exiting = False
+        self._was_paused = False
+        self._exiting = threading.Event()
         # Held while one worker's departure is decided. Never taken under the lock of a dispatcher.
         self._lock = threading.Lock()
 
     def start(self) -> None:
         """Starts to poll."""
-        atexit.register(setattr, self, "_is_exiting", True)
+        atexit.register(self._exiting.set)
         for worker in self._threads.workers:
             DaemonThread(target=self._poll, args=(worker,), name=f"tfdist_ext-stop-{worker.task}").start()
 
@@ -129,22 +131,22 @@ class Departures:
 
     # --- on the polling threads --------------------------------------------------------------------------------------
     def _poll(self, worker: Worker) -> None:
-        interval = max(_POLL_SECONDS, _POLL_SECONDS_PER_WORKER * len(self._threads.workers))
         notice: _Notice | None = None
-        while not self._is_exiting:
+        while not self._exiting.is_set():
             incarnation = self._members.incarnation(worker.index)
-            if incarnation is None or not self._has_signal(worker, interval):
+            if incarnation is None or not self.has_signal(worker):
                 notice = None
             else:
                 if notice is None or notice.incarnation != incarnation:
                     notice = _Notice(incarnation, time.monotonic())
                 if self._hands_back(worker.index, notice) and self._threads.release(worker):
                     notice = None
-            time.sleep(_FAST_POLL_SECONDS if notice or incarnation is None else interval)
+            time.sleep(_FAST_POLL_SECONDS if notice or incarnation is None else self._interval)
 
-    def _has_signal(self, worker: Worker, interval: float) -> bool:
+    def has_signal(self, worker: Worker) -> bool:
+        """Polls a worker. From its first poll on, it waits for its release after SIGTERM."""
         try:
-            return bool(control.ask_about_stop(worker.task, interval).get("asked_to_stop"))
+            return bool(control.ask_about_stop(worker.task, self._interval).get("asked_to_stop"))
         except (tf.errors.OpError, RuntimeError, ValueError):
             return False  # `WorkerThreads` handles a worker that is gone.
 

@@ -526,7 +526,7 @@ class Driver(Dispatcher):
     def may_lose(self, index: int) -> bool:
         """See `worker.Owner`. A step that updates variables on the worker must not be computed twice."""
         with self._changed:
-            if not self._program.updates_directly:
+            if not (self._is_open and self._program.updates_directly):
                 return True
             self._leaving.add(index)
             has_push = any(computed.worker == index for computed in self._pushes.values())

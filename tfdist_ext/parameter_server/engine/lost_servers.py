@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 import time
+from types import TracebackType
 
 import tensorflow as tf
 from absl import logging
@@ -85,6 +87,19 @@ class LostServers:
                 return self._without(task, "died")
         index = compat.server_that_forgot(error)
         return None if index is None else self._without(Task("ps", index), "was started again")
+
+    def name_in_uncaught_errors(self) -> None:
+        """Reports an uncaught error of TensorFlow as `ParameterServerLostError` if that is its cause."""
+        show = sys.excepthook
+
+        def hook(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+            if isinstance(error, tf.errors.OpError) and (lost := self.behind(error)) is not None:
+                lost.__cause__ = error
+                show(type(lost), lost, None)
+            else:
+                show(kind, error, traceback)
+
+        sys.excepthook = hook
 
     def are_reached(self) -> bool:
         """Returns False while the machine of one, or the way to it, gives no answer."""

@@ -282,7 +282,7 @@ class Workers:
         for index, member in enumerate(self._members):
             if index == joining:
                 member.is_cut_off = False
-            elif member.has_notice or not answering.get(index, False):
+            elif not answering.get(index, False):
                 absent.add(index)
                 if member.is_there:
                     member.is_cut_off = True

@@ -12,6 +12,7 @@ import atexit
 import queue
 import threading
 import time
+from collections.abc import Callable
 
 import tensorflow as tf
 from absl import logging
@@ -19,7 +20,7 @@ from absl import logging
 from tfdist_ext import compat, errors, events
 from tfdist_ext.cluster import Task, control
 from tfdist_ext.cluster.in_process import runs_in_this_process
-from tfdist_ext.cluster.reachability import answers, hang_up, listening
+from tfdist_ext.cluster.reachability import Listening, answers, hang_up, how_it_listens, listening
 from tfdist_ext.daemon_threads import DaemonThread
 from tfdist_ext.parameter_server.engine.departures import Departures
 from tfdist_ext.parameter_server.engine.lost_servers import LostServers
@@ -33,6 +34,9 @@ _LONGEST_CHANGE_SECONDS = 10.0
 _OLD_CALLS_SECONDS = 30.0
 # How long the calls of a leaving worker may take to end, which spares TensorFlow's warnings about broken ones.
 _LAST_CALLS_SECONDS = 0.5
+# How long the process of a released worker may take to exit.
+_EXIT_SECONDS = 10.0
+_PAUSE_SECONDS = 0.02
 
 
 class WorkerThreads:
@@ -69,6 +73,8 @@ class WorkerThreads:
         self.workers = [Worker(index) for index in range(count)]
         self.departures = Departures(self)
         self.is_in_use = False
+        # Released workers whose old process may still answer.
+        self._exiting: set[int] = set()
         self._threads: dict[tuple[int, bool], threading.Thread] = {}
         DaemonThread(target=self._watch, name="tfdist_ext-watch").start()
 
@@ -82,6 +88,7 @@ class WorkerThreads:
             cls._of_this_process = cls(specification, server_def)
             if not runs_in_this_process(specification):
                 cls._of_this_process.departures.start()
+                cls._of_this_process.servers.name_in_uncaught_errors()
         return cls._of_this_process
 
     def missing(self) -> tuple[str, ...]:
@@ -152,16 +159,21 @@ class WorkerThreads:
         """Lets a worker exit after `hand_back`. Returns False if this must be repeated."""
         deadline = time.monotonic() + _LAST_CALLS_SECONDS
         while self.is_busy(worker.index) and time.monotonic() < deadline:
-            time.sleep(_LAST_CALLS_SECONDS / 25)
+            time.sleep(_PAUSE_SECONDS)
         # A change of TensorFlow's list that includes a dead worker would wait for its replacement.
         if not self._connecting.acquire(timeout=_LAST_CALLS_SECONDS):
             return False
         try:
+            self._exiting.add(worker.index)
             control.release(worker.task)
         except (tf.errors.OpError, RuntimeError, ValueError):
             pass  # It has exited before its reply, or exits when the polls end.
         finally:
             self._connecting.release()
+        deadline = time.monotonic() + _EXIT_SECONDS
+        while listening(self.address(worker.index)) and time.monotonic() < deadline:
+            time.sleep(_PAUSE_SECONDS)
+        self._exiting.discard(worker.index)
         return True
 
     def _abandon(self, worker: Worker) -> None:
@@ -265,6 +277,8 @@ class WorkerThreads:
     def _connect_again(self, worker: Worker, job: Job, error: Exception) -> None:
         address, reason = self.address(worker.index), compat.first_line(error)
         if not self.members.has_notice(worker.index):
+            if how_it_listens(address) is Listening.REFUSED:
+                reason = "its process has exited"
             logging.warning(
                 "%s at %s is lost; training continues without it (%s). Restart it to restore throughput.",
                 worker.task,
@@ -276,14 +290,16 @@ class WorkerThreads:
         job.lost(worker)
         self._tell_lost(worker)
         self._drain(worker)
+        while worker.index in self._exiting:
+            time.sleep(_PAUSE_SECONDS)
         self._leave_out(worker)
         pause = self.members.first_pause(worker.index)
-        while not self._connected(worker):
+        while not self._connected(worker, error):
             self._note_connection(worker, error)
             pause = self.members.next_pause(pause)
             time.sleep(pause)
-        self._note_connection(worker, error)
-        self.members.connected(worker.index, time.monotonic())
+        if not runs_in_this_process(self.specification):
+            self.departures.has_signal(worker)  # Before its first job.
         logging.warning("%s at %s is back.", worker.task, address)
         events.emit("worker_returned", task=str(worker.task))
         self._tell_joined(worker)
@@ -322,7 +338,7 @@ class WorkerThreads:
         finally:
             self.members.leaves(worker.index, False)
 
-    def _connected(self, worker: Worker) -> bool:
+    def _connected(self, worker: Worker, cause: Exception) -> bool:
         address = self.address(worker.index)
         if not answers(address):
             return False
@@ -333,27 +349,39 @@ class WorkerThreads:
         # The worker may have gone during the wait, and TensorFlow would block until it is back.
         if not answers(address):
             return False
+
+        def note_return() -> None:
+            self._note_connection(worker, cause)
+            self.members.connected(worker.index, time.monotonic())
+
         try:
-            self._update(worker.index)
+            self._update(worker.index, note_return)
         except tf.errors.OpError as error:
             logging.info("Connecting to %s failed (%s); trying again.", worker.task, compat.first_line(error))
             return False
         return True
 
-    def _update(self, joining: int | None) -> None:
+    def _update(self, joining: int | None, then: Callable[[], None] = lambda: None) -> None:
         """Makes TensorFlow's list that of the workers that answer, and of one that comes back.
 
         With one in it that died a moment ago TensorFlow would wait until it is back. One that does not answer at this
         moment it takes for a new one, which knows nothing: with a ps the variables would be gone.
+
+        Args:
+            joining: The worker that comes back, or None.
+            then: Called before the next change of the list, which would otherwise drop that worker again.
         """
         self.servers.reach_all()
         with self._connecting:
             others = [index for index in self.members.there() if index != joining]
-            answering = {index: answers(self.address(index)) for index in others}
+            answering = {
+                index: index not in self._exiting and answers(self.address(index)) for index in others
+            }
             absent, unaware = self.members.to_leave_out(answering, joining)
             for index in unaware:
                 self.submit(index, Probe())
             compat.update_cluster(self._server_def, {"worker": absent})
+            then()
 
     # --- told to the owner -------------------------------------------------------------------------------------------
     def _tell_lost(self, worker: Worker) -> None:

@@ -8,6 +8,7 @@ a worker cannot leave it half done.
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Sequence
 from typing import Any
 
@@ -22,6 +23,7 @@ from tfdist_ext.parameter_server.program import (
     loss_scales,
     own_apply,
     shard_gradients,
+    undivided,
 )
 from tfdist_ext.parameter_server.program import logs as logs_lib
 from tfdist_ext.parameter_server.program.computation import WorkerComputation
@@ -43,10 +45,7 @@ class TrainProgram(WorkerComputation):
 
     Attributes:
         steps_locally: Whether workers train the copies that they have cached.
-        updates_directly: Whether computing a push already changes variables, which bypasses the update policy.
     """
-
-    updates_directly = False
 
     def __init__(self, *args, steps_locally: bool = False, **kwargs):
         super().__init__(*args, **kwargs)
@@ -58,6 +57,11 @@ class TrainProgram(WorkerComputation):
         self._send = self._join = None
         self._merge_functions: dict = {}
         self._local_step: Any = None
+
+    @functools.cached_property
+    def updates_directly(self) -> bool:
+        """Whether computing a push already changes variables, as the step of a custom loop may."""
+        return undivided.assigns(self.traced.function)
 
     @property
     def local_step(self):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from tfdist_ext.step.contribution import Contribution
 from tfdist_ext.step.rules import Rule
 
@@ -20,6 +22,13 @@ _WRITES = (
 )  # fmt: skip
 
 
+def assigns(function: Any) -> bool:
+    """Returns whether a traced function writes to a variable."""
+    definition = function.graph.as_graph_def()
+    nodes = [*definition.node, *(node for one in definition.library.function for node in one.node_def)]
+    return any(node.op.startswith(_WRITES) for node in nodes)
+
+
 def check_assigns_nothing(function) -> None:
     """Refuses a traced step that assigns variables while it computes.
 
@@ -28,9 +37,7 @@ def check_assigns_nothing(function) -> None:
     Raises:
         CannotDivide: It does.
     """
-    definition = function.graph.as_graph_def()
-    nodes = [*definition.node, *(node for one in definition.library.function for node in one.node_def)]
-    if any(node.op.startswith(_WRITES) for node in nodes):
+    if assigns(function):
         raise CannotDivide(
             "`train_step` assigns a `tf.Variable` that is not a Keras variable. Create it with "
             "`add_weight(trainable=False)` so that workers can compute steps in parallel."

@@ -1,6 +1,7 @@
 """Who is there, slow, lost, back or given up? Time is an argument, and nothing is called."""
 
 import itertools
+import math
 
 import pytest
 from hypothesis import given
@@ -8,6 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from tfdist_ext.cluster import Task
+from tfdist_ext.parameter_server.engine.departures import stays_for_step
 from tfdist_ext.parameter_server.engine.membership import Do, Failure, Servers, Workers
 from tfdist_ext.parameter_server.engine.roster import Roster
 
@@ -25,6 +27,27 @@ def workers():
     found = Workers(2, 0.0)
     found.timeout_seconds = 10.0
     return found
+
+
+def test_a_worker_with_notice_gets_no_jobs_and_its_replacements_use_up_no_limit(workers):
+    workers.notice(1, 0)
+    for incarnation in range(10):
+        assert workers.notice(0, incarnation + 1) is Do.NOTHING
+        assert workers.notice(0, incarnation) is Do.TELL_LOST
+        assert workers.present() == [] and workers.absent() == {0: "", 1: ""}
+        assert workers.seen(0, answers=True, listens=True, now=1.0)[0] is Do.PROBE
+        assert workers.call_failed(0, CALL, CUT) is Do.CONNECT
+        assert workers.connection_tried(0, listens=True) is Do.NOTHING
+        workers.connected(0, 1.0)
+        assert workers.present() == [0]
+
+
+def test_the_last_worker_stays_while_the_chief_is_in_a_step_and_not_for_long():
+    assert stays_for_step(noticed_at=0.0, needed_at=math.inf, now=9.9)
+    assert not stays_for_step(noticed_at=0.0, needed_at=math.inf, now=10.0)
+    assert stays_for_step(noticed_at=0.0, needed_at=3.0, now=3.9)
+    assert not stays_for_step(noticed_at=0.0, needed_at=3.0, now=4.0)
+    assert not stays_for_step(noticed_at=5.0, needed_at=-math.inf, now=6.0)
 
 
 def seen(workers, now, answers=True, listens=True, index=0):
