@@ -23,8 +23,6 @@ from tests.processes.engines.control_plane import ControlPlane, wait_until
 from tests.processes.engines.kubelet import Kubelet, Network
 from tfdist_ext.testing import lab
 
-# A pod template under which a frozen pod is replaced after ten seconds.
-FAST_LIVENESS = "spec: {containers: [{name: main, livenessProbe: {periodSeconds: 1, failureThreshold: 10}}]}"
 # The variables of this process that every pod inherits.
 _INHERITED = ("PRELOADED_PYTHON", "PYTHONPATH")
 _IMAGE = {"TF_NUM_INTRAOP_THREADS": "1", "TF_CPP_MIN_LOG_LEVEL": "3"}

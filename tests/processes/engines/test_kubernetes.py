@@ -57,6 +57,14 @@ def test_a_worker_that_is_still_pending_when_the_chief_finishes_is_removed(job, 
     assert "each row was applied 2.0 times" in job.output("chief:0")
 
 
+def test_the_replacement_of_a_lost_chief_resumes_training(job, tmp_path):
+    job.apply(*SERVERS, "--max-restarts", "0", "--", "python", "-m", "tests.processes.lab.job", str(tmp_path))
+    job.wait_for("at evaluation", "chief:0")
+    job.pod("chief:0").lose(silently=True)
+    assert set(job.wait().values()) == {"Complete"}, job.describe()
+    assert job.codes()["chief:0"] == [137, 0] and "each row was applied 2.0 times" in job.output("chief:0")
+
+
 def test_the_only_worker_exits_when_it_restarts_after_the_end_of_the_job(job, tmp_path):
     program = (
         "import os, sys, time, tfdist_ext\n"

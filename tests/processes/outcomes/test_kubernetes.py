@@ -2,12 +2,13 @@
 
 import concurrent.futures
 import contextlib
+import json
 
 import pytest
 
 from tests import preloaded
 from tests.processes.engines import control_plane
-from tests.processes.engines.kubernetes_cluster import FAST_LIVENESS, KubernetesCluster
+from tests.processes.engines.kubernetes_cluster import KubernetesCluster
 from tests.processes.outcomes import table
 
 pytestmark = pytest.mark.full
@@ -18,13 +19,16 @@ _ROWS_AT_ONCE = 3
 class KubernetesJob(table.Job):
     sees_lost_nodes = True
 
-    def __init__(self, folder, namespace, kind):
+    def __init__(self, folder, namespace, kind, row):
         super().__init__(folder)
         self._namespace, self._kind = namespace, kind
+        # The servers give up a frozen chief after 30 s. A new chief that connected just then would restart once more.
+        self._frozen_seconds = 40 if row.victim == "chief:0" else 10
 
     def submit(self, flags, max_restarts, command):
         template = self.folder / "pod.yaml"
-        template.write_text(FAST_LIVENESS)
+        probe = {"periodSeconds": 1, "failureThreshold": self._frozen_seconds}
+        template.write_text(json.dumps({"spec": {"containers": [{"name": "main", "livenessProbe": probe}]}}))
         self._namespace.apply(
             "--kind", self._kind, *flags, "--max-restarts", str(max_restarts), "--grace-seconds", "20",
             "--volume", f"claim:{self.folder}", "--pod-template", str(template), "--", *command,
@@ -58,7 +62,7 @@ def results(request, tmp_path_factory):
 
     def check(kind, row, folder):
         with cluster.namespace() as namespace:
-            return table.check(row, KubernetesJob(folder, namespace, kind))
+            return table.check(row, KubernetesJob(folder, namespace, kind, row))
 
     selected = [item.callspec.params for item in request.session.items if item.path == request.path]
     with contextlib.ExitStack() as stack:
