@@ -19,18 +19,16 @@ import threading
 import time
 import weakref
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext.cluster import control, outcome, stopping
+from tfdist_ext.cluster import ClusterSpecification, control, outcome, stopping
 from tfdist_ext.contracts import StopSignal
 from tfdist_ext.daemon_threads import DaemonThread
-
-if TYPE_CHECKING:
-    from tfdist_ext.parameter_server.engine.worker import Worker
-    from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
+from tfdist_ext.parameter_server.engine.membership import Workers
+from tfdist_ext.parameter_server.engine.worker import Worker
 
 _POLL_SECONDS = 0.5
 # Limits the polls to 50 per second in large clusters.
@@ -59,6 +57,21 @@ class _Notice:
     noticed_at: float
 
 
+class _Threads(Protocol):
+    """What `Departures` needs of `WorkerThreads`."""
+
+    specification: ClusterSpecification
+    members: Workers
+    workers: list[Worker]
+    is_in_use: bool
+
+    def may_hand_back(self, index: int) -> bool: ...
+
+    def hand_back(self, index: int, incarnation: int) -> None: ...
+
+    def release(self, worker: Worker) -> bool: ...
+
+
 class Departures:
     """Polls the workers for SIGTERM, and decides when each may exit.
 
@@ -66,7 +79,7 @@ class Departures:
         threads: The workers' threads.
     """
 
-    def __init__(self, threads: WorkerThreads):
+    def __init__(self, threads: _Threads):
         self._threads, self._members = threads, threads.members
         self._signals: weakref.WeakSet[StopSignal] = weakref.WeakSet()
         self._interval = max(_POLL_SECONDS, _POLL_SECONDS_PER_WORKER * len(threads.workers))
