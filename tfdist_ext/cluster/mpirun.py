@@ -71,7 +71,7 @@ def join(launch: launchers.Launch | None, timeout_seconds: float | None = None) 
     """
     global current
     if current is None:
-        launcher = launch and launch.launcher
+        launcher = launch.launcher if launch else None
         timeout_seconds = timeout_seconds or environment.start_timeout_seconds(default=120.0)
         binding = rank_cpus.observe(launcher)
         session = mpi_session.start(timeout_seconds)

@@ -72,7 +72,7 @@ def share_of(own: Binding, of_host: Sequence[Binding]) -> int:
     num_users = collections.Counter(cpu for binding in of_host for cpu in binding.cpus)
     share = sum(fractions.Fraction(1, num_users[cpu]) for cpu in own.cpus)
     # Under a quota, fewer CPUs are available than the masks contain.
-    return max(1, int(share * min(1, fractions.Fraction(own.num_available, len(num_users)))))
+    return max(1, share * min(own.num_available, len(num_users)) // len(num_users))
 
 
 def idle_warning(launcher: Launcher, host: str, own: Binding, share: int, num_ranks: int) -> str | None:

@@ -10,7 +10,7 @@ import sys
 import time
 
 from tests.processes.engines import slurm_cluster
-from tests.processes.mpi.ranks import OPEN_MPI_ON_ANY_MACHINE
+from tests.processes.mpi.ranks import OPEN_MPI_AS_ROOT
 from tfdist_ext.launch import mpi
 
 ROOT = pathlib.Path(__file__).parents[3]
@@ -62,7 +62,7 @@ class Login:
         (tools / "ssh").chmod(0o755)
         variables = {
             **profile,
-            **OPEN_MPI_ON_ANY_MACHINE,
+            **OPEN_MPI_AS_ROOT,
             "SLURM_CONF": str(slurm.folder / "slurm.conf"),
         }
         self._shell = [

@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from tests.processes.mpi.ranks import OPEN_MPI_ON_ANY_MACHINE, MpiPool
+from tests.processes.mpi.ranks import OPEN_MPI_AS_ROOT, MpiPool
 from tfdist_ext.launch import mpi
 
 
@@ -13,7 +13,7 @@ from tfdist_ext.launch import mpi
 def requires_mpi():
     if not mpi.is_installed():
         pytest.skip("needs mpi4py and mpiexec")
-    with mock.patch.dict(os.environ, OPEN_MPI_ON_ANY_MACHINE):
+    with mock.patch.dict(os.environ, OPEN_MPI_AS_ROOT):
         yield
 
 

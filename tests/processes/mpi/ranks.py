@@ -10,12 +10,7 @@ from tfdist_ext.launch.mpi import LOCAL, LocalMpi, default_mpiexec
 from tfdist_ext.launch.plan import JobShape
 from tfdist_ext.testing.worker_group import start_group
 
-# Open MPI refuses root, and more ranks than cores.
-OPEN_MPI_ON_ANY_MACHINE = {
-    "OMPI_ALLOW_RUN_AS_ROOT": "1",
-    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
-    **{name: value for name, value in LOCAL.items() if "rmaps" in name},
-}
+OPEN_MPI_AS_ROOT = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
 
 
 def mpiexec(*arguments, num_ranks=2, **variables):
