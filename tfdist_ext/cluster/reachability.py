@@ -13,7 +13,7 @@ import socket
 import stat
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 
 from tfdist_ext.cluster import tunnel
 from tfdist_ext.cluster.addresses import split_address
@@ -29,6 +29,8 @@ _MAX_PROBES = 32
 # What a client says first, with an empty SETTINGS frame; the server's first frame is its SETTINGS.
 _HTTP2_SETTINGS = b"\x04"
 _HTTP2_GREETING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0" + _HTTP2_SETTINGS + b"\0\0\0\0\0"
+# The IP address at which each `host:port` last answered.
+_last_places: dict[str, str] = {}
 
 
 class ReadinessProbe:
@@ -182,6 +184,8 @@ def greeting(address: str, timeout_seconds: float, through: tunnel.Tunnel | None
             if through is None
             else through.connect(address, timeout_seconds)
         ) as connection:
+            if through is None:
+                _hang_up_if_moved(address, connection.getpeername()[0])
             connection.sendall(_HTTP2_GREETING)
             return connection.recv(9, socket.MSG_WAITALL)
     except OSError:
@@ -209,7 +213,20 @@ def hang_up(address: str) -> None:
     try:
         places = {info[4][0] for info in socket.getaddrinfo(host, port)}
     except OSError:
-        return
+        places = set()
+    _shut_down(places | {_last_places.get(address)}, port)
+
+
+def _hang_up_if_moved(address: str, place: str) -> None:
+    """Cuts the connections to a name's former host, which never answers again if its pod has been replaced."""
+    former = _last_places.get(address, place)
+    host, port = split_address(address)
+    if former != place and former not in {info[4][0] for info in socket.getaddrinfo(host, port)}:
+        _shut_down({former}, port)
+    _last_places[address] = place
+
+
+def _shut_down(places: Container[object], port: int) -> None:
     for connection in open_sockets():
         with contextlib.suppress(OSError):  # Not connected.
             peer = connection.getpeername()
