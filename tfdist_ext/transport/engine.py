@@ -94,6 +94,8 @@ class Engine:
             )
             self._run_calls()
             delay = self._guard(self._tick)
+            if self._stopping:
+                delay = 0.0
             for source, _ in self._poller.poll(round(1000 * (0.1 if delay is None else delay))):
                 self._guard(self._callbacks[source])
         self._guard(self._on_stop)
