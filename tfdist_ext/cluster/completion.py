@@ -8,6 +8,7 @@ files. Tasks need not share an ID: on Kubernetes, each task type knows only the 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pathlib
 
@@ -42,7 +43,8 @@ def mark_finished() -> None:
         return
     try:
         for running in list(path.parent.glob(f"*{_RUNNING}")):
-            running.replace(running.with_suffix(""))
+            with contextlib.suppress(FileNotFoundError):  # Another elastic worker was faster.
+                running.replace(running.with_suffix(""))
     except OSError as error:
         _warn(error)
 

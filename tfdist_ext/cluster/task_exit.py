@@ -6,6 +6,7 @@ import contextlib
 import ctypes
 import functools
 import gc
+import inspect
 import os
 import sys
 from types import TracebackType
@@ -50,7 +51,7 @@ def record_code() -> None:
     def get(error: SystemExit) -> Any:
         global _requested
         value = original.__get__(error)
-        if sys._getframe().f_back is None:
+        if (frame := inspect.currentframe()) is not None and frame.f_back is None:
             _requested = value % 256 if isinstance(value, int) else int(value is not None)
         return value
 
