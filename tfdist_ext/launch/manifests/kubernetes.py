@@ -22,7 +22,8 @@ JOB_UID_LABEL = "batch.kubernetes.io/controller-uid"
 DISRUPTION = "DisruptionTarget"
 FIRST_SUCCESS_COMPLETES = {"successPolicy": {"rules": [{"succeededCount": 1}]}}
 _INDEX_FIELD = "metadata.annotations['batch.kubernetes.io/job-completion-index']"
-_FREE_RESTARTS_FIELD = "metadata.annotations['batch.kubernetes.io/job-index-ignored-failure-count']"
+# The Job controller sets it from the first ignored failure on.
+_FREE_RESTARTS = "batch.kubernetes.io/job-index-ignored-failure-count"
 _READINESS_PROBE = {
     "exec": {"command": ["tfdist-ext", "doctor", "--ready"]}, "periodSeconds": 30, "timeoutSeconds": 20,
 }  # fmt: skip
@@ -99,12 +100,16 @@ def job_spec(
     count = required = request.counts[task_type]
     if role_of(request, task_type) is outcome.Role.REPLACEABLE:
         required = 1 if request.elastic is None else request.elastic.min_workers
+    about = {
+        **pod["metadata"],
+        "annotations": {**pod["metadata"].get("annotations", {}), _FREE_RESTARTS: "0"},
+    }
     return {
         "completionMode": "Indexed", "completions": count, "parallelism": count,
         # Under the Job-wide `backoffLimit`, every pod that ends, even an ignored one, doubles the delay of all.
         "backoffLimitPerIndex": max_restarts, "maxFailedIndexes": count - required,
         "podFailurePolicy": {"rules": list(rules)},
-        "template": {**pod, "spec": {**pod["spec"], "restartPolicy": "Never", "subdomain": request.name}},
+        "template": {"metadata": about, "spec": {**pod["spec"], "restartPolicy": "Never", "subdomain": request.name}},
     }  # fmt: skip
 
 
@@ -130,7 +135,7 @@ def task_variables(
     variables = [
         from_field(index, _INDEX_FIELD),
         value(environment.TF_CONFIG, json.dumps({"cluster": cluster, "task": task})),
-        from_field(environment.FREE_RESTARTS, _FREE_RESTARTS_FIELD),
+        from_field(environment.FREE_RESTARTS, f"metadata.annotations['{_FREE_RESTARTS}']"),
     ]
     if request.elastic is not None:
         variables.append(value(environment.ELASTIC, str(request.elastic)))
