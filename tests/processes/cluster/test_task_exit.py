@@ -40,3 +40,14 @@ def test_exit_handlers_know_the_exit_code(ending, free_restarts, expected):
     ended = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=120)
     assert (ended.returncode, int(ended.stdout)) == (expected, expected), ended.stderr
     assert ended.stderr.count("Error: the cause") == ending.count("the cause")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("ending", "expected"), [("sys.exit(143)", 1), ("raise errors.PeerLostError('')", 84)]
+)
+def test_a_failed_save_is_a_failure_unless_a_peer_was_lost(preloaded_python, ending, expected):
+    save = "from tfdist_ext.checkpoint.workers import background\n"
+    save += "background.BackgroundWriter(0).submit(lambda: 1 / 0)\n"
+    ended = subprocess.run([sys.executable, "-c", PROGRAM + save + ending], capture_output=True, timeout=300)
+    assert ended.returncode == expected and b"division by zero" in ended.stderr, ended.stderr

@@ -14,7 +14,7 @@ from collections.abc import Callable, Hashable
 from absl import logging
 
 from tfdist_ext import errors
-from tfdist_ext.cluster import control, shutdown
+from tfdist_ext.cluster import control, outcome, shutdown, task_exit
 
 _SAY_WAITING_AFTER_SECONDS = 5.0
 # To the scheduler a thread of this niceness is worth a thirtieth of one of training: it gets what training leaves, and
@@ -31,7 +31,8 @@ _unheard: list[BaseException] = []
 @atexit.register
 def _end_with_unheard_errors() -> None:
     """Ends the process with code 1; Python has waited for threads before, and sets no code for what this raises."""
-    if _unheard:
+    # A lost peer explains the failed save, and its exit code tells the scheduler so.
+    if _unheard and task_exit.code() != outcome.PEER_LOST:
         for error in _unheard:
             sys.stderr.write("".join(traceback.format_exception(error)))
         sys.stderr.write(
