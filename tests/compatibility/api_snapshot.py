@@ -85,7 +85,7 @@ def string_entries() -> list[Entry]:
         entries += flag_entries(name)
     for path in PACKAGE.rglob("*.py"):
         source = path.read_text()
-        entries += [["variable", name] for name in re.findall(r'"(TFDIST_[A-Z_]+)"', source)]
+        entries += [["variable", name] for name in re.findall(r'"(TFDIST_[A-Z_]*[A-Z])"', source)]
         for node in ast.walk(ast.parse(source)) if "events.emit" in source else ():
             if isinstance(node, ast.Call) and ast.unparse(node.func) == "events.emit":
                 event = ["event", ast.literal_eval(node.args[0])]

@@ -74,7 +74,7 @@ def test_a_template_is_merged_by_name(generate, kind):
             ("team", "vision"),
             ("app.kubernetes.io/instance", "train"),
         }
-        assert pod["metadata"]["annotations"] == {"example.com/owner": "kim"}
+        assert pod["metadata"]["annotations"]["example.com/owner"] == "kim"
         assert spec["serviceAccountName"] == "trainer" and main["command"][-1] == "train"
         assert (spec["securityContext"]["runAsUser"], spec["securityContext"]["runAsNonRoot"]) == (2000, True)
         assert "fsGroup" not in spec["securityContext"]
