@@ -44,8 +44,12 @@ def test_a_link_that_is_cut_for_a_while_costs_no_row_and_none_counts_twice(size,
         time.sleep(seconds)  # The cut.
         assert cluster.is_running()
         hosts.hosts[0].plug()
-        fact = cluster.result()
-    assert fact["counts"] == [1.0]
+        fact, output = cluster.result(), cluster.output()
+    if seconds > 20 and not environment.protects_traffic() and "counts" not in fact:
+        # Without a proxy, gRPC has closed the connection of an update that may or may not have been applied.
+        assert fact["task"] == "ps:0" and "A connection to a ps broke" in fact["text"], output
+        return
+    assert fact.get("counts") == [1.0], f"{fact}\n{output}"
     assert fact["total"]["applied"] == 500
 
 
