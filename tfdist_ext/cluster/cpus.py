@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 INTRA_OP = "TF_NUM_INTRAOP_THREADS"
 INTER_OP = "TF_NUM_INTEROP_THREADS"
 OPEN_MP = "OMP_NUM_THREADS"
-# A ps or worker whose only inter-op thread waits in a blocking op can serve nobody: the job hangs.
+# A ps or worker whose only inter-op thread waits in a blocking op cannot serve requests, and the job hangs.
 MIN_INTER_OP_THREADS = 2
 ROOT = pathlib.Path("/")
 

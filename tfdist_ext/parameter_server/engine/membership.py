@@ -245,7 +245,7 @@ class Workers:
         return Do.NOTHING, ""
 
     def looked_at_unused(self, index: int, answers: bool, now: float) -> Do:
-        """Somebody has looked at a worker before any job was given to one. A silent one blocks new functions."""
+        """Records a probe of a worker before the first job. An unresponsive worker blocks new functions."""
         member = self._members[index]
         if answers:
             member.answered = now
