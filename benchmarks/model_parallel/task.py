@@ -14,12 +14,12 @@ from benchmarks.model_parallel.runs import RUNS
 from benchmarks.model_parallel.turns import Turns
 from examples.large_model.model import build_model, load_text
 from tfdist_ext import compat
-from tfdist_ext.synchronous.tables.variable import local_part
+from tfdist_ext.sharding.storage import storage_of
 
 
 def held_bytes(variables: Iterable[keras.Variable]) -> int:
     """Returns the size of this worker's parts of variables."""
-    parts = [local_part(compat.stored(variable)) for variable in variables]
+    parts = [storage_of(compat.stored(variable)).local_part for variable in variables]
     return sum(part.shape.num_elements() * part.dtype.size for part in parts)
 
 

@@ -20,7 +20,7 @@ from tfdist_ext.checkpoint.workers import relay
 from tfdist_ext.layers import ShardedEmbedding
 from tfdist_ext.sharding import initial_values
 from tfdist_ext.sharding.variable import RowShardedVariable
-from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable
+from tfdist_ext.synchronous.sharded_variable import WorkerShardedVariable
 
 ROWS = 1501
 

@@ -17,7 +17,7 @@ from tfdist_ext import PipelineModel, compat
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.layers import ColumnParallelDense, HeadParallelAttention, RowParallelDense
 from tfdist_ext.sharding import initial_values
-from tfdist_ext.synchronous.tables.variable import local_part
+from tfdist_ext.sharding.storage import storage_of
 
 
 class Block(pipelines.Block):
@@ -86,7 +86,7 @@ def shard_shapes():
     """Returns the shape of this worker's shard of each weight."""
     with programs.strategy_of(tensor=2, pipeline=2).scope():
         model = PipelineModel([keras.Input((LENGTH,), dtype="int64"), *tied()], stages=[3, 2])
-    return [list(local_part(weight).shape) for weight in model.weights]
+    return [list(storage_of(weight).local_part.shape) for weight in model.weights]
 
 
 def files(folder, **arguments):

@@ -9,7 +9,7 @@ import tfdist_ext
 from tests.single_host import oracle
 from tfdist_ext import compat, events, layers
 from tfdist_ext.checkpoint import EverySteps, LatestN, TrainingCheckpointManager, TrainingState
-from tfdist_ext.synchronous.tables.variable import local_part
+from tfdist_ext.sharding.storage import storage_of
 
 VOCABULARY, LENGTH, WIDTH = 11, 5, 6
 
@@ -112,7 +112,7 @@ def compiled(model="transformer", optimizer="adam", **options):
 
 
 def local_elements(variables):
-    return sum(local_part(compat.stored(v)).shape.num_elements() for v in variables if v.ndim)
+    return sum(storage_of(compat.stored(v)).local_part.shape.num_elements() for v in variables if v.ndim)
 
 
 def run(strategy, swaps=False, **options):

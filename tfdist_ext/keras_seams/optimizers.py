@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -15,11 +16,13 @@ from tfdist_ext.keras_seams import fused_updates, optimizer_calls
 from tfdist_ext.keras_seams.hooks import hooks_of, hooks_outside_of_replicas, is_synchronous
 from tfdist_ext.sharding import row_update, sparse_gradients
 from tfdist_ext.sharding.dynamic import table as dynamic_table
-from tfdist_ext.sharding.dynamic import updates as dynamic_updates
+from tfdist_ext.sharding.storage import Storage, storage_of
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.capture import Application
 
 _Method = Callable[..., object]
+# The IDs of the variables whose gradients have rows, while an optimizer passes them to another or to its base class.
+_prepared: contextvars.ContextVar[frozenset[int]] = contextvars.ContextVar("prepared", default=frozenset())
 _checks: list[Callable[[Sequence[keras.Variable]], None]] = []
 
 
@@ -47,7 +50,8 @@ def _by_rows(optimizer: keras.Optimizer, gradients: Sequence[Any], variables: An
     """Yields the gradients to apply. Sparse ones update only their rows, if synchronous or beside a dynamic table."""
     strategy = tf.distribute.get_strategy()
     variables = compat.variables_of(optimizer) if variables is None else variables
-    tables = dynamic_table.tables_among(variables)
+    storages = list(map(storage_of, variables))
+    tables = [storage for storage in storages if storage.has_keys]
     if not (is_synchronous(strategy) or tables) or compat.is_updating_by(optimizer):
         yield gradients
         return
@@ -59,7 +63,7 @@ def _by_rows(optimizer: keras.Optimizer, gradients: Sequence[Any], variables: An
             )
         build_if_needed(optimizer, variables)
     with contextlib.ExitStack() as stack:
-        gradients = stack.enter_context(dynamic_updates.converting(optimizer, gradients, variables))
+        gradients = stack.enter_context(_with_rows(optimizer, gradients, storages))
         if strategy.num_replicas_in_sync == 1 and len(gradients) == len(variables):
             pairs = zip(gradients, variables, strict=True)
             gradients = [sparse_gradients.summed(g) if sparse_gradients.is_summed(v) else g for g, v in pairs]
@@ -69,6 +73,23 @@ def _by_rows(optimizer: keras.Optimizer, gradients: Sequence[Any], variables: An
             )
         yield gradients
     sparse_gradients.report_dense_updates(optimizer, gradients, variables)
+
+
+@contextlib.contextmanager
+def _with_rows(
+    optimizer: keras.Optimizer, gradients: Sequence[Any], storages: Sequence[Storage]
+) -> Iterator[list[Any]]:
+    """Yields the results of `Storage.to_rows`. Each gradient is that of the only addressable shard."""
+    gradients, prepared = list(gradients), set(_prepared.get())
+    for position, (gradient, storage) in enumerate(zip(gradients, storages, strict=False)):
+        if gradient is not None and id(storage.variable) not in prepared:
+            (gradients[position],) = storage.to_rows(optimizer, [gradient])
+            prepared.add(id(storage.variable))
+    token = _prepared.set(frozenset(prepared))
+    try:
+        yield gradients
+    finally:
+        _prepared.reset(token)
 
 
 def apply_at_once(optimizer, gradients, variables, method: str = "apply") -> None:

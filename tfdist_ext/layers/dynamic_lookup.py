@@ -11,12 +11,11 @@ from tfdist_ext.sharding import disk_table
 from tfdist_ext.sharding.dynamic import keys as keys_lib
 from tfdist_ext.sharding.dynamic.functions import DUE, KNOWN
 from tfdist_ext.sharding.dynamic.table import DynamicTable
-from tfdist_ext.sharding.variable import shards_of
+from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.step import replica_state
 from tfdist_ext.step_analysis import trace
 from tfdist_ext.step_check.isolation import trial_rows
 from tfdist_ext.synchronous.tables import lookups
-from tfdist_ext.synchronous.tables.variable import table_over_workers
 
 
 def rows_of(table: DynamicTable, fallback: keras.Variable, ids: tf.Tensor, admits: bool) -> tf.Tensor:
@@ -54,7 +53,7 @@ def fetch(table: DynamicTable, keys: tf.Tensor) -> tf.Tensor:
             replica.capture.check_access(variable, assigns=False)
             return replica.pulled.fetch(variable, keys)
         variable.value  # noqa: B018 - a step's scope notices reads that follow the update
-        if table_over_workers(variable) is not None:
+        if storage_of(variable).exchanges_rows:
             return lookups.fetch_by_keys(table, keys)
         return tf.stop_gradient(table.read(keys))
 
@@ -79,7 +78,7 @@ def _watched(table: DynamicTable, values: tf.Tensor, keys: tf.Tensor) -> tf.Tens
 
     replica = replica_state.current_replica()
     is_pulled = replica is not None and replica.pulled is not None
-    if not (is_pulled or table_over_workers(table.variable) is not None or tf.executing_eagerly()):
+    if not (is_pulled or storage_of(table.variable).exchanges_rows or tf.executing_eagerly()):
         values = compat.with_row_gradient(source, values, gradient_of)
     compat.record_row_read(source, values, gradient_of)
     return values
@@ -97,6 +96,6 @@ def _stand_in(table: DynamicTable, ids: tf.Tensor) -> tf.Tensor | None:
             lambda flat: table.rules.initial_rows(keys_lib.keys_of(flat), tf.constant(0, tf.int64)),
         )
     if trace.current() is not None:
-        value = variable.value
-        return tf.gather(shards_of(variable)[0] if table_over_workers(variable) else value, ids)
+        value, storage = variable.value, storage_of(variable)
+        return tf.gather(storage.local_part if storage.exchanges_rows else value, ids)
     return None

@@ -20,7 +20,7 @@ from tfdist_ext.memory.activations import Activations
 from tfdist_ext.memory.unallocated import Unallocated
 from tfdist_ext.sharding import optimizer_plan
 from tfdist_ext.sharding.dynamic import index
-from tfdist_ext.sharding.dynamic.table import table_of, tables_among
+from tfdist_ext.sharding.dynamic.table import tables_among
 from tfdist_ext.sharding.layout import Partitions, RowLayout
 from tfdist_ext.sharding.variable import resized
 from tfdist_ext.sharding.worker_layout import FOR_ANY_MODEL, Layout
@@ -63,6 +63,12 @@ class WorkerBytes:
             if isinstance(layer, DynamicEmbedding)
             for table in tables_among(layer.weights)
         }
+        self._num_partitions = {
+            id(weight): table.num_partitions
+            for table, is_sharded in self._dynamic.items()
+            if is_sharded
+            for weight in table.variables
+        }
         if self._dynamic and self._num_parts > 1:
             raise ValueError(f"`DynamicEmbedding` is unsupported with {layout}.")
         if self._tables and self._num_parts > 1:
@@ -84,8 +90,8 @@ class WorkerBytes:
         return _Split(axis or 0, [size * one for one in holds for size in sizes], over)
 
     def _held_elements(self, weight: keras.Variable) -> np.ndarray:
-        if (table := table_of(weight)) is not None and self._dynamic[table]:
-            rows = Partitions(table.num_partitions).layout(weight.shape[0], self._num_copies).shard_sizes
+        if count := self._num_partitions.get(id(weight)):
+            rows = Partitions(count).layout(weight.shape[0], self._num_copies).shard_sizes
             return np.array(rows)[:, None] * weight.shape[1]
         if id(weight) in self._tables:
             rows = RowLayout.interleaved(weight.shape[0], self._num_copies).shard_sizes
@@ -174,10 +180,8 @@ def _divisions(model: keras.Model, layout: Layout) -> dict[int, tuple[int, list[
         raise ValueError(f"`shard_weights` is unsupported with {layout}.")
     if layout.data is None or layout.data == 1:
         return {}
-    tables = {
-        id(w) for one in compat.layers_of(model) if isinstance(one, ShardedEmbedding) for w in one.weights
-    }
-    tables |= {id(w) for w in model.weights if table_of(w) is not None}
+    layers = (one for one in compat.layers_of(model) if isinstance(one, (ShardedEmbedding, DynamicEmbedding)))
+    tables = {id(weight) for layer in layers for weight in layer.weights}
     found = {id(w): division_of(tuple(w.shape), tf.as_dtype(w.dtype), layout.data) for w in model.weights}
     divisions = {key: division for key, division in found.items() if division and key not in tables}
     _require_elementwise(model, divisions, "`shard_weights`")

@@ -9,10 +9,9 @@ import keras
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams.optimizers import apply_at_once, build_if_needed
-from tfdist_ext.parameter_server.program import own_apply, shard_gradients
+from tfdist_ext.parameter_server.program import own_apply
 from tfdist_ext.sharding import row_update, sparse_gradients
-from tfdist_ext.sharding.dynamic import updates
-from tfdist_ext.sharding.dynamic.table import table_of
+from tfdist_ext.sharding.storage import storage_of
 
 
 def apply_on_servers(strategy, optimizer, gradients, variables, method: str = "apply") -> None:
@@ -33,13 +32,14 @@ def apply_on_servers(strategy, optimizer, gradients, variables, method: str = "a
     sparse_gradients.report_dense_updates(optimizer, gradients, variables)
     with contextlib.ExitStack() as stack:
         for part in own_apply.parts_of(optimizer):
-            stack.enter_context(row_update.updating_shards_and_rows(part, shard_gradients.split_whole))
+            stack.enter_context(
+                row_update.updating_shards_and_rows(part, lambda v, g: storage_of(v).split_rows(g))
+            )
         stack.enter_context(strategy.extended.applying())
         apply_at_once(optimizer, gradients, variables, method)
 
 
 def _with_rows(optimizer: keras.Optimizer, gradient: Any, variable: keras.Variable) -> Any:
-    if (table := table_of(variable)) is None or gradient is None:
+    if gradient is None or not (storage := storage_of(variable)).has_keys:
         return gradient
-    table.check_gradient(gradient)
-    return shard_gradients.sharded_whole(variable, updates.to_rows(optimizer, table, table.split(gradient)))
+    return storage.join_rows(storage.to_rows(optimizer, storage.split(gradient)))

@@ -74,10 +74,6 @@ class RowShardedVariable(RowAccess, compat.CustomShardedVariable):
         value = tf.ensure_shape(tf.convert_to_tensor(value, self.dtype), self.shape)
         return [rows_of_shard(value, self.layout, shard, self.axis) for shard in self.shard_indices]
 
-    def own_gradient(self, gradient: Any) -> Any:
-        """Returns the part of a replica's gradient that this process contributes to the sum over replicas."""
-        return gradient
-
 
 class PartitionedVariable(compat.ShardedVariable):
     """TensorFlow's sharded variable, whose slices can also be assigned to, as those of a `tf.Variable`."""
@@ -113,12 +109,6 @@ def _joined_in_slices(value: PartitionedVariable, dtype: tf.DType | None = None,
 
 
 tf.register_tensor_conversion_function(PartitionedVariable, _joined_in_slices, priority=99)
-
-
-def own_gradient(variable: keras.Variable | tf.Variable, gradient: Any) -> Any:
-    """Like `RowShardedVariable.own_gradient`, for any variable."""
-    value = _stored(variable)
-    return value.own_gradient(gradient) if isinstance(value, RowShardedVariable) else gradient
 
 
 def resized(shape: Sequence[Any], axis: int, size: int) -> tuple[Any, ...]:

@@ -24,7 +24,7 @@ from tfdist_ext.keras_seams.hooks import hooks_of_model
 from tfdist_ext.loop.callbacks import nested
 from tfdist_ext.loop.loop import Loop
 from tfdist_ext.loop.participant import Participant, Stage
-from tfdist_ext.synchronous.tables import variable as tables
+from tfdist_ext.sharding.storage import storage_of
 
 # The `id` of each `RemoteMonitor` that must not send.
 _muted: set[int] = set()
@@ -227,7 +227,7 @@ class CallbackWriters(Participant):
 
 def _reject_shards(model: keras.Model) -> None:
     variables = [*model.variables, *(model.optimizer.variables if model.optimizer else ())]
-    if any(tables.over_workers(variable) is not None for variable in variables):
+    if any(storage_of(variable).partition is not None for variable in variables):
         raise NotImplementedError(
             "`BackupAndRestore` saves on the chief only, which is unsupported for state that is sharded over "
             "workers. Use `tfdist_ext.checkpoint.TrainingCheckpointManager`."

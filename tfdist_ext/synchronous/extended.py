@@ -80,7 +80,6 @@ class SynchronousExtended(_Extended):
     # What takes part in each step, outermost first.
     features: Sequence[StepFeature] = ()
     shards_optimizer = False
-    shards_weights = False
     # Whether Python input is known to be meant as the same on all workers, so that the leader's batches can be used.
     follows_leaders_input = False
     # They precede `gradient_routes`.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import keras
@@ -13,7 +13,20 @@ from tfdist_ext.collectives.device_sums import Value
 
 
 class StepFeature:
-    """A part of `SynchronousExtended.features`. All methods do nothing by default, and run while a step is traced."""
+    """A part of `SynchronousExtended.features`. All methods do nothing by default.
+
+    Except for `request_storage`, they run while a step is traced.
+
+    Attributes:
+        divides_model: Whether no worker can run the model without the others.
+        needs_early_sums: Whether gradients must be summed during backpropagation on any device, to free their memory.
+    """
+
+    divides_model = False
+    needs_early_sums = False
+
+    def request_storage(self, arguments: Mapping[str, Any]) -> None:
+        """Marks the initial value among the arguments of a new variable, if this feature divides it."""
 
     def run(self, call: Callable[[Any], Any], arguments: Any, is_keras_step: bool) -> Any:
         """Encloses `strategy.run`. Returns `call(arguments)`; the arguments are a pair of a tuple and a dictionary."""

@@ -20,13 +20,13 @@ from tfdist_ext.collectives.mpi.group import MpiGroup
 from tfdist_ext.collectives.rounded_sums import RoundedSums
 from tfdist_ext.data import messages
 from tfdist_ext.sharding import slots
+from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.sharding.worker_layout import Layout
-from tfdist_ext.synchronous import local_devices, texts
+from tfdist_ext.synchronous import local_devices, sharded_variable, texts
 from tfdist_ext.synchronous.consistency import values as variable_values
 from tfdist_ext.synchronous.extended import SynchronousExtended, pack_bytes
 from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.fully_sharded.feature import WeightSharding
-from tfdist_ext.synchronous.fully_sharded.variable import request_sharding
 from tfdist_ext.synchronous.gradients.compressed_sums import CompressedSums
 from tfdist_ext.synchronous.gradients.routes import (
     Compressed,
@@ -38,7 +38,6 @@ from tfdist_ext.synchronous.gradients.routes import (
 )
 from tfdist_ext.synchronous.gradients.update import applying_together
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
-from tfdist_ext.synchronous.tables import variable as tables
 from tfdist_ext.synchronous.tables.gradient_rows import ByRows
 from tfdist_ext.synchronous.tables.lookups import BatchedLookups
 from tfdist_ext.synchronous.tensor_parallel.feature import TensorParallelism
@@ -105,7 +104,7 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         self.features = _features_of(self.groups)
         self._host = self.groups.data
         if shard_weights and self._host is not None:
-            self.shards_weights, self.features = True, [WeightSharding(self._host), *self.features]
+            self.features = [WeightSharding(self._host), *self.features]
         self._num_workers, self._id_in_cluster = self.num_workers, self.worker_index
         self.shards_optimizer = shard_optimizer and self._host is not None
         self._ring = RingAllReduce(self._host, num_local=len(self.worker_devices))
@@ -151,10 +150,10 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         initial, beside = kwargs.get("initial_value"), kwargs.get("colocate_with")
         beside = kwargs["colocate_with"] = slots.colocation_of(initial) if beside is None else beside
         create = super()._create_variable
-        if self.shards_weights and self._host is not None:
-            request_sharding(kwargs, self._host)
-        kwargs["colocate_with"] = tables.local_part(beside)
-        if self.groups.world is not None and tables.is_requested(initial, beside):
+        for feature in self.features:
+            feature.request_storage(kwargs)
+        kwargs["colocate_with"] = storage_of(beside).local_part
+        if self.groups.world is not None and sharded_variable.is_requested(initial, beside):
             del kwargs["initial_value"], kwargs["shape"]
 
             def create_shard(value: tf.Tensor, local: int | None) -> tf.Variable:
@@ -163,7 +162,7 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
                 device = compat.SingleDevice(self.worker_devices[local])
                 return create(next_creator, initial_value=value, **kwargs | {"colocate_with": device})
 
-            return tables.create(initial, beside, self.groups, create_shard)
+            return sharded_variable.create(initial, beside, self.groups, create_shard)
         variable = create(next_creator, **kwargs)
         if (
             self.groups.world is not None
@@ -176,7 +175,7 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         return variable
 
     def _validate_colocate_with_variable(self, colocate_with_variable: tf.Variable) -> None:
-        super()._validate_colocate_with_variable(tables.local_part(colocate_with_variable))
+        super()._validate_colocate_with_variable(storage_of(colocate_with_variable).local_part)
 
     def update_each_local_replica(self, update: Callable[[int], Any]) -> list[Any]:
         """See `SynchronousExtended.update_each_local_replica`. A sharded optimizer runs last, on all replicas."""
@@ -196,11 +195,9 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
             for value in given
             if isinstance(value, (keras.Variable, tf.Variable, compat.ShardedVariable))
         ]
-        partitions = {
-            None if (stored := tables.over_workers(v)) is None else stored.partition for v in variables
-        }
+        partitions = {storage_of(variable).partition for variable in variables}
         if len(partitions) <= 1 and all(one is None or one.num_local == 1 for one in partitions):
-            var, *args = map(tables.local_part, given)
+            var, *args = (storage_of(value).local_part for value in given)
             return super()._update(var, fn, args, kwargs, group)
         whole = {id(v): self.make_own_variable(v.numpy(), "whole", "/device:CPU:0") for v in variables}
         fn(*(whole.get(id(value), value) for value in given), **kwargs)

@@ -17,8 +17,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams.hooks import hooks_of_model
-from tfdist_ext.synchronous import callback_writers, process_groups, staged_files
-from tfdist_ext.synchronous.tables import variable as tables
+from tfdist_ext.synchronous import callback_writers, process_groups, sharded_variable, staged_files
 
 _Function = Callable[..., Any]
 # These write some of their files without Keras.
@@ -123,7 +122,7 @@ def _staging_other_formats(original: _Function) -> _Function:
         self: keras.Model, filepath: Any, format: str = "tf_saved_model", *args: Any, **kwargs: Any
     ) -> Any:
         # `tf.saved_model.save` stages by itself, and Keras then prints the final path.
-        with tables.gathered(self):
+        with sharded_variable.gathered(self):
             return (original if format == "tf_saved_model" else staging)(
                 self, filepath, format, *args, **kwargs
             )

@@ -80,6 +80,8 @@ class WorkerGroups:
 class SharedBatch(StepFeature):
     """Gives all workers of a model copy the first one's batch, since input pipelines may be nondeterministic."""
 
+    divides_model = True
+
     def __init__(self, model_copy: HostCollectives):
         self._model_copy = model_copy
 

@@ -7,7 +7,6 @@ variable; small ones are packed. On the ps the pushes of a step become one sum.
 from __future__ import annotations
 
 import dataclasses
-import functools
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -15,10 +14,9 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext.parameter_server.program.packing import Packing
-from tfdist_ext.parameter_server.program.shard_gradients import split_whole
 from tfdist_ext.parameter_server.variables import device_of_task
-from tfdist_ext.sharding.dynamic.table import table_of
 from tfdist_ext.sharding.sparse_gradients import summed
+from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.sharding.variable import is_sharded, shards_of
 from tfdist_ext.step.contribution import Contribution, Update
 from tfdist_ext.step.rules import Rule
@@ -179,16 +177,14 @@ class PushLayout:
         return len(self.tensors) - 1
 
     def _add_gradient(self, gradient, variable):
-        shards = shards_of(variable)
-        if (dynamic := table_of(variable)) is not None:
-            dynamic.check_gradient(gradient)
+        storage = storage_of(variable)
+        storage.check_gradient(gradient)
         if isinstance(gradient, tf.IndexedSlices):
-            return SparseParts(self._add_rows(gradient, variable, shards))
-        gradient = tf.ensure_shape(gradient, variable.shape)
-        parts = split_whole(variable, gradient)
-        return DenseParts([self._add(p, s.device) for p, s in zip(parts, shards, strict=True)])
+            return SparseParts(self._add_rows(gradient, variable, storage))
+        parts = storage.split(tf.ensure_shape(gradient, variable.shape))
+        return DenseParts([self._add(p, s.device) for p, s in zip(parts, storage.shards, strict=True)])
 
-    def _add_rows(self, gradient, variable, shards):
+    def _add_rows(self, gradient, variable, storage):
         ids, values = tf.convert_to_tensor(gradient.indices), tf.convert_to_tensor(gradient.values)
         # The gradient of a single lookup has distinct IDs already.
         if not (tf.is_symbolic_tensor(ids) and ids.op.type == "Unique" and ids.value_index == 0):
@@ -197,10 +193,9 @@ class PushLayout:
             )
             ids, values = rows.indices, rows.values
         values.set_shape([None, *variable.shape[1:]])
-        split = dynamic.split if (dynamic := table_of(variable)) else functools.partial(split_whole, variable)
         added = [
             (self._add(part.values, shard.device), self._add(part.indices, shard.device))
-            for part, shard in zip(split(tf.IndexedSlices(values, ids)), shards, strict=True)
+            for part, shard in zip(storage.split(tf.IndexedSlices(values, ids)), storage.shards, strict=True)
         ]
         self._varying.update(*added)
         return added

@@ -15,7 +15,7 @@ from tfdist_ext.parameter_server.program.logs import IS_TIMED
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.parameter_server.program.row_exchange import RowExchange
 from tfdist_ext.parameter_server.program.worker_device import HOST
-from tfdist_ext.sharding.dynamic.table import table_of
+from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.sharding.variable import is_sharded, join_shards, layout_of, shards_of
 
 _ROWS_ABOVE_BYTES = 256 << 10
@@ -24,8 +24,7 @@ _ROWS_ABOVE_BYTES = 256 << 10
 def is_large(variable) -> bool:
     """Returns True for a variable that travels by itself, and as an embedding table by rows."""
     return (
-        is_sharded(variable)
-        or table_of(variable) is not None
+        not storage_of(variable).is_plain
         or variable.shape.num_elements() * compat.stored(variable).dtype.size >= _ROWS_ABOVE_BYTES
     )
 

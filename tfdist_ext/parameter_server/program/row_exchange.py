@@ -9,11 +9,9 @@ from typing import NamedTuple
 import keras
 import tensorflow as tf
 
-from tfdist_ext import compat
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.sharding import fusion
-from tfdist_ext.sharding.dynamic.table import DynamicTable, table_of
-from tfdist_ext.sharding.variable import layout_of, locate, shards_of
+from tfdist_ext.sharding.storage import storage_of
 
 
 class _Shard(NamedTuple):
@@ -22,25 +20,14 @@ class _Shard(NamedTuple):
     read: Callable[[tf.Tensor], tf.Tensor]
 
 
-def _row_spec(variable: keras.Variable) -> tf.TensorSpec:
-    shape = variable.shape[1:] if table_of(variable) is None else [variable.shape[1] + 1]
-    return tf.TensorSpec([None, *shape], compat.stored(variable).dtype)
-
-
-def _read(shard: tf.Variable, dynamic: DynamicTable | None, position: int, ids: tf.Tensor) -> tf.Tensor:
-    if dynamic is not None:
-        return dynamic.shards[position].read(ids)
-    return tf.raw_ops.ResourceGather(resource=shard.handle, indices=ids, dtype=shard.dtype)
-
-
 class _TableLookups:
     """Routes the distinct IDs of all lookups in one table to its shards, and their rows back."""
 
     def __init__(self, variable: keras.Variable, ids: Sequence[tf.Tensor]):
-        dynamic = table_of(variable)
+        storage = storage_of(variable)
         self.shards = [
-            _Shard(shard.device, _row_spec(variable), functools.partial(_read, shard, dynamic, position))
-            for position, shard in enumerate(shards_of(variable))
+            _Shard(shard.device, storage.row_spec, functools.partial(storage.read, position))
+            for position, shard in enumerate(storage.shards)
         ]
         distinct, self._positions = ids[0], None
         if len(ids) > 1:
@@ -48,8 +35,7 @@ class _TableLookups:
             self._positions = tf.split(positions, [tf.size(some) for some in ids])
         self.wanted, self._order = [distinct], None
         if len(self.shards) > 1:
-            layout = layout_of(compat.stored(variable))
-            owners, rows = (dynamic.owners_of(distinct), distinct) if dynamic else locate(layout, distinct)
+            owners, rows = storage.locate(distinct)
             self.wanted = tf.dynamic_partition(rows, owners, len(self.shards))
             self._order = tf.dynamic_partition(tf.range(tf.size(rows)), owners, len(self.shards))
 
@@ -78,7 +64,7 @@ class RowExchange:
     def add(self, variable: keras.Variable, ids: tf.Tensor) -> tf.Tensor:
         """Returns the rows of a vector of distinct, valid, non-negative IDs; see `Shard.read` for keys."""
         with tf.control_dependencies([self._marker]):
-            rows = fusion.stand_in(_row_spec(variable))
+            rows = fusion.stand_in(storage_of(variable).row_spec)
         _, all_ids, results = self._lookups.setdefault(id(variable), (variable, [], []))
         all_ids.append(ids)
         results.append(rows)

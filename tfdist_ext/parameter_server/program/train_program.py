@@ -22,7 +22,6 @@ from tfdist_ext.parameter_server.program import (
     local_steps,
     loss_scales,
     own_apply,
-    shard_gradients,
     undivided,
 )
 from tfdist_ext.parameter_server.program import logs as logs_lib
@@ -32,8 +31,7 @@ from tfdist_ext.parameter_server.program.layout import FIRST_PS, ReceivedPush
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import is_sharded
 from tfdist_ext.sharding import row_update, sparse_gradients
-from tfdist_ext.sharding.dynamic import updates as dynamic_updates
-from tfdist_ext.sharding.dynamic.table import table_of
+from tfdist_ext.sharding.storage import storage_of
 
 # A function for one count of pushes runs a little faster than the loop that serves all counts, but its graph grows with
 # the count. Only small rounds get one, and complete rounds up to a larger size.
@@ -253,13 +251,12 @@ class TrainProgram(WorkerComputation):
     def _apply_one(self, application, received, shares, factor, kept, is_fresh):
         _, variables = self.layout.applications[application]
         parts, whole, call = {}, [], self.layout.calls[application]
-        for index in range(len(variables)):
+        for index, storage in enumerate(map(storage_of, variables)):
             per_shard = aggregation.sum_gradients(received, shares, application, index)
-            if (dynamic := table_of(variables[index])) is not None:
-                for part in per_shard:
-                    sparse_gradients.distinct(part.indices)
-                per_shard = dynamic_updates.to_rows(call.optimizer, dynamic, per_shard)
-            gradient = shard_gradients.sharded_whole(variables[index], per_shard)
+            for part in (part for part in per_shard if isinstance(part, tf.IndexedSlices)):
+                sparse_gradients.distinct(part.indices)
+            per_shard = storage.to_rows(call.optimizer, per_shard)
+            gradient = storage.join_rows(per_shard)
             parts[id(gradient)] = per_shard
             whole.append(gradient)
         if self._compensation is not None and not is_fresh:
@@ -267,7 +264,7 @@ class TrainProgram(WorkerComputation):
 
         def gradients_of(variable, gradient):
             known = parts.get(id(gradient))
-            return known if known is not None else shard_gradients.split_whole(variable, gradient)
+            return known if known is not None else storage_of(variable).split_rows(gradient)
 
         by_parts = any(
             is_sharded(v) or isinstance(g, tf.IndexedSlices) for g, v in zip(whole, variables, strict=True)

@@ -51,8 +51,13 @@ class DynamicTable:
     _has_warned: bool = False
 
     def __post_init__(self) -> None:
-        for variable in (self.variable, *tf.nest.flatten(self.maps)):
+        for variable in self.variables:
             _by_variable[id(variable)] = self
+
+    @property
+    def variables(self) -> list[keras.Variable]:
+        """The rows and the variables of the maps."""
+        return [self.variable, *tf.nest.flatten(self.maps)]
 
     @property
     def num_partitions(self) -> int:
@@ -75,11 +80,6 @@ class DynamicTable:
             "IDs. Use the table only by calling the layer, outside of `tf.while_loop` and `tf.map_fn`, and do not make "
             "its gradient dense. To clip or accumulate gradients, use the arguments of the optimizer."
         )
-
-    def check_gradient(self, gradient: tf.Tensor | tf.IndexedSlices) -> None:
-        """Raises a `ValueError` unless a gradient can be indexed by keys."""
-        if not isinstance(gradient, tf.IndexedSlices) or gradient.indices.dtype != tf.int64:
-            raise ValueError(self.not_by_keys_message)
 
     def owners_of(self, keys: tf.Tensor) -> tf.Tensor:
         """Returns the shard of each key."""

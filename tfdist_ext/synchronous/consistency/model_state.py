@@ -13,7 +13,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.data import fingerprints
 from tfdist_ext.synchronous.consistency import settings, values
-from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable
+from tfdist_ext.synchronous.sharded_variable import WorkerShardedVariable
 
 _OWNERS = (
     keras.Layer,

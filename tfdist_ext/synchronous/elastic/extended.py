@@ -13,12 +13,12 @@ from tfdist_ext import compat, errors
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.elastic.active_group import CUSTOM_LOOP
 from tfdist_ext.elastic.session import RECOVERABLE
+from tfdist_ext.synchronous import sharded_variable
 from tfdist_ext.synchronous.elastic.dataset import ElasticDataset, reject_input
 from tfdist_ext.synchronous.elastic.job import Job
 from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.multi_worker_extended import MultiWorkerExtended
 from tfdist_ext.synchronous.steps import step_batches
-from tfdist_ext.synchronous.tables import variable as tables
 
 
 class _UnsupportedTableError(errors.TfdistError, NotImplementedError):
@@ -74,7 +74,7 @@ class ElasticExtended(MultiWorkerExtended):
         return self.job.session.members
 
     def _create_variable(self, next_creator: Callable[..., tf.Variable], **kwargs: Any) -> tf.Variable:
-        if tables.is_requested(kwargs.get("initial_value"), kwargs.get("colocate_with")):
+        if sharded_variable.is_requested(kwargs.get("initial_value"), kwargs.get("colocate_with")):
             raise _UnsupportedTableError(
                 "A lost worker takes its shard of a table with it, so `shard_over_workers=True` is unsupported when "
                 "elastic workers regroup in place. Pass `Elastic(..., restart=True)`."

@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import contextvars
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.collectives.host_ops import HostCollectives
-from tfdist_ext.step import cells
 from tfdist_ext.synchronous.features import StepFeature
-from tfdist_ext.synchronous.fully_sharded import gathers
+from tfdist_ext.synchronous.fully_sharded.reading import current_step, current_traces
 from tfdist_ext.synchronous.fully_sharded.step_gathers import StepGathers
-
-_step: contextvars.ContextVar[StepGathers | None] = contextvars.ContextVar("step", default=None)
-_traces: contextvars.ContextVar[contextlib.ExitStack | None] = contextvars.ContextVar("traces", default=None)
+from tfdist_ext.synchronous.fully_sharded.variable import request_sharding
 
 
 class WeightSharding(StepFeature):
@@ -27,19 +23,25 @@ class WeightSharding(StepFeature):
         host: The collectives of the data-parallel workers.
     """
 
+    divides_model = needs_early_sums = True
+
     def __init__(self, host: HostCollectives):
         self._host = host
+
+    def request_storage(self, arguments: Mapping[str, Any]) -> None:
+        """See `StepFeature`."""
+        request_sharding(arguments, self._host)
 
     def run(self, call: Callable[[Any], Any], arguments: Any, is_keras_step: bool) -> Any:
         """See `StepFeature`."""
         if tf.executing_eagerly():
             return call(arguments)
         step = StepGathers(self._host, arguments)
-        token = _step.set(step)
+        token = current_step.set(step)
         try:
             results = call(arguments)
         finally:
-            _step.reset(token)
+            current_step.reset(token)
         step.insert(results)
         return results
 
@@ -49,16 +51,5 @@ class WeightSharding(StepFeature):
         with contextlib.ExitStack() as stack:
             if not tf.executing_eagerly():
                 stack.enter_context(compat.tracing_inner_functions_anew())
-                stack.callback(_traces.reset, _traces.set(stack))
+                stack.callback(current_traces.reset, current_traces.set(stack))
             yield
-
-
-def read(weight: gathers.Weight) -> tf.Tensor:
-    """Returns the whole value of a weight, without a gradient. Runs on every worker."""
-    step, traces = _step.get(), _traces.get()
-    if step is None or tf.executing_eagerly():
-        return gathers.gather_now(weight)
-    if traces is not None and cells.inner_graphs(step.graph):
-        # The next call of this function may follow an update, or run under another tape.
-        traces.enter_context(compat.tracing_inner_functions_anew())
-    return step.stand_in(weight)

@@ -13,17 +13,19 @@ from tfdist_ext.sharding import optimizer_plan
 from tfdist_ext.sharding.initial_values import InitialValue
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.partition import Partition, PartitionedInitializer
+from tfdist_ext.sharding.storage.fully_sharded import FullySharded
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
 from tfdist_ext.step_analysis import trace as trace_lib
-from tfdist_ext.synchronous.fully_sharded import feature, gathers
-from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable
+from tfdist_ext.synchronous.fully_sharded import gathers, reading
+from tfdist_ext.synchronous.sharded_variable import WorkerShardedVariable
 
 
 class GatheredVariable(WorkerShardedVariable):
     """A weight that each read gathers. Its gradient is whole, and that of this worker's examples."""
 
     converts_to_tensor = True
+    reads_by_rows = False  # Only a read of the whole value records a gradient.
 
     def __init__(self, shard: tf.Variable, partition: Partition, name: str):
         super().__init__(shard, partition, name)
@@ -51,7 +53,7 @@ class GatheredVariable(WorkerShardedVariable):
         elif replica is not None and replica.guarded:
             raise Communicates
         else:
-            value = feature.read(self)
+            value = reading.read(self)
         if self.dtype.is_floating:
             compat.record_read(compat.current_component(self.shard), value)
         return value
@@ -60,15 +62,7 @@ class GatheredVariable(WorkerShardedVariable):
 class FullyShardedVariable(GatheredVariable):
     """A weight that is divided over the data-parallel workers, with its gradient and its slots."""
 
-    is_fully_sharded = True
-
-    def own_gradient(self, gradient: Any) -> Any:
-        """See `RowShardedVariable.own_gradient`."""
-        if isinstance(gradient, tf.IndexedSlices):
-            return gradient
-        if gradient.shape == self.shard.shape != self.shape:  # A tape's zeros for an unconnected variable.
-            return tf.zeros(self.shape, gradient.dtype)
-        return gradient if gradient.shape.is_fully_defined() else tf.ensure_shape(gradient, self.shape)
+    storage_class = FullySharded
 
 
 def division_of(shape: tuple[int, ...], dtype: tf.DType, num_workers: int) -> tuple[int, list[int]] | None:

@@ -10,7 +10,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import replica_collectives
 from tfdist_ext.keras_seams.optimizers import build_if_needed
-from tfdist_ext.sharding.variable import own_gradient
+from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.step import replica_state, weighting
 from tfdist_ext.step.capture import Application, Gradient
 from tfdist_ext.synchronous.gradients import update
@@ -23,11 +23,9 @@ _NO_GRADIENTS = "No gradients provided for any variable."
 def weighted(replica: replica_state.ReplicaState, call: Application) -> Application:
     """Returns a call with the gradients that are summed over the replicas."""
     call.check_gradients(_NO_GRADIENTS)
+    own = call.map(lambda variable, gradient: storage_of(variable).contribution(gradient)).gradients
     return dataclasses.replace(
-        call,
-        gradients=weighting.gradients_of_application(
-            replica, call.map(own_gradient).gradients, call.variables
-        ),
+        call, gradients=weighting.gradients_of_application(replica, own, call.variables)
     )
 
 
@@ -77,7 +75,7 @@ def apply_everywhere(strategy: tf.distribute.Strategy, call: Application) -> Non
     call.check_gradients(_NO_GRADIENTS)
     build_if_needed(call.optimizer, call.all_variables)
     call = call.map(lambda _, g: tf.convert_to_tensor(g) if isinstance(g, (np.ndarray, list)) else g)
-    own = call.map(update.own_part).gradients
+    own = call.map(lambda variable, gradient: storage_of(variable).as_summed(gradient)).gradients
     strategy.extended.update_each_local_replica(
         lambda _: update.apply(call.optimizer, own, call.variables, call.method)
     )

@@ -14,7 +14,7 @@ from tfdist_ext import compat
 from tfdist_ext.collectives import device_rows, local
 from tfdist_ext.keras_seams import known_code, optimizers
 from tfdist_ext.sharding import sparse_gradients
-from tfdist_ext.sharding.dynamic.table import table_of
+from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.synchronous import local_devices
 from tfdist_ext.synchronous.steps import xla
 
@@ -49,7 +49,8 @@ def _ignores_padding(optimizer: keras.Optimizer, variables: Sequence[Any]) -> bo
         for method in (type(one).apply, type(one).apply_gradients, type(one).update_step)
     ]
     has_own_loop = any(map(compat.overrides_update_loop, compat.innermost_optimizers(optimizer)))
-    return all(map(known_code.is_known, methods)) and not has_own_loop and not any(map(table_of, variables))
+    has_keys = any(storage_of(variable).has_keys for variable in variables)
+    return all(map(known_code.is_known, methods)) and not has_own_loop and not has_keys
 
 
 def _padded(gradient: Any, variable: Any) -> Any:

@@ -16,7 +16,8 @@ from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.graph_walk import producers, reachable
 from tfdist_ext.keras_seams import optimizers
-from tfdist_ext.synchronous import local_devices, sharded_optimizer
+from tfdist_ext.sharding.storage import storage_of, storages_of
+from tfdist_ext.synchronous import local_devices
 from tfdist_ext.synchronous.gradients.routes import Finish, Largest, Route, Step, Term
 
 _EXPENSIVE = ("MatMul", "BatchMatMul", "Einsum", "Conv", "DepthwiseConv")
@@ -43,7 +44,8 @@ class GradientPath:
             *extended.gradient_routes,
         ]
         is_one_cpu = len(self._devices) == 1 and not local_devices.num_gpus_among(self._devices)
-        can_start = (is_one_cpu and self._routes[-1].can_start) or extended.shards_weights
+        can_start = is_one_cpu and self._routes[-1].can_start
+        can_start |= any(feature.needs_early_sums for feature in extended.features)
         self._ring: HostCollectives | None = (
             None if tf.executing_eagerly() or not can_start else extended.groups.data
         )
@@ -54,8 +56,10 @@ class GradientPath:
         self._finished: set[int] = set()
 
     def _terms(self, variables: Sequence[keras.Variable], values: Iterable[Sequence[Value]]) -> list[Term]:
-        partitions = sharded_optimizer.partitions_of(self._optimizer, variables)
-        return list(itertools.starmap(Term, itertools.zip_longest(values, variables, partitions)))
+        storages = itertools.chain(
+            storages_of(variables, self._optimizer), itertools.repeat(storage_of(None))
+        )
+        return list(map(Term, values, storages))
 
     def _by_route(self, terms: dict[int, Term]) -> list[tuple[Route, dict[int, Term]]]:
         """Returns the routes that are taken, in their order, each with its terms by position."""

@@ -15,11 +15,11 @@ from tfdist_ext.collectives import local
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.rounded_sums import Encoded, RoundedSums
-from tfdist_ext.sharding import device_exchange, exchange, sparse_gradients
+from tfdist_ext.sharding import device_exchange, exchange
 from tfdist_ext.sharding.partition import Partition
+from tfdist_ext.sharding.storage import Storage, storage_of
 from tfdist_ext.step import overwritten
 from tfdist_ext.synchronous.gradients.compressed_sums import CompressedSums
-from tfdist_ext.synchronous.tables.variable import full_partition, local_part, table_over_workers
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -28,13 +28,21 @@ class Term:
 
     Attributes:
         parts: The value on each local replica.
-        variable: The variable whose gradient it is; None for assignments and logs, which are always summed exactly.
-        partition: How a sharded optimizer divides the variable's update, or None.
+        storage: That of the variable whose gradient it is. Assignments and logs have no variable.
     """
 
     parts: Sequence[Value]
-    variable: keras.Variable | None = None
-    partition: Partition | None = None
+    storage: Storage = storage_of(None)
+
+    @property
+    def variable(self) -> keras.Variable | None:
+        """The variable whose gradient it is; None for assignments and logs, which are always summed exactly."""
+        return self.storage.variable
+
+    @property
+    def partition(self) -> Partition | None:
+        """Which workers need which part of the sum, or None if all need all of it."""
+        return self.storage.sum_partition
 
 
 class Step(NamedTuple):
@@ -138,7 +146,7 @@ class Occurrences(Route):
         """See `Route`."""
         if term.variable is None or not isinstance(term.parts[0], tf.IndexedSlices):
             return False
-        return table_over_workers(term.variable) is None and not sparse_gradients.is_summed(term.variable)
+        return not term.storage.sums_repeated_ids
 
     def sum(self, terms: Sequence[Term], step: Step) -> Sequence[Value]:
         """See `Route`."""
@@ -223,7 +231,7 @@ class ScatteredOnDevices(Route):
         is_taken = exchange.has_nccl(term.partition.host) and (
             self._takes_whole or term.partition.owner is None
         )
-        return is_taken or full_partition(term.variable) is not None
+        return is_taken or term.storage.must_scatter
 
     def sum(self, terms: Sequence[Term], step: Step) -> Sequence[Value | list[Value]]:
         """See `Route`."""
@@ -253,7 +261,7 @@ def _shaped(gradient: tf.Tensor, term: Term) -> tf.Tensor:
     if gradient.shape.is_fully_defined():
         return gradient
     with tf.device(gradient.device):
-        return tf.ensure_shape(gradient, local_part(term.variable).shape)
+        return tf.ensure_shape(gradient, term.storage.local_part.shape)
 
 
 def _encode(rounding: RoundedSums | None, terms: Sequence[Term], name: str) -> Encoded:

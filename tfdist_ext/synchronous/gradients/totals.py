@@ -16,15 +16,21 @@ from tfdist_ext.collectives import local
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.sharding import exchange, sparse_gradients
 from tfdist_ext.sharding.sparse_gradients import values_of
+from tfdist_ext.sharding.storage import Storage
 from tfdist_ext.synchronous.steps import xla
 
 
 class Clipped(NamedTuple):
     """A variable whose gradient an innermost optimizer clips by norm, and the workers that have its parts."""
 
-    variable: keras.Variable
+    storage: Storage
     optimizer: keras.Optimizer
     host: HostCollectives
+
+    @property
+    def variable(self) -> keras.Variable:
+        """The variable."""
+        return self.storage.variable
 
 
 class Totals:
@@ -72,7 +78,7 @@ class Totals:
 
     def _squared_norm(self, clipped: Clipped, gradient: Any) -> tf.Tensor:
         """Repeats what Keras does to a gradient before it clips it."""
-        variable, inner, _ = clipped
+        variable, inner = clipped.variable, clipped.optimizer
         if self._scales_loss:
             gradient = keras.ops.divide(gradient, self._optimizer.dynamic_scale)
         if inner.loss_scale_factor is not None:

@@ -11,13 +11,12 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.data import batches
-from tfdist_ext.sharding.variable import own_gradient
+from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.synchronous.pipeline import schedule
 from tfdist_ext.synchronous.pipeline.links import Links
 from tfdist_ext.synchronous.pipeline.micro_batches import MicroBatches, Sums
 from tfdist_ext.synchronous.pipeline.plan import StagePlan
 from tfdist_ext.synchronous.steps import xla
-from tfdist_ext.synchronous.tables.variable import local_part
 from tfdist_ext.synchronous.tensor_parallel.split_tensors import deferring_gathers
 
 _INDEX = tf.TensorSpec([], tf.int32)
@@ -70,7 +69,7 @@ class StageLoop:
     ):
         self._batch, self._stage, self._plan, self._links = batch, stage, plan, links
         self._weights, self._loss_scale = list(map(compat.stored, variables or ())), loss_scale
-        self._variables = list(map(local_part, self._weights))
+        self._variables = [storage_of(weight).local_part for weight in self._weights]
         self._differentiates = variables is not None and bool(
             variables or plan.inputs.differentiable or plan.outputs.differentiable
         )
@@ -218,7 +217,10 @@ class StageLoop:
 
 def own_gradients(variables: Sequence[Any], gradients: Sequence[Value | None]) -> list[Value | None]:
     """Returns the gradient of this worker's shard in place of that of each tensor-parallel weight."""
-    return [None if g is None else own_gradient(v, g) for v, g in zip(variables, gradients, strict=True)]
+    return [
+        None if g is None else storage_of(v).contribution(g)
+        for v, g in zip(variables, gradients, strict=True)
+    ]
 
 
 def add(total: tf.Tensor, gradient: tf.Tensor | tf.IndexedSlices | None) -> tf.Tensor:

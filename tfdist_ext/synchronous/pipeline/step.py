@@ -14,6 +14,7 @@ from tfdist_ext import compat, events
 from tfdist_ext.data import batches
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.keras_seams import optimizers
+from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.step import missing_gradients, packing, weighting
 from tfdist_ext.step.capture import as_if_assigned
 from tfdist_ext.step.contribution import Update
@@ -28,7 +29,6 @@ from tfdist_ext.synchronous.pipeline.model import PipelineModel, build_for
 from tfdist_ext.synchronous.pipeline.plan import Plan, plan_of
 from tfdist_ext.synchronous.steps import step_batches, step_clock
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
-from tfdist_ext.synchronous.tables.variable import local_part
 
 
 class PipelineStep(DistributedStep):
@@ -191,7 +191,8 @@ class PipelineStep(DistributedStep):
             optimizer, [v for v in self.model.trainable_weights if id(v) not in trained]
         )
         gradients = [
-            own[id(v)] if id(v) in own else tf.zeros(local_part(v).shape, v.dtype) for v in plan.trained
+            own[id(v)] if id(v) in own else tf.zeros(storage_of(v).local_part.shape, v.dtype)
+            for v in plan.trained
         ]
         gradient_update.apply(optimizer, gradients, plan.trained, "apply_gradients")
 

@@ -16,17 +16,24 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.partition import Partition, PartitionedInitializer
+from tfdist_ext.sharding.storage import storage_of
+from tfdist_ext.sharding.storage.over_workers import OverWorkers
 from tfdist_ext.step import replica_state
 from tfdist_ext.synchronous.fully_sharded.variable import GatheredVariable
-from tfdist_ext.synchronous.tables.variable import over_workers
-from tfdist_ext.synchronous.tensor_parallel.variable import TensorParallelVariable
+from tfdist_ext.synchronous.tensor_parallel.variable import TensorParallelVariable, TensorSlices
 from tfdist_ext.synchronous.worker_groups import WorkerGroups
+
+
+class _SlicesOfStage(TensorSlices):
+    # Outside of its stage, the weight is gathered whole.
+    contribution = OverWorkers.contribution
 
 
 class StageVariable(GatheredVariable):
     """A weight of one stage. The workers of the other stages hold empty shards, and fetch it outside of steps.
 
     Attributes:
+        stage: The stage that holds it.
         in_stage: The weight as the layers of its stage see it: an ordinary or a tensor-parallel variable.
     """
 
@@ -35,7 +42,8 @@ class StageVariable(GatheredVariable):
     ):
         in_stage = shard if split is None else TensorParallelVariable(shard, split, name)
         super().__init__(shard, partition, name)
-        self.stage, self.in_stage, self.is_tensor_parallel = stage, in_stage, split is not None
+        self.stage, self.in_stage = stage, in_stage
+        self.storage_class = OverWorkers if split is None else _SlicesOfStage
 
     def read_value(self) -> tf.Tensor:
         """Gathers the whole value. Runs on every worker."""
@@ -76,8 +84,8 @@ def place(stages: Sequence[Sequence[keras.Layer]], groups: WorkerGroups) -> None
                 # Pretrained weights may have been loaded on the chief only.
                 value = groups.world.broadcast(compat.stored(weight), "variable/stage")
                 initializer: Callable[..., Any] = lambda shape, dtype, value=value: value  # noqa: E731
-                if (stored := over_workers(weight)) is not None:
-                    initializer = PartitionedInitializer(initializer, stored.partition)
+                if (split := storage_of(weight).partition) is not None:
+                    initializer = PartitionedInitializer(initializer, split)
                 compat.recreate_variable(weight, wrap(initializer))
             released.append(weight.path)
     if released:
@@ -108,8 +116,8 @@ def _on_stage(
 
 def owner_of(variable: keras.Variable) -> int | None:
     """Returns the stage that holds a variable, or None if all stages do."""
-    stored = over_workers(variable)
-    return None if stored is None else stored.stage
+    value = storage_of(variable).value
+    return value.stage if isinstance(value, StageVariable) else None
 
 
 @contextlib.contextmanager
@@ -128,5 +136,5 @@ def of_stage(model: keras.Model, stage: int) -> contextlib.AbstractContextManage
 
 def unallocated(model: keras.Model) -> contextlib.AbstractContextManager[None]:
     """Returns a context in which any worker can trace the whole model, but not run it."""
-    absent = [v for v in model.variables if compat.stored(v) is None or over_workers(v) is not None]
+    absent = [v for v in model.variables if compat.stored(v) is None or storage_of(v).partition]
     return stored_in((variable, compat.unallocated_like(variable)) for variable in absent)

@@ -86,7 +86,7 @@ class Planner:
         # The trials of the check run on each worker alone, so they need the whole model.
         if is_elastic:
             skipped = "the workers are elastic"
-        elif not is_plain or strategy.extended.shards_weights:
+        elif any(feature.divides_model for feature in strategy.extended.features):
             skipped = "no worker holds the whole model"
         elif offered is None:
             skipped = "no examples are available when it is traced"

@@ -10,7 +10,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext.keras_seams import replica_collectives
-from tfdist_ext.sharding.variable import own_gradient
+from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.step import cells, replica_state
 from tfdist_ext.step.capture import Application, Capture, Gradient
 from tfdist_ext.step.plan import NeedsInPlace
@@ -136,7 +136,7 @@ class ReplicaCapture(Capture):
 def _own_gradient(variable: keras.Variable, gradient: Gradient) -> Gradient:
     if not isinstance(gradient, tf.IndexedSlices) and not gradient.shape.is_fully_defined():
         gradient = tf.ensure_shape(gradient, variable.shape)
-    return own_gradient(variable, gradient)
+    return storage_of(variable).contribution(gradient)
 
 
 def _assign_now(replica: ReplicaState, variable: keras.Variable, value: tf.Tensor) -> None:

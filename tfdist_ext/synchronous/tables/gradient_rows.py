@@ -9,11 +9,11 @@ import tensorflow as tf
 
 from tfdist_ext.collectives import local
 from tfdist_ext.sharding import sparse_gradients
-from tfdist_ext.sharding.dynamic.table import table_of
+from tfdist_ext.sharding.storage import Storage
+from tfdist_ext.sharding.storage.by_rows import RowsOverWorkers
 from tfdist_ext.sharding.table_stack import KeyStack, TableStack, grouped
 from tfdist_ext.synchronous.gradients.routes import Route, Step, Term
 from tfdist_ext.synchronous.tables import routing
-from tfdist_ext.synchronous.tables.variable import stack_of_tables, table_over_workers
 
 
 class ByRows(Route):
@@ -21,34 +21,32 @@ class ByRows(Route):
 
     def takes(self, term: Term) -> bool:
         """See `Route`."""
-        return table_over_workers(term.variable) is not None
+        return term.storage.exchanges_rows
 
     def sum(self, terms: Sequence[Term], step: Step) -> Sequence[tf.IndexedSlices]:
         """See `Route`."""
-        tables = [table for term in terms if (table := table_over_workers(term.variable)) is not None]
-        gradients = [_as_rows(term.variable, local.sum_replicas(term.parts)) for term in terms]
+        tables = [term.storage for term in terms if isinstance(term.storage, RowsOverWorkers)]
+        gradients = [_as_rows(term.storage, local.sum_replicas(term.parts)) for term in terms]
         kinds = grouped(
-            (table.shape[1], one.dtype, table_of(term.variable) is None)
-            for table, one, term in zip(tables, gradients, terms, strict=True)
+            (table.row_spec, table.has_keys, g.dtype) for table, g in zip(tables, gradients, strict=True)
         )
-        stacks = [stack_of_tables([terms[index].variable for index in same]) for same in kinds]
-        inputs, specs, host = [], [], tables[0].host
+        stacks = [routing.stack_of_tables([tables[index] for index in same]) for same in kinds]
+        inputs, specs, host = [], [], tables[0].partition.host
         for same, stack in zip(kinds, stacks, strict=True):
             total = _stacked([gradients[index] for index in same], stack)
             inputs += [total.values, total.indices]
-            specs.append(tf.TensorSpec([None, tables[same[0]].shape[1]], total.dtype))
+            specs.append(tf.TensorSpec([None, tables[same[0]].value.shape[1]], total.dtype))
             specs += [tf.TensorSpec([None], tf.int64)] * 3
         received = host.call(functools.partial(routing.send_gradients, host.group, stacks), inputs, specs)
         results: dict[int, tf.IndexedSlices] = {}
         for number, same in enumerate(kinds):
-            shards = [tables[index].shard for index in same]
+            shards = [tables[index].local_part for index in same]
             results.update(zip(same, _unstacked(shards, *received[4 * number : 4 * number + 4]), strict=True))
         return [results[index] for index in range(len(terms))]
 
 
-def _as_rows(variable: object, gradient: tf.Tensor | tf.IndexedSlices) -> tf.IndexedSlices:
-    if (dynamic := table_of(variable)) is not None:
-        dynamic.check_gradient(gradient)
+def _as_rows(table: Storage, gradient: tf.Tensor | tf.IndexedSlices) -> tf.IndexedSlices:
+    table.check_gradient(gradient)
     if isinstance(gradient, tf.IndexedSlices):
         return gradient
     return tf.IndexedSlices(gradient, tf.range(tf.shape(gradient, tf.int64)[0]))

@@ -19,6 +19,8 @@ from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding import fusion
 from tfdist_ext.sharding import ids as ids_lib
 from tfdist_ext.sharding.dynamic.table import DynamicTable
+from tfdist_ext.sharding.storage import storage_of
+from tfdist_ext.sharding.storage.by_rows import RowsOverWorkers
 from tfdist_ext.sharding.table_stack import grouped
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
@@ -26,29 +28,28 @@ from tfdist_ext.step_analysis import trace as trace_lib
 from tfdist_ext.step_check.isolation import trial_rows
 from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.tables import routing
-from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, stack_of_tables, table_over_workers
 
 
 @dataclasses.dataclass
 class _Lookup:
-    variable: keras.Variable
-    table: WorkerShardedVariable
+    table: RowsOverWorkers
     ids: tf.Tensor
     # Returns rows of this worker's shard. The exchange is built later, and sees the shard as `state` does.
     read: Callable[[tf.Tensor], tf.Tensor]
     state: Sequence[tf.Tensor]
-    width: int
 
 
 class _Stack:
     """The lookups in tables of one width and dtype."""
 
     def __init__(self, lookups: Sequence[_Lookup]):
-        self._by_table = [[lookups[i] for i in same] for same in grouped(id(one.table) for one in lookups)]
+        self._by_table = [
+            [lookups[i] for i in same] for same in grouped(id(one.table.value) for one in lookups)
+        ]
         self._firsts = [same[0] for same in self._by_table]
         self.lookups = [lookup for same in self._by_table for lookup in same]
-        self.tables = stack_of_tables([first.variable for first in self._firsts])
-        self.messages = [ids_lib.out_of_range_message(first.variable) for first in self._firsts]
+        self.tables = routing.stack_of_tables([first.table for first in self._firsts])
+        self.messages = [ids_lib.out_of_range_message(first.table.variable) for first in self._firsts]
         self._sizes = tf.concat(tf.shape_n([one.ids for one in self.lookups], tf.int64), 0)
 
     def request(self) -> list[tf.Tensor]:
@@ -69,8 +70,11 @@ class _Stack:
 
 def _exchange(call: HostCall, lookups: Sequence[_Lookup], is_checked: tf.Tensor) -> list[tf.Tensor]:
     """Returns the rows of each lookup."""
-    kinds = grouped((one.table.shape[1], one.width, one.table.dtype) for one in lookups)
-    stacks, group = [_Stack([lookups[i] for i in same]) for same in kinds], lookups[0].table.host.group
+    kinds = grouped((one.table.row_spec, one.table.has_keys) for one in lookups)
+    stacks, group = (
+        [_Stack([lookups[i] for i in same]) for same in kinds],
+        lookups[0].table.partition.host.group,
+    )
     tables, messages = [stack.tables for stack in stacks], [stack.messages for stack in stacks]
 
     def request(checks: np.ndarray, *arrays: np.ndarray) -> list[np.ndarray]:
@@ -104,7 +108,7 @@ class _Batch:
     def add(self, lookup: _Lookup) -> tf.Tensor:
         self._lookups.append(lookup)
         with tf.control_dependencies([self._done]):
-            self._results.append(fusion.stand_in(tf.TensorSpec([None, lookup.width], lookup.table.dtype)))
+            self._results.append(fusion.stand_in(lookup.table.row_spec))
         return self._results[-1]
 
     def build(self) -> None:
@@ -147,7 +151,7 @@ class BatchedLookups(StepFeature):
 
 
 def _fetch(lookup: _Lookup) -> tf.Tensor:
-    replica, host = replica_state.current_replica(), lookup.table.host
+    replica, host = replica_state.current_replica(), lookup.table.partition.host
     if replica is not None and replica.guarded:
         raise Communicates
     is_checked = tf.constant(True) if replica is None or replica.has_rows is None else replica.has_rows
@@ -160,8 +164,8 @@ def _fetch(lookup: _Lookup) -> tf.Tensor:
         )
     if _tracing.graph is not tf.compat.v1.get_default_graph():
         raise NotImplementedError(
-            f"`{lookup.table.name}` is sharded over workers, which all take part in each lookup. Move the lookup out "
-            "of the `tf.cond`, `tf.while_loop` or nested `tf.function`, or pass `shard_over_workers=False`."
+            f"`{lookup.table.value.name}` is sharded over workers, which all take part in each lookup. Move the lookup "
+            "out of the `tf.cond`, `tf.while_loop` or nested `tf.function`, or pass `shard_over_workers=False`."
         )
     if _tracing.batch is None or _tracing.batch.dependents.include_any([lookup.ids, *lookup.state]):
         _tracing.flush()
@@ -171,14 +175,16 @@ def _fetch(lookup: _Lookup) -> tf.Tensor:
 
 def fetch_by_keys(table: DynamicTable, keys: tf.Tensor) -> tf.Tensor:
     """Returns what the owners of keys read from a dynamic table that is sharded over workers."""
-    stored, (shard,) = compat.stored(table.variable), table.shards
+    storage, (shard,) = storage_of(table.variable), table.shards
+    assert isinstance(storage, RowsOverWorkers)
     # Any later update waits for this exchange, because it needs one of its own.
     state = shard.mark()
     read = functools.partial(shard.read, after=state)
-    return _fetch(_Lookup(table.variable, stored, keys, read, state, stored.shape[1] + 1))
+    return _fetch(_Lookup(storage, keys, read, state))
 
 
-def _sharded_rows(variable: keras.Variable, table: WorkerShardedVariable, ids: tf.Tensor) -> tf.Tensor:
+def _sharded_rows(storage: RowsOverWorkers, ids: tf.Tensor) -> tf.Tensor:
+    variable, table = storage.variable, storage.value
     if replica_state.is_trial():  # Any fixed rows serve, so those of this worker's shard are used.
         return trial_rows(table, ids, lambda flat: tf.gather(table.shard, flat % table.shard.shape[0]))
     with compat.without_autocast(variable):
@@ -188,9 +194,7 @@ def _sharded_rows(variable: keras.Variable, table: WorkerShardedVariable, ids: t
     with compat.no_recording():
         flat = tf.reshape(tf.cast(ids, tf.int64), [-1])
         shard = compat.read_without_copy(compat.current_component(table.shard))
-        rows = _fetch(
-            _Lookup(variable, table, flat, functools.partial(tf.gather, shard), [shard], table.shape[1])
-        )
+        rows = _fetch(_Lookup(storage, flat, functools.partial(tf.gather, shard), [shard]))
     if not tf.distribute.in_cross_replica_context():
         shape = tf.constant(table.shape.as_list(), tf.int64)
         compat.record_row_read(
@@ -206,8 +210,8 @@ def look_up(original: Callable[[keras.Layer, Any], Any]) -> Callable[[keras.Laye
 
     def call(self: keras.layers.Embedding, inputs: Any) -> Any:
         variable = compat.table_of(self)
-        if (table := table_over_workers(variable)) is not None:
-            rows = ids_lib.look_up(functools.partial(_sharded_rows, variable, table), inputs)
+        if isinstance(storage := storage_of(variable), RowsOverWorkers):
+            rows = ids_lib.look_up(functools.partial(_sharded_rows, storage), inputs)
             return keras.ops.cast(rows, self.compute_dtype)
         strategy = tf.distribute.get_strategy()
         if variable is None or not is_synchronous(strategy) or tf.distribute.in_cross_replica_context():

@@ -8,11 +8,17 @@ from collections.abc import Sequence
 import numpy as np
 
 from tfdist_ext.collectives import ProcessGroup, bundles
-from tfdist_ext.sharding.table_stack import KeyStack, TableStack
+from tfdist_ext.sharding.storage.by_rows import RowsOverWorkers
+from tfdist_ext.sharding.table_stack import KeyStack, TableStack, stack_of
 
 
 class InvalidIdError(ValueError):
     """An ID on some worker is outside its table. Every worker raises it."""
+
+
+def stack_of_tables(tables: Sequence[RowsOverWorkers]) -> TableStack:
+    """Returns the stack of tables that are all dynamic or all fixed."""
+    return stack_of(*(table.routing_layout for table in tables), by_keys=tables[0].has_keys)
 
 
 def request_rows(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
 
 import keras
 import tensorflow as tf
@@ -15,19 +14,36 @@ from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.optimizer_plan import even_sizes
 from tfdist_ext.sharding.partition import Partition, PartitionedInitializer
+from tfdist_ext.sharding.storage import storage_of
+from tfdist_ext.sharding.storage.base import Gradient
+from tfdist_ext.sharding.storage.over_workers import OverWorkers
 from tfdist_ext.sharding.worker_layout import FOR_ANY_MODEL, Layout
 from tfdist_ext.step_analysis import trace as trace_lib
-from tfdist_ext.synchronous.tables.variable import WorkerShardedVariable, over_workers
+from tfdist_ext.synchronous.sharded_variable import WorkerShardedVariable
 from tfdist_ext.synchronous.tensor_parallel import split_tensors
 from tfdist_ext.synchronous.tensor_parallel.split_tensors import Split
 
 SplitAxes = Iterable[tuple[keras.Variable, int]]
 
 
+class TensorSlices(OverWorkers):
+    """The storage of a tensor-parallel weight. Each worker sums and updates only its slice of the gradient."""
+
+    value: TensorParallelVariable
+
+    def contribution(self, gradient: Gradient) -> tf.Tensor:
+        """See `Storage`."""
+        gradient = tf.convert_to_tensor(gradient)
+        if gradient.shape == self.local_part.shape:  # A tape's zeros for an unconnected variable.
+            return gradient
+        return split_tensors.part_of(gradient, self.value.split_along())
+
+
 class TensorParallelVariable(WorkerShardedVariable):
     """A weight that is split over the tensor-parallel workers. Steps see its value and its gradient whole."""
 
-    is_tensor_parallel = True
+    storage_class = TensorSlices
+    reads_by_rows = False  # Only a read of the whole value records a gradient.
 
     def split_along(self, axis: int | None = None) -> Split:
         """Returns the split of the variable, or of a tensor whose `axis` corresponds to the variable's."""
@@ -53,13 +69,6 @@ class TensorParallelVariable(WorkerShardedVariable):
             value = tf.broadcast_to(tf.reduce_sum(self.shard), self.shape)
         compat.record_read(self, value)
         return value
-
-    def own_gradient(self, gradient: Any) -> tf.Tensor:
-        """See `RowShardedVariable.own_gradient`."""
-        gradient = tf.convert_to_tensor(gradient)
-        if gradient.shape == self.shard.shape:  # The zeros that a tape returns for an unconnected variable.
-            return gradient
-        return split_tensors.part_of(gradient, self.split_along())
 
 
 @contextlib.contextmanager
@@ -117,8 +126,7 @@ def check_model(model: keras.Model, layout: Layout) -> None:
 
 def is_split(variable: object) -> bool:
     """Returns whether the tensor-parallel workers hold different parts of a variable."""
-    stored = over_workers(variable)
-    return stored is not None and stored.is_tensor_parallel
+    return isinstance(storage_of(variable), TensorSlices)
 
 
 def split_of(variable: keras.Variable, axis: int | None = None) -> Split | None:

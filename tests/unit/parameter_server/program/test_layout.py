@@ -54,12 +54,11 @@ def sent(step, logs=(), num_rows=5, **options):
 
 
 def in_two_shards(rows):
-    """Returns a stand-in for a Keras variable of two columns, whose first `rows[0]` rows lie on one ps."""
+    """Returns a Keras variable of two columns, whose first `rows[0]` rows lie on one ps."""
     shards = [tf.Variable(tf.zeros([count, 2])) for count in rows]
-    held = compat.ShardedVariable(shards)
-    return types.SimpleNamespace(
-        _value=held, path="table", aggregation="none", shape=tf.TensorShape([sum(rows), 2])
-    )
+    variable = keras.Variable(np.zeros((sum(rows), 2), "float32"), name="table")
+    compat.store_in(variable, compat.ShardedVariable(shards))
+    return variable
 
 
 def test_a_gradient_comes_back_whole():

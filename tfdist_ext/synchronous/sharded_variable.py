@@ -12,36 +12,27 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data import fingerprints
-from tfdist_ext.sharding.dynamic.table import tables_among
 from tfdist_ext.sharding.initial_values import InitialValue
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.partition import Partition
-from tfdist_ext.sharding.table_stack import TableStack, stack_of
-from tfdist_ext.sharding.variable import RowShardedVariable, along, layout_of, resized, rows_per_chunk
+from tfdist_ext.sharding.storage import storage_of
+from tfdist_ext.sharding.storage.by_rows import RowsOverWorkers
+from tfdist_ext.sharding.storage.over_workers import WorkerShards
+from tfdist_ext.sharding.variable import along, resized, rows_per_chunk
 from tfdist_ext.step import replica_state
 from tfdist_ext.synchronous.worker_groups import WorkerGroups
 
 
-class WorkerShardedVariable(RowShardedVariable):
+class WorkerShardedVariable(WorkerShards):
     """A table, model-parallel weight or optimizer slot that is sharded over workers.
 
     Attributes:
-        shard: This worker's rows, mirrored over its devices. If the partition gives each device its own, these are in
-            `variables`, and this is the first.
-        partition: How the variable is divided.
         host: The collectives of the workers that it is divided over.
-        is_table: Whether workers with different examples look up rows on each other.
-        is_fully_sharded: Whether workers with different examples gather it for each use (`shard_weights`).
-        is_tensor_parallel: Whether it is a weight that a tensor-parallel layer splits.
-        stage: The pipeline stage that holds this weight, or None.
         assigned: Fingerprint of the last whole value that was assigned and of later rows, which workers compare.
     """
 
     spans_workers = True
-    is_table = False
-    is_fully_sharded = False
-    is_tensor_parallel = False
-    stage: int | None = None
+    _how_to_read = "Read it in a callback on every worker."
 
     def __init__(
         self, shard: tf.Variable, partition: Partition, name: str, others: Sequence[tf.Variable] = ()
@@ -62,14 +53,9 @@ class WorkerShardedVariable(RowShardedVariable):
     def read_value(self) -> tf.Tensor:
         """Gathers the whole table. Runs on every worker, outside of steps."""
         if _is_in_step():
-            remedy = "Read it in a callback on every worker."
-            if self.is_table:
-                remedy = (
-                    "Tied weights are unsupported: call the layer with the IDs that you need, or pass "
-                    "`shard_over_workers=False`."
-                )
             raise NotImplementedError(
-                f"`{self.name}` is sharded over workers, so a step or `tf.function` cannot read all of it. {remedy}"
+                f"`{self.name}` is sharded over workers, so a step or `tf.function` cannot read all of it. "
+                + self._how_to_read
             )
         return tf.convert_to_tensor(self.numpy())
 
@@ -89,9 +75,8 @@ class WorkerShardedVariable(RowShardedVariable):
 
     @property
     def reads_by_rows(self) -> bool:
-        """See `RowAccess`. Subclasses record the gradient of their whole value."""
-        is_plain = type(self) is WorkerShardedVariable and len(self.variables) == 1
-        return is_plain and not self.axis and not _is_in_step()
+        """See `RowAccess`."""
+        return len(self.variables) == 1 and not self.axis and not _is_in_step()
 
     def gather_rows(self, ids: tf.Tensor) -> tf.Tensor:
         """See `RowAccess`. Runs on every worker, each with its own IDs."""
@@ -137,43 +122,20 @@ class WorkerShardedVariable(RowShardedVariable):
         )
 
 
+class _Table(WorkerShardedVariable):
+    storage_class = RowsOverWorkers
+    _how_to_read = (
+        "Tied weights are unsupported: call the layer with the IDs that you need, or pass "
+        "`shard_over_workers=False`."
+    )
+
+
 def _copies(shard: tf.Variable) -> Sequence[tf.Variable]:
     return shard.values if isinstance(shard, compat.DistributedVariable) else [shard]
 
 
 def _is_in_step() -> bool:
     return not tf.executing_eagerly() or replica_state.current_replica() is not None
-
-
-def over_workers(variable: object) -> WorkerShardedVariable | None:
-    """Returns the value of a variable if it is sharded over workers, else None."""
-    value = compat.stored(variable) if isinstance(variable, keras.Variable) else variable
-    return value if isinstance(value, WorkerShardedVariable) else None
-
-
-def table_over_workers(variable: object) -> WorkerShardedVariable | None:
-    """Like `over_workers`, for the tables of `ShardedEmbedding` only."""
-    value = over_workers(variable)
-    return value if value is not None and value.is_table else None
-
-
-def stack_of_tables(variables: Sequence[keras.Variable]) -> TableStack:
-    """Returns the stack of tables that are sharded over workers, and are all dynamic or all fixed."""
-    dynamic = tables_among(variables)
-    divided = [table.maps[0].totals for table in dynamic] or variables
-    return stack_of(*map(layout_of, divided), by_keys=bool(dynamic))
-
-
-def full_partition(variable: object) -> Partition | None:
-    """Returns how `shard_weights` has divided a weight over the data-parallel workers, or None."""
-    value = over_workers(variable)
-    return value.partition if value is not None and value.is_fully_sharded else None
-
-
-def local_part(value: Any) -> Any:
-    """Returns this worker's shard of a sharded variable, and any other value unchanged."""
-    table = over_workers(value)
-    return value if table is None else table.shard
 
 
 def is_requested(initial: object, beside: object) -> TypeGuard[InitialValue]:
@@ -197,8 +159,8 @@ def create(
 
     `create_shard` takes the initial value and the local device, or None for a shard that all of them mirror.
     """
-    kind: Callable[..., WorkerShardedVariable] = WorkerShardedVariable
     is_table = initial.table is not None and initial.table.over_workers
+    kind: Callable[..., WorkerShardedVariable] = _Table if is_table else WorkerShardedVariable
     if is_table and groups.model is not None:
         raise ValueError(
             f"`{initial.path}` has `shard_over_workers=True`, which is unsupported with {groups.layout}. Remove the "
@@ -223,7 +185,7 @@ def create(
                     value = duplicates.broadcast(value, "variable/shard")
             shards.append(create_shard(value, local if partition.num_local > 1 else None))
         variable = kind(shards[0], partition, initial.path, *([shards[1:]] if shards[1:] else []))
-    variable.is_table, variable.is_duplicate = is_table, duplicates is not None and duplicates.group.rank > 0
+    variable.is_duplicate = duplicates is not None and duplicates.group.rank > 0
     return variable
 
 
@@ -245,8 +207,8 @@ def gathered(model: keras.Model) -> Iterator[None]:
     """Temporarily gives a model whole copies of its sharded variables. Runs on every worker."""
     with contextlib.ExitStack() as stack:
         for variable in model.variables:
-            if (table := over_workers(variable)) is not None:
+            if (storage := storage_of(variable)).partition is not None:
                 extended = compat.strategy_of(model).extended
-                whole = extended.make_own_variable(table.numpy(), variable.name, "/device:CPU:0")
+                whole = extended.make_own_variable(storage.value.numpy(), variable.name, "/device:CPU:0")
                 stack.enter_context(compat.stored_in(variable, whole))
         yield
