@@ -134,6 +134,19 @@ def test_attributes_of_this_package_are_not_looked_up_by_string(violations):
     assert violations(rule, exempt="compat/") == []
 
 
+def test_shared_code_knows_no_kind_of_storage(violations):
+    shared = ("keras_seams/", "parameter_server/", "step/", "synchronous/gradients/", "synchronous/steps/")
+    kinds = re.compile(
+        r"tfdist_ext\.(sharding\.(storage\.\w+\.|dynamic\.table\.table_of)"
+        r"|synchronous\.(sharded_variable|fully_sharded|tables|tensor_parallel))"
+    )
+
+    def rule(tree):
+        return [found for found in imports_and_names(tree) if kinds.match(found[0])]
+
+    assert [line for line in violations(rule) if line.startswith(shared)] == []
+
+
 def test_nothing_deserializes_code(violations):
     def rule(tree):
         yield from (found for found in imports_and_names(tree) if found[0].split(".")[0] in RUNS_CODE)
