@@ -253,6 +253,7 @@ class TrainProgram(WorkerComputation):
         parts, whole, call = {}, [], self.layout.calls[application]
         for index, storage in enumerate(map(storage_of, variables)):
             per_shard = aggregation.sum_gradients(received, shares, application, index)
+            # Each push, and their sum, has every row or key once.
             for part in (part for part in per_shard if isinstance(part, tf.IndexedSlices)):
                 sparse_gradients.distinct(part.indices)
             per_shard = storage.to_rows(call.optimizer, per_shard)

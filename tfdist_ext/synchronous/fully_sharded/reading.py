@@ -13,7 +13,7 @@ from tfdist_ext.synchronous.fully_sharded import gathers
 from tfdist_ext.synchronous.fully_sharded.step_gathers import StepGathers
 
 current_step: contextvars.ContextVar[StepGathers | None] = contextvars.ContextVar("step", default=None)
-# What a replica leaves when its part of the step ends.
+# The contexts that are exited when the replica has finished its part of the step.
 current_traces: contextvars.ContextVar[contextlib.ExitStack | None] = contextvars.ContextVar(
     "traces", default=None
 )
