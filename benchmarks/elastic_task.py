@@ -41,7 +41,7 @@ def main(name: str, folder: str, kill_step: str) -> None:
     keras.utils.set_random_seed(1)
     strategy = tfdist_ext.MultiWorkerMirroredStrategy()
     worker, killed = strategy.extended.worker_index, pathlib.Path(folder, "killed")
-    job = keras_task.JOBS.get(name) or functools.partial(keras_task._ranking, WORKLOADS[name].table_rows, "")
+    job = keras_task.JOBS.get(name) or functools.partial(keras_task._ranking, WORKLOADS[name].features, "")
     with strategy.scope():
         model, data = job(WORKLOADS[name].batch_size * strategy.num_replicas_in_sync, folder)
     state = TrainingState(model, data.prefetch(2))

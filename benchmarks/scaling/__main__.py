@@ -25,7 +25,7 @@ def _groups(names: Sequence[str], kinds: Sequence[str]) -> Iterator[list[tuple[s
     """Yields the runs that take turns."""
     for name in names:
         available = [(name, kind) for kind in dict.fromkeys(["plain", *kinds]) if is_available(name, kind)]
-        if WORKLOADS[name].table_rows < 10**6:
+        if WORKLOADS[name].table_rows < 10**7:
             yield available
         else:  # All of them together would need about 40 GB.
             paired = [run for run in available if run[1] in ("sharded", "torchrec")]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import keras
@@ -15,7 +15,7 @@ from keras import layers, ops
 
 import tfdist_ext
 from benchmarks import fit_programs
-from benchmarks.scaling.workloads import NUM_DENSE, NUM_TABLES, TABLE_WIDTH, WORKLOADS, Pacer, clicks
+from benchmarks.scaling.workloads import NUM_DENSE, TABLE_WIDTH, WORKLOADS, Feature, Pacer, clicks
 from tfdist_ext.cluster import environment
 
 _Job = tuple[keras.Model, tf.data.Dataset]
@@ -161,18 +161,24 @@ def _images(from_records: bool, batch_size: int, folder: str) -> _Job:
     return _classifier(*stack), data
 
 
-def _ranking(table_rows: int, kind: str, batch_size: int, folder: str) -> _Job:
-    table: Any = layers.Embedding
-    if kind in ("sharded", "mpi", "servers"):
-        table = functools.partial(tfdist_ext.layers.ShardedEmbedding, shard_over_workers=True)
-    ids, dense = keras.Input((NUM_TABLES,), dtype="int64"), keras.Input((NUM_DENSE,))
-    x = layers.Concatenate()([*(table(table_rows, TABLE_WIDTH)(ids[:, i]) for i in range(NUM_TABLES)), dense])
+def _ranking(features: Sequence[Feature], kind: str, batch_size: int, folder: str) -> _Job:
+    *inputs, labels = clicks(features)
+    ids, dense = keras.Input(inputs[0].shape[1:], dtype="int64"), keras.Input((NUM_DENSE,))
+
+    def look_up(feature: Feature) -> keras.KerasTensor:
+        own, combiner = ids[:, feature.columns], "sum" if feature.length > 1 else None
+        if kind in ("sharded", "mpi", "servers"):
+            table = tfdist_ext.layers.ShardedEmbedding
+            return table(feature.rows, TABLE_WIDTH, shard_over_workers=True, combiner=combiner)(own)
+        rows = layers.Embedding(feature.rows, TABLE_WIDTH)(own)
+        return ops.sum(rows, 1) if combiner else rows
+
+    x = layers.Concatenate()([*map(look_up, features), dense])
     model = keras.Model(
         (ids, dense), layers.Dense(1)(layers.Dense(256, "relu")(layers.Dense(512, "relu")(x)))
     )
     model.compile(keras.optimizers.Adagrad(0.05), keras.losses.BinaryCrossentropy(from_logits=True))
-    *features, labels = clicks(table_rows)
-    return model, tf.data.Dataset.from_tensor_slices((tuple(features), labels)).batch(
+    return model, tf.data.Dataset.from_tensor_slices((tuple(inputs), labels)).batch(
         batch_size
     ).cache().repeat()
 
@@ -219,7 +225,7 @@ def main(name: str, kind: str, folder: str, bytes_per_pack: str = "0") -> None:
     elif kind == "stock":
         strategy = fit_programs.make_strategy("stock")
     keras.utils.set_random_seed(1)
-    job = JOBS.get(name) or functools.partial(_ranking, WORKLOADS[name].table_rows, kind)
+    job = JOBS.get(name) or functools.partial(_ranking, WORKLOADS[name].features, kind)
     num_batches = 2 if kind == "both" else strategy.num_replicas_in_sync
     with strategy.scope():
         model, data = job(WORKLOADS[name].batch_size * num_batches, folder)

@@ -6,11 +6,12 @@ import itertools
 import json
 import os
 import sys
+from collections.abc import Sequence
 
 import torch
 from torch import nn
 
-from benchmarks.scaling.workloads import NUM_DENSE, NUM_TABLES, TABLE_WIDTH, WORKLOADS, Pacer, clicks
+from benchmarks.scaling.workloads import NUM_DENSE, TABLE_WIDTH, WORKLOADS, Feature, Pacer, clicks
 
 
 def _job(name: str) -> tuple[nn.Module, torch.Tensor]:
@@ -31,24 +32,23 @@ def _job(name: str) -> tuple[nn.Module, torch.Tensor]:
     return nn.Sequential(*stack, nn.Flatten(), nn.Linear(256, 10)), features
 
 
-def _top() -> nn.Module:
-    width = NUM_TABLES * TABLE_WIDTH + NUM_DENSE
+def _top(features: Sequence[Feature]) -> nn.Module:
+    width = len(features) * TABLE_WIDTH + NUM_DENSE
     return nn.Sequential(nn.Linear(width, 512), nn.ReLU(), nn.Linear(512, 256), nn.ReLU(), nn.Linear(256, 1))
 
 
 class Ranking(nn.Module):
     """Embedding tables with sparse gradients, followed by an MLP."""
 
-    def __init__(self, table_rows: int):
+    def __init__(self, features: Sequence[Feature]):
         super().__init__()
-        self.tables = nn.ModuleList(
-            nn.Embedding(table_rows, TABLE_WIDTH, sparse=True) for _ in range(NUM_TABLES)
-        )
-        self.top = _top()
+        self.tables = nn.ModuleList(nn.Embedding(one.rows, TABLE_WIDTH, sparse=True) for one in features)
+        self.features, self.top = features, _top(features)
 
     def forward(self, ids: torch.Tensor, dense: torch.Tensor) -> torch.Tensor:
         """Returns the logits."""
-        return self.top(torch.cat([*(table(ids[:, i]) for i, table in enumerate(self.tables)), dense], 1))
+        found = (table(ids[:, one.columns]) for table, one in zip(self.tables, self.features, strict=True))
+        return self.top(torch.cat([*(rows.sum(1) if rows.dim() > 2 else rows for rows in found), dense], 1))
 
 
 def main(name: str, kind: str, folder: str) -> None:
@@ -61,8 +61,8 @@ def main(name: str, kind: str, folder: str) -> None:
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         torch.distributed.init_process_group("gloo", f"file://{folder}/{kind}", rank=rank, world_size=size)
     if workload.table_rows:
-        model = _top() if kind == "torchrec" else Ranking(workload.table_rows)
-        columns = list(map(torch.tensor, clicks(workload.table_rows)))
+        model = (_top if kind == "torchrec" else Ranking)(workload.features)
+        columns = list(map(torch.tensor, clicks(workload.features)))
         optimizer, loss = torch.optim.Adagrad(model.parameters(), 0.05), nn.BCEWithLogitsLoss()
     else:
         model, features = _job(name)
@@ -73,7 +73,7 @@ def main(name: str, kind: str, folder: str) -> None:
     elif kind == "torchrec":
         from benchmarks.scaling import torchrec_model
 
-        model = torchrec_model.sharded(workload.table_rows, model, 0.05)
+        model = torchrec_model.sharded(workload.features, model, 0.05)
     batches, pacer = (
         list(zip(*(column.split(workload.batch_size) for column in columns), strict=True)),
         Pacer(),

@@ -3,16 +3,42 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import json
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
 PREFIX = "RESULT "
 # Steps that are not timed after a pause, during which prefetch buffers have filled.
 WARMUP_STEPS = 8
+NUM_TABLES, TABLE_WIDTH, NUM_DENSE = 26, 16, 13
+
+
+class Feature(NamedTuple):
+    """A categorical feature: the rows of its table, and its columns of IDs, whose rows are summed."""
+
+    rows: int
+    start: int
+    length: int
+
+    @property
+    def columns(self) -> int | slice:
+        """The index of its IDs in those of an example."""
+        return self.start if self.length == 1 else slice(self.start, self.start + self.length)
+
+
+def _features(rows: Sequence[int], lengths: Sequence[int]) -> tuple[Feature, ...]:
+    return tuple(map(Feature, rows, itertools.accumulate(lengths, initial=0), lengths))
+
+
+def _wide_features() -> tuple[Feature, ...]:
+    """Returns 260 features with 3 to 500,000 rows, in no order. Every tenth has 8 IDs."""
+    rows = np.random.default_rng(0).permutation(np.geomspace(3, 500_000, 260).round().astype(int))
+    return _features(rows.tolist(), [1 if index % 10 else 8 for index in range(260)])
 
 
 @dataclasses.dataclass(frozen=True)
@@ -23,8 +49,13 @@ class Workload:
     batch_size: int
     steps: int
     has_torch: bool = False
-    table_rows: int = 0
+    features: tuple[Feature, ...] = ()
     gains_from_xla: bool = False
+
+    @property
+    def table_rows(self) -> int:
+        """The rows of all tables."""
+        return sum(feature.rows for feature in self.features)
 
 
 WORKLOADS = {
@@ -36,16 +67,21 @@ WORKLOADS = {
     "conv": Workload("Convolutional network", 32, 12, has_torch=True),
     "mlp": Workload("34 MB MLP", 128, 12, has_torch=True),
     "transformer": Workload("Transformer", 8, 10, has_torch=True, gains_from_xla=True),
-    "ranking": Workload("Ranking, 100k rows", 1024, 20, has_torch=True, table_rows=100_000),
-    "ranking-large": Workload("Ranking, 1M rows", 1024, 20, has_torch=True, table_rows=1_000_000),
+    "ranking": Workload(
+        "Ranking, 100k rows", 1024, 20, True, _features([10**5] * NUM_TABLES, [1] * NUM_TABLES)
+    ),
+    "ranking-large": Workload(
+        "Ranking, 1M rows", 1024, 20, True, _features([10**6] * NUM_TABLES, [1] * NUM_TABLES)
+    ),
+    "ranking-wide": Workload("Ranking, 260 features", 1024, 5, True, _wide_features()),
 }
-NUM_TABLES, TABLE_WIDTH, NUM_DENSE = 26, 16, 13
 
 
-def clicks(table_rows: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Returns the Zipf-distributed IDs, the dense features and the labels of the ranking workloads."""
+def clicks(features: Sequence[Feature]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Returns the Zipf-distributed IDs, the dense features and the labels of a ranking workload."""
     random, size = np.random.default_rng(0), 32_768
-    ids = random.zipf(1.1, (size, NUM_TABLES)) % table_rows
+    rows = np.repeat([one.rows for one in features], [one.length for one in features])
+    ids = random.zipf(1.1, (size, len(rows))) % rows
     return (
         ids,
         random.random((size, NUM_DENSE), np.float32),
