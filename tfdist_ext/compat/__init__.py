@@ -31,7 +31,11 @@ from tfdist_ext.compat.checkpoints import (
     variables_in_containers,
 )
 from tfdist_ext.compat.collective_instances import fixed_instance_key, launch_collective
-from tfdist_ext.compat.cpu_runtime import requested_bytes_per_pack, uses_onednn
+from tfdist_ext.compat.cpu_runtime import (
+    requested_bytes_per_pack,
+    stop_idle_threads_from_spinning,
+    uses_onednn,
+)
 from tfdist_ext.compat.dataset_adapters import AdapterCalls, PyDatasetAdapter
 from tfdist_ext.compat.dataset_seeds import (
     has_no_seed,

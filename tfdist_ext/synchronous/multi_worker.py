@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat
-from tfdist_ext.cluster import downloads, elastic_launch, environment, mpi_session, mpirun
+from tfdist_ext.cluster import cpus, downloads, elastic_launch, environment, mpi_session, mpirun
 from tfdist_ext.cluster.gpus import take_own_gpus
 from tfdist_ext.cluster.resolver import resolve_workers
 from tfdist_ext.collectives import TopK
@@ -117,6 +117,8 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         layout = _checked_layout(layout, shard_optimizer, shard_weights, cluster.world_size, compression)
         take_own_gpus()
         let_memory_grow()
+        if cluster.world_size > 1 and (cpus.num_cpus() == 1 or environment.variable(cpus.INTRA_OP) == "1"):
+            compat.stop_idle_threads_from_spinning()  # They would take the only CPU from the thread that has work.
         is_of_mpirun, has_gpus = (
             mpirun.job_of(cluster) is not None,
             bool(tf.config.get_visible_devices("GPU")),

@@ -15,11 +15,13 @@ _KEEP_MEMORY = {
     "MALLOC_MMAP_THRESHOLD_": str(2**30),
     "MALLOC_TRIM_THRESHOLD_": str(2**32),
     "MALLOC_TOP_PAD_": str(2**26),
+    # Transparent huge pages, from glibc 2.35. Rows of large tables then miss the TLB less often.
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
 }
 # For each setting, the variables with which a user takes it out of the hands of `tune` and of a settings file.
 VARIABLES = {
     "onednn": (_ONEDNN,),
-    "keep_memory": (*_KEEP_MEMORY, "GLIBC_TUNABLES", environment.KEEP_FREED_MEMORY),
+    "keep_memory": (*_KEEP_MEMORY, environment.KEEP_FREED_MEMORY),
     "intra_op_threads": (INTRA_OP,),
     "inter_op_threads": (INTER_OP,),
     "xla": (environment.XLA,),
@@ -36,7 +38,7 @@ class Settings:
         num_workers: Worker processes, which divide the CPUs and GPUs.
         pin_cores: Whether each worker is restricted to its share of the CPUs.
         onednn: Whether TensorFlow uses oneDNN kernels; None leaves that to TensorFlow. Changes rounding.
-        keep_memory: Whether glibc keeps all freed memory for reuse. Can raise peak memory.
+        keep_memory: Whether glibc keeps all freed memory for reuse, in huge pages. Can raise peak memory.
         intra_op_threads: Threads within an operation; None for a worker's share of the CPUs.
         inter_op_threads: Operations that run at once, at least 2; None for a worker's share of the CPUs.
         xla: What `jit_compile="auto"` means under a synchronous strategy; None leaves that to Keras. Changes rounding.
