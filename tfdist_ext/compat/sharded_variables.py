@@ -7,7 +7,7 @@ import copy
 import functools
 import itertools
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import keras
@@ -195,17 +195,45 @@ def record_row_read(variable, rows, to_gradient) -> None:
     )
 
 
-def with_row_gradient(variable: Any, rows: tf.Tensor, to_gradient: Callable[[tf.Tensor], Any]) -> tf.Tensor:
-    """Returns rows with the gradient of `record_row_read`, for tapes outside the function that is being traced."""
-    with no_recording():
-        # The gradient of a function follows its operations, so this one reads no row and receives that of `rows`.
-        none = tf.compat.v1.placeholder_with_default(tf.zeros([0], tf.int32), [None])
-        read = tf.raw_ops.ResourceGather(
-            resource=parts_of(variable)[0].handle, indices=none, dtype=rows.dtype
-        )
-        rows, _ = tf.identity_n([rows, read])
-    read.op._gradient_function = lambda op, dy: (to_gradient(dy), None)
-    rows.op._gradient_function = lambda op, dy, _: (None, dy)
+def with_row_gradient(
+    variable: Any,
+    rows: tf.Tensor,
+    others: Sequence[tf.Tensor],
+    backward: Callable[[tf.Tensor], Sequence[tf.Tensor]],
+    to_gradient: Callable[[tf.Tensor], Any],
+    in_function: bool,
+) -> tf.Tensor:
+    """Like `record_row_read`, for rows that may also come from other tensors. Returns the rows.
+
+    Args:
+        variable: The table, or None if it has no gradient.
+        rows: The rows.
+        others: The other tensors.
+        backward: Turns the gradient of the rows into the argument of `to_gradient` and the gradients of `others`.
+        to_gradient: Returns the gradient of the table.
+        in_function: Whether tapes outside the function that is being traced get these gradients too.
+    """
+    sources = [] if variable is None else parts_of(variable)[:1]
+    first = 1 - len(sources)
+    if in_function:
+        with no_recording():
+            # The gradient of a function follows its operations, so this one reads no row and receives their gradient.
+            none = tf.compat.v1.placeholder_with_default(tf.zeros([0], tf.int32), [None])
+            reads = [
+                tf.raw_ops.ResourceGather(resource=s.handle, indices=none, dtype=s.dtype) for s in sources
+            ]
+            rows = tf.identity_n([rows, *reads, *others])[0]
+        for read in reads:
+            read.op._gradient_function = lambda op, dy: (to_gradient(dy), None)
+        rows.op._gradient_function = lambda op, dy, *_: (None, *backward(dy)[first:])
+
+    def gradients(dy: tf.Tensor) -> list[Any]:
+        values, *rest = backward(dy)
+        return [*(to_gradient(values) for _ in sources), *rest]
+
+    for source in sources:
+        gradient_tape.variable_accessed(source)
+    tape_record.record_operation("ReadVariableOp", [rows], [*(s.handle for s in sources), *others], gradients)
     return rows
 
 

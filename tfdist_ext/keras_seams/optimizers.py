@@ -16,7 +16,7 @@ from tfdist_ext.keras_seams import fused_updates, optimizer_calls
 from tfdist_ext.keras_seams.hooks import hooks_of, hooks_outside_of_replicas, is_synchronous
 from tfdist_ext.sharding import row_update, sparse_gradients
 from tfdist_ext.sharding.dynamic import table as dynamic_table
-from tfdist_ext.sharding.storage import Storage, storage_of
+from tfdist_ext.sharding.storage import Storage, storage_of, to_rows
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.capture import Application
 
@@ -80,11 +80,14 @@ def _with_rows(
     optimizer: keras.Optimizer, gradients: Sequence[Any], storages: Sequence[Storage]
 ) -> Iterator[list[Any]]:
     """Yields the results of `Storage.to_rows`. Each gradient is that of the only addressable shard."""
-    gradients, prepared = list(gradients), set(_prepared.get())
+    gradients, prepared, positions = list(gradients), set(_prepared.get()), []
     for position, (gradient, storage) in enumerate(zip(gradients, storages, strict=False)):
         if gradient is not None and id(storage.variable) not in prepared:
-            (gradients[position],) = storage.to_rows(optimizer, [gradient])
+            positions.append(position)
             prepared.add(id(storage.variable))
+    by_rows = to_rows(optimizer, [storages[i] for i in positions], [[gradients[i]] for i in positions])
+    for position, (gradient,) in zip(positions, by_rows, strict=True):
+        gradients[position] = gradient
     token = _prepared.set(frozenset(prepared))
     try:
         yield gradients

@@ -16,8 +16,8 @@ from tfdist_ext.keras_seams.hooks import hooks_of, is_synchronous
 from tfdist_ext.layers import dynamic_lookup, pooling
 from tfdist_ext.sharding import disk_table, sparse_gradients
 from tfdist_ext.sharding.dynamic import index, keys
-from tfdist_ext.sharding.dynamic.directory import ENTRY_WIDTH, Total
-from tfdist_ext.sharding.dynamic.functions import KNOWN, Rules
+from tfdist_ext.sharding.dynamic.functions import Rules
+from tfdist_ext.sharding.dynamic.maps import ENTRY_WIDTH, Total
 from tfdist_ext.sharding.dynamic.table import MAP_NAMES, DynamicTable, Map
 from tfdist_ext.sharding.ids import look_up
 from tfdist_ext.sharding.initial_values import InitialValue, TableInitializer
@@ -169,9 +169,7 @@ class DynamicEmbedding(keras.Layer):
 
         Runs on: every worker if the table is sharded over workers.
         """
-        ids = self._as_ids(ids)
-        found = dynamic_lookup.fetch(self._built_table(), keys.keys_of(tf.reshape(ids, [-1])))
-        return tf.reshape(tf.equal(found[:, -1], KNOWN), tf.shape(ids))
+        return dynamic_lookup.contains(self._built_table(), self._as_ids(ids))
 
     def statistics(self) -> dict[str, int]:
         """Returns `capacity` and `occupied` in rows, and the numbers of `admissions`, `evictions` and `rejections`.

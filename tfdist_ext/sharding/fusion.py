@@ -17,10 +17,10 @@ _READS = ("ReadVariableOp", "ResourceGather", "VariableShape")
 _UNORDERED = ("MutableDenseHashTableV2",)
 
 
-def stand_in(spec: tf.TensorSpec) -> tf.Tensor:
-    """Returns a tensor whose value `connect` provides later."""
+def placeholder(spec: tf.TensorSpec) -> tf.Tensor:
+    """Returns an input for stand-ins, which is replaced before the graph runs."""
     empty = tf.zeros([size or 0 for size in spec.shape], spec.dtype)
-    return tf.identity(tf.compat.v1.placeholder_with_default(empty, spec.shape))
+    return tf.compat.v1.placeholder_with_default(empty, spec.shape)
 
 
 def connect(placeholder: tf.Tensor, value: tf.Tensor) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import keras
@@ -37,6 +37,26 @@ def look_up(rows_of: Callable[[tf.Tensor], tf.Tensor], inputs: Any) -> tf.Tensor
     if isinstance(ids, tf.RaggedTensor):
         return ids.with_flat_values(rows_of(ids.flat_values))
     return rows_of(tf.sparse.to_dense(tf.sparse.reorder(ids)) if isinstance(ids, tf.SparseTensor) else ids)
+
+
+def zero_rows(table: keras.Variable, ids: tf.Tensor) -> tf.Tensor:
+    """Returns zeros with the shape of a lookup."""
+    return tf.gather(tf.zeros([1, *table.shape[1:]], table.dtype), tf.zeros_like(ids))
+
+
+def wrapped(tables: Sequence[keras.Variable], ids: tf.Tensor, owners: tf.Tensor) -> tf.Tensor:
+    """Like `checked`, for a vector of int64 IDs with the index of each one's table. Returns them non-negative."""
+    limits = tf.gather(tf.constant([table.shape[0] for table in tables], tf.int64), owners)
+    invalid = tf.where((ids < -limits) | (ids >= limits))[:, 0]
+    # The added position stands in if all are valid.
+    first = tf.concat([invalid, [tf.size(ids, tf.int64)]], 0)[0]
+    owner, value = (tf.pad(vector, [[0, 1]])[first] for vector in (owners, ids))
+    message = tf.gather(list(map(out_of_range_message, tables)), owner)
+    check = tf.raw_ops.Assert(condition=tf.size(invalid) == 0, data=[message, value])
+    if tf.is_symbolic_tensor(ids):
+        compat.run_independently(check)  # It is created after the operations that use the rows.
+    with tf.control_dependencies([check]):
+        return ids % limits
 
 
 def checked(table: keras.Variable, ids: Any) -> Any:

@@ -75,6 +75,11 @@ class RowLayout:
         runs += [(shard, left // num_shards + (shard < left % num_shards)) for shard in range(num_shards)]
         return cls(num_shards, runs)
 
+    def rotated(self, first: int) -> RowLayout:
+        """Returns this layout with shard `first` in the place of shard 0, and so on."""
+        count = len(self.shard_sizes)
+        return RowLayout(count, (((block.shard + first) % count, block.size) for block in self.blocks))
+
     def locate(self, ids: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Returns the shard of each ID in `[0, num_rows)`, and its row in that shard."""
         block = np.searchsorted(self.starts, ids, side="right") - 1

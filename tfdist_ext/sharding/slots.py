@@ -6,6 +6,8 @@ which the slot is named, as by `add_variable_from_reference`, or else the one at
 
 from __future__ import annotations
 
+import collections
+import weakref
 from collections.abc import Sequence
 
 import keras
@@ -14,6 +16,13 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.sharding.initial_values import InitialValue
 from tfdist_ext.sharding.variable import ShardedValue, is_sharded
+
+# A variable of an optimizer, and those that it may belong to.
+_State = tuple[keras.Variable, Sequence[keras.Variable]]
+# For each optimizer: its number of variables, and these by `id` of each possible owner.
+_states: weakref.WeakKeyDictionary[keras.Optimizer, tuple[int, dict[int, list[_State]]]] = (
+    weakref.WeakKeyDictionary()
+)
 
 
 def row_slots(optimizer: keras.Optimizer, table: keras.Variable) -> list[keras.Variable]:
@@ -28,11 +37,10 @@ def row_slots(optimizer: keras.Optimizer, table: keras.Variable) -> list[keras.V
     """
     found = []
     for inner in compat.innermost_optimizers(optimizer):
-        for state in (
-            v for v in inner.variables if compat.whole_shape(v)[:1] == compat.whole_shape(table)[:1]
-        ):
-            owners = _owners(inner, state)
-            if _is_among(table, owners) and has_rows(inner, table, state):
+        for state, owners in _states_of(inner, table):
+            if compat.whole_shape(state)[:1] == compat.whole_shape(table)[:1] and has_rows(
+                inner, table, state
+            ):
                 if len(owners) > 1:
                     raise _unknown_owner(table, state)
                 found.append(state)
@@ -48,7 +56,7 @@ def has_rows(optimizer: keras.Optimizer, table: keras.Variable, state: keras.Var
     shape, table_shape = compat.whole_shape(state), compat.whole_shape(table)
     if shape == table_shape:
         return True
-    if shape[:1] != table_shape[:1] or not _is_among(table, _owners(optimizer, state)):
+    if shape[:1] != table_shape[:1] or not any(state is one for one, _ in _states_of(optimizer, table)):
         return False
     if factors := compat.factored_slots(optimizer, table):
         return state is factors[0]
@@ -68,10 +76,9 @@ def check_layout(table: keras.Variable, slot: keras.Variable) -> None:
 
 def check_layouts(optimizer: keras.Optimizer, table: keras.Variable) -> None:
     """Like `check_layout`, for each variable of an innermost optimizer that may have the rows of a table."""
-    for state in optimizer.variables:
-        if has_rows(optimizer, table, state) and _layout(state) != _layout(table):
-            if _is_among(table, _owners(optimizer, state)):
-                raise _unknown_owner(table, state)
+    for state, _ in _states_of(optimizer, table):
+        if has_rows(optimizer, table, state):
+            check_layout(table, state)
 
 
 def colocation_of(initial: object) -> tf.Variable | compat.ShardedVariable | None:
@@ -121,8 +128,15 @@ def _owners(optimizer: keras.Optimizer, state: keras.Variable) -> list[keras.Var
     return listed or owners
 
 
-def _is_among(variable: keras.Variable, variables: Sequence[keras.Variable]) -> bool:
-    return any(variable is one for one in variables)  # `==` compares values.
+def _states_of(optimizer: keras.Optimizer, variable: keras.Variable) -> Sequence[_State]:
+    """Returns the variables of an innermost optimizer that may belong to a variable."""
+    states = optimizer.variables
+    if (known := _states.get(optimizer)) is None or known[0] != len(states):
+        _states[optimizer] = known = len(states), collections.defaultdict(list)
+        for state in states:
+            for owner in (owners := _owners(optimizer, state)):
+                known[1][id(owner)].append((state, owners))
+    return known[1].get(id(variable), ())
 
 
 def _layout(variable: keras.Variable) -> object:

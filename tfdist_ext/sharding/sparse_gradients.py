@@ -89,8 +89,11 @@ def distinct(rows: tf.Tensor) -> tf.Tensor:
 
 def is_distinct(rows: tf.Tensor) -> bool:
     """Returns whether the indices of a gradient are known to be free of repetitions."""
-    is_unique = tf.is_symbolic_tensor(rows) and rows.op.type == "Unique" and rows.value_index == 0
-    return is_unique or id(rows) in _distinct
+    if not tf.is_symbolic_tensor(rows):
+        return False
+    if rows.op.type == "StridedSlice" and rows.op.inputs[0].shape.rank == 1 and id(rows) not in _distinct:
+        return is_distinct(rows.op.inputs[0])
+    return id(rows) in _distinct or (rows.op.type == "Unique" and rows.value_index == 0)
 
 
 def clipped(

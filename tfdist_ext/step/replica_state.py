@@ -10,8 +10,9 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import dataclasses
+import functools
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
 import tensorflow as tf
@@ -158,10 +159,24 @@ class ReplicaState:
         if self.has_rows is None:
             return value
         if isinstance(value, tf.IndexedSlices):
-            # No rows at all: a lazy optimizer would also update rows whose gradient is zero.
-            count = tf.where(self.has_rows, tf.int32.max, 0)
-            return tf.IndexedSlices(value.values[:count], value.indices[:count], value.dense_shape)
+            return self.mask_sparse([value])[0]
         return tf.where(self.has_rows, value, tf.zeros_like(value))
+
+    def mask_sparse(self, values: Sequence[_T]) -> list[_T]:
+        """Like `mask`, for the `tf.IndexedSlices` among some values. The others stay as they are."""
+        if self.has_rows is None:
+            return list(values)
+        # No rows at all: a lazy optimizer would also update rows whose gradient is zero.
+        end = tf.where(self.has_rows, [tf.int32.max], [0])
+        first = functools.partial(
+            tf.raw_ops.StridedSlice, begin=tf.constant([0]), end=end, strides=tf.constant([1])
+        )
+        return [
+            tf.IndexedSlices(first(input=one.values), first(input=one.indices), one.dense_shape)
+            if isinstance(one, tf.IndexedSlices)
+            else one
+            for one in values
+        ]
 
 
 class _Replicas(threading.local):

@@ -25,6 +25,7 @@ from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.gradients.routes import Exact, Route
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
+from tfdist_ext.synchronous.tables.lookups import BatchedLookups
 from tfdist_ext.synchronous.worker_groups import WorkerGroups
 
 
@@ -77,8 +78,9 @@ class SynchronousExtended(_Extended):
     _creates_plain_variables = False
     process_group: Any = None
     groups = WorkerGroups()
+    lookups: StepFeature = BatchedLookups()
     # What takes part in each step, outermost first.
-    features: Sequence[StepFeature] = ()
+    features: Sequence[StepFeature] = (lookups,)
     shards_optimizer = False
     # Whether Python input is known to be meant as the same on all workers, so that the leader's batches can be used.
     follows_leaders_input = False

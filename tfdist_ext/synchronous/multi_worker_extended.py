@@ -39,7 +39,6 @@ from tfdist_ext.synchronous.gradients.routes import (
 from tfdist_ext.synchronous.gradients.update import applying_together
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
 from tfdist_ext.synchronous.tables.gradient_rows import ByRows
-from tfdist_ext.synchronous.tables.lookups import BatchedLookups
 from tfdist_ext.synchronous.tensor_parallel.feature import TensorParallelism
 from tfdist_ext.synchronous.worker_groups import SharedBatch, WorkerGroups
 
@@ -52,7 +51,7 @@ class _OwnValue:
 
 
 def _features_of(groups: WorkerGroups) -> Sequence[StepFeature]:
-    features: list[StepFeature] = [BatchedLookups()]
+    features: list[StepFeature] = [SynchronousExtended.lookups]
     if groups.model is not None:
         features.append(SharedBatch(groups.model))
     if groups.tensor is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Self, TypeGuard
 
@@ -13,14 +14,16 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.data import fingerprints
 from tfdist_ext.sharding.initial_values import InitialValue
-from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.sharding.storage.by_rows import RowsOverWorkers
 from tfdist_ext.sharding.storage.over_workers import WorkerShards
 from tfdist_ext.sharding.variable import along, resized, rows_per_chunk
 from tfdist_ext.step import replica_state
+from tfdist_ext.synchronous.tables.spreading import layout_of_new_table
 from tfdist_ext.synchronous.worker_groups import WorkerGroups
+
+_numbers = itertools.count()
 
 
 class WorkerShardedVariable(WorkerShards):
@@ -40,6 +43,7 @@ class WorkerShardedVariable(WorkerShards):
         ranks = [partition.on(local).rank for local in range(partition.num_local)]
         super().__init__([shard, *others], partition.layout, name, ranks, partition.axis)
         self.shard, self.partition, self.host, self.assigned = shard, partition, partition.host, "nothing"
+        self.number = next(_numbers)
 
     def split(self, value: Any) -> list[tf.Tensor]:
         """See `RowShardedVariable.split`."""
@@ -172,9 +176,7 @@ def create(
         partition = beside.partition
     else:
         assert groups.world is not None
-        partitions = initial.table and initial.table.partitions
-        divide = partitions.layout if partitions else RowLayout.interleaved
-        partition = Partition(groups.world, divide(initial.shape[0], groups.world.num_workers))
+        partition = Partition(groups.world, layout_of_new_table(initial, groups.world))
     duplicates = groups.holding_same_shard(partition.host)
     shards = []
     with tf.init_scope():

@@ -1,5 +1,6 @@
 """A model whose dynamic tables fill up and evict, and its runs under each strategy."""
 
+import contextlib
 from unittest import mock
 
 import keras
@@ -13,6 +14,8 @@ from tests.processes.in_process_cluster import models
 from tests.single_host import oracle
 from tfdist_ext import events
 from tfdist_ext.layers import DynamicEmbedding, ShardedEmbedding, dynamic_embedding
+from tfdist_ext.sharding import stacked_update
+from tfdist_ext.sharding.storage import by_keys
 
 OPTIMIZERS = {
     **fixed.OPTIMIZERS,
@@ -24,6 +27,17 @@ OPTIMIZERS = {
 
 def small_partitions(rows=8):
     return mock.patch.object(dynamic_embedding, "_PARTITION_ROWS", rows)
+
+
+@contextlib.contextmanager
+def without_stacks():
+    """Updates each table by itself. Without a strategy, each is also looked up by itself."""
+
+    def alone(keys):
+        return [[position] for position, _ in enumerate(keys)]
+
+    with mock.patch.object(by_keys, "grouped", alone), mock.patch.object(stacked_update, "grouped", alone):
+        yield
 
 
 def examples(size=41, seed=0):
@@ -82,6 +96,35 @@ class Chained(Ranker):
         return [*first, self.items(ops.argmax(first[0], 1))]
 
 
+class Stacks(Ranker):
+    """Has stacks whose tables differ in capacity, partition size, seed and use."""
+
+    def __init__(self, **options):
+        super().__init__(**options)
+        counting = {"min_count": 2, "eviction": "frequency"}
+        self.more = [
+            *(DynamicEmbedding(capacity, 4, name=f"age{capacity}", **options) for capacity in (3, 13, 40)),
+            DynamicEmbedding(19, 4, name="counting", **counting, **options),
+            DynamicEmbedding(18, 2, eviction=None, name="filling", **options),
+            DynamicEmbedding(6, 4, trainable=False, name="untrained", **options),
+        ]
+        self.more_fixed = [ShardedEmbedding(rows, 4, name=f"rows{rows}", **options) for rows in (1, 300, 3)]
+
+    def features(self, x):
+        ids = x["ids"]
+        # The tables are used in another order than that of their creation.
+        return [
+            *(
+                table(ids[:, i % 3] // 2**57 % table.input_dim - i % 2)
+                for i, table in enumerate(self.more_fixed[::-1])
+            ),
+            *(table(ids[:, i % 3]) for i, table in enumerate(self.more[::-1])),
+            *super().features(x),
+            ops.sum(self.more[1](ids), 1),
+            ops.sum(self.more_fixed[1](ids % 7), 1),
+        ]
+
+
 class InBatchNegatives(Ranker):
     compute_loss = fixed.InBatchNegatives.compute_loss
 
@@ -101,7 +144,7 @@ class TwoUpdates(CustomStep):
     num_updates = 2
 
 
-MODELS = {kind.__name__: kind for kind in (Ranker, Chained, InBatchNegatives, CustomStep, TwoUpdates)}
+MODELS = {kind.__name__: kind for kind in (Ranker, Stacks, Chained, InBatchNegatives, CustomStep, TwoUpdates)}
 
 
 @small_partitions()
@@ -126,7 +169,8 @@ def run(
         lambda event, fields: event == "step_planned" and reasons.append(fields["reason"])
     )
     try:
-        result = oracle.train(strategy, build, dataset(batch_size))
+        with without_stacks() if strategy is None else contextlib.nullcontext():
+            result = oracle.train(strategy, build, dataset(batch_size))
         trained = result.pop("model")
         result["weights"].append(trained.predict(dataset(seed=1), verbose=0))
         result["weights"].append(trained.items.contains(examples()[0]["ids"]).numpy())

@@ -98,7 +98,7 @@ def test_the_hash_table_keeps_its_size_under_eviction_and_is_freed():
     for start in range(0, 2000, 10):
         step(layer, np.arange(start, start + 10))
     assert layer.contains(np.arange(2000)).numpy().nonzero()[0].tolist() == list(range(1920, 2000))
-    handle, _ = index.handles_of(layer.weights[2].value)
+    (handle,) = index.handles_of([layer.weights[2].value])
     keys, _ = tf.raw_ops.LookupTableExportV2(table_handle=handle, Tkeys=tf.int64, Tvalues=tf.int32)
     assert len(keys) == index.num_buckets(80)
     del layer

@@ -44,6 +44,9 @@ def network(where="one device", capacity=80, seed=1, width=3, kind=DynamicEmbedd
     strategy = tfdist_ext.MultiWorkerMirroredStrategy() if where == "workers" else None
     if where == "ps":
         strategy = models.strategy([1, 2], "bounded 0")
+    if where == "workers":  # After another table, this one does not begin on the first worker.
+        with strategy.scope():
+            DynamicEmbedding(1, 1, shard_over_workers=True, name="earlier").build()
     keras.utils.set_random_seed(seed)
     with oracle.scope_of(strategy):
         options = {"min_count": 2, **options} if kind is DynamicEmbedding else options

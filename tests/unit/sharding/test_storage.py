@@ -8,6 +8,8 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.layers import DynamicEmbedding
 from tfdist_ext.sharding.layout import RowLayout
+from tfdist_ext.sharding.lookups.shards import read_here
+from tfdist_ext.sharding.lookups.stacks import Request
 from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.sharding.variable import PartitionedVariable, RowShardedVariable, rows_of_shard
 
@@ -38,11 +40,13 @@ def storage(request):
     return storage_of(variable)
 
 
-def test_located_ids_read_their_rows(storage):
-    owners, rows = storage.locate(tf.constant(IDS))
-    found = [storage.read(int(owner), row[None]) for owner, row in zip(owners, rows, strict=True)]
-    assert all(map(storage.row_spec.is_compatible_with, found))
-    np.testing.assert_array_equal(np.concatenate(found), TABLE[IDS])
+def test_the_ids_of_a_stack_read_their_rows(storage):
+    other = keras.Variable(TABLE)
+    compat.store_in(other, interleaved())
+    request = Request([storage, storage_of(other)], [tf.constant(IDS), tf.constant(IDS[::-2])], [(), ()])
+    (found,) = read_here([request])
+    assert storage.row_spec.is_compatible_with(found)
+    np.testing.assert_array_equal(found, TABLE[[*IDS, *IDS[::-2]]])
 
 
 def test_the_parts_of_a_gradient_match_the_shards_and_join_again(storage):
@@ -67,7 +71,7 @@ def test_keys_get_their_rows_when_the_update_is_prepared():
     gradient = tape.gradient(loss, storage.variable)
     optimizer.build(layer.trainable_variables)
     assert layer.statistics()["occupied"] == 0
-    (by_rows,) = storage.to_rows(optimizer, storage.split(gradient))
+    ((by_rows,),) = storage.to_rows(optimizer, [storage], [storage.split(gradient)])
     assert layer.statistics()["occupied"] == 2
     assert sorted(by_rows.indices.numpy()) == [0, 1]
     assert sorted(by_rows.values.numpy().tolist()) == [[1, 1], [2, 2]]

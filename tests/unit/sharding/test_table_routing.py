@@ -40,8 +40,7 @@ def shard_of(table, layout, rank):
 def test_rows_and_gradients_equal_those_of_whole_tables(size):
     random = np.random.default_rng(size)
     tables = [random.random((rows, 2)) for rows in SIZES]
-    layouts = [RowLayout.interleaved(rows, size) for rows in SIZES]
-    stack = TableStack(layouts)
+    layouts = [RowLayout.interleaved(rows, size).rotated(index) for index, rows in enumerate(SIZES)]
     # Worker 0 has no examples.
     ids = [[random.integers(-n, n, random.integers(30) * bool(rank)) for n in SIZES] for rank in range(size)]
 
@@ -50,19 +49,15 @@ def test_rows_and_gradients_equal_those_of_whole_tables(size):
             ids[group.rank],
             [shard_of(*pair, group.rank) for pair in zip(tables, layouts, strict=True)],
         )
+        stack = TableStack(layouts)
         arguments = np.concatenate(own), np.array(list(map(len, own)))
-        counts, rows, sizes, picks, positions = routing.request_rows(group, [stack], MESSAGES, *arguments)
+        rows, sizes, *rest = routing.request_rows(group, [stack], MESSAGES, *arguments)
         wanted = zip(shards, np.split(rows, sizes.cumsum()[:-1]), strict=True)
-        served = np.concatenate([shard[part] for shard, part in wanted])[picks]
-        found = routing.return_rows(group, counts, served)[0][positions]
-        stacked = np.concatenate(
-            [one % n + start for one, n, start in zip(own, SIZES, stack.starts, strict=True)]
-        )
-        values, rows, sizes, places = routing.send_gradients(group, [stack], found, stacked)
+        (found,) = routing.return_rows(group, np.concatenate([shard[part] for shard, part in wanted]), *rest)
+        values, rows, sizes = routing.send_gradients(group, [stack], found, *arguments)
         gradients = [np.zeros_like(shard) for shard in shards]
-        owners = np.arange(len(SIZES)).repeat(sizes)
-        for value, place in zip(values, places, strict=True):
-            gradients[owners[place]][rows[place]] += value
+        for table, row, value in zip(np.arange(len(SIZES)).repeat(sizes), rows, values, strict=True):
+            gradients[table][row] = value
         return found, gradients
 
     expected = [np.zeros_like(table) for table in tables]

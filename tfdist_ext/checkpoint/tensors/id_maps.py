@@ -12,8 +12,8 @@ from absl import logging
 from tfdist_ext.checkpoint.format.bundle_index import StoredSlice
 from tfdist_ext.checkpoint.tensors.shards import Shard
 from tfdist_ext.sharding.dynamic import directory
-from tfdist_ext.sharding.dynamic.directory import KEY, SCORE, Total
 from tfdist_ext.sharding.dynamic.keys import EMPTY, partition_of
+from tfdist_ext.sharding.dynamic.maps import KEY, SCORE, Total
 from tfdist_ext.sharding.dynamic.table import DynamicTable
 
 
@@ -80,7 +80,7 @@ def _restore_map(
     keys: MapKeys, saved: Sequence[StoredSlice], old_totals: np.ndarray, entries: Shard, totals: Shard
 ) -> _Move:
     count, num_partitions = totals.variable.shape[0], totals.layout.num_rows
-    first = sum(totals.layout.shard_sizes[: totals.index])
+    first = next((block.start for block in totals.layout.blocks_of(totals.index)), num_partitions)
     size, found = entries.layout.num_rows // num_partitions, []
     for stored in saved:
         old = stored.read().numpy()

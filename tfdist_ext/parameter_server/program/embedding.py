@@ -34,7 +34,10 @@ def look_up(original: Callable[[keras.Layer, Any], Any]) -> Callable[[keras.Laye
             # In a loop or a branch, only a whole table has a gradient outside of it.
             if is_large(table) and replica.pulled.reads_here:
                 replica.capture.check_access(table, assigns=False)
-                rows_of = functools.partial(replica.pulled.rows, table)
+                with tf.device(HOST):
+                    ids = ids_lib.as_ids(inputs)
+                rows = ids_lib.look_up(functools.partial(replica.pulled.rows, table), ids)
+                return keras.ops.cast(rows, self.compute_dtype)
         elif not _is_on_servers(table):
             return original(self, inputs)
         elif replica_state.is_trial() and is_large(table):
@@ -46,18 +49,11 @@ def look_up(original: Callable[[keras.Layer, Any], Any]) -> Callable[[keras.Laye
             return original(self, inputs)  # An export of Keras' own layer stays free of assertions.
         # A worker checks and routes IDs on its CPU, where the batch is read and where XLA does not drop assertions.
         is_on_worker = replica is not None and replica.pulled is not None and replica.pulled.reads_here
-        on_host = functools.partial(tf.device, HOST) if is_on_worker else contextlib.nullcontext
-        with on_host():
+        with tf.device(HOST) if is_on_worker else contextlib.nullcontext():
             ids = ids_lib.checked(table, ids_lib.as_ids(inputs))
         if rows_of is None:
             return original(self, ids)
-
-        def read(some: tf.Tensor) -> tf.Tensor:
-            with on_host():
-                some = _non_negative(some, table.shape[0])
-            return rows_of(some)
-
-        rows = ids_lib.look_up(read, ids)
+        rows = ids_lib.look_up(lambda some: rows_of(_non_negative(some, table.shape[0])), ids)
         return keras.ops.cast(rows, self.compute_dtype)
 
     return call

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import keras
 import tensorflow as tf
 
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.parameter_server.variables import device_of_task
-from tfdist_ext.sharding.sparse_gradients import summed
-from tfdist_ext.sharding.storage import storage_of
+from tfdist_ext.sharding.lookups.shards import ShardRouting
+from tfdist_ext.sharding.sparse_gradients import is_distinct, summed
+from tfdist_ext.sharding.storage import Storage, stacks_among, storage_of
 from tfdist_ext.sharding.variable import is_sharded, shards_of
 from tfdist_ext.step.contribution import Contribution, Update
 from tfdist_ext.step.rules import Rule
@@ -77,7 +78,7 @@ class PushLayout:
         self._varying: set[int] = set()
         calls = contribution.applications
         self.applications = [(a.optimizer, list(a.variables)) for a in calls]
-        self.gradient_parts = [list(map(self._add_gradient, a.gradients, a.variables)) for a in calls]
+        self.gradient_parts = [self._add_gradients(a.gradients, a.variables) for a in calls]
         num_gradients = len(self.tensors)
         self.calls = [a.without_tensors() for a in calls]
         self.scale_positions = [None if a.scale is None else self._add(a.scale, FIRST_PS) for a in calls]
@@ -176,29 +177,36 @@ class PushLayout:
         self._devices.append(device)
         return len(self.tensors) - 1
 
-    def _add_gradient(self, gradient, variable):
-        storage = storage_of(variable)
-        storage.check_gradient(gradient)
-        if isinstance(gradient, tf.IndexedSlices):
-            return SparseParts(self._add_rows(gradient, variable, storage))
-        parts = storage.split(tf.ensure_shape(gradient, variable.shape))
-        return DenseParts([self._add(p, s.device) for p, s in zip(parts, storage.shards, strict=True)])
-
-    def _add_rows(self, gradient, variable, storage):
-        ids, values = tf.convert_to_tensor(gradient.indices), tf.convert_to_tensor(gradient.values)
-        # The gradient of a single lookup has distinct IDs already.
-        if not (tf.is_symbolic_tensor(ids) and ids.op.type == "Unique" and ids.value_index == 0):
-            rows = summed(
-                tf.IndexedSlices(tf.reshape(values, [-1, *variable.shape[1:]]), tf.reshape(ids, [-1]))
+    def _add_gradients(
+        self, gradients: Sequence[tf.Tensor | tf.IndexedSlices], variables: Sequence[keras.Variable]
+    ) -> list[Any]:
+        """Returns the `DenseParts` or `SparseParts` of each gradient."""
+        storages, sparse = list(map(storage_of, variables)), []
+        added: dict[int, DenseParts | SparseParts] = {}
+        for index, (storage, gradient) in enumerate(zip(storages, gradients, strict=True)):
+            storage.check_gradient(gradient)
+            if isinstance(gradient, tf.IndexedSlices):
+                sparse.append((index, storage, _distinct_rows(gradient, storage)))
+                continue
+            parts = zip(
+                storage.split(tf.ensure_shape(gradient, storage.variable.shape)), storage.shards, strict=True
             )
-            ids, values = rows.indices, rows.values
-        values.set_shape([None, *variable.shape[1:]])
-        added = [
-            (self._add(part.values, shard.device), self._add(part.indices, shard.device))
-            for part, shard in zip(storage.split(tf.IndexedSlices(values, ids)), storage.shards, strict=True)
-        ]
-        self._varying.update(*added)
-        return added
+            added[index] = DenseParts([self._add(part, shard.device) for part, shard in parts])
+        for same in stacks_among([one[1] for one in sparse], [one[2].dtype for one in sparse]):
+            indices, tables, rows = zip(*(sparse[i] for i in same), strict=True)
+            added.update(zip(indices, self._add_rows(tables, rows), strict=True))
+        return [added[index] for index in range(len(storages))]
+
+    def _add_rows(
+        self, tables: Sequence[Storage], gradients: Sequence[tf.IndexedSlices]
+    ) -> list[SparseParts]:
+        routing, added = ShardRouting(tables, [gradient.indices for gradient in gradients]), {}
+        parts = routing.divided([gradient.values for gradient in gradients])
+        for (index, position), values, rows in zip(routing.shards, parts, routing.wanted, strict=True):
+            device = tables[index].shards[position].device
+            added[index, position] = self._add(values, device), self._add(rows, device)
+        self._varying.update(*added.values())
+        return [SparseParts([added[i, p] for p in range(len(t.shards))]) for i, t in enumerate(tables)]
 
     def _add_update(
         self, update: Update, new: tf.Tensor, initial_value: Callable[[keras.Variable], tf.Tensor]
@@ -212,6 +220,17 @@ class PushLayout:
         position = self._add(new, device)
         change = None if new.dtype == tf.bool else self._add(new - initial_value(variable), device)
         return PushedUpdate(variable, update.rule, position, change)
+
+
+def _distinct_rows(gradient: tf.IndexedSlices, table: Storage) -> tf.IndexedSlices:
+    ids, values = tf.convert_to_tensor(gradient.indices), tf.convert_to_tensor(gradient.values)
+    if not is_distinct(ids):
+        rows = summed(
+            tf.IndexedSlices(tf.reshape(values, [-1, *table.value.shape[1:]]), tf.reshape(ids, [-1]))
+        )
+        ids, values = rows.indices, rows.values
+    values.set_shape([None, *table.value.shape[1:]])
+    return tf.IndexedSlices(values, tf.cast(ids, table.index_dtype))
 
 
 class ReceivedPush:

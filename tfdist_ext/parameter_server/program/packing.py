@@ -3,7 +3,7 @@
 A message between two tasks costs the same whether it carries 40 bytes or 40 kB, and so does every tensor that the
 chief has to keep track of. Tensors that go to, or come from, one task are joined end to end, whatever their dtypes:
 each is looked at as elements of the shortest one. Large ones go by themselves, because joining copies them. The rows
-and IDs of embedding tables, whose number varies, form a second message that starts with their lengths.
+and IDs of embedding tables, whose number varies, form a second message that starts with their numbers of rows.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ import dataclasses
 from collections.abc import Collection, Sequence
 
 import tensorflow as tf
+
+from tfdist_ext.sharding.stacking import Parts, grouped, joined
 
 _PACK_BELOW_BYTES = 512 << 10
 
@@ -65,14 +67,14 @@ class Packing:
         self.specs = list(specs)
         wanted = [None] * len(self.specs) if transfer_dtypes is None else transfer_dtypes
         self._dtypes = [_as_sent(spec.dtype, bucket) for spec, bucket in zip(self.specs, wanted, strict=True)]
-        joined: dict[tuple[str, bool], list[int]] = {}
+        by_kind: dict[tuple[str, bool], list[int]] = {}
         alone: list[Group] = []
         for position, (spec, device) in enumerate(zip(specs, devices, strict=True)):
             small = (
                 spec.shape.is_fully_defined() and spec.shape.num_elements() * spec.dtype.size < below_bytes
             )
             if position in varying or (small and spec.dtype != tf.string):
-                joined.setdefault((device, position in varying), []).append(position)
+                by_kind.setdefault((device, position in varying), []).append(position)
             else:
                 alone.append(Group(device, self._dtypes[position], (position,), joined=False))
         self.groups = [
@@ -83,7 +85,7 @@ class Packing:
                 joined=True,
                 is_varying=is_varying,
             )
-            for (device, is_varying), members in joined.items()
+            for (device, is_varying), members in by_kind.items()
         ] + alone
 
     @property
@@ -118,12 +120,12 @@ class Packing:
             tensors: All tensors.
             tail: Vectors of the group's dtype that are appended, for instance to say a number by a length.
         """
+        if group.is_varying:
+            return self._pack_varying(group, tensors)
         buckets = [_cast(tensors[position], self._dtypes[position]) for position in group.members]
         if not group.joined:
             return buckets[0]
         flat = [_seen_as(bucket, group.dtype) for bucket in buckets] + list(tail)
-        if group.is_varying:
-            flat.insert(0, _seen_as(tf.concat(tf.shape_n(flat, tf.int64), 0), group.dtype))
         return flat[0] if len(flat) == 1 else tf.concat(flat, axis=0)
 
     def unpack(self, buckets: Sequence[tf.Tensor]) -> list[tf.Tensor]:
@@ -148,13 +150,10 @@ class Packing:
             position = group.members[0]
             return [_cast(bucket, self.specs[position].dtype)]
         if group.is_varying:
-            start = _header_length(group)
-            header = _seen_again(bucket[:start], tf.int64, tf.TensorShape([len(group.members)]))
-            parts = tf.split(bucket, tf.concat([[start], header], 0), num=1 + len(group.members))[1:]
-        else:
-            lengths = self._lengths(group)
-            has_tail = bucket.shape[0] != sum(lengths)
-            parts = tf.split(bucket, [*lengths, -1] if has_tail else lengths)
+            return self._unpack_varying(group, bucket)
+        lengths = self._lengths(group)
+        has_tail = bucket.shape[0] != sum(lengths)
+        parts = tf.split(bucket, [*lengths, -1] if has_tail else lengths)
         members = []
         for position, part in zip(group.members, parts, strict=False):
             spec = self.specs[position]
@@ -172,6 +171,33 @@ class Packing:
         index, lengths, spec = group.members.index(position), self._lengths(group), self.specs[position]
         part = bucket[sum(lengths[:index]) : sum(lengths[: index + 1])]
         return _cast(_seen_again(part, self._dtypes[position], spec.shape), spec.dtype)
+
+    def _stacks(self, group: Group) -> list[list[int]]:
+        """Returns the members of a varying group that are converted as one tensor."""
+        kinds = grouped((self.specs[member], self._dtypes[member]) for member in group.members)
+        return [[group.members[index] for index in same] for same in kinds]
+
+    def _pack_varying(self, group: Group, tensors: Sequence[tf.Tensor]) -> tf.Tensor:
+        stacks = [([tensors[m] for m in same], self._dtypes[same[0]]) for same in self._stacks(group)]
+        header = joined([Parts.of(own).lengths for own, _ in stacks])
+        contents = [header, *(_cast(joined(own), dtype) for own, dtype in stacks)]
+        return tf.concat([_seen_as(tensor, group.dtype) for tensor in contents], 0)
+
+    def _unpack_varying(self, group: Group, bucket: tf.Tensor) -> list[tf.Tensor]:
+        stacks, start = self._stacks(group), _header_length(group)
+        header = _seen_again(bucket[:start], tf.int64, tf.TensorShape([len(group.members)]))
+        lengths = tf.split(header, list(map(len, stacks)))
+        members: dict[int, tf.Tensor] = {}
+        kinds = [(self.specs[same[0]], self._dtypes[same[0]]) for same in stacks]
+        sizes = [
+            tf.reduce_sum(own) * (spec.shape[1:].num_elements() * dtype.size // group.dtype.size)
+            for own, (spec, dtype) in zip(lengths, kinds, strict=True)
+        ]
+        _, *contents = tf.split(bucket, tf.stack([tf.constant(start, tf.int64), *sizes]), num=1 + len(sizes))
+        for same, own, (spec, dtype), content in zip(stacks, lengths, kinds, contents, strict=True):
+            whole = _cast(_seen_again(content, dtype, spec.shape), spec.dtype)
+            members.update(zip(same, Parts(own).split(whole), strict=True))
+        return [members[member] for member in group.members]
 
     def _lengths(self, group: Group) -> list[int]:
         return [

@@ -15,6 +15,9 @@ from tfdist_ext.parameter_server.program.logs import IS_TIMED
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.parameter_server.program.row_exchange import RowExchange
 from tfdist_ext.parameter_server.program.worker_device import HOST
+from tfdist_ext.sharding.lookups import rows as rows_lib
+from tfdist_ext.sharding.lookups.batch import Batch
+from tfdist_ext.sharding.lookups.stacks import Found, Lookup
 from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.sharding.variable import is_sharded, join_shards, layout_of, shards_of
 
@@ -91,9 +94,10 @@ class Pulled:
         self._values = {id(v): value for v, value in zip(plan.variables, values, strict=True)}
         self.large_read: list = []
         self.touched: list[keras.Variable] = []
-        self.row_bytes: list[tf.Tensor] = []
+        self._exchange = RowExchange(plan.transfer_dtype, self._here)
+        self.row_bytes = self._exchange.num_bytes
         self.varying: list[tf.Tensor] = []
-        self._exchange: RowExchange | None = None
+        self._batch: Batch | None = None
 
     @property
     def reads_here(self) -> bool:
@@ -151,45 +155,29 @@ class Pulled:
         bucket = self._plan.transfer_dtype
         return tf.cast(value, bucket) if bucket is not None and value.dtype.is_floating else value
 
-    def rows(self, variable, ids: tf.Tensor) -> tf.Tensor:
-        """Looks up rows of a table; only those travel, each once, and so do their gradients.
+    def rows(self, variable: keras.Variable, ids: tf.Tensor) -> tf.Tensor:
+        """Looks up and validates IDs of any shape in a large or sharded table. Each row and gradient travels once."""
 
-        Args:
-            variable: Keras variable of shape [rows, ...] that is large or sharded.
-            ids: Integer tensor of valid, non-negative row numbers.
+        def rows_of(flat: tf.Tensor) -> tf.Tensor:
+            lookup = Lookup(storage_of(variable), flat)
+            return rows_lib.rows_of(lookup, self.find(lookup), variable.trainable)
 
-        Returns:
-            Tensor of shape `ids.shape + variable.shape[1:]`.
-        """
+        return rows_lib.in_shape_of(ids, rows_of, HOST)
+
+    def find(self, lookup: Lookup) -> Found:
+        """Returns the result of a lookup, in an exchange with other lookups if possible."""
         with compat.no_recording(), tf.device(HOST):
-            unique, positions = tf.unique(tf.reshape(ids, [-1]))
-            rows = self.fetch(variable, unique)
-        if variable.trainable:
-            shape = tf.constant(variable.shape.as_list(), unique.dtype)
-            compat.record_row_read(
-                compat.stored(variable),
-                rows,
-                lambda dy: tf.IndexedSlices(tf.convert_to_tensor(dy), unique, shape),
-            )
-        looked_up = tf.gather(rows, positions)
-        if ids.shape.rank != 1:
-            looked_up = tf.reshape(looked_up, tf.concat([tf.shape(ids), variable.shape[1:]], axis=0))
-        looked_up.set_shape(ids.shape.concatenate(variable.shape[1:]))
-        return looked_up
-
-    def fetch(self, variable: keras.Variable, ids: tf.Tensor) -> tf.Tensor:
-        """Returns the result of `RowExchange.add`, in an exchange with other lookups if possible."""
-        with tf.device(HOST):
-            if self._exchange is None or self._exchange.dependents.include_any([ids]):
+            if self._batch is None or not self._batch.accepts(lookup):
                 self.complete_lookups()
-                self._exchange = RowExchange(self._plan.transfer_dtype, self._here)
-            self.varying.append(self._exchange.add(variable, ids))
-        self.touched.append(variable)
-        return self.varying[-1]
+                self._batch = Batch(self._exchange, tf.no_op())
+            found = self._batch.add(lookup)
+        self.varying.append(found.rows)
+        self.touched.append(lookup.table.variable)
+        return found
 
     def complete_lookups(self) -> None:
-        """Builds the exchange for the calls of `rows` so far. Must be called after the step."""
-        exchange, self._exchange = self._exchange, None
-        if exchange is not None:
-            with tf.control_dependencies(None), compat.no_recording(), tf.device(HOST):
-                self.row_bytes.append(exchange.build())
+        """Builds the exchange for the calls of `find` so far. Must be called after the step."""
+        batch, self._batch = self._batch, None
+        if batch is not None:
+            with tf.device(HOST):
+                batch.build()

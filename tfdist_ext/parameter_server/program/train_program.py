@@ -31,7 +31,7 @@ from tfdist_ext.parameter_server.program.layout import FIRST_PS, ReceivedPush
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import is_sharded
 from tfdist_ext.sharding import row_update, sparse_gradients
-from tfdist_ext.sharding.storage import storage_of
+from tfdist_ext.sharding.storage import storage_of, to_rows
 
 # A function for one count of pushes runs a little faster than the loop that serves all counts, but its graph grows with
 # the count. Only small rounds get one, and complete rounds up to a larger size.
@@ -251,12 +251,12 @@ class TrainProgram(WorkerComputation):
     def _apply_one(self, application, received, shares, factor, kept, is_fresh):
         _, variables = self.layout.applications[application]
         parts, whole, call = {}, [], self.layout.calls[application]
-        for index, storage in enumerate(map(storage_of, variables)):
-            per_shard = aggregation.sum_gradients(received, shares, application, index)
-            # Each push, and their sum, has every row or key once.
-            for part in (part for part in per_shard if isinstance(part, tf.IndexedSlices)):
-                sparse_gradients.distinct(part.indices)
-            per_shard = storage.to_rows(call.optimizer, per_shard)
+        storages = list(map(storage_of, variables))
+        sums = [aggregation.sum_gradients(received, shares, application, i) for i in range(len(variables))]
+        # Each push, and their sum, has every row or key once.
+        for part in (part for own in sums for part in own if isinstance(part, tf.IndexedSlices)):
+            sparse_gradients.distinct(part.indices)
+        for storage, per_shard in zip(storages, to_rows(call.optimizer, storages, sums), strict=True):
             gradient = storage.join_rows(per_shard)
             parts[id(gradient)] = per_shard
             whole.append(gradient)

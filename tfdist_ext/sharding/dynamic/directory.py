@@ -1,50 +1,31 @@
-"""Assigns rows to keys, and evicts keys, in the partitions of one shard.
-
-The state is two int64 variables, whose format is part of checkpoints:
-
-    entries [rows, 3]       KEY     the key that has the row; 0 if the row is free
-                            SCORE   count << 32 | the last step with the key
-                            ORDER   entry `i` names the row `i + ORDER`. A partition hands out rows in this order.
-    totals [partitions, 8]  the columns of `Total`
-"""
+"""Assigns rows to keys, and evicts keys, in the partitions of a stack of shards."""
 
 from __future__ import annotations
 
-import enum
 import functools
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import tensorflow as tf
 
-from tfdist_ext.sharding.dynamic import keys as keys_lib
-from tfdist_ext.sharding.dynamic.index import Index
+from tfdist_ext.sharding.dynamic.maps import ORDER, PRIME, SCORE, Handles, Maps, Total
+from tfdist_ext.sharding.stacking import Parts, positions_of, stable_order
 
-ENTRY_WIDTH = 3
-KEY, SCORE, ORDER = range(ENTRY_WIDTH)
 # The score of a count of one.
 ONCE = 2**32
 # A partition that lacks room frees at least one row in so many, which spreads the cost of ranking its rows.
 EVICTION_FRACTION = 32
-_PRIME = 2**31 - 1
-
-Prepare = Callable[[tf.Tensor, tf.Tensor], Sequence[tf.Operation]]
 
 
-class Total(enum.IntEnum):
-    """The columns of `totals`."""
+class Keys(NamedTuple):
+    """The keys of all shards, and which are whose."""
 
-    OCCUPIED = 0
-    ADMISSIONS = 1
-    EVICTIONS = 2
-    REJECTIONS = 3
-    """Keys that got no row because their partition was full."""
-    BASE_COUNT = 4
-    """The highest count that was evicted by frequency. New keys start above it, so that old counts are overtaken."""
-    STEP = 5
-    DIGEST = 6
-    """A hash of all admissions, from which `Index` derives its version."""
-    SEED = 7
+    values: tf.Tensor
+    parts: Parts
+
+    def take(self, positions: tf.Tensor) -> Keys:
+        """Returns the keys at ascending int64 positions."""
+        return Keys(tf.gather(self.values, positions), self.parts.among(positions))
 
 
 class Found(NamedTuple):
@@ -56,186 +37,162 @@ class Found(NamedTuple):
     order: tf.Tensor
 
 
-class Handles(NamedTuple):
-    """The resources of a shard's map.
+class Admitted(NamedTuple):
+    """The positions of the keys that got a row, those rows, and how many keys each shard has rejected."""
 
-    Attributes:
-        entries: The variable of the entries.
-        totals: The variable of the totals.
-        index: The hash table.
-        mutex: See `Index`.
-        geometry: The rows of a partition, the shard's first partition, the partitions of all shards, and the buckets.
-    """
+    positions: tf.Tensor
+    rows: tf.Tensor
+    rejections: tf.Tensor
 
-    entries: tf.Tensor
-    totals: tf.Tensor
-    index: tf.Tensor
-    mutex: tf.Tensor | None
-    geometry: tf.Tensor
+
+Prepare = Callable[[Keys, tf.Tensor], Sequence[tf.Operation]]
 
 
 class Directory:
-    """The operations on a shard's map within a `tf.function`, which keeps those on one resource in order.
+    """One lookup or one update of some maps, within a `tf.function`.
 
     Attributes:
-        index: The hash table.
+        maps: The maps.
+        totals: Their totals when this object was created.
     """
 
     def __init__(self, handles: Handles):
-        self._handles = handles
-        self._size, self._first, self._num_partitions, num_buckets = tf.unstack(handles.geometry, 4)
-        self.index = Index(
-            handles.index, handles.mutex, num_buckets, self._contents, lambda: _version(self.totals())
-        )
+        self.maps = Maps(handles)
+        self.totals = self.maps.totals()
 
-    def totals(self) -> tf.Tensor:
-        """Reads the totals."""
-        return _read(self._handles.totals, len(Total))
+    def seeds(self, keys: Keys) -> tf.Tensor:
+        """Returns the seed of each key's table."""
+        return tf.gather(self.maps.of_shards(self.totals, Total.SEED), keys.parts.owners())
 
-    def has_room(self, keys: tf.Tensor) -> tf.Tensor:
+    def has_room(self, keys: Keys) -> tf.Tensor:
         """Returns whether the partition of each key has a free row."""
-        return tf.gather(self.totals()[:, Total.OCCUPIED] < self._size, self._partitions_of(keys))
+        partitions = self.maps.partitions_of(keys.values, keys.parts.owners())
+        return tf.gather(self.totals[:, Total.OCCUPIED] < self.maps.sizes, partitions)
 
-    def check(self, keys: tf.Tensor, rows: tf.Tensor) -> Found:
-        """Completes the result of `index.find`."""
-        stored, scores, order = tf.unstack(self._gather(rows), axis=1)
-        is_known = tf.equal(stored, keys)
+    def check(self, keys: Keys, rows: tf.Tensor) -> Found:
+        """Completes the result of `Maps.find`."""
+        stored, scores, order = tf.unstack(self.maps.gather(rows, keys.parts), axis=1)
+        is_known = tf.equal(stored, keys.values)
         return Found(rows, is_known, tf.bitwise.right_shift(scores, 32) * tf.cast(is_known, tf.int64), order)
 
-    def find(self, keys: tf.Tensor) -> Found:
-        """Looks up keys of this shard."""
-        return self.check(keys, self.index.find(keys))
+    def find(self, keys: Keys) -> Found:
+        """Looks up keys."""
+        return self.check(keys, self.maps.find(*keys))
 
     def record(
-        self,
-        keys: tf.Tensor,
-        eviction: str | None,
-        select: Callable[[tf.Tensor], tf.Tensor] | None,
-        prepare: Prepare,
-    ) -> tf.Tensor:
-        """Counts a step that contains distinct keys, and admits new ones. Returns their rows, or -1 for none.
+        self, keys: Keys, eviction: str | None, select: Callable[[Keys], tf.Tensor] | None, prepare: Prepare
+    ) -> tuple[tf.Tensor, tf.Tensor]:
+        """Counts a step that contains distinct keys, and admits new ones. The caller holds the mutexes.
 
         Args:
             keys: The keys.
             eviction: "age", "frequency" or None.
             select: Given the unknown keys, returns which of them to admit; None for all.
             prepare: Given the admitted keys and their rows, returns what must run before lookups find them.
+
+        Returns:
+            After all writes: the row of each key or -1, and the number of keys that each shard has rejected.
         """
+        self.maps.refresh(self.totals, is_updating=True)
+        found = self.find(keys)
+        self._count(keys, found, found.counts + 1)
+        unknown = positions_of(~found.is_known)
+        if select is not None:
+            unknown = tf.gather(unknown, positions_of(select(keys.take(unknown))))
+        positions, rows, rejections = self._admit(keys.take(unknown), eviction, prepare)
+        known = tf.where(found.is_known, found.rows, -1)
+        return tf.tensor_scatter_nd_update(known, tf.gather(unknown, positions)[:, None], rows), rejections
 
-        def update() -> tf.Tensor:
-            found = self.find(keys)
-            self._count(keys, found, found.counts + 1)
-            unknown = positions_of(~found.is_known)
-            if select is not None:
-                unknown = tf.gather(unknown, positions_of(select(tf.gather(keys, unknown))))
-            admitted, rows = self._admit(tf.gather(keys, unknown), eviction, prepare)
-            known = tf.where(found.is_known, tf.cast(found.rows, tf.int64), -1)
-            return tf.tensor_scatter_nd_update(known, tf.gather(unknown, admitted)[:, None], rows)
+    def count_up_to(self, keys: Keys, limit: int) -> tf.Tensor:
+        """Like `record`. Returns which keys have reached `limit`; their counts start anew."""
+        self.maps.refresh(self.totals, is_updating=True)
+        found = self.find(keys)
+        counts = found.counts + 1
+        self._count(keys, found, counts * tf.cast(counts < limit, tf.int64))
+        admitted = self._admit(keys.take(positions_of(~found.is_known)), "age", lambda *_: [])
+        with tf.control_dependencies([admitted.rows]):
+            return counts >= limit
 
-        return self.index.updating(update)
+    def _steps(self, shards: tf.Tensor) -> tf.Tensor:
+        return tf.gather(self.maps.of_shards(self.totals, Total.STEP) + 1, shards)
 
-    def count_up_to(self, keys: tf.Tensor, limit: int) -> tf.Tensor:
-        """Counts a step that contains distinct keys. Returns which have reached `limit`; their counts start anew."""
+    def _count(self, keys: Keys, found: Found, counts: tf.Tensor) -> None:
+        known, scores = positions_of(found.is_known), counts * ONCE + self._steps(keys.parts.owners())
+        entries = tf.gather(tf.stack([keys.values, scores, found.order], 1), known)
+        self.maps.write(tf.gather(found.rows, known), keys.parts.among(known), entries)
 
-        def update() -> tf.Tensor:
-            found = self.find(keys)
-            counts = found.counts + 1
-            self._count(keys, found, counts * tf.cast(counts < limit, tf.int64))
-            _, rows = self._admit(tf.gather(keys, positions_of(~found.is_known)), "age", lambda *_: [])
-            with tf.control_dependencies([rows]):
-                return counts >= limit
-
-        return self.index.updating(update)
-
-    def _count(self, keys: tf.Tensor, found: Found, counts: tf.Tensor) -> None:
-        known, scores = positions_of(found.is_known), counts * ONCE + (self.totals()[0, Total.STEP] + 1)
-        self._write(*(tf.gather(column, known) for column in (found.rows, keys, scores, found.order)))
-
-    def _admit(self, keys: tf.Tensor, eviction: str | None, prepare: Prepare) -> tuple[tf.Tensor, tf.Tensor]:
-        """Returns the positions of the keys that get a row, and their rows, after all writes of the update."""
-        columns = dict(zip(Total, tf.unstack(self.totals(), axis=1), strict=True))
-        occupied, base, step = columns[Total.OCCUPIED], columns[Total.BASE_COUNT], columns[Total.STEP][0] + 1
+    def _admit(self, new: Keys, eviction: str | None, prepare: Prepare) -> Admitted:
+        """Gives rows to keys. The rows of the result wait for all writes of the update."""
+        maps, columns = self.maps, dict(zip(Total, tf.unstack(self.totals, axis=1), strict=True))
+        occupied, base, count = columns[Total.OCCUPIED], columns[Total.BASE_COUNT], tf.size(maps.sizes)
         # In sorted order, the result does not depend on the order of the batch or on the number of workers.
-        keys, positions = tf.math.top_k(keys, tf.size(keys))
-        partitions = self._partitions_of(keys)
-        needed = tf.math.unsorted_segment_sum(tf.ones_like(keys), partitions, tf.size(base))
+        shards, positions = new.parts.owners(), tf.math.top_k(new.values, tf.size(new.values)).indices
+        if maps.count > 1:
+            positions = tf.gather(positions, stable_order(tf.gather(shards, positions)))
+        keys = tf.gather(new.values, positions)
+        partitions = maps.partitions_of(keys, shards)
+        needed = tf.math.unsorted_segment_sum(tf.ones_like(keys), partitions, count)
         if eviction is not None:
-            full = tf.where(occupied + needed > self._size)
-            evict = functools.partial(self._evict, full, needed, occupied, base, step, eviction)
+            full = positions_of(occupied + needed > maps.sizes)
+            evict = functools.partial(self._evict, full, needed, occupied, base, eviction)
             occupied, base = tf.cond(tf.size(full) > 0, evict, lambda: (occupied, base))
-        granted = tf.minimum(needed, self._size - occupied)
-        starts = tf.cumsum(needed, exclusive=True, reverse=True)
-        turns = tf.range(tf.size(keys, tf.int64)) + tf.gather(occupied - starts, partitions)
-        fitting = positions_of(turns < self._size)
-        keys, positions, partitions, turns = (
-            tf.gather(x, fitting) for x in (keys, positions, partitions, turns)
+        granted, numbers = tf.minimum(needed, maps.sizes - occupied), tf.range(tf.size(keys, tf.int64))
+        starts = tf.math.unsorted_segment_min(numbers, partitions, count)
+        turns = numbers - tf.gather(starts, partitions)
+        fitting = positions_of(turns < tf.gather(granted, partitions))
+        keys, positions, partitions, turns, shards = (
+            tf.gather(x, fitting) for x in (keys, positions, partitions, turns, shards)
         )
-        turns += partitions * self._size
-        rows = turns + self._gather(turns)[:, ORDER]
+        parts, first_rows = new.parts.among(fitting), tf.gather(maps.first_rows, partitions)
+        turns += first_rows + tf.gather(occupied, partitions)
+        rows = turns + maps.gather(turns, parts)[:, ORDER]
         # Reading waits for the eviction, so no lookup finds an evicted key in a row that has been reset.
-        with tf.control_dependencies(prepare(keys, rows)):
-            scores = (tf.gather(base, partitions) + 1) * ONCE + step
-            written = self._write(rows, keys, scores, self._gather(rows)[:, ORDER])
-        changes = digests_of(keys, rows % self._size, partitions, tf.size(base))
+        with tf.control_dependencies([tf.group(prepare(Keys(keys, parts), rows))]):
+            scores = (tf.gather(base, partitions) + 1) * ONCE + self._steps(shards)
+        written = maps.write(rows, parts, tf.stack([keys, scores, maps.gather(rows, parts)[:, ORDER]], 1))
+        changes = digests_of(keys, rows - first_rows, partitions, count)
         columns[Total.EVICTIONS] += columns[Total.OCCUPIED] - occupied
         columns[Total.ADMISSIONS] += granted
         columns[Total.REJECTIONS] += needed - granted
         columns[Total.STEP] += 1
-        columns[Total.DIGEST] = (columns[Total.DIGEST] * 48271 + changes) % _PRIME
+        columns[Total.DIGEST] = (columns[Total.DIGEST] * 48271 + changes) % PRIME
         columns |= {Total.OCCUPIED: occupied + granted, Total.BASE_COUNT: base}
-        totals = tf.stack(list(columns.values()), axis=1)
-        with tf.control_dependencies([written]):
-            indexed = self.index.insert(keys, rows, _version(totals))
-        with tf.control_dependencies([indexed]):
-            assigned = tf.raw_ops.AssignVariableOp(resource=self._handles.totals, value=totals)
-        with tf.control_dependencies([assigned]):
-            return positions, tf.identity(rows)
+        with tf.control_dependencies([tf.group(written)]):
+            totals = tf.stack(list(columns.values()), axis=1)
+        rejections = tf.math.unsorted_segment_sum(needed - granted, maps.shard_of, maps.count)
+        with tf.control_dependencies([maps.commit(keys, rows, shards, totals)]):
+            return Admitted(positions, tf.identity(rows), rejections)
 
     def _evict(
-        self,
-        full: tf.Tensor,
-        needed: tf.Tensor,
-        occupied: tf.Tensor,
-        base: tf.Tensor,
-        step: tf.Tensor,
-        eviction: str,
+        self, full: tf.Tensor, needed: tf.Tensor, occupied: tf.Tensor, base: tf.Tensor, eviction: str
     ) -> tuple[tf.Tensor, tf.Tensor]:
-        """Frees rows of the partitions `full`, of shape `[n, 1]`. Returns the new `OCCUPIED` and `BASE_COUNT`."""
-        size, firsts = self._size, full * self._size
-        scores = self._gather(firsts + tf.range(size))[:, :, SCORE]
-        is_in_step = tf.equal(tf.bitwise.bitwise_and(scores, ONCE - 1), step)
-        ranks = tf.where(is_in_step, tf.int64.max, ranks_of(scores, eviction))
+        """Frees rows of the partitions `full`. Returns the new `OCCUPIED` and `BASE_COUNT`."""
+        maps, shards, full = self.maps, tf.gather(self.maps.shard_of, full), full[:, None]
+        size, firsts = tf.gather(maps.sizes, full), tf.gather(maps.first_rows, full)
+        # Smaller partitions are padded with their last row.
+        numbers = tf.range(tf.reduce_max(size))
+        entries = maps.gather(firsts + tf.minimum(numbers, size - 1), Parts.of_owners(shards, maps.count))
+        scores = entries[:, :, SCORE]
+        is_in_step = tf.equal(tf.bitwise.bitwise_and(scores, ONCE - 1), self._steps(shards)[:, None])
+        ranks = tf.where(is_in_step | (numbers >= size), tf.int64.max, ranks_of(scores, eviction))
         wanted = tf.clip_by_value(tf.gather(needed, full), size // EVICTION_FRACTION, size)
         # Free rows rank lowest, and there are fewer of them than wanted, so all of them are among these.
         lowest, places = tf.math.top_k(-ranks, tf.cast(tf.reduce_max(wanted), tf.int32))
         numbers = tf.range(tf.shape(lowest, tf.int64)[1])
         is_freed = (numbers < wanted) & (lowest > -tf.int64.max)
         freed, chosen = tf.cast(is_freed, tf.int64), tf.where(is_freed)
-        left = size - tf.reduce_sum(freed, 1)
+        left = size[:, 0] - tf.reduce_sum(freed, 1)
         rows = tf.gather_nd(firsts + tf.cast(places, tf.int64), chosen)
         turns = tf.gather_nd(firsts + left[:, None] + numbers, chosen)
-        self._write(rows, tf.zeros_like(rows), tf.zeros_like(rows), self._gather(rows)[:, ORDER])
-        self._write(turns, *tf.unstack(self._gather(turns), axis=1)[:ORDER], rows - turns)
+        parts = Parts.of_owners(tf.gather(shards, chosen[:, 0]), maps.count)
+        order = tf.gather_nd(tf.gather(entries, places, batch_dims=1)[:, :, ORDER:], chosen)
+        maps.write(rows, parts, tf.pad(order, [[0, 0], [ORDER, 0]]))
+        maps.write(
+            turns, parts, tf.concat([maps.gather(turns, parts)[:, :ORDER], (rows - turns)[:, None]], 1)
+        )
         if eviction == "frequency":
             base = tf.tensor_scatter_nd_max(base, full, tf.reduce_max(-lowest * freed, 1) // ONCE)
         return tf.tensor_scatter_nd_update(occupied, full, left), base
-
-    def _partitions_of(self, keys: tf.Tensor) -> tf.Tensor:
-        return keys_lib.partition_of(keys, self._num_partitions) - self._first
-
-    def _gather(self, rows: tf.Tensor) -> tf.Tensor:
-        entries = tf.raw_ops.ResourceGather(resource=self._handles.entries, indices=rows, dtype=tf.int64)
-        entries.set_shape([*[None] * rows.shape.rank, ENTRY_WIDTH])
-        return entries
-
-    def _write(self, rows: tf.Tensor, *columns: tf.Tensor) -> tf.Operation:
-        entries = tf.stack(columns, axis=1)
-        return tf.raw_ops.ResourceScatterUpdate(resource=self._handles.entries, indices=rows, updates=entries)
-
-    def _contents(self) -> tuple[tf.Tensor, tf.Tensor]:
-        keys = _read(self._handles.entries, ENTRY_WIDTH)[:, KEY]
-        rows = positions_of(tf.not_equal(keys, keys_lib.EMPTY))
-        return tf.gather(keys, rows), rows
 
 
 def ranks_of(scores: tf.Tensor, eviction: str | None) -> tf.Tensor:
@@ -249,21 +206,5 @@ def digests_of(
     keys: tf.Tensor, places: tf.Tensor, partitions: tf.Tensor, count: int | tf.Tensor
 ) -> tf.Tensor:
     """Returns a hash of the keys in each of `count` partitions, and of their places in it."""
-    hashes = tf.bitwise.bitwise_and(keys, _PRIME) * (places + 1) % _PRIME
-    return tf.math.unsorted_segment_sum(hashes, partitions, count) % _PRIME
-
-
-def positions_of(mask: tf.Tensor) -> tf.Tensor:
-    """Returns the positions at which a vector is true."""
-    return tf.reshape(tf.where(mask), [-1])
-
-
-def _read(handle: tf.Tensor, width: int) -> tf.Tensor:
-    value = tf.raw_ops.ReadVariableOp(resource=handle, dtype=tf.int64)
-    value.set_shape([None, width])
-    return value
-
-
-def _version(totals: tf.Tensor) -> tf.Tensor:
-    """Returns a positive number that changes with the keys of the shard."""
-    return tf.cast(tf.reduce_sum(totals[:, Total.DIGEST]) % (_PRIME - 1) + 1, tf.int32)
+    hashes = tf.bitwise.bitwise_and(keys, PRIME) * (places + 1) % PRIME
+    return tf.math.unsorted_segment_sum(hashes, partitions, count) % PRIME

@@ -1,16 +1,19 @@
-"""The functions that look up and update a shard. All tables with equal rules share their graphs."""
+"""The functions that look up and update a stack of shards. All stacks of equal size and rules share their graphs."""
 
 from __future__ import annotations
 
-import concurrent.futures
 import functools
-from collections.abc import Callable, Hashable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import tensorflow as tf
 
+from tfdist_ext.sharding.dynamic import index
 from tfdist_ext.sharding.dynamic import keys as keys_lib
-from tfdist_ext.sharding.dynamic.directory import Directory, Handles, Total, positions_of
+from tfdist_ext.sharding.dynamic.directory import Directory, Keys
+from tfdist_ext.sharding.dynamic.maps import Handles, scatter
+from tfdist_ext.sharding.dynamic.shared import shared
+from tfdist_ext.sharding.stacking import Parts, positions_of
 
 # The status of a key in the result of `completed`. Any other key has 0.
 DUE, KNOWN = 1, 2
@@ -24,74 +27,38 @@ class Rules(NamedTuple):
     initial_rows: keys_lib.InitialRows
 
 
-def _shared(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Traces a function once for each value of its first argument, and keeps it out of its callers' graphs.
-
-    Inlined, these hundreds of operations would be traced and optimized again for each table, shard and replica.
-    """
-    traces: dict[Hashable, Any] = {}
-
-    def trace(static: Hashable, specs: Any) -> Any:
-        def bound(*arguments: Any) -> Any:
-            return function(static, *arguments)
-
-        bound.__name__ = f"dynamic_table_{function.__name__}"
-        traced = tf.function(bound, autograph=False, experimental_attributes={"_noinline": True})
-        return traced.get_concrete_function(*specs)
-
-    def spec_of(tensor: tf.Tensor | None) -> tf.TensorSpec | None:
-        if tensor is None:
-            return None
-        shape = () if tensor.dtype == tf.resource else tensor.shape
-        return tf.TensorSpec([None, *shape[1:]] if len(shape) else [], tensor.dtype)
-
-    @functools.wraps(function)
-    def call(static: Hashable, *arguments: Any) -> Any:
-        specs = tf.nest.map_structure(spec_of, arguments)
-        key = static, *tf.nest.flatten(specs)
-        if key not in traces:
-            # In another thread, no graph, device, strategy or tape of the caller applies.
-            with concurrent.futures.ThreadPoolExecutor(1) as executor:
-                traces[key] = executor.submit(trace, static, specs).result()
-        return traces[key](*tf.nest.map_structure(_opaque, arguments))
-
-    return call
-
-
-def _opaque(tensor: Any) -> Any:
-    """Hides a constant, for which Grappler would make a copy of the function."""
-    is_constant = tf.is_symbolic_tensor(tensor) and tensor.op.type == "Const"
-    return tf.compat.v1.placeholder_with_default(tensor, tensor.shape) if is_constant else tensor
-
-
-@_shared
-def rows_of(_: tuple[()], maps: Sequence[Handles], keys: tf.Tensor) -> tf.Tensor:
-    """Returns a row for each key, which is the key's if it has one."""
+@shared
+def rows_of(_: tuple[()], maps: Sequence[Handles], keys: tf.Tensor, lengths: tf.Tensor) -> tf.Tensor:
+    """Returns a row for each key, which is the key's if it has one. `lengths` has the number of each shard's keys."""
     directories = list(map(Directory, maps))
     for directory in directories:
-        directory.index.refresh()
-    return tf.cast(directories[0].index.find(keys), tf.int64)
+        directory.maps.refresh(directory.totals, is_updating=False)
+    return directories[0].maps.find(*_keys(maps, keys, lengths))
 
 
-@_shared
+@shared
 def completed(
-    rules: Rules, maps: Sequence[Handles], keys: tf.Tensor, rows: tf.Tensor, values: tf.Tensor
+    rules: Rules,
+    maps: Sequence[Handles],
+    keys: tf.Tensor,
+    lengths: tf.Tensor,
+    rows: tf.Tensor,
+    values: tf.Tensor,
 ) -> tf.Tensor:
     """Appends the status of each key to the values of `rows_of`.
 
     A key is `DUE` if this step would admit it, and then gets its initial values. The rows are checked after they have
     been read, because a parameter server may give one to another key at any time.
     """
-    ids, *candidates = map(Directory, maps)
-    is_known = ids.check(keys, rows).is_known
+    (ids, *candidates), every = map(Directory, maps), _keys(maps, keys, lengths)
+    is_known = ids.check(every, rows).is_known
     due = positions_of(~is_known)
     if rules.eviction is None:
-        due = tf.gather(due, positions_of(ids.has_room(tf.gather(keys, due))))
+        due = tf.gather(due, positions_of(ids.has_room(every.take(due))))
     if candidates:
-        due = tf.gather(
-            due, positions_of(candidates[0].find(tf.gather(keys, due)).counts + 1 >= rules.min_count)
-        )
-    initial = rules.initial_rows(tf.gather(keys, due), ids.totals()[0, Total.SEED])
+        due = tf.gather(due, positions_of(candidates[0].find(every.take(due)).counts + 1 >= rules.min_count))
+    new = every.take(due)
+    initial = rules.initial_rows(new.values, ids.seeds(new))
     return tf.raw_ops.InplaceUpdate(
         x=tf.concat([values, tf.cast(is_known, values.dtype)[:, None] * KNOWN], 1),
         i=tf.cast(due, tf.int32),
@@ -99,46 +66,62 @@ def completed(
     )
 
 
-@_shared
+@shared
 def updated(
     static: tuple[Rules, Sequence[tuple[tf.DType, float | None]]],
     maps: Sequence[Handles],
-    variables: Sequence[tf.Tensor],
+    variables: Sequence[Sequence[tf.Tensor]],
     keys: tf.Tensor,
+    lengths: tf.Tensor,
     gradients: tf.Tensor,
-    message: tf.Tensor,
-) -> tuple[tf.Tensor, tf.Tensor, tf.Tensor]:
+    messages: tf.Tensor,
+) -> tuple[tf.Tensor, tf.Tensor, tf.Tensor, tf.Tensor]:
     """Counts a step with distinct keys, and admits those that are due.
 
     Args:
         static: The rules, and the dtype and initial value of each variable; None for the initial values of the row.
-        maps: The maps.
-        variables: The handles of the table and its slots.
+        maps: The maps. Their mutexes are in the order in which they are locked.
+        variables: For the table and for each of its slots, the handles of the shards.
         keys: The keys.
+        lengths: The number of each shard's keys.
         gradients: The gradient of each key.
-        message: The error if the keys are row numbers.
+        messages: Each shard's error for keys that are row numbers.
 
     Returns:
-        The gradients of the keys that have a row, those rows, and whether a key was rejected.
+        The gradients of the keys that have a row, those rows, their number for each shard, and each shard's number of
+        rejected keys.
     """
-    (rules, initial_values), (ids, *candidates) = static, map(Directory, maps)
-    before = ids.totals()
+    (rules, initial_values), every = static, _keys(maps, keys, lengths)
 
-    def reset(admitted: tf.Tensor, rows: tf.Tensor) -> list[tf.Operation]:
-        initial = rules.initial_rows(admitted, before[0, Total.SEED])
-        values = [
-            tf.cast(initial, dtype) if one is None else tf.constant(one, dtype)
-            for dtype, one in initial_values
-        ]
-        return [
-            tf.raw_ops.ResourceScatterUpdate(resource=handle, indices=rows, updates=value)
-            for handle, value in zip(variables, values, strict=True)
-        ]
+    def record() -> tuple[tf.Tensor, tf.Tensor]:
+        ids, *candidates = map(Directory, maps)
 
-    select = functools.partial(candidates[0].count_up_to, limit=rules.min_count) if candidates else None
-    are_keys = tf.reduce_all(tf.not_equal(keys, keys_lib.EMPTY))
-    with tf.control_dependencies([tf.raw_ops.Assert(condition=are_keys, data=[message])]):
-        rows = ids.record(tf.identity(keys), rules.eviction, select, reset)
+        def reset(admitted: Keys, rows: tf.Tensor) -> list[tf.Operation]:
+            initial, own = (
+                rules.initial_rows(admitted.values, ids.seeds(admitted)),
+                admitted.parts.split(rows),
+            )
+            values = [
+                admitted.parts.split(tf.cast(initial, dtype))
+                if value is None
+                else [tf.constant(value, dtype)] * len(own)
+                for dtype, value in initial_values
+            ]
+            return [
+                op for pair in zip(variables, values, strict=True) for op in scatter(pair[0], own, pair[1])
+            ]
+
+        select = functools.partial(candidates[0].count_up_to, limit=rules.min_count) if candidates else None
+        return ids.record(every, rules.eviction, select, reset)
+
+    invalid = every.parts.owners(positions_of(tf.equal(keys, keys_lib.EMPTY))[:1])
+    assertion = tf.raw_ops.Assert(condition=tf.size(invalid) == 0, data=[tf.gather(messages, invalid)])
+    with tf.control_dependencies([assertion]):
+        rows, rejections = index.locked([mutex for one in maps for mutex in one.mutexes], record)
     kept = positions_of(rows >= 0)
-    has_rejected = tf.reduce_any(ids.totals()[:, Total.REJECTIONS] > before[:, Total.REJECTIONS])
-    return tf.gather(gradients, kept), tf.gather(rows, kept), has_rejected
+    gradients = tf.cond(tf.size(kept) < tf.size(rows), lambda: tf.gather(gradients, kept), lambda: gradients)
+    return gradients, tf.gather(rows, kept), every.parts.among(kept).lengths, rejections
+
+
+def _keys(maps: Sequence[Handles], keys: tf.Tensor, lengths: tf.Tensor) -> Keys:
+    return Keys(keys, Parts(tf.ensure_shape(lengths, [len(maps[0].entries)])))

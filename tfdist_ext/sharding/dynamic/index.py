@@ -10,7 +10,8 @@ import contextlib
 import math
 import uuid
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 import tensorflow as tf
 
@@ -20,92 +21,67 @@ from tfdist_ext.sharding.dynamic import keys as keys_lib
 # The fraction of the buckets that a full map uses at most, and at which the keys of evicted IDs are dropped.
 _FULL_LOAD, _REBUILD_LOAD = 0.7, 0.8
 
+_T = TypeVar("_T")
 _names: dict[int, str] = {}
 _abandoned: list[tuple[str, str]] = []
 
 
-class Index:
-    """The operations on a hash table within a `tf.function`.
+def find(handles: Sequence[tf.Tensor], keys: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+    """Returns the int32 values of each hash table's keys, or 0."""
+    zero, found = tf.constant(0), []
+    for handle, own in zip(handles, keys, strict=True):
+        found.append(tf.raw_ops.LookupTableFindV2(table_handle=handle, keys=own, default_value=zero))
+        found[-1].set_shape(own.shape)
+    return found
 
-    Args:
-        handle: The hash table.
-        mutex: What excludes concurrent changes, or None if there are none.
-        size: The result of `num_buckets`.
-        contents: Returns the keys and the rows that the variables hold.
-        version: Reads the positive int32 version of the variables.
-    """
 
-    def __init__(
-        self,
-        handle: tf.Tensor,
-        mutex: tf.Tensor | None,
-        size: tf.Tensor,
-        contents: Callable[[], tuple[tf.Tensor, tf.Tensor]],
-        version: Callable[[], tf.Tensor],
-    ):
-        self._handle, self._mutex, self._size, self._contents, self._version = (
-            handle,
-            mutex,
-            size,
-            contents,
-            version,
-        )
+def insert(handle: tf.Tensor, keys: tf.Tensor, values: tf.Tensor) -> tf.Operation:
+    """Adds keys with their rows, and the key `VERSION` with the version of the variables that have them."""
+    return tf.raw_ops.LookupTableInsertV2(table_handle=handle, keys=keys, values=values)
 
-    def find(self, keys: tf.Tensor) -> tf.Tensor:
-        """Returns a row for each key, which is right if the key is in the map. The caller checks that."""
-        rows = tf.raw_ops.LookupTableFindV2(table_handle=self._handle, keys=keys, default_value=0)
-        rows.set_shape(keys.shape)
-        return rows
 
-    def insert(self, keys: tf.Tensor, rows: tf.Tensor, version: tf.Tensor) -> tf.Operation:
-        """Adds the keys that the next version of the variables has."""
-        return _insert(self._handle, keys, rows, version)
+def versions(handles: Sequence[tf.Tensor]) -> tf.Tensor:
+    """Returns the version of each hash table; 0 if it is new."""
+    return tf.stack(find(handles, [tf.constant(keys_lib.VERSION, tf.int64)] * len(handles)))
 
-    def refresh(self) -> None:
-        """Makes `find` see the variables. If they only differ because an update is running, it waits for that."""
-        if self._mutex is None:
-            self._rebuild_if(self._is_stale())
-        else:
-            _if(self._is_stale(), lambda: self._locked(lambda: self._rebuild_if(self._is_stale())))
 
-    def updating(self, update: Callable[[], tf.Tensor]) -> tf.Tensor:
-        """Refreshes the table and calls a function that changes it, whose result must wait for all changes."""
+def is_crowded(handles: Sequence[tf.Tensor], num_buckets: tf.Tensor) -> tf.Tensor:
+    """Returns whether each hash table has so many keys that those of evicted IDs must be dropped."""
+    used = tf.stack([tf.raw_ops.LookupTableSizeV2(table_handle=handle) for handle in handles])
+    return tf.cast(used / num_buckets, tf.float32) > _REBUILD_LOAD
 
-        def refresh_and_update() -> tf.Tensor:
-            used = tf.cast(tf.raw_ops.LookupTableSizeV2(table_handle=self._handle) / self._size, tf.float32)
-            self._rebuild_if(self._is_stale() | (used > _REBUILD_LOAD))
-            return update()
 
-        return refresh_and_update() if self._mutex is None else self._locked(refresh_and_update)
+def rebuild(
+    handle: tf.Tensor, size: tf.Tensor, keys: tf.Tensor, rows: tf.Tensor, version: tf.Tensor
+) -> tf.Tensor:
+    """Replaces the contents of a hash table that has `size` buckets, and then returns True."""
+    # Importing a finished table is atomic for concurrent readers.
+    scratch = tf.raw_ops.AnonymousMutableDenseHashTable(**_settings())
+    # The kernel needs a matrix, and shape inference accepts only a vector.
+    empty = tf.compat.v1.placeholder_with_default(tf.zeros(tf.stack([size, 1]), tf.int64), None)
+    tf.raw_ops.LookupTableImportV2(table_handle=scratch, keys=empty, values=tf.cast(empty, tf.int32))
+    values = tf.concat([tf.cast(rows, tf.int32), [version]], 0)
+    insert(scratch, tf.concat([keys, [keys_lib.VERSION]], 0), values)
+    keys, values = tf.raw_ops.LookupTableExportV2(table_handle=scratch, Tkeys=tf.int64, Tvalues=tf.int32)
+    imported = tf.raw_ops.LookupTableImportV2(table_handle=handle, keys=keys, values=values)
+    with tf.control_dependencies([imported]):
+        return tf.constant(True)
 
-    def _locked(self, function: Callable[[], tf.Tensor]) -> tf.Tensor:
-        lock = tf.raw_ops.MutexLock(mutex=self._mutex)
-        with tf.control_dependencies([lock]):
-            result = function()
-        with tf.control_dependencies([result]):
-            released = tf.raw_ops.ConsumeMutexLock(mutex_lock=lock)
-        with tf.control_dependencies([released]):
-            return tf.identity(result)
 
-    def _is_stale(self) -> tf.Tensor:
-        return tf.not_equal(self.find(tf.constant(keys_lib.VERSION, tf.int64)), self._version())
-
-    def _rebuild_if(self, condition: tf.Tensor) -> tf.Tensor:
-        def rebuild() -> tf.Tensor:
-            # Importing a finished table is atomic for concurrent readers.
-            scratch = tf.raw_ops.AnonymousMutableDenseHashTable(**_settings())
-            # The kernel needs a matrix, and shape inference accepts only a vector.
-            empty = tf.compat.v1.placeholder_with_default(tf.zeros(tf.stack([self._size, 1]), tf.int64), None)
-            tf.raw_ops.LookupTableImportV2(table_handle=scratch, keys=empty, values=tf.cast(empty, tf.int32))
-            _insert(scratch, *self._contents(), self._version())
-            keys, rows = tf.raw_ops.LookupTableExportV2(
-                table_handle=scratch, Tkeys=tf.int64, Tvalues=tf.int32
-            )
-            imported = tf.raw_ops.LookupTableImportV2(table_handle=self._handle, keys=keys, values=rows)
-            with tf.control_dependencies([imported]):
-                return tf.constant(True)
-
-        return _if(condition, rebuild)
+def locked(mutexes: Sequence[tf.Tensor], function: Callable[[], _T]) -> _T:
+    """Calls a function while holding some mutexes. Its results must wait for all that it changes."""
+    if not mutexes:
+        return function()
+    locks: list[tf.Tensor] = []
+    for mutex in mutexes:
+        with tf.control_dependencies(locks[-1:]):
+            locks.append(tf.raw_ops.MutexLock(mutex=mutex))
+    with tf.control_dependencies(locks[-1:]):
+        results = function()
+    with tf.control_dependencies(tf.nest.flatten(results)):
+        released = [tf.raw_ops.ConsumeMutexLock(mutex_lock=lock) for lock in locks]
+    with tf.control_dependencies(released):
+        return tf.nest.map_structure(tf.identity, results)
 
 
 def num_buckets(num_rows: int) -> int:
@@ -118,20 +94,18 @@ def num_bytes(num_rows: int) -> int:
     return 12 * num_buckets(num_rows)
 
 
-def handles_of(entries: tf.Variable) -> tuple[tf.Tensor, tf.Tensor | None]:
-    """Returns the hash table for a plain variable, on the current device, and its mutex if it needs one."""
-    key = id(entries)
-    if key not in _names:
-        _names[key] = f"id_index_{uuid.uuid4().hex}"
-        host = tf.DeviceSpec.from_string(entries.device).replace(device_type="CPU", device_index=0)
-        weakref.finalize(entries, lambda: _abandoned.append((_names.pop(key), host.to_string())))
-    handles = (
-        _open(_names[key]),
-        tf.raw_ops.MutexV2(shared_name=_names[key]) if is_on_server(entries) else None,
-    )
-    for handle in filter(tf.is_symbolic_tensor, handles):
-        compat.run_independently(handle.op)  # It would otherwise wait for the collectives of a step.
-    return handles
+def handles_of(entries: Sequence[tf.Variable]) -> list[tf.Tensor]:
+    """Returns the hash tables for plain variables, on the current device."""
+    settings = _settings()
+    return [
+        _unordered(tf.raw_ops.MutableDenseHashTableV2(shared_name=_name_of(one), **settings))
+        for one in entries
+    ]
+
+
+def mutexes_of(entries: Sequence[tf.Variable]) -> list[tf.Tensor]:
+    """Returns the mutexes of those that need one."""
+    return [_unordered(tf.raw_ops.MutexV2(shared_name=_name_of(one))) for one in entries if is_on_server(one)]
 
 
 def is_on_server(variable: tf.Variable) -> bool:
@@ -144,7 +118,8 @@ def release_abandoned() -> None:
     while _abandoned:
         name, device = _abandoned.pop()
         with tf.init_scope(), contextlib.suppress(tf.errors.OpError), tf.device(device):
-            tf.raw_ops.DestroyResourceOp(resource=_open(name))
+            handle = tf.raw_ops.MutableDenseHashTableV2(shared_name=name, **_settings())
+            tf.raw_ops.DestroyResourceOp(resource=handle)
 
 
 def _settings() -> dict[str, object]:
@@ -157,17 +132,16 @@ def _settings() -> dict[str, object]:
     }
 
 
-def _open(name: str) -> tf.Tensor:
-    return tf.raw_ops.MutableDenseHashTableV2(shared_name=name, **_settings())
+def _name_of(entries: tf.Variable) -> str:
+    key = id(entries)
+    if key not in _names:
+        _names[key] = f"id_index_{uuid.uuid4().hex}"
+        host = tf.DeviceSpec.from_string(entries.device).replace(device_type="CPU", device_index=0)
+        weakref.finalize(entries, lambda: _abandoned.append((_names.pop(key), host.to_string())))
+    return _names[key]
 
 
-def _insert(handle: tf.Tensor, keys: tf.Tensor, rows: tf.Tensor, version: tf.Tensor) -> tf.Operation:
-    return tf.raw_ops.LookupTableInsertV2(
-        table_handle=handle,
-        keys=tf.concat([keys, [keys_lib.VERSION]], 0),
-        values=tf.concat([tf.cast(rows, tf.int32), [version]], 0),
-    )
-
-
-def _if(condition: tf.Tensor, function: Callable[[], tf.Tensor]) -> tf.Tensor:
-    return tf.cond(condition, function, lambda: tf.constant(False))
+def _unordered(handle: tf.Tensor) -> tf.Tensor:
+    if tf.is_symbolic_tensor(handle):
+        compat.run_independently(handle.op)  # It would otherwise wait for the collectives of a step.
+    return handle

@@ -35,14 +35,14 @@ def keys_of(ids: tf.Tensor) -> tf.Tensor:
     return tf.bitcast(tf.maximum(mixed, _unsigned(_NUM_RESERVED)), tf.int64) - (_NUM_RESERVED - 1)
 
 
-def partition_of(keys: _Keys, num_partitions: int | np.ndarray) -> _Keys:
+def partition_of(keys: _Keys, num_partitions: int | _Keys) -> _Keys:
     """Returns the partition of each key. A partition is a range of keys, so sorted keys have sorted partitions."""
     shift = np.right_shift if isinstance(keys, np.ndarray) else tf.bitwise.right_shift
     return shift((shift(keys, 32) + 2**31) * num_partitions, 32)
 
 
 class InitialRows(NamedTuple):
-    """Computes rows from their keys and a scalar seed.
+    """Computes rows from their keys and seeds.
 
     Attributes:
         width: The width of a row.

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
-from typing import Any, TypeAlias
+from collections.abc import Hashable, Sequence
+from typing import Any, NamedTuple, TypeAlias
 
 import keras
 import tensorflow as tf
@@ -12,10 +12,26 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.collectives import local
 from tfdist_ext.sharding import sparse_gradients
+from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.partition import Partition
+from tfdist_ext.sharding.stacking import joined
+from tfdist_ext.sharding.variable import layout_of
 
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices
 Context: TypeAlias = contextlib.AbstractContextManager[None]
+
+
+class TableShard(NamedTuple):
+    """One of the `shards` of a table, as it was at a call of `mark`; without a `state`, in program order."""
+
+    table: Storage
+    position: int
+    state: Sequence[tf.Tensor] = ()
+
+    @property
+    def device(self) -> str:
+        """The device that holds the shard."""
+        return self.table.shards[self.position].device
 
 
 class Storage:
@@ -70,18 +86,42 @@ class Storage:
     # Lookups in the addressable shards.
 
     @property
+    def stack_key(self) -> Hashable:
+        """What the tables of a stack have in common."""
+        return self.has_keys, self.exchanges_rows, self.row_spec, self.index_dtype
+
+    @property
+    def stack_order(self) -> int:
+        """Orders the tables of a stack. Equal ones stay in the order of their use."""
+        return 0
+
+    @property
     def row_spec(self) -> tf.TensorSpec:
         """The type of the result of `read`."""
         return tf.TensorSpec([None, *self.value.shape[1:]], self.value.dtype)
 
-    def locate(self, ids: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
-        """Returns the int32 shard of each of a vector of valid IDs, and what `read` takes for it."""
-        return tf.zeros_like(ids, tf.int32), ids
+    @property
+    def index_dtype(self) -> tf.DType:
+        """The dtype in which IDs are sent to shards."""
+        return tf.int32 if self.value.shape[0] <= tf.int32.max else tf.int64
 
-    def read(self, position: int, ids: tf.Tensor) -> tf.Tensor:
-        """Returns rows of one of `shards`, on the current device."""
-        shard = self.shards[position]
-        return tf.raw_ops.ResourceGather(resource=shard.handle, indices=ids, dtype=shard.dtype)
+    @property
+    def routing_layout(self) -> RowLayout:
+        """The layout from which the shard of an ID follows."""
+        return layout_of(self.value)
+
+    def mark(self) -> list[tf.Tensor]:
+        """Returns tensors that wait for the updates that have been traced so far, and for which later ones wait."""
+        raise NotImplementedError
+
+    @classmethod
+    def read(cls, shards: Sequence[TableShard], ids: Sequence[tf.Tensor]) -> tf.Tensor:
+        """Returns the joined rows of shards that belong to one stack and one device, given row numbers of each."""
+        variables = [shard.table.shards[shard.position] for shard in shards]
+        pairs = zip(variables, ids, strict=True)
+        return joined(
+            [tf.raw_ops.ResourceGather(resource=v.handle, indices=own, dtype=v.dtype) for v, own in pairs]
+        )
 
     # Gradients.
 
@@ -134,9 +174,15 @@ class Storage:
     def check_optimizer(self, optimizer: keras.Optimizer) -> None:
         """Raises a `ValueError` if the slots of an innermost optimizer do not fit this storage."""
 
-    def to_rows(self, optimizer: keras.Optimizer, parts: Sequence[Gradient]) -> list[Gradient]:
-        """Prepares each of `shards` for one update. Returns its summed gradient, as `split_rows` would."""
-        return list(parts)
+    @classmethod
+    def to_rows(
+        cls, optimizer: keras.Optimizer, storages: Sequence[Storage], gradients: Sequence[Sequence[Gradient]]
+    ) -> list[list[Gradient]]:
+        """Prepares the `shards` of storages of this class for one update.
+
+        Takes the summed gradient of each shard as `split` would return it, and returns it as `split_rows` would.
+        """
+        return list(map(list, gradients))
 
     def showing_shard(self, replica: int) -> Context:
         """Returns a context in which the variable has the value and the shape of a local replica's shard."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import gc
 import weakref
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Hashable, Sequence
+from typing import Any, NamedTuple
 
 import keras
 import tensorflow as tf
@@ -13,9 +13,11 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.sharding import slots
+from tfdist_ext.sharding.dynamic import shards as shards_lib
 from tfdist_ext.sharding.dynamic.table import DynamicTable
 from tfdist_ext.sharding.layout import RowLayout
-from tfdist_ext.sharding.storage.base import Gradient
+from tfdist_ext.sharding.stacking import grouped
+from tfdist_ext.sharding.storage.base import Gradient, Storage, TableShard
 from tfdist_ext.sharding.storage.by_rows import RowsOnServers, RowsOverWorkers
 from tfdist_ext.sharding.variable import layout_of
 
@@ -25,52 +27,85 @@ _optimizers: weakref.WeakKeyDictionary[DynamicTable, weakref.WeakSet[keras.Optim
 
 
 class ByKeys(RowsOnServers):
-    """A dynamic table, or a variable of its map, in one or more shards that this process can address."""
+    """A dynamic table, or a variable of its map, in one or more shards that this process can address.
+
+    Attributes:
+        table: The table.
+    """
 
     has_keys = True
 
     def __init__(self, variable: keras.Variable, value: Any, table: DynamicTable):
         super().__init__(variable, value)
-        self._table = table
+        self.table = table
 
     @property
     def name(self) -> str:
         """See `Storage`."""
-        return self._table.name
+        return self.table.name
 
     @property
     def row_spec(self) -> tf.TensorSpec:
         """See `Storage`. The last column is the status of the key."""
         return tf.TensorSpec([None, self.value.shape[1] + 1], self.value.dtype)
 
-    def locate(self, ids: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+    @property
+    def stack_key(self) -> Hashable:
         """See `Storage`."""
-        return self._table.owners_of(ids), ids
+        return super().stack_key, self.table.rules
 
-    def read(self, position: int, ids: tf.Tensor) -> tf.Tensor:
+    @property
+    def index_dtype(self) -> tf.DType:
         """See `Storage`."""
-        return self._table.shards[position].read(ids)
+        return tf.int64
+
+    @property
+    def routing_layout(self) -> RowLayout:
+        """See `Storage`. Its rows are the partitions."""
+        return layout_of(self.table.maps[0].totals)
+
+    def mark(self) -> list[tf.Tensor]:
+        """See `Storage`."""
+        variables = self.table.variable, self.table.maps[0].totals
+        parts = (shards_lib.Shard(self.table, i).part(v) for i in range(len(self.shards)) for v in variables)
+        return [tf.raw_ops.VariableShape(input=part.handle) for part in parts]
+
+    @classmethod
+    def read(cls, shards: Sequence[TableShard], ids: Sequence[tf.Tensor]) -> tf.Tensor:
+        """See `Storage`. The IDs are keys."""
+        own = [_shard(shard.table, shard.position) for shard in shards]
+        return shards_lib.read(own, ids, [tensor for shard in shards for tensor in shard.state])
 
     def check_gradient(self, gradient: Gradient) -> None:
         """See `Storage`."""
         if not isinstance(gradient, tf.IndexedSlices) or gradient.indices.dtype != tf.int64:
-            raise ValueError(self._table.not_by_keys_message)
+            raise ValueError(self.table.not_by_keys_message)
 
     def split(self, gradient: Gradient) -> list[Gradient]:
         """See `Storage`. The parts have keys."""
         self.check_gradient(gradient)
-        return self._table.split(gradient)
+        return self.table.split(gradient)
 
-    def to_rows(self, optimizer: keras.Optimizer, parts: Sequence[Gradient]) -> list[Gradient]:
+    @classmethod
+    def to_rows(
+        cls, optimizer: keras.Optimizer, storages: Sequence[Storage], gradients: Sequence[Sequence[Gradient]]
+    ) -> list[list[Gradient]]:
         """See `Storage`."""
-        for part in parts:
-            self.check_gradient(part)
-        table = self._table
-        initial = [(slot, _initial_value(slot)) for slot in slots.row_slots(optimizer, table.variable)]
-        if initial and table.rules.eviction is not None:
-            _warn_of_other_slots(optimizer, table)
+        updates: list[_Update] = []
+        for storage, parts in zip(storages, gradients, strict=True):
+            initial = [(slot, _initial_value(slot)) for slot in slots.row_slots(optimizer, storage.variable)]
+            for position, part in enumerate(parts):
+                storage.check_gradient(part)
+                updates.append(_Update(_shard(storage, position), part, initial))
+            if initial and (table := updates[-1].shard.table).rules.eviction is not None:
+                _warn_of_other_slots(optimizer, table)
+        results: dict[int, Gradient] = {}
         with compat.no_recording():
-            return [shard.update(part, initial) for shard, part in zip(table.shards, parts, strict=True)]
+            for same in grouped(update.stack_key for update in updates):
+                columns = zip(*(updates[index] for index in same), strict=True)
+                results.update(zip(same, shards_lib.update(*columns), strict=True))
+        following = (results[index] for index in range(len(updates)))
+        return [[next(following) for _ in parts] for parts in gradients]
 
 
 class KeysOverWorkers(ByKeys, RowsOverWorkers):
@@ -78,10 +113,21 @@ class KeysOverWorkers(ByKeys, RowsOverWorkers):
 
     split_rows = RowsOverWorkers.split_rows
 
+
+class _Update(NamedTuple):
+    shard: shards_lib.Shard
+    gradient: Gradient
+    slots: shards_lib.Slots
+
     @property
-    def routing_layout(self) -> RowLayout:
-        """See `RowsOverWorkers`. Its rows are the partitions."""
-        return layout_of(self._table.maps[0].totals)
+    def stack_key(self) -> Hashable:
+        initial = tuple((slot.dtype, value) for slot, value in self.slots)
+        return self.shard.rows.device, self.shard.table.rules, self.gradient.dtype, initial
+
+
+def _shard(storage: Storage, position: int) -> shards_lib.Shard:
+    assert isinstance(storage, ByKeys)
+    return shards_lib.Shard(storage.table, position)
 
 
 def _warn_of_other_slots(optimizer: keras.Optimizer, table: DynamicTable) -> None:

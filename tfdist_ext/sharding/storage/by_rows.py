@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 
 import keras
 import tensorflow as tf
 
+from tfdist_ext import compat
 from tfdist_ext.sharding import slots, sparse_gradients
-from tfdist_ext.sharding.layout import RowLayout
-from tfdist_ext.sharding.storage.base import Gradient, Storage
+from tfdist_ext.sharding.stacking import joined
+from tfdist_ext.sharding.storage.base import Gradient, Storage, TableShard
 from tfdist_ext.sharding.storage.over_workers import OverWorkers
 from tfdist_ext.sharding.variable import ids_of_rows, join_shards, layout_of, locate, rows_of_shard
 
@@ -18,10 +19,6 @@ class RowsOnServers(Storage):
     """Shards that one process can address, as the chief does on parameter servers."""
 
     is_plain = False
-
-    def locate(self, ids: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
-        """See `Storage`."""
-        return locate(layout_of(self.value), ids)
 
     def split_rows(self, gradient: Gradient) -> list[Gradient]:
         """See `Storage`."""
@@ -61,9 +58,29 @@ class RowsOverWorkers(OverWorkers):
     )
 
     @property
-    def routing_layout(self) -> RowLayout:
-        """The layout from which the owner of an ID follows."""
-        return self.partition.layout
+    def stack_key(self) -> Hashable:
+        """See `Storage`. A stack's gradient reuses the routing of its lookups if it has the same tables and order."""
+        return super().stack_key, self.variable.trainable
+
+    @property
+    def stack_order(self) -> int:
+        """See `Storage`."""
+        return self.value.number
+
+    @property
+    def index_dtype(self) -> tf.DType:
+        """See `Storage`."""
+        return tf.int64
+
+    def mark(self) -> list[tf.Tensor]:
+        """See `Storage`. The tensor is the shard."""
+        return [compat.read_without_copy(compat.current_component(self.value.shard))]
+
+    @classmethod
+    def read(cls, shards: Sequence[TableShard], ids: Sequence[tf.Tensor]) -> tf.Tensor:
+        """See `Storage`."""
+        axis, pairs = tf.constant(0), zip(shards, ids, strict=True)
+        return joined([tf.raw_ops.GatherV2(params=s.state[0], indices=own, axis=axis) for s, own in pairs])
 
     def check_optimizer(self, optimizer: keras.Optimizer) -> None:
         """See `Storage`."""

@@ -50,8 +50,10 @@ class WorkerShards(RowShardedVariable):
         shard: This worker's part, mirrored over its devices. If the partition gives each device its own, these are in
             `variables`, and this is the first.
         partition: How the variable is divided.
+        number: Its position in the order of creation.
     """
 
+    number: int
     storage_class: type[OverWorkers] = OverWorkers
     shard: tf.Variable
     partition: Partition

@@ -105,7 +105,7 @@ class ReplicaRun:
             results, num_outputs = self._compute(place, data, is_first), len(self._output_specs)
             return [
                 *(output[: tf.where(has_rows, tf.int32.max, 0)] for output in results[:num_outputs]),
-                *(place.mask(v) if isinstance(v, tf.IndexedSlices) else v for v in results[num_outputs:]),
+                *place.mask_sparse(results[num_outputs:]),
             ]
 
         def with_rows() -> list[Any]:

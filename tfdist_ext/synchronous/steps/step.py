@@ -106,7 +106,10 @@ class Step(DistributedStep):
         return self._clock.new_step(self.model.steps_per_execution > 1 or self.model.run_eagerly)
 
     def _run_alone(self, strategy: tf.distribute.Strategy, data: Any) -> Any:
-        with replica_state.entered(strategy.state_of_this_replica(None)):
+        with (
+            replica_state.entered(strategy.state_of_this_replica(None)),
+            strategy.extended.lookups.on_replica(),
+        ):
             if strategy.extended.communicates:
                 return xla.clustered(self.model, lambda: self.python_step(data))
             return self.python_step(data)

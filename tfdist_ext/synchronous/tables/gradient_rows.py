@@ -9,9 +9,8 @@ import tensorflow as tf
 
 from tfdist_ext.collectives import local
 from tfdist_ext.sharding import sparse_gradients
-from tfdist_ext.sharding.storage import Storage
-from tfdist_ext.sharding.storage.by_rows import RowsOverWorkers
-from tfdist_ext.sharding.table_stack import KeyStack, TableStack, grouped
+from tfdist_ext.sharding.stacking import Parts, joined
+from tfdist_ext.sharding.storage import stacks_among
 from tfdist_ext.synchronous.gradients.routes import Route, Step, Term
 from tfdist_ext.synchronous.tables import routing
 
@@ -25,53 +24,37 @@ class ByRows(Route):
 
     def sum(self, terms: Sequence[Term], step: Step) -> Sequence[tf.IndexedSlices]:
         """See `Route`."""
-        tables = [term.storage for term in terms if isinstance(term.storage, RowsOverWorkers)]
-        gradients = [_as_rows(term.storage, local.sum_replicas(term.parts)) for term in terms]
-        kinds = grouped(
-            (table.row_spec, table.has_keys, g.dtype) for table, g in zip(tables, gradients, strict=True)
-        )
-        stacks = [routing.stack_of_tables([tables[index] for index in same]) for same in kinds]
-        inputs, specs, host = [], [], tables[0].partition.host
-        for same, stack in zip(kinds, stacks, strict=True):
-            total = _stacked([gradients[index] for index in same], stack)
-            inputs += [total.values, total.indices]
-            specs.append(tf.TensorSpec([None, tables[same[0]].value.shape[1]], total.dtype))
-            specs += [tf.TensorSpec([None], tf.int64)] * 3
+        tables, gradients = [term.storage for term in terms], list(map(_as_rows, terms))
+        members = stacks_among(tables, [gradient.dtype for gradient in gradients])
+        inputs, specs = [], []
+        for same in members:
+            ids = [gradients[index].indices for index in same]
+            inputs += [
+                joined([gradients[index].values for index in same]),
+                joined(ids),
+                Parts.of(ids).lengths,
+            ]
+            specs.append(tf.TensorSpec([None, tables[same[0]].value.shape[1]], gradients[same[0]].dtype))
+            specs += [tf.TensorSpec([None], tf.int64), tf.TensorSpec([len(same)], tf.int64)]
+        stacks = [routing.stack_of_tables([tables[index] for index in same]) for same in members]
+        host = tables[0].value.host
         received = host.call(functools.partial(routing.send_gradients, host.group, stacks), inputs, specs)
         results: dict[int, tf.IndexedSlices] = {}
-        for number, same in enumerate(kinds):
-            shards = [tables[index].local_part for index in same]
-            results.update(zip(same, _unstacked(shards, *received[4 * number : 4 * number + 4]), strict=True))
+        shape_of = functools.cache(lambda shape: tf.constant(shape, tf.int64))
+        for number, same in enumerate(members):
+            sums, rows, counts = received[3 * number : 3 * number + 3]
+            for index, values, own in zip(same, *map(Parts(counts).split, (sums, rows)), strict=True):
+                shape = shape_of(tuple(tables[index].local_part.shape))
+                results[index] = tf.IndexedSlices(values, sparse_gradients.distinct(own), shape)
         return [results[index] for index in range(len(terms))]
 
 
-def _as_rows(table: Storage, gradient: tf.Tensor | tf.IndexedSlices) -> tf.IndexedSlices:
-    table.check_gradient(gradient)
-    if isinstance(gradient, tf.IndexedSlices):
-        return gradient
-    return tf.IndexedSlices(gradient, tf.range(tf.shape(gradient, tf.int64)[0]))
-
-
-def _stacked(gradients: Sequence[tf.IndexedSlices], stack: TableStack) -> tf.IndexedSlices:
-    """Returns the gradient of a stack, in which no row is repeated."""
-    if isinstance(stack, KeyStack):
-        gradients = list(map(sparse_gradients.summed, gradients))
-        keys = [one.indices for one in gradients]
-        tables = tf.repeat(tf.range(len(keys), dtype=tf.int64), tf.concat(tf.shape_n(keys), 0))
-        values = tf.concat([one.values for one in gradients], 0)
-        return tf.IndexedSlices(values, tf.stack([tables, tf.concat(keys, 0)], 1))
-    ids = [tf.cast(one.indices, tf.int64) + start for one, start in zip(gradients, stack.starts, strict=True)]
-    values = tf.concat([one.values for one in gradients], 0)
-    return local.sum_duplicate_rows(tf.IndexedSlices(values, tf.concat(ids, 0)))
-
-
-def _unstacked(
-    shards: Sequence[tf.Variable], values: tf.Tensor, rows: tf.Tensor, counts: tf.Tensor, positions: tf.Tensor
-) -> list[tf.IndexedSlices]:
-    """Returns the gradient of each shard from a result of `routing.send_gradients`."""
-    sums = tf.math.unsorted_segment_sum(values, positions, tf.size(rows))
-    parts = (tf.split(whole, counts, num=len(shards)) for whole in (sums, rows))
-    return [
-        tf.IndexedSlices(part, sparse_gradients.distinct(own), tf.constant(shard.shape.as_list(), tf.int64))
-        for shard, part, own in zip(shards, *parts, strict=True)
-    ]
+def _as_rows(term: Term) -> tf.IndexedSlices:
+    """Returns this worker's gradient with int64 indices, which do not repeat if they are keys."""
+    gradient = term.parts[0] if len(term.parts) == 1 else local.sum_replicas(term.parts)
+    term.storage.check_gradient(gradient)
+    if not isinstance(gradient, tf.IndexedSlices):
+        return tf.IndexedSlices(gradient, tf.range(tf.shape(gradient, tf.int64)[0]))
+    if term.storage.has_keys:
+        return sparse_gradients.summed(gradient)
+    return tf.IndexedSlices(gradient.values, tf.cast(gradient.indices, tf.int64))

@@ -8,15 +8,16 @@ from collections.abc import Sequence
 import numpy as np
 
 from tfdist_ext.collectives import ProcessGroup, bundles
-from tfdist_ext.sharding.storage.by_rows import RowsOverWorkers
-from tfdist_ext.sharding.table_stack import KeyStack, TableStack, stack_of
+from tfdist_ext.sharding import repeats
+from tfdist_ext.sharding.storage import Storage
+from tfdist_ext.sharding.table_stack import TableStack, stack_of
 
 
 class InvalidIdError(ValueError):
     """An ID on some worker is outside its table. Every worker raises it."""
 
 
-def stack_of_tables(tables: Sequence[RowsOverWorkers]) -> TableStack:
+def stack_of_tables(tables: Sequence[Storage]) -> TableStack:
     """Returns the stack of tables that are all dynamic or all fixed."""
     return stack_of(*(table.routing_layout for table in tables), by_keys=tables[0].has_keys)
 
@@ -36,79 +37,77 @@ def request_rows(
         *arrays: For each stack, the int64 IDs of its tables in one vector, followed by their number for each table.
 
     Returns:
-        The number of rows that each worker requests from this one, as `[stacks, workers]`. Then for each stack,
-        `TableStack.unstack` of these rows, and the position of each ID in the result of `return_rows`.
+        Five arrays for each stack: the `rows` and `counts` of `Unstacked`, and three that `return_rows` takes.
 
     Raises:
         InvalidIdError: An ID is out of range.
     """
-    problem, positions, parts = "", [], []
+    problem, routes = "", []
     for index, (stack, ids, counts) in enumerate(zip(stacks, arrays[::2], arrays[1::2], strict=True)):
-        inverse: np.ndarray | slice
-        if isinstance(stack, KeyStack):  # Any key is valid, and those of a lookup are distinct.
-            distinct, inverse = np.stack([np.arange(len(counts)).repeat(counts), ids], 1), slice(None)
-        else:
-            limits = stack.sizes.repeat(counts)
-            if ((ids < 0) | (ids >= limits)).any():
-                (invalid,) = np.nonzero((ids < -limits) | (ids >= limits))
-                if invalid.size and messages and not problem:
-                    table = np.searchsorted(counts.cumsum(), invalid[0], side="right")
-                    problem = f"{messages[index][table]} {ids[invalid[0]]} on {group.task_names[group.rank]}."
-                ids = ids % limits
-            distinct, inverse = np.unique(ids + stack.starts.repeat(counts), return_inverse=True)
-        order, rows, sizes = _by_owner(stack, distinct)
-        places = np.empty_like(order)
-        places[order] = np.arange(len(order))
-        positions.append(places[inverse])
-        parts.append(_split(rows, sizes))
+        valid, invalid = stack.wrapped(ids, counts)
+        if invalid.size and messages and not problem:
+            table = counts.cumsum().searchsorted(invalid[0], side="right")
+            problem = f"{messages[index][table]} {ids[invalid[0]]} on {group.task_names[group.rank]}."
+        routes.append(stack.route(valid, counts))
+    parts = [_split(route.rows, route.sizes) for route in routes]
     parts.append([np.frombuffer(problem.encode(), np.uint8)] * group.size)
     received = bundles.all_to_all(group, list(zip(*parts, strict=True)), "embeddings/ids")
-    for *_, reported in received:
-        if reported.size:
-            raise InvalidIdError(reported.tobytes().decode())
-    results = [np.array([[len(rows) for rows in one[:-1]] for one in received], np.int64).T.copy()]
-    for stack, rows, own in zip(stacks, bundles.concatenated(received)[:-1], positions, strict=True):
-        results += [*stack.unstack(group.rank, rows), own]
-    return results
+    *by_stack, problems = zip(*received, strict=True)
+    if reported := next((one.tobytes().decode() for one in problems if one.size), ""):
+        raise InvalidIdError(reported)
+    results = []
+    for stack, route, requests in zip(stacks, routes, by_stack, strict=True):
+        own, sizes = stack.unstack(group.rank, np.concatenate(requests)), list(map(len, requests))
+        results += [own.rows, own.counts, own.repeats.places, np.array(sizes, np.int64), route.repeats.places]
+    # TensorFlow takes over the memory of results, and the stacks keep these for the gradient.
+    return [result.copy() for result in results]
 
 
-def return_rows(group: ProcessGroup, counts: np.ndarray, *served: np.ndarray) -> list[np.ndarray]:
-    """Answers `request_rows`, and returns the distinct rows of each stack that this worker requested."""
-    outgoing = list(zip(*map(_split, served, counts), strict=True))
-    return bundles.concatenated(bundles.all_to_all(group, outgoing, "embeddings/rows"))
+def return_rows(group: ProcessGroup, *arrays: np.ndarray) -> list[np.ndarray]:
+    """Answers `request_rows`, and returns the row of each ID that this worker passed to it.
+
+    Args:
+        group: The workers.
+        *arrays: For each stack, the values of the requested rows, and the last three results of `request_rows`.
+    """
+    served = zip(arrays[::4], arrays[1::4], arrays[2::4], strict=True)
+    parts = [_split(values.take(places, 0), sizes) for values, places, sizes in served]
+    received = bundles.all_to_all(group, list(zip(*parts, strict=True)), "embeddings/rows")
+    return list(map(repeats.take, bundles.concatenated(received), arrays[3::4]))
 
 
 def send_gradients(
     group: ProcessGroup, stacks: Sequence[TableStack], *arrays: np.ndarray
 ) -> list[np.ndarray]:
-    """Sends gradient rows to their owners.
+    """Sums gradient rows on their owners.
 
     Args:
         group: The workers.
         stacks: The tables.
-        *arrays: For each stack, gradient rows followed by their rows in the stack.
+        *arrays: For each stack, the gradient rows of its tables, their IDs, and their number for each table.
 
     Returns:
-        For each stack, the gradient rows from all workers, followed by `TableStack.unstack` of their rows.
+        For each stack, the sums over all workers, followed by the `rows` and `counts` of `Unstacked`.
+
+    Raises:
+        InvalidIdError: A gradient of this worker has an ID that is out of range.
     """
     parts = []
-    for stack, values, ids in zip(stacks, arrays[::2], arrays[1::2], strict=True):
-        order, rows, sizes = _by_owner(stack, ids)
-        parts += [_split(values.take(order, 0), sizes), _split(rows, sizes)]
+    for stack, values, ids, counts in zip(stacks, arrays[::3], arrays[1::3], arrays[2::3], strict=True):
+        valid, invalid = stack.wrapped(ids, counts)
+        if invalid.size:
+            raise InvalidIdError(
+                f"The gradient of a sharded table has index {ids[invalid[0]]}, which is out of range. Apply each "
+                "gradient to the table that it was computed for."
+            )
+        route = stack.route(valid, counts)
+        parts += [_split(route.repeats.sum(values), route.sizes), _split(route.rows, route.sizes)]
     outgoing, results = list(zip(*parts, strict=True)), []
     received = bundles.concatenated(bundles.all_to_all(group, outgoing, "embeddings/gradients"))
     for stack, values, rows in zip(stacks, received[::2], received[1::2], strict=True):
-        results += [values, *stack.unstack(group.rank, rows)]
+        own = stack.unstack(group.rank, rows)
+        results += [own.repeats.sum(values), own.rows.copy(), own.counts.copy()]
     return results
-
-
-def _by_owner(stack: TableStack, ids: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Returns the order that sorts IDs by owner, their rows on the owners in that order, and each owner's count."""
-    num_owners = len(stack.layout.shard_sizes)
-    owners, rows = stack.locate(ids)
-    # NumPy sorts integers of up to 16 bits in linear time.
-    order = np.argsort(owners.astype(np.min_scalar_type(num_owners)), kind="stable")
-    return order, rows.take(order, 0), np.bincount(owners, minlength=num_owners)
 
 
 def _split(array: np.ndarray, sizes: np.ndarray) -> list[np.ndarray]:

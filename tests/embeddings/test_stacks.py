@@ -1,0 +1,64 @@
+"""Tables that stack equal tables that do not, and small ones spread over the workers."""
+
+from unittest import mock
+
+import keras
+import pytest
+import tensorflow as tf
+
+import tfdist_ext
+from tests.embeddings.dynamic import programs
+from tests.embeddings.dynamic.test_strategies import assert_same
+from tests.single_host import oracle
+from tfdist_ext import compat
+from tfdist_ext.layers import DynamicEmbedding, ShardedEmbedding
+from tfdist_ext.sharding.lookups import stacks
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("float64")
+def test_stacks_in_one_process():
+    assert_same(programs.run(oracle.mirrored(1), "Stacks"), programs.run(None, "Stacks"))
+
+
+class TwoUpdates(keras.Model):
+    def __init__(self):
+        super().__init__()
+        self.tables = [DynamicEmbedding(capacity, 1, embeddings_initializer="ones") for capacity in (4, 9)]
+
+    def call(self, ids):
+        return tf.concat([table(ids[i:], training=True) for i, table in enumerate(self.tables)], 0)[:, 0]
+
+    def train_step(self, data):
+        found = []
+        for _ in range(2):
+            with tf.GradientTape() as tape:
+                found.append(self(data[0]))
+                loss = tf.reduce_sum(found[-1] * [1.0, 2.0, 3.0])
+            self.optimizer.apply(tape.gradient(loss, self.trainable_variables), self.trainable_variables)
+        return {f"row {index}": row for index, row in enumerate(tf.unstack(tf.concat(found, 0), 6))}
+
+
+def test_lookups_of_a_stack_see_the_updates_before_them_and_none_after():
+    with oracle.mirrored(1).scope():
+        model = TwoUpdates()
+        model.compile(keras.optimizers.SGD(1.0))
+    with mock.patch.object(stacks, "resolve", wraps=stacks.resolve) as resolve:
+        logs = model.train_on_batch(tf.constant([2**40, 7], tf.int64), return_dict=True)
+    assert [logs[f"row {index}"] for index in range(6)] == [1, 1, 1, 0, -1, -2]
+    assert [len(call.args[0]) for call in resolve.call_args_list][-2:] == [2, 2]
+
+
+def rows_of_small_tables():
+    with tfdist_ext.MultiWorkerMirroredStrategy().scope():
+        tables = [
+            kind(1, 2, shard_over_workers=True) for kind in [ShardedEmbedding] * 2 + [DynamicEmbedding] * 2
+        ]
+        for table in tables:
+            table.build()
+    return [[compat.stored(v).shard.shape[0] for v in table.weights if v.ndim == 2] for table in tables]
+
+
+def test_small_tables_spread_over_the_workers(worker_pool):
+    of_workers = sorted(worker_pool.run(rows_of_small_tables, timeout_seconds=240))
+    assert of_workers == [[[0], [1], [0] * 3, [1] * 3], [[1], [0], [1] * 3, [0] * 3]]

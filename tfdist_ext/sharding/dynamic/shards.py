@@ -1,0 +1,157 @@
+"""What the task that holds shards of dynamic tables does for a lookup and for an update."""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Sequence
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.sharding import disk_table, sparse_gradients
+from tfdist_ext.sharding.dynamic import functions, index
+from tfdist_ext.sharding.dynamic.maps import Handles
+from tfdist_ext.sharding.dynamic.table import DynamicTable
+from tfdist_ext.sharding.stacking import Parts, joined
+from tfdist_ext.sharding.variable import ShardedValue
+
+# The slots of an optimizer with their initial values; None for that of the row.
+Slots = Sequence[tuple[keras.Variable, float | None]]
+
+
+class Shard:
+    """The partitions of a table that one task holds, on the device of the current replica.
+
+    Attributes:
+        table: The table.
+        rows: The plain variable of the rows.
+    """
+
+    def __init__(self, table: DynamicTable, position: int):
+        self.table, self._position = table, position
+        self.rows = self.part(table.variable)
+
+    def part(self, variable: keras.Variable) -> tf.Variable:
+        """Returns this shard of one of the table's variables or slots."""
+        return compat.current_component(compat.parts_of(compat.stored(variable))[self._position])
+
+    def geometry(self) -> list[int]:
+        """Returns a row of `Handles.geometry`."""
+        table, first, num_rows = self.table, 0, self.rows.shape[0]
+        if num_rows < table.maps[0].entries.shape[0]:
+            sharded = ShardedValue.of(table.maps[0].totals)
+            first = next(sharded.layout.blocks_of(sharded.indices[self._position])).start
+        size = table.maps[0].entries.shape[0] // table.num_partitions
+        return [size, first, num_rows // size, table.num_partitions, index.num_buckets(num_rows)]
+
+    def gather(self, rows: tf.Tensor) -> tf.Tensor:
+        """Returns the values of rows."""
+        if (read_from_disk := disk_table.reader_of(self.table.variable)) is not None:
+            return read_from_disk(rows)
+        return tf.raw_ops.ResourceGather(resource=self.rows.handle, indices=rows, dtype=self.rows.dtype)
+
+
+def read(shards: Sequence[Shard], keys: Sequence[tf.Tensor], after: Sequence[tf.Tensor]) -> tf.Tensor:
+    """Returns the joined results of `functions.completed`.
+
+    Args:
+        shards: Shards on one device, of tables with equal rules.
+        keys: Keys of each.
+        after: Results of `Storage.mark`, to read what was there when it was called. The caller orders later updates.
+    """
+    filled, first = _with_rows(shards), shards[0]
+    if not filled:
+        return tf.zeros([0, first.rows.shape[1] + 1], first.rows.dtype)
+    shards, keys = [shards[i] for i in filled], [keys[i] for i in filled]
+    with _on_their_task(first):
+        with tf.control_dependencies(after):
+            whole = tf.identity(joined(keys))
+        maps, parts = _maps(shards), Parts.of(keys)
+        rows = functions.rows_of((), maps, whole, parts.lengths)
+        values = list(map(Shard.gather, shards, parts.split(rows)))
+        result = functions.completed(first.table.rules, maps, whole, parts.lengths, rows, joined(values))
+    for tensor in filter(tf.is_symbolic_tensor, (rows, *values, result) if after else ()):
+        compat.run_independently(tensor.op)
+    return result
+
+
+def update(
+    shards: Sequence[Shard], gradients: Sequence[tf.IndexedSlices], slots: Sequence[Slots]
+) -> list[tf.IndexedSlices]:
+    """Counts a step, and admits the keys that are due. Returns the gradient of each shard's rows.
+
+    Args:
+        shards: Shards on one device, of different tables with equal rules.
+        gradients: For each, the gradient of its keys.
+        slots: For each, its slots. Their dtypes and initial values are equal.
+    """
+    results = [(gradient.values, gradient.indices) for gradient in gradients]
+    with _on_their_task(shards[0]):
+        if filled := _with_rows(shards):
+            own = _update(*zip(*((shards[i], gradients[i], slots[i]) for i in filled), strict=True))
+            for position, result in zip(filled, own, strict=True):
+                results[position] = result
+        shapes = {shape: tf.constant(shape, tf.int64) for shape in (tuple(s.rows.shape) for s in shards)}
+    return [
+        tf.IndexedSlices(values, sparse_gradients.distinct(rows), shapes[tuple(shard.rows.shape)])
+        for shard, (values, rows) in zip(shards, results, strict=True)
+    ]
+
+
+def _update(
+    shards: Sequence[Shard], gradients: Sequence[tf.IndexedSlices], slots: Sequence[Slots]
+) -> list[tuple[tf.Tensor, tf.Tensor]]:
+    reset = [
+        [(shard.rows, None), *((shard.part(slot), value) for slot, value in own)]
+        for shard, own in zip(shards, slots, strict=True)
+    ]
+    gradients = list(map(sparse_gradients.summed, gradients))
+    keys = [gradient.indices for gradient in gradients]
+    values, rows, lengths, rejections = functions.updated(
+        (shards[0].table.rules, tuple((part.dtype, value) for part, value in reset[0])),
+        _maps(shards, is_updating=True),
+        [[part.handle for part, _ in same] for same in zip(*reset, strict=True)],
+        joined(keys),
+        Parts.of(keys).lengths,
+        joined([gradient.values for gradient in gradients]),
+        tf.constant([shard.table.not_by_keys_message for shard in shards]),
+    )
+    if not index.is_on_server(shards[0].rows):  # A server cannot run Python, so the chief watches its totals.
+        _warn_of(rejections, [weakref.ref(shard.table) for shard in shards])
+    parts = Parts(lengths)
+    return list(zip(parts.split(values), parts.split(rows), strict=True))
+
+
+def _warn_of(rejections: tf.Tensor, tables: Sequence[weakref.ref[DynamicTable]]) -> None:
+    def warn(counts: np.ndarray) -> bool:
+        for table in filter(None, (tables[position]() for position in np.flatnonzero(counts).tolist())):
+            table.warn_of_rejections()
+        return True
+
+    has_rejected = tf.reduce_any(rejections > 0)
+    tf.cond(has_rejected, lambda: tf.numpy_function(warn, [rejections], tf.bool), lambda: tf.constant(False))
+
+
+def _with_rows(shards: Sequence[Shard]) -> list[int]:
+    """Returns the positions of the shards that have partitions. The others receive no keys."""
+    return [position for position, shard in enumerate(shards) if shard.rows.shape[0]]
+
+
+def _on_their_task(shard: Shard) -> contextlib.AbstractContextManager[object]:
+    return tf.device(shard.rows.device) if index.is_on_server(shard.rows) else contextlib.nullcontext()
+
+
+def _maps(shards: Sequence[Shard], is_updating: bool = False) -> list[Handles]:
+    geometry, results = tf.constant([shard.geometry() for shard in shards], tf.int64), []
+    for same in zip(*(shard.table.maps for shard in shards), strict=True):
+        entries = [shard.part(one.entries) for shard, one in zip(shards, same, strict=True)]
+        totals = [shard.part(one.totals).handle for shard, one in zip(shards, same, strict=True)]
+        # An update locks all of them, so concurrent ones must do so in the same order.
+        mutexes = index.mutexes_of(sorted(entries, key=id) if is_updating else entries)
+        results.append(
+            Handles([one.handle for one in entries], totals, index.handles_of(entries), mutexes, geometry)
+        )
+    return results

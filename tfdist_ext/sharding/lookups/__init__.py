@@ -1,0 +1,1 @@
+"""Looks up many tables as one stack, wherever their rows are."""

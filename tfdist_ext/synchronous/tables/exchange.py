@@ -1,0 +1,40 @@
+"""Fetches the rows of tables that are sharded over workers."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist_ext.collectives.host_ops import HostCall
+from tfdist_ext.sharding import ids as ids_lib
+from tfdist_ext.sharding.lookups.stacks import Request
+from tfdist_ext.sharding.stacking import Parts, joined
+from tfdist_ext.sharding.storage import TableShard
+from tfdist_ext.synchronous.tables import routing
+
+
+def fetch(call: HostCall, is_checked: tf.Tensor, requests: Sequence[Request]) -> list[tf.Tensor]:
+    """A `Fetch`, given what runs its two collectives and whether invalid IDs are an error. Runs on every worker."""
+    group = requests[0].tables[0].value.host.group
+    stacks = [routing.stack_of_tables(request.tables) for request in requests]
+    messages = [[ids_lib.out_of_range_message(table.variable) for table in one.tables] for one in requests]
+
+    def request_rows(checks: np.ndarray, *arrays: np.ndarray) -> list[np.ndarray]:
+        return routing.request_rows(group, stacks, messages if checks else None, *arrays)
+
+    inputs = [tensor for one in requests for tensor in (joined(one.ids), Parts.of(one.ids).lengths)]
+    sizes = [size for one in requests for size in (None, len(one.tables), None, None, None)]
+    try:
+        vectors = call(request_rows, [is_checked, *inputs], [tf.TensorSpec([n], tf.int64) for n in sizes])
+    except routing.InvalidIdError as error:  # In a graph, TensorFlow makes the same conversion.
+        raise tf.errors.InvalidArgumentError(None, None, str(error)) from None
+    answers = []
+    for index, (tables, _, states) in enumerate(requests):
+        rows, counts, *rest = vectors[5 * index : 5 * index + 5]
+        shards = [TableShard(table, 0, state) for table, state in zip(tables, states, strict=True)]
+        answers += [tables[0].read(shards, Parts(counts).split(rows)), *rest]
+    specs = [request.tables[0].row_spec for request in requests]
+    return call(functools.partial(routing.return_rows, group), answers, specs)
