@@ -8,7 +8,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.layers import DynamicEmbedding
 from tfdist_ext.sharding.layout import RowLayout
-from tfdist_ext.sharding.lookups.shards import read_here
+from tfdist_ext.sharding.lookups.shards import ShardRouting, read_here
 from tfdist_ext.sharding.lookups.stacks import Request
 from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.sharding.variable import PartitionedVariable, RowShardedVariable, rows_of_shard
@@ -77,3 +77,12 @@ def test_keys_get_their_rows_when_the_update_is_prepared():
     assert sorted(by_rows.values.numpy().tolist()) == [[1, 1], [2, 2]]
     with pytest.raises(ValueError, match="must be the `tf.IndexedSlices` of its lookups"):
         storage.split(tf.zeros([8, 2]))
+
+
+@pytest.mark.parametrize("invalid", [-1, len(TABLE)])
+def test_an_index_out_of_range_reaches_no_other_table_of_its_stack(invalid):
+    tables = [storage_of(interleaved()) for _ in range(3)]
+    routing = ShardRouting(tables, [tf.constant(ids, tf.int32) for ids in ([], [invalid], [])])
+    ((index, position),) = [s for s, rows in zip(routing.shards, routing.wanted, strict=True) if len(rows)]
+    assert index == 1
+    assert not 0 <= tf.concat(routing.wanted, 0)[0] < tables[index].shards[position].shape[0]

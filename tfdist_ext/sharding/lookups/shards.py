@@ -67,8 +67,11 @@ class ShardRouting:
         )
         owners = [numbers[index, owner] for index, layout in enumerate(layouts) for owner in layout.owners]
         whole, table_of = joined(ids), Parts.of(ids).owners()
-        rows = partition_of(whole, tf.gather(sizes, table_of)) if tables[0].has_keys else whole
-        block = tf.searchsorted(starts, tf.cast(rows, tf.int64) + tf.gather(firsts, table_of), "right") - 1
+        limits = tf.gather(sizes, table_of)
+        rows = partition_of(whole, limits) if tables[0].has_keys else tf.cast(whole, tf.int64)
+        # An invalid index of a gradient stays in its own table, whose update rejects it.
+        rows = tf.maximum(tf.minimum(rows, limits - 1), 0)
+        block = tf.searchsorted(starts, rows + tf.gather(firsts, table_of), "right") - 1
         if not tables[0].has_keys:
             shifts = np.concatenate([layout.shifts for layout in layouts])
             whole += tf.gather(tf.constant(shifts, whole.dtype), block)
