@@ -157,7 +157,11 @@ def update_rows(
     def kind_of(target: Target) -> Hashable:
         return is_distinct(target), target.gradient.dtype, target.gradient.indices.dtype
 
-    for stack in _stacks(optimizer, targets, kind_of):
+    def with_tensors(target: Target) -> Target:
+        values, indices = map(tf.convert_to_tensor, (target.gradient.values, target.gradient.indices))
+        return Target(target.variable, target.position, tf.IndexedSlices(values, indices))
+
+    for stack in _stacks(optimizer, list(map(with_tensors, targets)), kind_of):
         variable = stack.targets[0].variable
         with tf.device(stack.parts_of(variable)[0][0].device):
             scope = _RowScope(stack, is_distinct(stack.targets[0]))
