@@ -25,7 +25,7 @@ from tfdist_ext.collectives.future import Future
 from tfdist_ext.collectives.mpi.group import MpiGroup
 from tfdist_ext.collectives.subgroup import Subgroup
 
-_HOST = "/device:CPU:0"
+HOST = "/device:CPU:0"
 
 HostCall = Callable[[Callable[..., Any], Sequence[tf.Tensor], Sequence[Any]], list[tf.Tensor]]
 # An operation in flight, and the arrays that it fills.
@@ -329,7 +329,7 @@ class HostCollectives:
             A function like `call` that adds a collective at that place, and the operation that waits for them.
         """
         # These two are stateful in place of the collectives, which `tf.function` would run in order of creation.
-        with tf.device(_HOST), self.after_earlier_collectives():
+        with tf.device(HOST), self.after_earlier_collectives():
             before = tf.timestamp()
             with tf.control_dependencies([before]):
                 after = tf.timestamp().op
@@ -388,7 +388,7 @@ class HostCollectives:
 def _in_graph(
     function: Callable[..., Any], inputs: Sequence[tf.Tensor], like: Sequence[Any], stateful: bool
 ) -> list[tf.Tensor]:
-    with tf.device(_HOST):
+    with tf.device(HOST):
         outputs = tf.numpy_function(
             function, inputs, [template.dtype for template in like], stateful=stateful
         )

@@ -14,6 +14,8 @@ from keras.src.utils import file_utils
 from tensorflow.python.ops import lookup_ops
 from tensorflow.python.saved_model import save
 
+from tfdist_ext.compat.strategies import DistributedVariable
+
 LookupTable = lookup_ops.LookupInterface
 keras_saving = saving_lib
 keras_h5_saving = legacy_h5_format
@@ -62,7 +64,9 @@ def hidden_settings(owner: object) -> dict[str, object]:
 def read_without_copy(variable: tf.Variable) -> tf.Tensor:
     """Returns a tensor that shares the variable's buffer; ordinary reads copy a variable after a sparse access."""
     with tf.device(variable.device):
-        return variable.read_value_no_copy()
+        if isinstance(variable, DistributedVariable):
+            return variable.read_value_no_copy()
+        return variable._read_variable_op(no_copy=True)
 
 
 def first_epoch(model: keras.Model) -> int:

@@ -12,7 +12,7 @@ import tensorflow as tf
 from keras.src.backend.common import masking, stateless_scope
 from tensorflow.python.distribute import values
 from tensorflow.python.eager import context, record
-from tensorflow.python.ops import resource_variable_ops
+from tensorflow.python.ops import handle_data_util, resource_variable_ops
 
 from tfdist_ext.compat.keras_optimizers import replaced
 from tfdist_ext.compat.strategies import parts_of
@@ -42,6 +42,8 @@ def temporary_variable(value: tf.Tensor, stands_for: tf.Variable) -> tf.Variable
     handle = tf.raw_ops.VarHandleOp(
         dtype=value.dtype, shape=value.shape, shared_name=context.anonymous_name()
     )
+    if tf.executing_eagerly():  # Graphs that capture the handle take the shape from it.
+        handle._handle_data = handle_data_util.create_handle_data(value.shape, value.dtype)
     tf.raw_ops.AssignVariableOp(resource=handle, value=value)
     variable = resource_variable_ops.BaseResourceVariable(
         trainable=False,

@@ -20,6 +20,7 @@ class Partition:
     Attributes:
         num_local: If above one, each worker holds so many consecutive shards, one on each of its devices.
         local: The device whose shard is "this worker's".
+        in_host_memory: Whether a worker holds its shard once, on its CPU, and not on each of its devices.
     """
 
     host: HostCollectives
@@ -27,6 +28,7 @@ class Partition:
     axis: int = 0
     num_local: int = 1
     local: int = 0
+    in_host_memory: bool = False
 
     @classmethod
     def owned_by(cls, host: HostCollectives, rank: int, length: int) -> Partition:

@@ -25,7 +25,7 @@ from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.gradients.routes import Exact, Route
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
-from tfdist_ext.synchronous.tables.lookups import BatchedLookups
+from tfdist_ext.synchronous.tables.lookups import BatchedLookups, sharing_exchanges
 from tfdist_ext.synchronous.worker_groups import WorkerGroups
 
 
@@ -244,7 +244,8 @@ class SynchronousExtended(_Extended):
 
     def _call_for_each_replica(self, fn, args, kwargs):
         if len(self.worker_devices) > 1:
-            return compat.call_for_each_replica_in_threads(self._container_strategy(), fn, args, kwargs)
+            with sharing_exchanges():
+                return compat.call_for_each_replica_in_threads(self._container_strategy(), fn, args, kwargs)
         # One local replica needs no thread: merge_call then also works inside tf.cond and nested functions.
         kwargs = kwargs or {}
         context = compat.ReplicaContext(

@@ -59,12 +59,18 @@ def _features_of(groups: WorkerGroups) -> Sequence[StepFeature]:
     return features
 
 
+def _is_in_host_memory(variable: object) -> bool:
+    return (partition := storage_of(variable).partition) is not None and partition.in_host_memory
+
+
 class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtended):
     """Extended object of `MultiWorkerMirroredStrategy`.
 
     Each process is a local mirrored strategy whose reductions go on through a process group. TensorFlow's collective
     runtime and coordination service are not started, so that a dead peer is a Python exception and not an abort.
     """
+
+    _has_host_tables = False
 
     def __init__(
         self,
@@ -151,17 +157,19 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         create = super()._create_variable
         for feature in self.features:
             feature.request_storage(kwargs)
-        kwargs["colocate_with"] = storage_of(beside).local_part
+        kwargs["colocate_with"] = None if _is_in_host_memory(beside) else storage_of(beside).local_part
         if self.groups.world is not None and sharded_variable.is_requested(initial, beside):
             del kwargs["initial_value"], kwargs["shape"]
 
-            def create_shard(value: tf.Tensor, local: int | None) -> tf.Variable:
-                if local is None:
+            def create_shard(value: tf.Tensor, device: str | None) -> tf.Variable:
+                if device is None:
                     return create(next_creator, initial_value=_OwnValue(value), **kwargs)
-                device = compat.SingleDevice(self.worker_devices[local])
-                return create(next_creator, initial_value=value, **kwargs | {"colocate_with": device})
+                place = {"colocate_with": compat.SingleDevice(device)}
+                return create(next_creator, initial_value=value, **kwargs | place)
 
-            return sharded_variable.create(initial, beside, self.groups, create_shard)
+            shards = sharded_variable.create(initial, beside, self.groups, self.worker_devices, create_shard)
+            self._has_host_tables |= shards.partition.in_host_memory
+            return shards
         variable = create(next_creator, **kwargs)
         if (
             self.groups.world is not None
@@ -174,12 +182,13 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         return variable
 
     def _validate_colocate_with_variable(self, colocate_with_variable: tf.Variable) -> None:
-        super()._validate_colocate_with_variable(storage_of(colocate_with_variable).local_part)
+        if not _is_in_host_memory(colocate_with_variable):
+            super()._validate_colocate_with_variable(storage_of(colocate_with_variable).local_part)
 
     def update_each_local_replica(self, update: Callable[[int], Any]) -> list[Any]:
-        """See `SynchronousExtended.update_each_local_replica`. A sharded optimizer runs last, on all replicas."""
+        """See `SynchronousExtended.update_each_local_replica`. An optimizer of shards runs last, on all replicas."""
         each = super().update_each_local_replica
-        if not self.shards_optimizer or len(self.worker_devices) == 1:
+        if not (self.shards_optimizer or self._has_host_tables) or len(self.worker_devices) == 1:
             return each(update)
         with applying_together(each):
             return each(update)
@@ -197,6 +206,9 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         partitions = {storage_of(variable).partition for variable in variables}
         if len(partitions) <= 1 and all(one is None or one.num_local == 1 for one in partitions):
             var, *args = (storage_of(value).local_part for value in given)
+            if _is_in_host_memory(given[0]):
+                with tf.device(var.device):
+                    return fn(var, *args, **kwargs)
             return super()._update(var, fn, args, kwargs, group)
         whole = {id(v): self.make_own_variable(v.numpy(), "whole", "/device:CPU:0") for v in variables}
         fn(*(whole.get(id(value), value) for value in given), **kwargs)

@@ -12,6 +12,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.collectives.host_ops import HOST
 from tfdist_ext.data import fingerprints
 from tfdist_ext.sharding.initial_values import InitialValue
 from tfdist_ext.sharding.partition import Partition
@@ -84,7 +85,7 @@ class WorkerShardedVariable(WorkerShards):
 
     def gather_rows(self, ids: tf.Tensor) -> tf.Tensor:
         """See `RowAccess`. Runs on every worker, each with its own IDs."""
-        group, own = self.host.group, compat.read_without_copy(self.shard.values[0])
+        group, own = self.host.group, compat.read_without_copy(_copies(self.shard)[0])
         name = "read of rows of a sharded variable (index it on every worker)"
         requests = group.all_gather(ids.numpy().reshape(-1).astype(np.int64), name=name)
         self.checked(tf.constant(np.concatenate(requests)))  # All workers raise the error.
@@ -157,11 +158,12 @@ def create(
     initial: InitialValue,
     beside: object,
     groups: WorkerGroups,
-    create_shard: Callable[[tf.Tensor, int | None], tf.Variable],
+    devices: Sequence[str],
+    create_shard: Callable[[tf.Tensor, str | None], tf.Variable],
 ) -> WorkerShardedVariable:
     """Creates a variable for which `is_requested` is true. Runs on every worker.
 
-    `create_shard` takes the initial value and the local device, or None for a shard that all of them mirror.
+    `create_shard` takes the initial value and a device, or None for a shard that all of the worker's `devices` mirror.
     """
     is_table = initial.table is not None and initial.table.over_workers
     kind: Callable[..., WorkerShardedVariable] = _Table if is_table else WorkerShardedVariable
@@ -176,16 +178,17 @@ def create(
         partition = beside.partition
     else:
         assert groups.world is not None
-        partition = Partition(groups.world, layout_of_new_table(initial, groups.world))
+        partition = Partition(groups.world, layout_of_new_table(initial, groups.world), in_host_memory=True)
     duplicates = groups.holding_same_shard(partition.host)
     shards = []
     with tf.init_scope():
         for local in range(partition.num_local):
-            with tf.device("/device:CPU:0"):
+            with tf.device(HOST):
                 value = _initial_shard(initial, partition.on(local))
                 if duplicates is not None and not initial.is_constant:
                     value = duplicates.broadcast(value, "variable/shard")
-            shards.append(create_shard(value, local if partition.num_local > 1 else None))
+            device = devices[local] if partition.num_local > 1 else None
+            shards.append(create_shard(value, HOST if partition.in_host_memory else device))
         variable = kind(shards[0], partition, initial.path, *([shards[1:]] if shards[1:] else []))
     variable.is_duplicate = duplicates is not None and duplicates.group.rank > 0
     return variable
@@ -211,6 +214,6 @@ def gathered(model: keras.Model) -> Iterator[None]:
         for variable in model.variables:
             if (storage := storage_of(variable)).partition is not None:
                 extended = compat.strategy_of(model).extended
-                whole = extended.make_own_variable(storage.value.numpy(), variable.name, "/device:CPU:0")
+                whole = extended.make_own_variable(storage.value.numpy(), variable.name, HOST)
                 stack.enter_context(compat.stored_in(variable, whole))
         yield

@@ -26,6 +26,8 @@ WORKERS = {
     "sharded weights": ({}, {"sharded": False, "arguments": {"shard_weights": True}}),
     "five workers": ({}, {"num_workers": 5}),
     "two devices each": ({"optimizer": "scaled"}, {"devices": 2}),
+    "two devices, chained": ({"model": "Chained", "optimizer": "global_clipnorm"}, {"devices": 2}),
+    "two devices, two updates": ({"model": "TwoUpdates", "optimizer": "accumulated"}, {"devices": 2}),
     "tensorflow collectives": (
         {},
         {"sharded": False, "arguments": {"all_reduce": "tensorflow"}, "fresh": True},

@@ -16,7 +16,7 @@ from tfdist_ext.sharding.dynamic import functions, index
 from tfdist_ext.sharding.dynamic.maps import Handles
 from tfdist_ext.sharding.dynamic.table import DynamicTable
 from tfdist_ext.sharding.stacking import Parts, joined
-from tfdist_ext.sharding.variable import ShardedValue
+from tfdist_ext.sharding.variable import ShardedValue, is_sharded
 
 # The slots of an optimizer with their initial values; None for that of the row.
 Slots = Sequence[tuple[keras.Variable, float | None]]
@@ -141,7 +141,8 @@ def _with_rows(shards: Sequence[Shard]) -> list[int]:
 
 
 def _on_their_task(shard: Shard) -> contextlib.AbstractContextManager[object]:
-    return tf.device(shard.rows.device) if index.is_on_server(shard.rows) else contextlib.nullcontext()
+    is_elsewhere = index.is_on_server(shard.rows) or is_sharded(shard.table.maps[0].entries)
+    return tf.device(shard.rows.device) if is_elsewhere else contextlib.nullcontext()
 
 
 def _maps(shards: Sequence[Shard], is_updating: bool = False) -> list[Handles]:

@@ -19,10 +19,11 @@ class Batch:
     Args:
         fetch: Builds the exchange.
         done: The most recently created operation. All results wait for it.
+        device: Where the exchange runs; by default, where `build` is called.
     """
 
-    def __init__(self, fetch: Fetch, done: tf.Operation):
-        self._fetch, self._done = fetch, done
+    def __init__(self, fetch: Fetch, done: tf.Operation, device: str = ""):
+        self._fetch, self._done, self._device = fetch, done, device
         self._dependents = fusion.Dependents(done)
         self._placeholder = functools.cache(fusion.placeholder)
         self._lookups: list[Lookup] = []
@@ -45,7 +46,7 @@ class Batch:
 
     def build(self) -> None:
         """Builds the exchange."""
-        with compat.no_recording(), tf.control_dependencies(None):
+        with compat.no_recording(), tf.control_dependencies(None), self._done.graph.device(self._device):
             for op, found in zip(self._stand_ins, stacks.resolve(self._lookups, self._fetch), strict=True):
                 for index, tensor in enumerate(_present(found)):
                     compat.replace_input(op, index, tensor)

@@ -74,7 +74,7 @@ class RowsOverWorkers(OverWorkers):
 
     def mark(self) -> list[tf.Tensor]:
         """See `Storage`. The tensor is the shard."""
-        return [compat.read_without_copy(compat.current_component(self.value.shard))]
+        return [compat.read_without_copy(self.value.shard)]
 
     @classmethod
     def read(cls, shards: Sequence[TableShard], ids: Sequence[tf.Tensor]) -> tf.Tensor:

@@ -73,6 +73,7 @@ def adapted(
     optimizer: keras.Optimizer,
     storages: Sequence[Storage],
     squared_norm: Callable[[keras.Variable], tf.Tensor | None],
+    note: Callable[[keras.Variable, tf.Tensor], None],
 ) -> Iterator[None]:
     """Makes an optimizer clip and constrain whole variables, and skip those of which this worker has nothing.
 
@@ -80,12 +81,13 @@ def adapted(
         optimizer: An innermost optimizer.
         storages: Those of the variables whose gradients reach its clipping, in their order.
         squared_norm: Returns the squared norm of a variable's whole gradient if it is known, else None.
+        note: Receives the squared norms that were unknown.
     """
     partitions = (storage.update_partition for storage in storages)
     hosts = {index: partition.host for index, partition in enumerate(partitions) if partition is not None}
     with contextlib.ExitStack() as stack:
         if hosts and (optimizer.clipnorm or optimizer.global_clipnorm):
-            clip = functools.partial(_clip_by_norm, hosts, lambda i: squared_norm(storages[i].variable))
+            clip = functools.partial(_clip_by_norm, hosts, [s.variable for s in storages], squared_norm, note)
             stack.enter_context(compat.clipping_by(optimizer, clip))
         for storage, _ in divided(storages):
             if storage.variable.constraint is not None:
@@ -102,17 +104,21 @@ def adapted(
 
 def _clip_by_norm(
     hosts: Mapping[int, HostCollectives],
-    squared_norm: Callable[[int], tf.Tensor | None],
+    variables: Sequence[keras.Variable],
+    squared_norm: Callable[[keras.Variable], tf.Tensor | None],
+    note: Callable[[keras.Variable, tf.Tensor], None],
     clip: Callable[[list[Any]], list[Any]],
     gradients: Sequence[Any],
 ) -> list[Any]:
     """Lets the norm of each sharded gradient stand in for it, and scales the gradient as `clip` scales the norm."""
-    known = {index: square for index in hosts if (square := squared_norm(index)) is not None}
+    known = {index: square for index in hosts if (square := squared_norm(variables[index])) is not None}
     norms = {index: tf.sqrt(tf.cast(square, gradients[index].dtype)) for index, square in known.items()}
     for host in dict.fromkeys(hosts[index] for index in hosts if index not in known):
         positions = [index for index in hosts if hosts[index] is host and index not in known]
         squares = [tf.reduce_sum(tf.square(values_of(gradients[index])))[None] for index in positions]
-        norms.update(zip(positions, map(tf.sqrt, host.sum(squares, "optimizer/norms")), strict=True))
+        for index, square in zip(positions, host.sum(squares, "optimizer/norms"), strict=True):
+            note(variables[index], square)
+            norms[index] = tf.sqrt(square)
     results = clip([norms.get(index, gradient) for index, gradient in enumerate(gradients)])
     for index, norm in norms.items():
         factor = tf.math.divide_no_nan(results[index], norm)

@@ -13,7 +13,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.collectives import local
-from tfdist_ext.collectives.host_ops import HostCollectives
+from tfdist_ext.collectives.host_ops import HOST, HostCollectives
 from tfdist_ext.sharding import exchange, sparse_gradients
 from tfdist_ext.sharding.sparse_gradients import values_of
 from tfdist_ext.sharding.storage import Storage
@@ -31,6 +31,29 @@ class Clipped(NamedTuple):
     def variable(self) -> keras.Variable:
         """The variable."""
         return self.storage.variable
+
+
+class TableNorms:
+    """Passes the squared norms of tables' gradients from the local replica that updates them to the others.
+
+    The optimizer computes them, possibly in a branch, which only a variable can leave.
+    """
+
+    def __init__(self, tables: Sequence[Storage]):
+        with tf.device(HOST):
+            self._squares = {
+                id(one.variable): compat.temporary_variable(tf.zeros([1], tf.float64), one.local_part)
+                for one in tables
+            }
+
+    def write(self, variable: keras.Variable, square: tf.Tensor) -> None:
+        """Keeps a squared norm, if it is that of one of the tables."""
+        if id(variable) in self._squares:
+            self._squares[id(variable)].assign(tf.cast(square, tf.float64), read_value=False)
+
+    def read(self, variable: keras.Variable) -> tf.Tensor | None:
+        """Returns what has been written for one of the tables, else None."""
+        return self._squares[id(variable)].read_value() if id(variable) in self._squares else None
 
 
 class Totals:

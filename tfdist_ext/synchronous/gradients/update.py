@@ -25,9 +25,9 @@ from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.storage import Storage, storage_of, storages_of
 from tfdist_ext.step.capture import Application
 from tfdist_ext.synchronous import local_devices
-from tfdist_ext.synchronous.gradients import gpu_update, optimizer_support
+from tfdist_ext.synchronous.gradients import gpu_update, host_placement, optimizer_support
 from tfdist_ext.synchronous.gradients.optimizer_support import divided
-from tfdist_ext.synchronous.gradients.totals import Clipped, Totals
+from tfdist_ext.synchronous.gradients.totals import Clipped, TableNorms, Totals
 from tfdist_ext.synchronous.steps import xla
 
 
@@ -106,6 +106,8 @@ class _Update:
         self._all, self._storages = list(by_id.values()), [by_id[id(variable)] for variable in variables]
         self._partitions = [partition for _, partition in divided(self._all)]
         self._updated = {inner: _updated_by(inner, self._storages) for inner in inners if self._partitions}
+        self._on_host = [one for one, partition in divided(self._all) if partition.in_host_memory]
+        self._has_gpus = local_devices.num_gpus_among(self._extended.worker_devices) > 0
         # Moving averages also cover the variables without a gradient.
         changed = self._all if any(inner.use_ema for inner in inners) else self._storages
         self._copied = [(one.variable, one.copy_partition) for one in changed if one.copy_partition]
@@ -128,7 +130,9 @@ class _Update:
         totals = Totals(optimizer, self._clipped_ahead(), self._extended.groups.world)
         prepared, before, vectors = zip(*each(lambda i: self._prepare(i, gradients[i], totals)), strict=True)
         sums = totals.sum(vectors)
-        parts = each(lambda i: self._update(i, prepared[i], before[i], totals, sums[i]))
+        shared = [one for one in self._clipped() if one.storage.exchanges_rows and len(gradients) > 1]
+        norms = TableNorms([one.storage for one in shared])
+        parts = each(lambda i: self._update(i, prepared[i], before[i], totals, sums[i], norms))
         self._share(self._copied, parts, "weights")
         self._share_factored_slots()
 
@@ -142,15 +146,20 @@ class _Update:
 
     def _clipped_ahead(self) -> list[Clipped]:
         """On CPUs and for tables, the optimizer sums the norms when it needs them."""
-        if not local_devices.num_gpus_among(self._extended.worker_devices):
+        if not self._has_gpus:
             return []
         return [one for one in self._clipped() if not one.storage.exchanges_rows]
 
     @contextlib.contextmanager
-    def _showing_shards(self, replica: int) -> Iterator[None]:
+    def _showing_shards(self, replica: int, gradients: Sequence[Any]) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
             for storage in self._all:
                 stack.enter_context(storage.showing_shard(replica))
+            if self._on_host and self._has_gpus:
+                shards = [compat.stored(storage.variable) for storage in self._on_host]
+                pairs = zip(self._storages, gradients, strict=True)
+                rows = [gradient for storage, gradient in pairs if storage.exchanges_rows]
+                stack.enter_context(host_placement.following(shards, rows))
             yield
 
     def _prepare(
@@ -167,7 +176,7 @@ class _Update:
         own = [one.part_of_sum(g, replica) for one, g in zip(self._storages, gradients, strict=True)]
         gradients = _final(own, self._variables)
         by_variable = dict(zip(map(id, self._variables), gradients, strict=True))
-        with self._showing_shards(replica):
+        with self._showing_shards(replica, gradients):
             parts = xla.compiled_commit(read_parts) if self._copied else []
             return gradients, parts, totals.of_parts(by_variable)
 
@@ -178,26 +187,34 @@ class _Update:
         parts: Sequence[tf.Tensor],
         totals: Totals,
         sums: Sequence[tf.Tensor],
+        norms: TableNorms,
     ) -> list[tf.Tensor]:
         """Runs the optimizer on a replica, and returns its new parts of the copied variables."""
         optimizer, world, copies = self._optimizer, self._extended.groups.world, []
         communicates = len(self._clipped()) > len(self._clipped_ahead())
         communicates |= any(storage.constraint_communicates for storage in self._storages)
+
+        def squared_norm(variable: keras.Variable) -> tf.Tensor | None:
+            ahead = totals.squared_norm(sums, variable)
+            return norms.read(variable) if ahead is None and replica else ahead
+
         with contextlib.ExitStack() as stack:
-            stack.enter_context(self._showing_shards(replica))
+            stack.enter_context(self._showing_shards(replica, gradients))
+            if self._on_host:  # An XLA program runs on one device.
+                stack.enter_context(xla.uncompiled_commit())
             for (variable, _), part in zip(self._copied, parts, strict=True):
                 copies.append(compat.temporary_variable(part, stands_for=compat.stored(variable)))
                 stack.enter_context(compat.stored_in(variable, copies[-1]))
             for inner, own in self._updated.items():
-                squared_norm = functools.partial(totals.squared_norm, sums)
-                stack.enter_context(optimizer_support.adapted(inner, own, squared_norm))
+                stack.enter_context(optimizer_support.adapted(inner, own, squared_norm, norms.write))
             if isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
                 stack.enter_context(compat.replaced(optimizer, check_finite=lambda _: totals.is_finite(sums)))
             with world.after_earlier_collectives():
                 gpu_update.apply(optimizer, gradients, self._variables, self._method)
             # Collectives in the optimizer's branches are ordered by the variables that those branches write.
             for first in (own[0].variable for own in self._updated.values() if own and communicates):
-                world.continue_after(tf.reduce_sum(tf.reshape(first, [-1])[:1]))
+                handle = compat.current_component(compat.stored(first)).handle
+                world.continue_after(tf.raw_ops.VariableShape(input=handle))
             return [copy.read_value() for copy in copies]
 
     def _share(self, shared: Sequence[_Divided], parts: Sequence[Sequence[tf.Tensor]], name: str) -> None:

@@ -115,8 +115,12 @@ def clustered(model: keras.Model, compute: _Compute) -> list[Any]:
     graph = tf.compat.v1.get_default_graph()
     first = len(graph.get_operations())
     results = compute()
-    operations = graph.get_operations()[first:]
+    operations, is_on_gpus = graph.get_operations()[first:], _is_on_gpus(model)
     for op in set(operations) - computed_slices(operations):
+        if (
+            is_on_gpus and "CPU" in op.device
+        ):  # A cluster would move it to the GPU, with any table that it reads.
+            continue
         # In one cluster with the watchdog, a collective would count as started only once it has finished.
         if watchdog.NAME_SCOPE in op.name or _UNCLUSTERED in op.name:
             continue
@@ -131,10 +135,19 @@ def clustered(model: keras.Model, compute: _Compute) -> list[Any]:
     return results
 
 
-@contextlib.contextmanager
-def in_step_of(model: keras.Model) -> Iterator[None]:
+def in_step_of(model: keras.Model) -> contextlib.AbstractContextManager[None]:
     """Lets `compiled_commit` compile if the model's step is compiled for GPUs."""
-    token = _compiles_commit.set(is_requested(model) and _is_on_gpus(model))
+    return _compiling_commit(is_requested(model) and _is_on_gpus(model))
+
+
+def uncompiled_commit() -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which `compiled_commit` does not compile."""
+    return _compiling_commit(False)
+
+
+@contextlib.contextmanager
+def _compiling_commit(compiles: bool) -> Iterator[None]:
+    token = _compiles_commit.set(compiles)
     try:
         yield
     finally:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import tensorflow as tf
 
 from tfdist_ext.collectives import local
+from tfdist_ext.collectives.host_ops import HOST
 from tfdist_ext.sharding import sparse_gradients
 from tfdist_ext.sharding.stacking import Parts, joined
 from tfdist_ext.sharding.storage import stacks_among
@@ -22,8 +23,12 @@ class ByRows(Route):
         """See `Route`."""
         return term.storage.exchanges_rows
 
-    def sum(self, terms: Sequence[Term], step: Step) -> Sequence[tf.IndexedSlices]:
-        """See `Route`."""
+    def sum(self, terms: Sequence[Term], step: Step) -> Sequence[list[tf.IndexedSlices]]:
+        """See `Route`. The sums stay in host memory."""
+        with tf.device(HOST):
+            return [[total] * len(terms[0].parts) for total in self._sum(terms)]
+
+    def _sum(self, terms: Sequence[Term]) -> list[tf.IndexedSlices]:
         tables, gradients = [term.storage for term in terms], list(map(_as_rows, terms))
         members = stacks_among(tables, [gradient.dtype for gradient in gradients])
         inputs, specs = [], []

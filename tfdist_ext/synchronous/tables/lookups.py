@@ -13,11 +13,12 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.collectives.host_ops import HOST, HostCall
 from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding import ids as ids_lib
 from tfdist_ext.sharding.lookups import rows, shards, stacks
 from tfdist_ext.sharding.lookups.batch import Batch
-from tfdist_ext.sharding.lookups.stacks import Found, Lookup
+from tfdist_ext.sharding.lookups.stacks import Fetch, Found, Lookup
 from tfdist_ext.sharding.storage import Storage, storage_of
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
@@ -27,49 +28,80 @@ from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.tables import exchange
 
 
-class _Tracing(threading.local):
-    """The graph of a replica's step, with the lookups that are not built yet."""
+class _OpenBatches:
+    """The lookups of a graph that are not built yet.
 
-    graph: tf.Graph | None = None
-    batch: Batch | None = None
-    exchanges = False
+    Attributes:
+        exchanges: Those in tables that are sharded over workers, in the order of their collectives.
+        local: Those in the current replica's copies of dynamic tables.
+    """
+
+    def __init__(self, exchanges: list[Batch]):
+        self.exchanges = exchanges
+        self.local: list[Batch] = []
 
     def add(self, lookup: Lookup, create: Callable[[], Batch]) -> Found:
-        # Two open batches could each come to wait for the other.
-        if (
-            self.batch is None
-            or self.exchanges != lookup.table.exchanges_rows
-            or not self.batch.accepts(lookup)
-        ):
-            self.flush()
-            self.batch, self.exchanges = create(), lookup.table.exchanges_rows
-        return self.batch.add(lookup)
+        exchanges = lookup.table.exchanges_rows
+        # A batch that this lookup waits for could otherwise come to wait for it. Exchanges have a fixed order.
+        for batches in [self.local] if exchanges else [self.local, self.exchanges]:
+            for batch in [one for one in batches if not one.accepts(lookup)]:
+                batches.remove(batch)
+                batch.build()
+        own = self.exchanges if exchanges else self.local
+        if (found := next((one for one in own if one.accepts(lookup)), None)) is None:
+            own.append(found := create())
+        return found.add(lookup)
 
-    def flush(self) -> None:
-        batch, self.batch = self.batch, None
-        if batch is not None:
-            batch.build()
+
+def _build(batches: list[Batch]) -> None:
+    while batches:
+        batches.pop(0).build()
+
+
+class _Tracing(threading.local):
+    """The graph of a replica's step, and its lookups."""
+
+    graph: tf.Graph | None = None
+    batches = _OpenBatches([])
 
 
 _tracing = _Tracing()
+# For each graph in which several local replicas are being traced, the exchanges of all.
+_shared: dict[tf.Graph, list[Batch]] = {}
 
 
 class BatchedLookups(StepFeature):
-    """Combines a replica's lookups in sharded and in dynamic tables into as few stacks and exchanges as possible."""
+    """Combines the lookups in sharded and in dynamic tables into as few stacks and exchanges as possible."""
 
     @contextlib.contextmanager
     def on_replica(self) -> Iterator[None]:
         """See `StepFeature`."""
-        outer = _tracing.graph, _tracing.batch, _tracing.exchanges
-        _tracing.graph = None if tf.executing_eagerly() else tf.compat.v1.get_default_graph()
-        _tracing.batch = None
+        outer, graph = (_tracing.graph, _tracing.batches), _graph()
+        batches = _OpenBatches(_shared.get(graph, []))
+        _tracing.graph, _tracing.batches = graph, batches
         try:
             yield
         finally:
-            try:
-                _tracing.flush()
-            finally:
-                _tracing.graph, _tracing.batch, _tracing.exchanges = outer
+            _tracing.graph, _tracing.batches = outer
+            _build(batches.local)
+            _build([] if graph in _shared else batches.exchanges)
+
+
+@contextlib.contextmanager
+def sharing_exchanges() -> Iterator[None]:
+    """Lets the local replicas that the block traces use the same exchanges."""
+    if (graph := _graph()) is None or graph in _shared:
+        yield
+        return
+    _shared[graph] = []
+    try:
+        yield
+    finally:
+        _build(_shared.pop(graph))
+
+
+def _graph() -> tf.Graph | None:
+    return None if tf.executing_eagerly() else tf.compat.v1.get_default_graph()
 
 
 def find(lookup: Lookup) -> Found:
@@ -81,7 +113,7 @@ def find(lookup: Lookup) -> Found:
 def _find_here(lookup: Lookup) -> Found:
     if _tracing.graph is not tf.compat.v1.get_default_graph():
         return stacks.resolve([lookup], shards.read_here)[0]
-    found = _tracing.add(
+    found = _tracing.batches.add(
         dataclasses.replace(lookup, state=lookup.table.mark()), lambda: Batch(shards.read_here, tf.no_op())
     )
     with tf.control_dependencies([found.rows]):
@@ -93,18 +125,23 @@ def _find_on_workers(lookup: Lookup) -> Found:
     replica, host = replica_state.current_replica(), lookup.table.value.host
     if replica is not None and replica.guarded:
         raise Communicates
+    # The IDs of a replica without examples stem from zeros, and may be invalid.
+    has_rows = None if replica is None else replica.has_rows
+    if has_rows is not None and _tracing.graph in _shared:
+        lookup, has_rows = dataclasses.replace(lookup, ids=lookup.ids * tf.cast(has_rows, tf.int64)), None
 
-    def is_checked() -> tf.Tensor:
-        return tf.constant(True) if replica is None or replica.has_rows is None else replica.has_rows
+    def fetch(call: HostCall) -> Fetch:
+        return functools.partial(exchange.fetch, call, tf.constant(True) if has_rows is None else has_rows)
 
     def create() -> Batch:
-        checks, (call, done) = is_checked(), host.reserve()
-        return Batch(functools.partial(exchange.fetch, call, checks), done)
+        call, done = host.reserve()
+        return Batch(fetch(call), done, HOST)
 
     # Any later update waits for this exchange, because it needs one of its own.
     lookup = dataclasses.replace(lookup, state=lookup.table.mark())
     if _tracing.graph is None:
-        (found,) = stacks.resolve([lookup], functools.partial(exchange.fetch, host.call, is_checked()))
+        with tf.device(HOST):
+            (found,) = stacks.resolve([lookup], fetch(host.call))
         message = (
             "Open the `GradientTape` inside the `tf.function` that looks up a table sharded over workers."
         )
@@ -114,7 +151,7 @@ def _find_on_workers(lookup: Lookup) -> Found:
             f"`{lookup.table.value.name}` is sharded over workers, which all take part in each lookup. Move the lookup "
             "out of the `tf.cond`, `tf.while_loop` or nested `tf.function`, or pass `shard_over_workers=False`."
         )
-    return _tracing.add(lookup, create)
+    return _tracing.batches.add(lookup, create)
 
 
 def _sharded_rows(storage: Storage, ids: tf.Tensor) -> tf.Tensor:
