@@ -60,12 +60,11 @@ def train(on_workers=False, kind="fixed", optimizer="adagrad", arguments=(), **o
         copies = [copy.numpy() for copy in getattr(value, "values", ())]
         assert all(np.array_equal(copy, copies[0]) for copy in copies)
     large = [part for value in values if value.shape[:1] == [NUM_ROWS] for part in compat.parts_of(value)]
-    copied = [event.bytes for event in step.events if event.kind in ("to host", "to device") and event.bytes]
     return {
         **result,
         "places": sorted({(type(part).__name__, part.device[-5:]) for part in large}),
         "python": sum(map(traffic.is_python, step.events)),
-        "copies": len(copied),
+        "to host": sum(event.kind == "to host" and event.bytes > 0 for event in step.events),
         # Those with a byte for each row of a table.
         "large": [list(event) for event in step.events if "GPU" in event.device and event.bytes >= NUM_ROWS],
     }
@@ -102,4 +101,4 @@ def test_python_calls_do_not_grow_with_the_gpus(kind, emulated_gpus):
             train, on_workers=True, kind=kind, num_workers=2, gpus_per_worker=count
         ):
             assert result["python"] == 3  # IDs, rows and gradients.
-            assert result["copies"] < 40 * count
+            assert result["to host"] <= 20 * count

@@ -70,8 +70,8 @@ def digest(structure) -> tf.Tensor:
     Sums of it over 256 replicas are exact in float32.
     """
     leaves = [leaf for leaf in tf.nest.flatten(structure, expand_composites=True) if leaf is not None]
-    parts = tf.strings.join([tf.io.serialize_tensor(leaf) for leaf in leaves])
-    return tf.strings.to_hash_bucket_fast(parts, 2**16)
+    hashes = [tf.strings.to_hash_bucket_fast(tf.io.serialize_tensor(leaf), tf.int64.max) for leaf in leaves]
+    return tf.strings.to_hash_bucket_fast(tf.io.serialize_tensor(tf.stack(hashes)), 2**16)
 
 
 def slice_rows(structure, start, size):

@@ -128,7 +128,7 @@ def after(gradients):
     the data, as it does in Keras.
     """
     tensors = [g.values if isinstance(g, tf.IndexedSlices) else g for g in gradients if g is not None]
-    return tf.control_dependencies([] if tf.executing_eagerly() else tensors)
+    return tf.control_dependencies([] if tf.executing_eagerly() else [tf.group(tensors)])
 
 
 @contextlib.contextmanager

@@ -24,7 +24,7 @@ def placeholder(spec: tf.TensorSpec) -> tf.Tensor:
 
 
 def connect(placeholder: tf.Tensor, value: tf.Tensor) -> None:
-    """Makes a result of `stand_in` yield `value`."""
+    """Makes the result of an operation with one input yield `value`."""
     compat.replace_input(placeholder.op, 0, value)
 
 
@@ -34,15 +34,16 @@ class Dependents:
     `tf.function` orders stateful operations that share a resource, and all those without a resource.
 
     Args:
-        source: The most recently created operation of its graph.
+        source: An operation for which nothing waits yet.
     """
 
     def __init__(self, source: tf.Operation):
         self._graph = source.graph
-        self._num_seen = len(self._graph.get_operations()) - 1
+        self._num_seen = len(self._graph.get_operations())
         self._operations = {source}
         self._accessed: set[str | None] = set()
         self._written: set[str | None] = set()
+        self._visit(source)
 
     def include_any(self, tensors: Iterable[tf.Tensor]) -> bool:
         """Returns whether any of the tensors waits for the source."""

@@ -41,6 +41,8 @@ def look_up(rows_of: Callable[[tf.Tensor], tf.Tensor], inputs: Any) -> tf.Tensor
 
 def zero_rows(table: keras.Variable, ids: tf.Tensor) -> tf.Tensor:
     """Returns zeros with the shape of a lookup."""
+    if tf.is_symbolic_tensor(ids) and compat.is_inferring_shapes():  # Such a graph never runs.
+        return tf.raw_ops.Placeholder(dtype=table.dtype, shape=ids.shape.concatenate(table.shape[1:]))
     return tf.gather(tf.zeros([1, *table.shape[1:]], table.dtype), tf.zeros_like(ids))
 
 

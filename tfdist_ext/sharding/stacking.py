@@ -7,7 +7,7 @@ returns what was split, and TensorFlow prunes the split. Consecutive stages ther
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 
 import tensorflow as tf
 
@@ -62,18 +62,22 @@ class Parts:
         """Returns the parts of `joined(tensors)`."""
         if (split := _split_into(tensors)) is not None:
             return cls(split.inputs[1])
-        shapes = tf.reshape(tf.concat(tf.shape_n(list(tensors), tf.int64), 0), [len(tensors), -1])
-        return cls(shapes[:, 0])
+        shapes = joined(tf.shape_n(list(tensors), tf.int64))
+        are_vectors = all(tensor.shape.rank == 1 for tensor in tensors)
+        return cls(shapes if are_vectors else tf.reshape(shapes, [len(tensors), -1])[:, 0])
 
     @classmethod
     def of_owners(cls, owners: tf.Tensor, count: int) -> Parts:
         """Inverts `owners`."""
-        ends = tf.searchsorted(owners, tf.range(count, dtype=owners.dtype), "right", tf.int64)
+        ends = _search(tf.raw_ops.UpperBound, owners, tf.constant(list(range(count)), owners.dtype), tf.int64)
         return cls._ending_at(ends, count)
 
     @classmethod
     def _ending_at(cls, ends: tf.Tensor, count: int) -> Parts:
-        return cls(tf.ensure_shape(ends - tf.pad(ends[:-1], [[1, 0]]), [count]))
+        ends.set_shape([count])
+        if count == 1:
+            return cls(ends)
+        return cls(ends - tf.pad(tf.slice(ends, [0], [count - 1]), [[1, 0]]))
 
     @property
     def count(self) -> int:
@@ -90,13 +94,28 @@ class Parts:
 
     def owners(self, positions: tf.Tensor | None = None) -> tf.Tensor:
         """Returns the int32 part of some int64 positions, or of all."""
-        ends = tf.cumsum(self.lengths)
-        return tf.searchsorted(ends, tf.range(ends[-1]) if positions is None else positions, "right")
+        if positions is None:
+            positions = tf.range(tf.raw_ops.Sum(input=self.lengths, axis=0))
+        return _search(tf.raw_ops.UpperBound, self._ends, positions, tf.int32)
 
     def among(self, positions: tf.Tensor) -> Parts:
         """Returns the parts of what is gathered at ascending int64 positions."""
-        ends = tf.searchsorted(positions, tf.cumsum(self.lengths), "left", tf.int64)
-        return self._ending_at(ends, self.count)
+        return self._ending_at(_search(tf.raw_ops.LowerBound, positions, self._ends, tf.int64), self.count)
+
+    @property
+    def _ends(self) -> tf.Tensor:
+        return self.lengths if self.count == 1 else tf.cumsum(self.lengths)
+
+
+def _search(
+    bound: Callable[..., tf.Tensor], ascending: tf.Tensor, values: tf.Tensor, dtype: tf.DType
+) -> tf.Tensor:
+    """Like `tf.searchsorted` for vectors, with a third of its operations."""
+    first = tf.constant(0)
+    rows = (tf.raw_ops.ExpandDims(input=vector, axis=first) for vector in (ascending, values))
+    return tf.raw_ops.Squeeze(
+        input=bound(sorted_inputs=next(rows), values=next(rows), out_type=dtype), axis=[0]
+    )
 
 
 def _split_into(tensors: Sequence[tf.Tensor]) -> tf.Operation | None:

@@ -183,7 +183,11 @@ def join_shards(shards: Sequence[tf.Tensor], layout: RowLayout) -> tf.Tensor:
 
 def rows_of_shard(whole: tf.Tensor, layout: RowLayout, shard: int, axis: int = 0) -> tf.Tensor:
     """Returns the rows of a whole table that belong to a shard."""
-    blocks = [whole[along(axis, block.start, block.size)] for block in layout.blocks_of(shard)]
+    own = list(layout.blocks_of(shard))
+    if len(own) > 2 and tf.executing_eagerly():  # One operation is faster than one for each block.
+        rows = np.concatenate([np.arange(block.start, block.start + block.size) for block in own])
+        return tf.gather(whole, rows, axis=axis)
+    blocks = [whole[along(axis, block.start, block.size)] for block in own]
     # The empty part forces a copy. A view would keep the whole value in memory.
     return tf.concat([whole[along(axis, 0, 0)], *blocks], axis)
 

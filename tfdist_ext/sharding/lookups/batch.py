@@ -18,7 +18,7 @@ class Batch:
 
     Args:
         fetch: Builds the exchange.
-        done: The most recently created operation. All results wait for it.
+        done: An operation for which nothing waits yet. All results will.
         device: Where the exchange runs; by default, where `build` is called.
     """
 

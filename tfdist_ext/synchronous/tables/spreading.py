@@ -5,7 +5,6 @@ from __future__ import annotations
 import weakref
 
 import numpy as np
-import tensorflow as tf
 
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.sharding.initial_values import InitialValue
@@ -31,7 +30,6 @@ def layout_of_new_table(initial: InitialValue, world: HostCollectives) -> RowLay
 
 def _take_turn(world: HostCollectives, num_loaded: int) -> int:
     """Returns the first of the workers that get more of a table than the others. The chief decides for all."""
-    with tf.init_scope():
-        first = int(world.broadcast(np.int64(_next_worker.get(world, 0)), "variable/first worker"))
+    first = world.group.broadcast(np.array([_next_worker.get(world, 0)]), name="variable/first worker").item()
     _next_worker[world] = (first + num_loaded) % world.num_workers
     return first
