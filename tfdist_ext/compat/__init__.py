@@ -269,6 +269,7 @@ from tfdist_ext.compat.operations import (
     intercepting_operations,
     is_branch,
     local_update,
+    optimize_briefly,
     watching_eager_operations,
     watching_new_operations,
 )

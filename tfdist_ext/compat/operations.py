@@ -180,3 +180,13 @@ def local_update(merge_fn: Callable[..., Any]) -> Callable[..., Any] | None:
         return None
     found = inspect.getclosurevars(merge_fn).nonlocals
     return functools.partial(found["update_fn"], found["var"]._get_on_device_or_primary())
+
+
+def optimize_briefly(call: tf.Operation) -> None:
+    """Limits Grappler to one round of its cheap passes for the function that an operation calls."""
+    config = tf.compat.v1.ConfigProto.FromString(call.get_attr("config_proto"))
+    options = config.graph_options.rewrite_options
+    options.optimizers[:] = ["pruning", "common_subgraph_elimination", "constfold", "dependency"]
+    options.meta_optimizer_iterations = options.ONE
+    options.disable_tfg_optimizer = True
+    call._set_attr("config_proto", tf.compat.v1.AttrValue(s=config.SerializeToString()))

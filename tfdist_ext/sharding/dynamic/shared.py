@@ -9,6 +9,8 @@ from typing import Any
 
 import tensorflow as tf
 
+from tfdist_ext import compat
+
 
 def shared(function: Callable[..., Any]) -> Callable[..., Any]:
     """Traces a function once for each value of its first argument, and keeps it out of its callers' graphs.
@@ -38,7 +40,10 @@ def shared(function: Callable[..., Any]) -> Callable[..., Any]:
             # In another thread, no graph, device, strategy or tape of the caller applies.
             with concurrent.futures.ThreadPoolExecutor(1) as executor:
                 traces[key] = executor.submit(trace, static, specs).result()
-        return traces[key](*tf.nest.map_structure(_opaque, arguments))
+        results = traces[key](*tf.nest.map_structure(_opaque, arguments))
+        if tf.is_symbolic_tensor(first := tf.nest.flatten(results)[0]):
+            compat.optimize_briefly(first.op)
+        return results
 
     return call
 
