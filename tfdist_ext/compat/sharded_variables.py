@@ -63,7 +63,9 @@ class CustomShardedVariable(ShardedVariable):
         is_by_rows = all(variable.shape[1:] == variables[0].shape[1:] for variable in variables)
         super().__init__(variables if is_by_rows else variables[:1], name=name)
         self._variables, self._shape = variables, tf.TensorShape(shape)
-        if not self.spans_workers:  # Only a SavedModel needs it, and each variable takes a millisecond to create.
+        if (
+            not self.spans_workers
+        ):  # Only a SavedModel needs it, and each variable takes a millisecond to create.
             self._saving_variable = resource_variable_ops.UninitializedVariable(
                 shape=self._shape, dtype=self.dtype, name=name, trainable=variables[0].trainable
             )

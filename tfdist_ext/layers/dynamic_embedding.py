@@ -14,7 +14,7 @@ from tfdist_ext import compat
 from tfdist_ext.keras_seams import patches
 from tfdist_ext.keras_seams.hooks import hooks_of, is_synchronous
 from tfdist_ext.layers import dynamic_lookup, pooling
-from tfdist_ext.sharding import disk_table, sparse_gradients
+from tfdist_ext.sharding import disk_table, sparse_gradients, stacked_update
 from tfdist_ext.sharding.dynamic import index, keys
 from tfdist_ext.sharding.dynamic.functions import Rules
 from tfdist_ext.sharding.dynamic.maps import ENTRY_WIDTH, Total
@@ -141,6 +141,7 @@ class DynamicEmbedding(keras.Layer):
         disk_table.expect_table(InitialValue(zeros, shape, self.variable_dtype, self.name))
         rows = self.add_weight(shape, zeros, name="embeddings", autocast=False)
         self.fallback = self.add_weight(shape[1:], "zeros", name="fallback", autocast=False)
+        stacked_update.mark_stackable(self.fallback)
         maps = [add_map(name) for name in MAP_NAMES[: 1 + (self.min_count > 1)]]
         # TensorFlow's checkpoints and SavedModels find variables through attributes.
         self._table_variables = [rows, *tf.nest.flatten(maps)]

@@ -38,8 +38,11 @@ def updating_shards_and_rows(optimizer, gradients_of, has_distinct_rows: bool = 
     """
 
     def update(original, gradients, variables, learning_rate):
-        in_parts, usual, with_rows = [], [], []
-        for gradient, variable in zip(gradients, variables, strict=True):
+        vectors = stacked_update.stackable_vectors(optimizer, gradients, variables)
+        in_parts, usual, with_rows = [], [], list(vectors.values())
+        for position, (gradient, variable) in enumerate(zip(gradients, variables, strict=True)):
+            if position in vectors:
+                continue
             by_rows = isinstance(gradient, tf.IndexedSlices) and updates_rows_only(optimizer, variable)
             if is_sharded(variable) or by_rows:
                 if by_rows:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import collections
+import functools
+import weakref
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 
@@ -12,7 +14,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.sharding import slots, sparse_gradients
 from tfdist_ext.sharding.stacking import Parts, grouped, joined
-from tfdist_ext.sharding.variable import shards_of
+from tfdist_ext.sharding.variable import is_sharded, shards_of
 
 # Their rules treat all variables alike, and each element by itself. A subclass may not.
 _STACKABLE = tuple(
@@ -21,6 +23,7 @@ _STACKABLE = tuple(
 )
 # The intermediate results of more tables would leave the processor's caches.
 _MAX_TABLES = 16
+_vectors: weakref.WeakValueDictionary[int, keras.Variable] = weakref.WeakValueDictionary()
 
 
 class Target(NamedTuple):
@@ -146,6 +149,33 @@ class _RowScope(keras.StatelessScope):
             scatter(resource=part.handle, indices=rows, updates=own)
 
 
+def mark_stackable(vector: keras.Variable) -> None:
+    """Lets `stackable_vectors` select a short vector that many tables have one of."""
+    _vectors[id(vector)] = vector
+
+
+def stackable_vectors(
+    optimizer: keras.Optimizer, gradients: Sequence[Any], variables: Sequence[Any]
+) -> dict[int, Target]:
+    """Returns, by position, the marked vectors that are worth passing to `update_rows` with all their elements."""
+    positions = [
+        position
+        for position, variable in enumerate(variables)
+        if id(variable) in _vectors
+        and isinstance(gradients[position], tf.Tensor)
+        and not is_sharded(variable)
+    ]
+    if len(positions) < 2 or not _can_stack(optimizer):
+        return {}
+    elements = functools.cache(
+        lambda size: sparse_gradients.distinct(tf.constant(list(range(size)), tf.int32))
+    )
+    return {
+        i: Target(variables[i], 0, tf.IndexedSlices(gradients[i], elements(variables[i].shape[0])))
+        for i in positions
+    }
+
+
 def update_rows(
     optimizer: keras.Optimizer, targets: Sequence[Target], rate: tf.Tensor, has_distinct_rows: bool
 ) -> None:
@@ -168,7 +198,8 @@ def update_rows(
             run_rule(optimizer, scope, joined([one.gradient.values for one in stack.targets]), variable, rate)
             if isinstance(compat.stored(variable), compat.DistributedVariable) and not compat.is_compiling():
                 # After a sparse access TensorFlow copies a variable on every read, also in Keras' next lookup.
-                for part in scope.accessed:
+                is_short = all(id(target.variable) in _vectors for target in stack.targets)
+                for part in () if is_short else scope.accessed:
                     tf.raw_ops.DisableCopyOnRead(resource=part.handle)
 
 
@@ -210,12 +241,16 @@ def run_rule(
         stand_in.update_step(gradient, variable, rate)
 
 
+def _can_stack(optimizer: keras.Optimizer) -> bool:
+    kind = type(optimizer)
+    # XLA fuses the operations of each table by itself.
+    return not compat.is_compiling() and (kind in _STACKABLE or sparse_gradients.RowWise in kind.__bases__)
+
+
 def _stacks(
     optimizer: keras.Optimizer, targets: Sequence[Target], kind_of: Callable[[Target], Hashable]
 ) -> list[_Stack]:
-    kind = type(optimizer)
-    # XLA fuses the operations of each table by itself.
-    if compat.is_compiling() or not (kind in _STACKABLE or sparse_gradients.RowWise in kind.__bases__):
+    if not _can_stack(optimizer):
         return [_Stack(optimizer, [target], [[]]) for target in targets]
     numbers = {compat.variable_key(optimizer, v): i for i, v in enumerate(compat.variables_of(optimizer))}
     lists, states = compat.slot_lists(optimizer), []

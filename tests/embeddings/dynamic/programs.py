@@ -36,7 +36,10 @@ def without_stacks():
     def alone(keys):
         return [[position] for position, _ in enumerate(keys)]
 
-    with mock.patch.object(by_keys, "grouped", alone), mock.patch.object(stacked_update, "grouped", alone):
+    with (
+        mock.patch.object(by_keys, "grouped", alone),
+        mock.patch.object(stacked_update, "_can_stack", return_value=False),
+    ):
         yield
 
 
