@@ -62,3 +62,23 @@ def rows_of_small_tables():
 def test_small_tables_spread_over_the_workers(worker_pool):
     of_workers = sorted(worker_pool.run(rows_of_small_tables, timeout_seconds=240))
     assert of_workers == [[[0], [1], [0] * 3, [1] * 3], [[1], [0], [1] * 3, [0] * 3]]
+
+
+def assign_in_a_step():
+    strategy = tfdist_ext.MultiWorkerMirroredStrategy()
+    with strategy.scope():
+        table = ShardedEmbedding(4, 1, shard_over_workers=True)
+        table.build()
+
+    def step():
+        if len(strategy.extended.worker_devices) == 1:
+            table(tf.constant([0]))
+        table.embeddings.value.assign_add(tf.ones([4, 1]))
+
+    with pytest.raises(NotImplementedError, match="outside of `strategy.run`"):
+        tf.function(lambda: strategy.run(step))()
+
+
+@pytest.mark.parametrize("devices", [1, pytest.param(2, marks=pytest.mark.full)])
+def test_a_table_cannot_be_assigned_after_a_lookup_or_by_several_replicas(devices, worker_pool):
+    worker_pool.run(assign_in_a_step, devices=devices, timeout_seconds=240)

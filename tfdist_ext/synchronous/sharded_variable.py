@@ -21,6 +21,7 @@ from tfdist_ext.sharding.storage.by_rows import RowsOverWorkers
 from tfdist_ext.sharding.storage.over_workers import WorkerShards
 from tfdist_ext.sharding.variable import along, resized, rows_per_chunk
 from tfdist_ext.step import replica_state
+from tfdist_ext.synchronous.tables import lookups
 from tfdist_ext.synchronous.tables.spreading import layout_of_new_table
 from tfdist_ext.synchronous.worker_groups import WorkerGroups
 
@@ -48,6 +49,8 @@ class WorkerShardedVariable(WorkerShards):
 
     def split(self, value: Any) -> list[tf.Tensor]:
         """See `RowShardedVariable.split`."""
+        if self.partition.in_host_memory:
+            lookups.check_assignable(self.name)
         if isinstance(value, WorkerShardedVariable) and value.partition is self.partition:
             return [shard.read_value() for shard in value.variables]
         value = tf.convert_to_tensor(value, self.dtype)

@@ -99,6 +99,22 @@ class Chained(Ranker):
         return [*first, self.items(ops.argmax(first[0], 1))]
 
 
+class Mixed(Ranker):
+    """Alternates between sharded and replicated tables, whose IDs also depend on each other's rows."""
+
+    def __init__(self, **options):
+        super().__init__(**options)
+        self.replicated = DynamicEmbedding(
+            11, 4, name="replicated", **options | {"shard_over_workers": False}
+        )
+
+    def features(self, x):
+        ids = x["ids"]
+        early = [self.items(ids[:, 2]), self.replicated(ids[:, 0]), *super().features(x)]
+        chained = [self.replicated(ops.argmax(early[0], 1)), self.items(ops.argmax(early[1], 1))]
+        return [*early, *chained, self.replicated(ids[:, 1]), self.fixed(ids[:, 1] % 7)]
+
+
 class Stacks(Ranker):
     """Has stacks whose tables differ in capacity, partition size, seed and use."""
 
@@ -147,7 +163,9 @@ class TwoUpdates(CustomStep):
     num_updates = 2
 
 
-MODELS = {kind.__name__: kind for kind in (Ranker, Stacks, Chained, InBatchNegatives, CustomStep, TwoUpdates)}
+MODELS = {
+    kind.__name__: kind for kind in (Ranker, Stacks, Mixed, Chained, InBatchNegatives, CustomStep, TwoUpdates)
+}
 
 
 @small_partitions()

@@ -27,6 +27,7 @@ WORKERS = {
     "five workers": ({}, {"num_workers": 5}),
     "two devices each": ({"optimizer": "scaled"}, {"devices": 2}),
     "two devices, chained": ({"model": "Chained", "optimizer": "global_clipnorm"}, {"devices": 2}),
+    "two devices, mixed": ({"model": "Mixed"}, {"devices": 2}),
     "two devices, two updates": ({"model": "TwoUpdates", "optimizer": "accumulated"}, {"devices": 2}),
     "tensorflow collectives": (
         {},

@@ -100,6 +100,16 @@ def sharing_exchanges() -> Iterator[None]:
         _build(_shared.pop(graph))
 
 
+def check_assignable(name: str) -> None:
+    """Raises `NotImplementedError` if an assignment to a sharded table would be repeated, or unseen by lookups."""
+    replica = replica_state.current_replica()
+    if replica and (len(replica.strategy.extended.worker_devices) > 1 or _tracing.batches.exchanges):
+        raise NotImplementedError(
+            f"Cannot assign `{name}` in a step: it is sharded over workers. Assign it outside of `strategy.run`, for "
+            "example in a callback on every worker."
+        )
+
+
 def _graph() -> tf.Graph | None:
     return None if tf.executing_eagerly() else tf.compat.v1.get_default_graph()
 
