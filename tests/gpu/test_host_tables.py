@@ -100,4 +100,4 @@ def test_python_calls_do_not_grow_with_the_gpus(kind, emulated_gpus):
             train, on_workers=True, kind=kind, num_workers=2, gpus_per_worker=count
         ):
             assert result["python"] == 3  # IDs, rows and gradients.
-            assert result["to host"] <= 20 * count
+            assert result["to host"] <= 24 * count  # The whole step, with two tables.
