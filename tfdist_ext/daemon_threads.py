@@ -8,10 +8,12 @@ for example when it frees the functions of an iterator. Python 3.14 blocks such 
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
 import platform
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 
 _IS_GLIBC = platform.libc_ver()[0] == "glibc"
@@ -29,6 +31,31 @@ class DaemonThread(threading.Thread):
         """Runs the target."""
         with _blocking_instead_of_exiting():
             super().run()
+
+    def abandon(self) -> None:
+        """Lets the process exit while this thread waits inside a destructor of TensorFlow.
+
+        If such a thread goes on once the interpreter is gone, it crashes on the interpreter lock. So while it is
+        alive, the process ends right after Python's own shutdown, without the exit handlers of C libraries.
+        """
+        _abandoned.add(self)
+
+
+_abandoned: weakref.WeakSet[DaemonThread] = weakref.WeakSet()
+
+
+class _AfterExitHandlers:
+    """Acts when `atexit` releases its arguments, which it does after the last handler."""
+
+    def __del__(self) -> None:
+        if _IS_GLIBC and any(thread.is_alive() for thread in _abandoned):
+            libc = ctypes.PyDLL(None)
+            # The last handler runs first. `on_exit` passes the exit code as the first argument.
+            libc.on_exit(libc["_exit"], None)
+            libc["__cxa_atexit"](libc.fflush, None, None)
+
+
+atexit.register(id, _AfterExitHandlers())
 
 
 @contextlib.contextmanager

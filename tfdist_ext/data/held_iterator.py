@@ -40,6 +40,7 @@ class HeldIterator:
         except RuntimeError:  # There are no new threads where the process ends, or has too many.
             self._close()
         else:
+            thread.abandon()
             thread.join(_SECONDS)
 
     def _close(self) -> None:
