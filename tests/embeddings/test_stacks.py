@@ -1,5 +1,6 @@
 """Tables that stack equal tables that do not, and small ones spread over the workers."""
 
+import contextlib
 from unittest import mock
 
 import keras
@@ -39,11 +40,15 @@ class TwoUpdates(keras.Model):
         return {f"row {index}": row for index, row in enumerate(tf.unstack(tf.concat(found, 0), 6))}
 
 
-def test_lookups_of_a_stack_see_the_updates_before_them_and_none_after():
+@pytest.mark.parametrize("in_groups", [False, True])
+def test_lookups_of_a_stack_see_the_updates_before_them_and_none_after(in_groups):
     with oracle.mirrored(1).scope():
         model = TwoUpdates()
         model.compile(keras.optimizers.SGD(1.0))
-    with mock.patch.object(stacks, "resolve", wraps=stacks.resolve) as resolve:
+    with (
+        programs.small_groups(1) if in_groups else contextlib.nullcontext(),
+        mock.patch.object(stacks, "resolve", wraps=stacks.resolve) as resolve,
+    ):
         logs = model.train_on_batch(tf.constant([2**40, 7], tf.int64), return_dict=True)
     assert [logs[f"row {index}"] for index in range(6)] == [1, 1, 1, 0, -1, -2]
     assert [len(call.args[0]) for call in resolve.call_args_list][-2:] == [2, 2]

@@ -15,6 +15,7 @@ from tests.single_host import oracle
 from tfdist_ext import events
 from tfdist_ext.layers import DynamicEmbedding, ShardedEmbedding, dynamic_embedding
 from tfdist_ext.sharding import stacked_update
+from tfdist_ext.sharding.dynamic import shards
 from tfdist_ext.sharding.storage import by_keys
 
 OPTIMIZERS = {
@@ -27,6 +28,20 @@ OPTIMIZERS = {
 
 def small_partitions(rows=8):
     return mock.patch.object(dynamic_embedding, "_PARTITION_ROWS", rows)
+
+
+@contextlib.contextmanager
+def small_groups(size):
+    """Divides stacks into groups, as if they had many tables, and checks that one was divided."""
+    groups, counts = shards._groups, []
+
+    def counted(own):
+        counts.append(len(found := groups(own)))
+        return found
+
+    with mock.patch.multiple(shards, _GROUP_SIZE=size, _groups=counted):
+        yield
+    assert max(counts) > 1
 
 
 @contextlib.contextmanager
@@ -176,6 +191,7 @@ def run(
     sharded=True,
     batch_size=8,
     num_shards=None,
+    group_size=None,
     **compile_options,
 ):
     """Returns the results of `fit`, `evaluate` and `predict`."""
@@ -190,7 +206,8 @@ def run(
         lambda event, fields: event == "step_planned" and reasons.append(fields["reason"])
     )
     try:
-        with without_stacks() if strategy is None else contextlib.nullcontext():
+        stacking = small_groups(group_size) if group_size else contextlib.nullcontext()
+        with without_stacks() if strategy is None else stacking:
             result = oracle.train(strategy, build, dataset(batch_size))
         trained = result.pop("model")
         result["weights"].append(trained.predict(dataset(seed=1), verbose=0))

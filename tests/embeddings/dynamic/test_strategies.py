@@ -16,6 +16,7 @@ COMMON = {
     },
     "accumulated": ({"optimizer": "accumulated"}, {}),
     **{name: ({"model": name}, {}) for name in programs.MODELS if name != "Ranker"},
+    "groups": ({"model": "Stacks"}, {"group_size": 1}),
     "eager": ({}, {"run_eagerly": True}),
     "steps_per_execution": ({}, {"steps_per_execution": 2}),
 }

@@ -20,6 +20,8 @@ from tfdist_ext.sharding.variable import ShardedValue, is_sharded
 
 # The slots of an optimizer with their initial values; None for that of the row.
 Slots = Sequence[tuple[keras.Variable, float | None]]
+# The graph of a function grows with its shards, so a large stack calls one function for each group of this many.
+_GROUP_SIZE = 32
 
 
 class Shard:
@@ -62,17 +64,22 @@ def read(shards: Sequence[Shard], keys: Sequence[tf.Tensor], after: Sequence[tf.
         keys: Keys of each.
         after: Results of `Storage.mark`, to read what was there when it was called. The caller orders later updates.
     """
-    filled, first = _with_rows(shards), shards[0]
-    if not filled:
+    groups, first = _groups(shards), shards[0]
+    if not groups:
         return tf.zeros([0, first.rows.shape[1] + 1], first.rows.dtype)
-    shards, keys = [shards[i] for i in filled], [keys[i] for i in filled]
     with _on_their_task(first):
-        with tf.control_dependencies(after):
-            whole = tf.identity(joined(keys))
-        maps, parts = _maps(shards), Parts.of(keys)
-        rows = functions.rows_of((), maps, whole, parts.lengths)
-        values = list(map(Shard.gather, shards, parts.split(rows)))
-        result = functions.completed(first.table.rules, maps, whole, parts.lengths, rows, joined(values))
+        return joined(
+            [_read([shards[i] for i in group], [keys[i] for i in group], after) for group in groups]
+        )
+
+
+def _read(shards: Sequence[Shard], keys: Sequence[tf.Tensor], after: Sequence[tf.Tensor]) -> tf.Tensor:
+    with tf.control_dependencies(after):
+        whole = tf.identity(joined(keys))
+    maps, parts = _maps(shards), Parts.of(keys)
+    rows = functions.rows_of((), maps, whole, parts.lengths)
+    values = list(map(Shard.gather, shards, parts.split(rows)))
+    result = functions.completed(shards[0].table.rules, maps, whole, parts.lengths, rows, joined(values))
     for tensor in filter(tf.is_symbolic_tensor, (rows, *values, result) if after else ()):
         compat.run_independently(tensor.op)
     return result
@@ -90,9 +97,9 @@ def update(
     """
     results = [(gradient.values, gradient.indices) for gradient in gradients]
     with _on_their_task(shards[0]):
-        if filled := _with_rows(shards):
-            own = _update(*zip(*((shards[i], gradients[i], slots[i]) for i in filled), strict=True))
-            for position, result in zip(filled, own, strict=True):
+        for group in _groups(shards):
+            own = _update(*zip(*((shards[i], gradients[i], slots[i]) for i in group), strict=True))
+            for position, result in zip(group, own, strict=True):
                 results[position] = result
         shapes = {shape: tf.constant(shape, tf.int64) for shape in (tuple(s.rows.shape) for s in shards)}
     return [
@@ -135,9 +142,11 @@ def _warn_of(rejections: tf.Tensor, tables: Sequence[weakref.ref[DynamicTable]])
     tf.cond(has_rejected, lambda: tf.numpy_function(warn, [rejections], tf.bool), lambda: tf.constant(False))
 
 
-def _with_rows(shards: Sequence[Shard]) -> list[int]:
-    """Returns the positions of the shards that have partitions. The others receive no keys."""
-    return [position for position, shard in enumerate(shards) if shard.rows.shape[0]]
+def _groups(shards: Sequence[Shard]) -> list[list[int]]:
+    """Divides the positions of the shards that have partitions. The others receive no keys."""
+    filled = [position for position, shard in enumerate(shards) if shard.rows.shape[0]]
+    size = _GROUP_SIZE if len(filled) >= 2 * _GROUP_SIZE else 2 * _GROUP_SIZE
+    return [filled[start : start + size] for start in range(0, len(filled), size)]
 
 
 def _on_their_task(shard: Shard) -> contextlib.AbstractContextManager[object]:
