@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
 import math
 from collections.abc import Callable, Sequence
 
@@ -13,7 +11,7 @@ import tensorflow as tf
 from tfdist_ext.collectives import buckets
 from tfdist_ext.collectives.buffer_pool import ALIGNMENT_BYTES, BufferPool
 from tfdist_ext.collectives.host_ops import HostCollectives, Started
-from tfdist_ext.sharding import device_exchange
+from tfdist_ext.sharding import device_exchange, heap
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.variable import along, resized
 
@@ -173,8 +171,7 @@ def release_freed_memory(host: HostCollectives) -> None:
 
 
 def _trim() -> list[np.bool_]:
-    with contextlib.suppress(AttributeError):  # Neither macOS nor musl has it.
-        ctypes.CDLL(None).malloc_trim(0)
+    heap.trim()
     return [np.True_]
 
 

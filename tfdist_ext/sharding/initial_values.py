@@ -19,12 +19,15 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.sharding import heap
 from tfdist_ext.sharding.layout import Partitions, RowLayout
 from tfdist_ext.sharding.partition import PartitionedInitializer
 from tfdist_ext.sharding.variable import resized, rows_of_shard, rows_per_chunk
 
 # Smaller tables are initialized whole and then split.
 LARGE_TABLE_BYTES = 16 << 20
+# glibc can fail to reuse the aligned block of a freed chunk, so that the gaps would add up to a multiple of the shard.
+_CHUNKS_PER_TRIM = 8
 # The standard deviation of a unit normal distribution that is truncated at two standard deviations.
 _TRUNCATED_STDDEV = 0.87962566103423978
 
@@ -86,10 +89,14 @@ class InitialValue:
             return None
         shard = tf.raw_ops.Empty(shape=shape, dtype=self.dtype)
         of_rows, own = (RowLayout.contiguous(shape[:1]), 0) if axis and all(shape) else (layout, index)
-        for _, start, offset, size in of_rows.blocks_of(own, rows_per_chunk(self.shape, self.dtype)):
+        chunks = of_rows.blocks_of(own, rows_per_chunk(self.shape, self.dtype))
+        for number, (_, start, offset, size) in enumerate(chunks, 1):
             rows = self._rows(start, size)
             rows = rows_of_shard(rows, layout, index, axis) if axis else rows
             shard = tf.raw_ops.InplaceUpdate(x=shard, i=tf.range(offset, offset + size), v=rows)
+            if number % _CHUNKS_PER_TRIM == 0:
+                heap.trim()
+        heap.trim()
         return shard
 
     @functools.cached_property

@@ -44,3 +44,15 @@ def test_an_initializer_of_whole_matrices_is_reported_once(caplog):
     initial = initial_values.InitialValue(initializers.Orthogonal(), (8, 3), "float32", "items/embeddings")
     assert [initial.shard(RowLayout.interleaved(8, 2), index) for index in range(2)] == [None, None]
     assert caplog.text.count("`items/embeddings` cannot be applied in chunks") == 1
+
+
+def test_freed_chunks_are_returned_during_and_after_initialization(monkeypatch):
+    events = []
+
+    def logged(shape, dtype, partition_shape=None, partition_offset=(0, 0)):
+        events.append("chunk")
+        return row_numbers(shape, dtype, partition_shape, partition_offset)
+
+    monkeypatch.setattr(initial_values.heap, "trim", lambda: events.append("trim"))
+    initial_values.InitialValue(logged, (150, 3), "float32", "table").shard(RowLayout.contiguous([150]), 0)
+    assert events == [*["chunk"] * 8, "trim", "chunk", "chunk", "trim"]
