@@ -26,7 +26,7 @@ from tfdist_ext.sharding.variable import resized, rows_of_shard, rows_per_chunk
 
 # Smaller tables are initialized whole and then split.
 LARGE_TABLE_BYTES = 16 << 20
-# glibc can fail to reuse the aligned block of a freed chunk, so that the gaps would add up to a multiple of the shard.
+# glibc can fail to reuse the aligned block of a freed chunk, so that the gaps would grow with the shard.
 _CHUNKS_PER_TRIM = 8
 # The standard deviation of a unit normal distribution that is truncated at two standard deviations.
 _TRUNCATED_STDDEV = 0.87962566103423978
