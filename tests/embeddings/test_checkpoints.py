@@ -7,8 +7,8 @@ import tensorflow as tf
 from tests.embeddings import checkpoint_programs as programs
 from tests.tiers import short
 from tfdist_ext.checkpoint import assert_resumes_exactly
-from tfdist_ext.checkpoint.format.bundle_index import stored_slices
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
+from tfdist_ext.checkpoint.format.increments import stored_slices
 from tfdist_ext.checkpoint.tensors import shards
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.variable import rows_of_shard

@@ -14,8 +14,9 @@ from absl import logging
 
 from tfdist_ext import errors, events
 from tfdist_ext.checkpoint import save_job
-from tfdist_ext.checkpoint.format import failed_runs, owner_lock
+from tfdist_ext.checkpoint.format import failed_runs, layout, owner_lock
 from tfdist_ext.checkpoint.format.manifest import Piece
+from tfdist_ext.checkpoint.incremental import FullSaves, IncrementalSaves, Reduced
 from tfdist_ext.checkpoint.policies.keep_policies import KeepPolicy, KeepUnion, LatestN
 from tfdist_ext.checkpoint.policies.pace import Pace
 from tfdist_ext.checkpoint.policies.save_decision import SaveDecision
@@ -50,6 +51,9 @@ class TrainingCheckpointManager:
             copying those that later steps overwrite. Until the commit, a task may hold its variables twice.
         stop_on_sigterm: Whether SIGTERM at any worker makes all of them save at the same step and end with exit code
             143. Takes effect when training begins.
+        incremental: Whether to write only the rows of large variables that changed since the last save or restore,
+            and a full checkpoint when that is cheaper. It takes 8 bytes of memory per row. The checkpoints on which a
+            kept one builds are kept too.
 
     Attributes:
         statistics: Counts and seconds so far: `num_saves`, `blocking_seconds`, `waited_seconds` (for a write before),
@@ -73,6 +77,8 @@ class TrainingCheckpointManager:
 
     References:
         Mohan, Phanishayee and Chidambaram, "CheckFreq: Frequent, Fine-Grained DNN Checkpointing", FAST 2021.
+        Eisenman et al., "Check-N-Run: a Checkpointing System for Training Deep Learning Recommendation Models",
+        NSDI 2022.
     """
 
     def __init__(
@@ -84,11 +90,13 @@ class TrainingCheckpointManager:
         keep: KeepPolicy | None = None,
         asynchronous: bool = True,
         stop_on_sigterm: bool = True,
+        incremental: bool = False,
     ):
         for name, value, kind, example in (
             ("state", state, TrainingState, "TrainingState(model, dataset)"),
             ("save", save, (SavePolicy, type(None)), "EverySteps(500)"),
             ("keep", keep, (KeepPolicy, type(None)), "LatestN(3)"),
+            ("incremental", incremental, bool, "True"),
         ):
             if isinstance(value, type) or not isinstance(value, kind):
                 raise TypeError(
@@ -114,7 +122,10 @@ class TrainingCheckpointManager:
         )
         self._has_written = False
         note_restore = functools.partial(_note_restore, self._pace, self._decision)
-        self.resumer = Resumer(state, self.participants, self.directory, note_restore)
+        # An evaluator never saves, and its tables are not in memory.
+        is_tracked = incremental and not evaluator_name(state.strategy)
+        self._saves = IncrementalSaves(self.directory, self.participants) if is_tracked else FullSaves()
+        self.resumer = Resumer(state, self.participants, self.directory, self._saves, note_restore)
         self.ending = FitEnding(state, self.participants)
 
     # --- restoring -------------------------------------------------------------------------------------------------
@@ -346,6 +357,7 @@ class TrainingCheckpointManager:
             return
         waited = self._writer.wait()
         part, pieces, problem = self._part(blocks=waits or not self._asynchronous)
+        specs, reduced = part.specs, self._saves.reduce(part)
 
         def done(seconds: float) -> None:
             self._pace.persist_seconds = self.statistics["persist_seconds"] = seconds
@@ -354,7 +366,7 @@ class TrainingCheckpointManager:
         step = self.state.step
         events.emit("checkpoint_begun", step=step)
         waits = waits or not self._asynchronous or problem is not None
-        self._writer.submit(self._job(part, pieces, metrics, done).run, gives_way=not waits)
+        self._writer.submit(self._job(reduced, specs, pieces, metrics, done).run, gives_way=not waits)
         if problem is not None:
             with contextlib.suppress(errors.CheckpointError):
                 self._writer.wait()
@@ -391,20 +403,22 @@ class TrainingCheckpointManager:
         calls = self.state.calls
         return KeepUnion((self.keep_policy, FinalStates(calls.saved_steps() | calls.restored_steps)))
 
-    def _job(self, part: save_part.Part, pieces: list[Piece], metrics, done) -> save_job.SaveJob:
+    def _job(self, reduced: Reduced, specs, pieces: list[Piece], metrics, done) -> save_job.SaveJob:
         self._num_attempts += 1
         is_first, self._has_written = not self._has_written, True
         attempt = f"{self._joined.token}{self._num_attempts:04x}"
-        self.statistics["num_bytes"] = part.num_bytes
+        self.statistics["num_bytes"] = reduced.part.num_bytes
+        name = layout.folder_name(layout.COMMITTED, self.state.step, attempt)
         return save_job.SaveJob(
-            part=part,
-            manifest=save_job.new_manifest(self.state, part.specs, pieces, metrics, attempt),
+            part=reduced.part,
+            manifest=save_job.new_manifest(self.state, specs, pieces, metrics, attempt, reduced.bases),
             attempt=attempt,
             directory=self.directory,
             directory_is_shared=all(self._joined.sees_directory),
             participants=self.participants,
             keep=self._kept(),
             is_first=is_first,
+            committed=functools.partial(reduced.committed, name),
             done=done,
         )
 

@@ -13,6 +13,7 @@ from absl import logging
 
 from tfdist_ext import events
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
+from tfdist_ext.checkpoint.incremental import FullSaves
 from tfdist_ext.checkpoint.selection import Selection
 from tfdist_ext.checkpoint.state import random_streams, resumed_input
 from tfdist_ext.checkpoint.state.skipped_parts import UNBUILT_METRICS, skipped_parts
@@ -76,7 +77,12 @@ def read_python(record: CheckpointRecord, worker: int = 0) -> dict[str, Any]:
 
 
 def restore(
-    state: TrainingState, participants: Participants, selection: Selection, *, fit: int | None = None
+    state: TrainingState,
+    participants: Participants,
+    selection: Selection,
+    saves: FullSaves,
+    *,
+    fit: int | None = None,
 ) -> Restored | None:
     """Restores the selected checkpoint, except the input position and the callbacks. Runs on every worker.
 
@@ -84,6 +90,7 @@ def restore(
         state: The state to restore into.
         participants: The workers.
         selection: Chooses the checkpoint.
+        saves: Learns which variables the next save can leave out.
         fit: The call of `fit` that restores, and that must have saved the checkpoint. It gets the state after the last
             epoch, from which training can continue. Otherwise the state is the one with which `fit` returned.
 
@@ -96,7 +103,10 @@ def restore(
         python = read_python(record, index if index < workers else 0)
         if fit not in (None, python["fit"]):
             raise ValueError(f"it belongs to call {python['fit']} of `fit`, not to call {fit}")
-        notes = _read_variables(state, record.path, python, str if fit is None else _before_end(python, str))
+        saves.forget()
+        source_of = str if fit is None else _before_end(python, str)
+        notes, variables = _read_variables(state, record.path, python, source_of)
+        saves.restored(record.name, lambda: variables.restored_entries(is_chief=index == 0))
         final = {**python, **python.get("after_end", {})} if fit is None else python
         notes += state.load_python_state(final, steps_aside=index if index >= workers else 0)
         _read_arrays(state, participants, record, workers)
@@ -169,7 +179,7 @@ def _before_end(
 
 def _read_variables(
     state: TrainingState, path: str, python: Mapping[str, Any], source_of: Callable[[str], str | None]
-) -> list[str]:
+) -> tuple[list[str], snapshot.VariableList]:
     prefix = os.path.join(path, SHARED)
     generators = object_graph.children_at(snapshot.saved_graph(prefix), "random")
     random_streams.create_generators(generators)
@@ -177,10 +187,11 @@ def _read_variables(
     skipped, notes = skipped_parts(state, prefix)
     if state.fit:  # A later checkpoint may have been restored before, and have created a generator.
         skipped += [f"random/{name}" for name in random_streams.generators() if name not in generators]
-    return notes + snapshot.restore(
+    notes += snapshot.restore(
         variables, prefix, path_of=python["paths"], allow_missing=state.allow_missing, skipped=skipped,
         source_of=source_of,
     )  # fmt: skip
+    return notes, variables
 
 
 def _read_arrays(

@@ -12,6 +12,7 @@ from tfdist_ext import errors
 from tfdist_ext.checkpoint import restoring
 from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
+from tfdist_ext.checkpoint.incremental import FullSaves
 from tfdist_ext.checkpoint.restoring import Restored
 from tfdist_ext.checkpoint.selection import Selection
 from tfdist_ext.checkpoint.state import fit_numbers, resumed_input
@@ -45,6 +46,7 @@ class Resumer:
         state: The state to restore into.
         participants: The workers.
         directory: The checkpoints.
+        saves: Learns of each restore.
         on_restored: Called with the step of each restore.
 
     Attributes:
@@ -56,11 +58,13 @@ class Resumer:
         state: TrainingState,
         participants: Participants,
         directory: Directory,
+        saves: FullSaves,
         on_restored: Callable[[int], None],
     ):
         self._state = state
         self._participants = participants
         self._directory = directory
+        self._saves = saves
         self.sees_directory: list[bool] = []
         self._on_restored = on_restored
         self._explicit: Restored | None = None
@@ -244,7 +248,7 @@ class Resumer:
         return self._selection(finished.step, accepts)
 
     def _read(self, selection: Selection, fit: int | None = None) -> Restored | None:
-        restored = restoring.restore(self._state, self._participants, selection, fit=fit)
+        restored = restoring.restore(self._state, self._participants, selection, self._saves, fit=fit)
         if restored is not None:
             self._on_restored(restored.step)
         return restored

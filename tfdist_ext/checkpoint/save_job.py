@@ -21,10 +21,17 @@ from absl import logging
 
 from tfdist_ext import errors, events
 from tfdist_ext.checkpoint.format import owner_lock
-from tfdist_ext.checkpoint.format.bundle_index import stored_slices
+from tfdist_ext.checkpoint.format.bundle_index import bundle_slices
 from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.format.draft import Draft
-from tfdist_ext.checkpoint.format.manifest import FileRecord, Manifest, Piece, TensorRecord
+from tfdist_ext.checkpoint.format.manifest import (
+    FORMAT_VERSION,
+    INCREMENTAL_FORMAT_VERSION,
+    FileRecord,
+    Manifest,
+    Piece,
+    TensorRecord,
+)
 from tfdist_ext.checkpoint.policies.keep_policies import KeepPolicy
 from tfdist_ext.checkpoint.tensors import server_tensors
 from tfdist_ext.checkpoint.tensors.snapshot import Snapshot
@@ -52,6 +59,7 @@ class SaveJob:
         participants: `Participants`, the processes that save together.
         keep: What to keep.
         is_first: Whether this job has saved nothing before: what earlier ones left half done is then removed.
+        committed: Called after the commit.
         done: Called with the seconds it took, after the commit.
     """
 
@@ -63,6 +71,7 @@ class SaveJob:
     participants: Participants
     keep: KeepPolicy
     is_first: bool
+    committed: Callable[[], None]
     done: Callable[[float], None]
 
     def run(self) -> None:
@@ -99,6 +108,7 @@ class SaveJob:
                 f"Step {self.manifest.step} was not saved: {outcome['error']}", path=self.directory.path
             )
         seconds = time.monotonic() - started
+        self.committed()
         self.done(seconds)
         events.emit(
             "checkpoint_committed", step=self.manifest.step, path=outcome["path"], seconds=seconds,
@@ -192,7 +202,7 @@ def _merge_shards(draft: Draft, files: Sequence[FileRecord], num_workers: int) -
     names = [file.name for file in files if file.name.startswith(prefixes)]
     parts = [draft.path(prefix) for prefix in prefixes if f"{prefix}.index" in names]
     merged = server_tensors.merge(parts, draft.path(SHARED), len(names) - len(parts))
-    stored_slices(draft.path(SHARED))  # Raises if rows are missing.
+    bundle_slices(draft.path(SHARED))  # Raises if rows are missing.
     return [*(file for file in files if file.name not in names), *draft.seal(merged)]
 
 
@@ -221,7 +231,12 @@ def _first_problem(task_names: Sequence[str], reports: Sequence[Mapping[str, Any
 
 
 def new_manifest(
-    state, shared_specs: Mapping[str, tuple], pieces: Sequence[Piece], metrics, attempt
+    state,
+    shared_specs: Mapping[str, tuple],
+    pieces: Sequence[Piece],
+    metrics,
+    attempt,
+    bases: tuple[str, ...],
 ) -> Manifest:
     """Describes a checkpoint as far as it is known before its files are.
 
@@ -231,12 +246,15 @@ def new_manifest(
         pieces: The completeness report.
         metrics: Numbers by name.
         attempt: Token of the save.
+        bases: The checkpoints on which it builds.
     """
     strategy = state.strategy
     position = state.position
     return Manifest(
         step=state.step,
         attempt=attempt,
+        format_version=INCREMENTAL_FORMAT_VERSION if bases else FORMAT_VERSION,
+        bases=bases,
         epoch=state.epoch,
         batch=state.batch,
         created_unix_seconds=time.time(),

@@ -175,13 +175,23 @@ class Selection:
             return record or CheckpointRecord(
                 step=proposal["step"], path=os.path.join(self._directory.path, proposal["name"]), attempt="-"
             )
-        folder = None if self._sees_directory[self._participants.index] else self._received_folder()
-        path = record.path if record else folder or os.path.join(self._directory.path, proposal["name"])
-        sizes = self._gather(relay.file_sizes(path) if record else None, "files")[0]
+        sees = self._sees_directory[self._participants.index]
+        parent = (
+            os.path.dirname(record.path)
+            if record
+            else self._directory.path
+            if sees
+            else self._received_folder()
+        )
+        path, names = os.path.join(parent, proposal["name"]), (*record.bases, record.name) if record else ()
+        links = self._gather({name: relay.file_sizes(os.path.join(parent, name)) for name in names}, "files")[
+            0
+        ]
         targets = [worker for worker, sees in enumerate(self._sees_directory) if not sees]
+        sizes = {f"{name}/{file}": size for name, files in links.items() for file, size in files.items()}
         problem = None
         try:
-            relay.copy_files(self._participants, sizes, path, source=0, targets=targets, stream="restore")
+            relay.copy_files(self._participants, sizes, parent, source=0, targets=targets, stream="restore")
         except errors.CollectiveError:
             raise
         except OSError as error:

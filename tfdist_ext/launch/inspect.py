@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import json
 import os
 import sys
@@ -10,7 +11,7 @@ import time
 from collections.abc import Mapping, Sequence
 
 from tfdist_ext.checkpoint.format import layout
-from tfdist_ext.checkpoint.format.directory import CheckpointDirectory, Directory
+from tfdist_ext.checkpoint.format.directory import CheckpointDirectory, Directory, Problems
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.stores.object_store import FsspecStore
 from tfdist_ext.checkpoint.stores.opening import open_directory
@@ -42,7 +43,9 @@ def main(argv: Sequence[str]) -> int:
 
 
 def _inspected(directory: Directory, records: Sequence[CheckpointRecord], *, deep: bool) -> list[Inspected]:
-    checked = [Inspected(record, _problem_of(directory, record, deep=deep), deep) for record in records]
+    problem_of = functools.partial(directory.check, deep=True) if deep else directory.look
+    known: Problems = {}
+    checked = [Inspected(record, problem_of(record, known=known), deep) for record in records]
     # Training may have deleted one meanwhile; that is no problem of the checkpoint.
     return [one for one in checked if one.problem is None or directory.has(one.record)]
 
@@ -62,10 +65,6 @@ def _wanted_of_models(
             f"{directory.path} holds no checkpoint of step {step}. Omit --step to list all."
         )
     return [(place, records) for place, records in found if records]
-
-
-def _problem_of(directory: Directory, record: CheckpointRecord, *, deep: bool) -> str | None:
-    return directory.check(record, deep=True) if deep else directory.look(record)
 
 
 def _wanted(directory: Directory, step: int | None) -> list[CheckpointRecord]:

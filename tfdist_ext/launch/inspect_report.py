@@ -65,6 +65,7 @@ def details(one: Inspected, now_unix_seconds: float) -> list[str]:
         return lines
     return [
         *lines,
+        *([f"Builds on: {', '.join(manifest.bases)}"] if manifest.bases else []),
         f"Made by: {_pairs(manifest.fingerprint)}; {_pairs(manifest.cluster)}",
         f"Input position: {_pairs(manifest.input) if manifest.input else 'not kept'}",
         "",
@@ -97,6 +98,7 @@ def as_json(one: Inspected, now_unix_seconds: float, *, with_details: bool) -> d
         fields |= {
             "epoch": manifest.epoch,
             "batch": manifest.batch,
+            "bases": list(manifest.bases),
             "age_seconds": now_unix_seconds - manifest.created_unix_seconds,
             "metrics": {name: float_to_json(value) for name, value in manifest.metrics.items()},
         }
@@ -165,7 +167,7 @@ def _cells(one: Inspected, now_unix_seconds: float) -> tuple[str, ...]:
         str(manifest.step),
         f"{manifest.epoch}/{manifest.batch}",
         age_text(now_unix_seconds - manifest.created_unix_seconds),
-        size_text(manifest.num_bytes),
+        "+" * bool(manifest.bases) + size_text(manifest.num_bytes),
         one.state,
         ", ".join(f"{name}={value:.4g}" for name, value in manifest.metrics.items()),
     )
@@ -184,6 +186,8 @@ def _summary(found: Sequence[Inspected]) -> list[str]:
         f"Step {whole[-1].record.step} is the newest without a problem." if whole else "None can be used."
     )
     lines = [f"{count} {newest}"]
+    if any(one.record.bases for one in found):
+        lines.append("+: incremental; it needs the earlier checkpoints that `--step` lists.")
     if any(one.state == "complete" for one in found):
         lines.append(
             "complete: every file exists and has the expected size; `--verify` reads the tensors too and compares "

@@ -137,9 +137,9 @@ def test_a_torn_file_is_refused(length):
 
 def test_another_format_is_refused_with_both_versions():
     with pytest.raises(
-        CheckpointMismatchError, match="m.json has `format_version` 2; .* reads 1. Try the version"
+        CheckpointMismatchError, match="m.json has `format_version` 3; .* reads 1 and 2. Try the version"
     ) as caught:
-        Manifest.from_json(sealed({**fields_of(), "format_version": 2, "new_field": 1}), source="m.json")
+        Manifest.from_json(sealed({**fields_of(), "format_version": 3, "new_field": 1}), source="m.json")
     assert caught.value.path == "m.json"
 
 

@@ -9,7 +9,7 @@ import os
 
 import tensorflow as tf
 
-from tfdist_ext.checkpoint.format.bundle_index import stored_slices
+from tfdist_ext.checkpoint.format.bundle_index import bundle_slices
 
 # TensorFlow's reader gives a file that is too short as IndexError, a missing one as ValueError, other damage by name.
 _DAMAGE = (tf.errors.OpError, ValueError, IndexError, RuntimeError, OSError)
@@ -26,7 +26,7 @@ def verify_bundle(prefix: str) -> str | None:
     """
     name = os.path.basename(prefix)
     try:
-        tensors = stored_slices(prefix)
+        tensors = bundle_slices(prefix)
     except _DAMAGE as error:
         return f"The index of {name} cannot be read: {_first_line(error)}"
     for tensor in sorted(tensors):

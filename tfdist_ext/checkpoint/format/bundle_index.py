@@ -8,7 +8,7 @@ The index is an uncompressed LevelDB table (`tensorflow/core/util/tensor_bundle/
 from __future__ import annotations
 
 import pathlib
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import NamedTuple
 
 import tensorflow as tf
@@ -19,31 +19,38 @@ _FOOTER_BYTES = 48
 
 
 class StoredSlice(NamedTuple):
-    """Rows `start` to `stop` of a tensor, stored under `key` in the bundle `prefix`. A scalar counts as one row."""
+    """Rows `start` to `stop` of a tensor, stored under `key` in the bundle `prefix`. A scalar counts as one row.
+
+    `changes` takes the stored rows and `start`, and applies the incremental checkpoints that were saved since.
+    """
 
     prefix: str
     key: bytes
     dtype: tf.DType
     start: int
     stop: int
+    changes: Callable[[tf.Tensor, int], tf.Tensor] | None = None
 
     def read(self, device: str = "/device:CPU:0") -> tf.Tensor:
         """Reads the rows on a device, and verifies their checksum."""
         with tf.device(device):
-            return tf.raw_ops.RestoreV2(
+            (value,) = tf.raw_ops.RestoreV2(
                 prefix=self.prefix, tensor_names=[self.key], shape_and_slices=[""], dtypes=[self.dtype]
-            )[0]
+            )
+        return value if self.changes is None else self.changes(value, self.start)
 
 
-def stored_slices(prefix: str) -> dict[str, list[StoredSlice]]:
-    """Returns the slices of each tensor in row order; one slice for a tensor that is not sliced by rows.
+def bundle_slices(prefix: str, keys: Collection[str] | None = None) -> dict[str, list[StoredSlice]]:
+    """Returns the slices of each tensor, or of `keys`, in row order; one for a tensor that is not sliced by rows.
 
     Raises:
         tf.errors.DataLossError: The index is damaged, or rows are missing.
     """
+    if keys is not None and not keys:
+        return {}
     names = tf.train.load_checkpoint(prefix).get_variable_to_shape_map()  # Verifies the index.
     entries = dict(_table_items(pathlib.Path(f"{prefix}.index").read_bytes()))
-    return {name: _slices(prefix, name.encode(), entries[name.encode()]) for name in names}
+    return {name: _slices(prefix, name.encode(), entries[name.encode()]) for name in keys or names}
 
 
 def _slices(prefix: str, name: bytes, serialized: bytes) -> list[StoredSlice]:

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import abc
 import contextlib
+import functools
 import os
 import time
 from collections.abc import Callable, Collection, Sequence
 
 from absl import logging
 
+from tfdist_ext.checkpoint.format import chains
 from tfdist_ext.checkpoint.format.draft import BUNDLE_DATA, Draft, checksum_of_file
 from tfdist_ext.checkpoint.format.file_system import (
     FileSystem,
@@ -44,6 +46,8 @@ from tfdist_ext.errors import CheckpointError
 _MOST_LOOKS = 10
 # Returns the steps to keep, given the readable checkpoints.
 Keeps = Callable[[Sequence[CheckpointRecord]], Collection[int]]
+# What is wrong with the files of each checkpoint that has been checked, by name.
+Problems = dict[str, str | None]
 
 
 class Directory(abc.ABC):
@@ -76,8 +80,8 @@ class Directory(abc.ABC):
         """Returns whether a checkpoint still exists, intact or not."""
 
     @abc.abstractmethod
-    def check(self, record: CheckpointRecord, *, deep: bool = False) -> str | None:
-        """Returns the first mismatch between a checkpoint's files and its manifest. `deep` also reads all tensors."""
+    def check_files(self, record: CheckpointRecord, *, deep: bool = False) -> str | None:
+        """Returns the first mismatch between a checkpoint's own files and its manifest. `deep` reads all tensors."""
 
     @abc.abstractmethod
     def delete(self, record: CheckpointRecord) -> None:
@@ -100,9 +104,33 @@ class Directory(abc.ABC):
             keep_attempts: Attempts that are known to be alive.
         """
 
-    def look(self, record: CheckpointRecord) -> str | None:
+    def check(
+        self, record: CheckpointRecord, *, deep: bool = False, known: Problems | None = None
+    ) -> str | None:
+        """Like `check_files`, for a checkpoint and all on which it builds. `known` carries results to further calls."""
+        return self._first_problem(record, functools.partial(self.check_files, deep=deep), known)
+
+    def look(self, record: CheckpointRecord, *, known: Problems | None = None) -> str | None:
         """Like `check`, as far as that is possible without a download."""
-        return self.check(record)
+        return self.check(record, known=known)
+
+    def _first_problem(
+        self,
+        record: CheckpointRecord,
+        problem_of: Callable[[CheckpointRecord], str | None],
+        known: Problems | None,
+    ) -> str | None:
+        known = {} if known is None else known
+        links = {one.name: one for one in self.records()} if record.bases else {}
+        for name in (record.name, *record.bases):
+            link = record if name == record.name else links.get(name)
+            if link is None:
+                return f"It builds on {name}, which is missing."
+            if name not in known:
+                known[name] = problem_of(link)
+            if known[name] is not None:
+                return known[name] if link is record else f"It builds on {name}, where {known[name]}"
+        return None
 
     def newest_first(self) -> list[CheckpointRecord]:
         """Lists the checkpoints in the order in which to try to restore them: by date, whatever their steps.
@@ -115,8 +143,7 @@ class Directory(abc.ABC):
     @staticmethod
     def _expired(records: Sequence[CheckpointRecord], keeps: Keeps) -> list[CheckpointRecord]:
         readable = [record for record in sorted(records, key=age_order) if record.manifest is not None]
-        kept = keeps(readable)
-        return [record for record in readable if record.step not in kept]
+        return chains.expired(readable, set(keeps(readable)))
 
 
 class CheckpointDirectory(Directory):
@@ -174,7 +201,7 @@ class CheckpointDirectory(Directory):
                 break
         return sorted(found, key=age_order)
 
-    def check(self, record: CheckpointRecord, *, deep: bool = False) -> str | None:
+    def check_files(self, record: CheckpointRecord, *, deep: bool = False) -> str | None:
         """See `Directory`."""
         if record.manifest is None:
             return record.problem
@@ -270,14 +297,8 @@ class CheckpointDirectory(Directory):
         """A crash between a commit and the deletion of what it replaced leaves both."""
         readable = [record for record in self.records() if record.manifest is not None]
         newest = {record.step: record for record in readable}
-        sound = {step for step, record in newest.items() if self.check(record) is None}
-        return [
-            record
-            for record in readable
-            if record.step in sound
-            and record is not newest[record.step]
-            and newest[record.step].replaces(record)
-        ]
+        obsolete = [(record, chains.replaced(record, readable)) for record in newest.values()]
+        return [old for record, older in obsolete if older and self.check(record) is None for old in older]
 
 
 def age_order(record: CheckpointRecord) -> tuple[int, float, str]:

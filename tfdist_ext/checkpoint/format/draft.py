@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from absl import logging
 
+from tfdist_ext.checkpoint.format import chains
 from tfdist_ext.checkpoint.format.file_system import FileSystem, explain, remove_tree
 from tfdist_ext.checkpoint.format.layout import COMMITTED, DRAFT, delete_folder, folder_name, read_record
 from tfdist_ext.checkpoint.format.manifest import (
@@ -101,7 +102,7 @@ class Draft:
             return [_record(self.path(name), name) for name in names]
 
     def commit(self, manifest: Manifest) -> CheckpointRecord:
-        """Makes the checkpoint exist, then deletes others of the same step.
+        """Makes the checkpoint exist, then deletes others of the same step on which no checkpoint builds.
 
         Runs on: chief
 
@@ -134,7 +135,7 @@ class Draft:
             self._file_system.fsync_folder(self._directory)
         # Only now that the new one is durable.
         committed = CheckpointRecord(step=self.step, path=target, attempt=self.attempt, manifest=manifest)
-        for record in filter(committed.replaces, others):
+        for record in chains.replaced(committed, others):
             self._delete(record)
         return committed
 

@@ -16,8 +16,8 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.checkpoint.format.bundle_index import stored_slices
 from tfdist_ext.checkpoint.format.directory import Directory
+from tfdist_ext.checkpoint.format.increments import stored_slices
 from tfdist_ext.checkpoint.tensors import shards
 from tfdist_ext.checkpoint.workers.participants import of_strategy
 from tfdist_ext.checkpoint.workers.save_part import SHARED

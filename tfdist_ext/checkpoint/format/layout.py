@@ -12,6 +12,7 @@ both are there until the older one is deleted, and the manifest with the later d
 
 from __future__ import annotations
 
+import functools
 import os
 import re
 import secrets
@@ -25,6 +26,8 @@ _NAME = re.compile(r"(checkpoint|\.draft|\.deleted)-(\d{10,})-([0-9A-Za-z]{1,64}
 _MODEL = re.compile(r"model-(\d+)(-[a-z]+-\d+)?")
 SET_ASIDE = "not-finite"
 COMMITTED, DRAFT, DELETED = "checkpoint", ".draft", ".deleted"
+# Each save lists the directory several times, and chains have dozens of checkpoints.
+_manifest_of = functools.lru_cache(maxsize=80)(Manifest.from_json)
 
 
 def new_attempt() -> str:
@@ -112,7 +115,7 @@ def read_record(file_system: FileSystem, directory: str, name: str) -> Checkpoin
         return None
     path = os.path.join(directory, name)
     try:
-        manifest = Manifest.from_json(
+        manifest = _manifest_of(
             file_system.read(os.path.join(path, FILE_NAME)), source=os.path.join(path, FILE_NAME)
         )
         problem = _other_name(manifest, step, attempt)

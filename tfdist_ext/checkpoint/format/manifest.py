@@ -10,6 +10,7 @@ import dataclasses
 import hashlib
 import json
 import math
+import os
 import re
 from collections.abc import Iterable
 from typing import Any
@@ -18,12 +19,15 @@ from tfdist_ext.checkpoint.format import strict_json
 from tfdist_ext.errors import CheckpointCorruptError, CheckpointMismatchError
 
 FORMAT_VERSION = 1
+# Adds `bases`. Only incremental checkpoints have it, so that earlier releases read all others.
+INCREMENTAL_FORMAT_VERSION = 2
 FILE_NAME = "manifest.json"
 # In the place of a checksum: the index file beside, which has its own SHA-256, carries a CRC of every tensor, and
 # TensorFlow checks it whenever it reads one. Reading a large file twice to hash it would say nothing more.
 CRC32C_PER_TENSOR = "crc32c-per-tensor"
 
 _CHECKSUM = re.compile(r"sha256:[0-9a-f]{64}|" + CRC32C_PER_TENSOR)
+_BASE = re.compile(r"checkpoint-\d+-[0-9A-Za-z]+")
 _BITS = re.compile(r"(?:b?float|u?int|complex|qu?int)(\d+)(?:_\w+)?")
 
 
@@ -115,6 +119,7 @@ class Manifest:
         cluster: The tasks that made it; plain JSON values.
         fingerprint: Versions of the software and the strategy's name; plain JSON values.
         input: The position in the input and in the script; plain JSON values.
+        bases: The folders of the checkpoints on which an incremental one builds, from the full one on.
     """
 
     step: int
@@ -130,8 +135,15 @@ class Manifest:
     cluster: dict[str, Any] = dataclasses.field(default_factory=dict)
     fingerprint: dict[str, Any] = dataclasses.field(default_factory=dict)
     input: dict[str, Any] = dataclasses.field(default_factory=dict)
+    bases: tuple[str, ...] = ()
 
     def __post_init__(self):
+        is_incremental = self.format_version == INCREMENTAL_FORMAT_VERSION
+        if bool(self.bases) != is_incremental or not all(map(_BASE.fullmatch, self.bases)):
+            raise ValueError(
+                f"Argument `bases` must name checkpoint folders in format {INCREMENTAL_FORMAT_VERSION}, and none in "
+                f"others; received {self.bases!r} in format {self.format_version}."
+            )
         for field in ("files", "tensors", "pieces"):
             names = [row.name for row in getattr(self, field)]
             twice = (
@@ -156,6 +168,8 @@ class Manifest:
             JSON text that `from_json` reads. Tuples in `cluster`, `fingerprint` and `input` become lists.
         """
         fields = dataclasses.asdict(self)
+        if not self.bases:
+            del fields["bases"]
         fields["metrics"] = {name: strict_json.float_to_json(value) for name, value in self.metrics.items()}
         fields["checksum"] = _checksum_of(fields)
         return json.dumps(fields, indent=1, allow_nan=False) + "\n"
@@ -178,14 +192,14 @@ class Manifest:
         try:
             fields = strict_json.read(dict[str, Any], strict_json.parse(text))
             version = fields.get("format_version")
-            if isinstance(version, int) and version != FORMAT_VERSION:
+            if isinstance(version, int) and version not in (FORMAT_VERSION, INCREMENTAL_FORMAT_VERSION):
                 raise CheckpointMismatchError(
-                    f"{source} has `format_version` {version}; this version of tfdist_ext reads {FORMAT_VERSION}. Try "
-                    "the version of tfdist_ext that wrote it.",
+                    f"{source} has `format_version` {version}; this version of tfdist_ext reads {FORMAT_VERSION} and "
+                    f"{INCREMENTAL_FORMAT_VERSION}. Try the version of tfdist_ext that wrote it.",
                     path=source,
                 )
             checksum = fields.pop("checksum", None)
-            manifest = strict_json.read(cls, fields)
+            manifest = strict_json.read(cls, {"bases": [], **fields})
             if checksum != _checksum_of(fields):
                 raise strict_json.MalformedError("does not fit the content", "checksum")
         except strict_json.MalformedError as error:
@@ -213,6 +227,16 @@ class CheckpointRecord:
     attempt: str
     manifest: Manifest | None = None
     problem: str | None = None
+
+    @property
+    def name(self) -> str:
+        """The name of its folder."""
+        return os.path.basename(self.path)
+
+    @property
+    def bases(self) -> tuple[str, ...]:
+        """The names of the checkpoints that it needs; none if it is full, or if the manifest cannot be read."""
+        return () if self.manifest is None else self.manifest.bases
 
     @property
     def num_bytes(self) -> int:

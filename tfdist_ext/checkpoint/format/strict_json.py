@@ -9,6 +9,7 @@ these texts, so that each would need as much code around it, and be one more dep
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 import math
 import typing
@@ -17,6 +18,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 _NOT_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
+_type_hints = functools.cache(typing.get_type_hints)
 
 
 class MalformedError(ValueError):
@@ -101,7 +103,7 @@ def read(kind: type[T], value: Any) -> T:
 
 
 def _read_fields(kind: type[T], value: Any) -> T:
-    kinds = typing.get_type_hints(kind)
+    kinds = _type_hints(kind)
     table = _require(value, dict, "an object")
     for name in kinds:
         if name not in table:

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
+import dataclasses
+import functools
 import os
 import shutil
 import tempfile
@@ -21,11 +23,12 @@ from typing import Any
 from absl import logging
 
 from tfdist_ext import events
-from tfdist_ext.checkpoint.format import owner_lock
+from tfdist_ext.checkpoint.format import chains, owner_lock
 from tfdist_ext.checkpoint.format.directory import (
     CheckpointDirectory,
     Directory,
     Keeps,
+    Problems,
     age_order,
     problem_of_size,
 )
@@ -95,11 +98,9 @@ class StoreDirectory(Directory):
             )
 
     def store_all(self) -> str | None:
-        """Stores what waits, the newest first; returns why it could not, or None."""
+        """Stores what waits, the newest and its bases first; returns why it could not, or None."""
         shutil.rmtree(self._fetched, ignore_errors=True)
-        for record in self._waiting.newest_first():
-            if record.manifest is None:
-                continue
+        for record in chains.bases_first(self._waiting.records()):
             try:
                 self._put(record)
             except Exception as error:  # noqa: BLE001 - every library has errors of its own
@@ -128,9 +129,10 @@ class StoreDirectory(Directory):
         # The manifest commits the checkpoint.
         put(FILE_NAME)
         with self._optional_cleanup():
-            for other in self._stored():
-                if record.replaces(other) and os.path.basename(other.path) != name:
-                    self._remove(os.path.basename(other.path))
+            stored = self._stored()
+            for other in chains.replaced(record, [*stored, *self._waiting.records()]):
+                if other in stored:
+                    self._remove(other.name)
 
     # --- reading ---------------------------------------------------------------------------------------------------
     def records(self) -> list[CheckpointRecord]:
@@ -141,10 +143,28 @@ class StoreDirectory(Directory):
         waiting = self._waiting.records()
         names = {os.path.basename(record.path) for record in waiting}
         stored = [record for record in self._stored() if os.path.basename(record.path) not in names]
+        # The links of a chain are read from one folder.
+        waiting = [self._as_fetched(record) if record.bases else record for record in waiting]
         return sorted([*stored, *waiting], key=age_order)
 
-    def check(self, record: CheckpointRecord, *, deep: bool = False) -> str | None:
-        """Fetches a checkpoint and compares its files with its manifest; see `Directory.check`."""
+    def _as_fetched(self, record: CheckpointRecord) -> CheckpointRecord:
+        return dataclasses.replace(record, path=os.path.join(self._fetched, record.name))
+
+    def _as_waiting(self, record: CheckpointRecord) -> CheckpointRecord:
+        return dataclasses.replace(record, path=os.path.join(self._waiting.path, record.name))
+
+    def check(
+        self, record: CheckpointRecord, *, deep: bool = False, known: Problems | None = None
+    ) -> str | None:
+        """Fetches a checkpoint and its bases into one folder; see `Directory.check`."""
+
+        def problem_of(link: CheckpointRecord) -> str | None:
+            return self.check_files(self._as_fetched(link) if record.bases else link, deep=deep)
+
+        return self._first_problem(record, problem_of, known)
+
+    def check_files(self, record: CheckpointRecord, *, deep: bool = False) -> str | None:
+        """Fetches a checkpoint and compares its files with its manifest; see `Directory.check_files`."""
         if record.manifest is None:
             return record.problem
         if not os.path.isdir(record.path):
@@ -154,20 +174,24 @@ class StoreDirectory(Directory):
                 return f"{os.path.basename(str(error.filename or error))} is missing."
             except Exception as error:
                 raise self._unreadable(error) from error
-        return self._waiting.check(record, deep=deep)
+        return self._waiting.check_files(record, deep=deep)
 
     def has(self, record: CheckpointRecord) -> bool:
         """See `Directory.has`."""
         name = os.path.basename(record.path)
-        return self._waiting.has(record) or f"{name}/{FILE_NAME}" in self._sizes()
+        return self._waiting.has(self._as_waiting(record)) or f"{name}/{FILE_NAME}" in self._sizes()
 
-    def look(self, record: CheckpointRecord) -> str | None:
-        """Compares only the sizes of the files, unless they are on this machine."""
-        if record.manifest is None or os.path.isdir(record.path):
-            return self.check(record)
-        name, sizes = os.path.basename(record.path), self._sizes()
-        problems = (problem_of_size(file, sizes.get(f"{name}/{file.name}")) for file in record.manifest.files)
-        return next(filter(None, problems), None)
+    def look(self, record: CheckpointRecord, *, known: Problems | None = None) -> str | None:
+        """Compares only the sizes of the files, unless they wait on this machine."""
+        sizes = functools.cache(self._sizes)
+
+        def problem_of(link: CheckpointRecord) -> str | None:
+            if link.manifest is None or self._waiting.has(self._as_waiting(link)):
+                return self._waiting.check_files(self._as_waiting(link))
+            found = ((file, sizes().get(f"{link.name}/{file.name}")) for file in link.manifest.files)
+            return next(filter(None, (problem_of_size(*pair) for pair in found)), None)
+
+        return self._first_problem(record, problem_of, known)
 
     def _fetch(self, record: CheckpointRecord) -> None:
         assert record.manifest is not None
@@ -176,7 +200,10 @@ class StoreDirectory(Directory):
         draft = tempfile.mkdtemp(prefix=".fetching-", dir=self._fetched)
 
         def get(file: str) -> None:
-            self._store.get_file(f"{name}/{file}", os.path.join(draft, file))
+            try:
+                shutil.copyfile(os.path.join(self._waiting.path, name, file), os.path.join(draft, file))
+            except FileNotFoundError:
+                self._store.get_file(f"{name}/{file}", os.path.join(draft, file))
 
         try:
             with concurrent.futures.ThreadPoolExecutor(_FILES_AT_ONCE) as pool:

@@ -34,6 +34,14 @@ class Shard:
         return self.variable.values if is_mirrored else [self.variable]
 
     @property
+    def is_whole_value(self) -> bool:
+        """Whether `entry` has the value that is saved, rather than one replica's share of it."""
+        return (
+            self.variable.shape.rank > 0
+            and self.variable.synchronization != tf.VariableSynchronization.ON_READ
+        )
+
+    @property
     def server(self) -> str | None:
         """The device of the parameter server that owns the shard, or None for this process."""
         return server_of(self.copies[0].device)

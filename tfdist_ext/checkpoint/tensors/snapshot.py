@@ -20,7 +20,8 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors
-from tfdist_ext.checkpoint.format.bundle_index import StoredSlice, stored_slices
+from tfdist_ext.checkpoint.format.bundle_index import StoredSlice
+from tfdist_ext.checkpoint.format.increments import saved_specs, stored_slices
 from tfdist_ext.checkpoint.tensors import (
     adapters,
     contents,
@@ -103,10 +104,12 @@ class VariableList:
         graph: `TrackableObjectGraph`.
         is_lasting: False where values were read when the list was made: make a new one for each save.
         spans_workers: Whether a variable is sharded over workers.
+        as_saved: The keys that the last `assign` read from the same key, without any conversion.
     """
 
     def __init__(self, root):
         self.root = root
+        self.as_saved: list[str] = []
         self._values, self.graph, self._objects = compat.object_graph(root)
         self.is_lasting = not any(isinstance(value, tf.Tensor) for _, value in self._values.values())
         self._shards: dict[str, list[shards.Shard]] = {}
@@ -247,6 +250,15 @@ class VariableList:
                 entries += [Entry(key, *part) for part in compat.read_for_saving(trackable, value).items()]
         return Snapshot(entries, self.graph)
 
+    def restored_entries(self, *, is_chief: bool) -> list[Entry]:
+        """Returns the variables among `as_saved` that this worker saves. No other worker takes part."""
+        found = []
+        for key in self.as_saved:
+            own = self._shards_of(key) if key in self._shards or (key, 0) in self._stored else []
+            if is_chief or shards.spans_workers(own):
+                found += [shard.entry(key) for shard in own if shard.is_whole_value]
+        return found
+
     def put_back(self, snapshot: Snapshot) -> None:
         """Gives all variables the values of a snapshot that this made.
 
@@ -298,6 +310,7 @@ class VariableList:
                     key: slices[wanted.pop(key)] for key in (*keys.weights, *keys.slots) if key in wanted
                 }
                 id_maps.restore_resized(keys, saved, {key: self._shards_of(key) for key in saved})
+        self.as_saved = []
         for key, saved_key in wanted.items():
             trackable, value = self._values[key]
             parts, spec = slices[saved_key], _spec_of(trackable, value) or specs[saved_key]
@@ -305,6 +318,8 @@ class VariableList:
                 parts = converted(parts, *spec)
             if merges and key in merges:
                 parts, is_converted = adapters.merged(parts, merges[key], slices), True
+            if key == saved_key and not is_converted:
+                self.as_saved.append(key)
             if key in self._shards:
                 sharded += [(shard, parts) for shard in self._shards[key]]
             elif (table := on_disk(trackable)) is not None and (file := _local_copy(parts, table)):
@@ -312,16 +327,15 @@ class VariableList:
             elif spec[1] != specs[saved_key][1]:
                 sharded += [(shard, parts) for shard in self._shards_of(key)]
             elif is_converted or (parts[0].dtype not in JOINABLE_DTYPES and len(parts) > 1):
-                rows = [part.read() for part in parts]
-                joined.append((trackable, {key: tf.concat(rows, 0) if rows[1:] else rows[0]}))
-            elif (key, 0) in self._on_servers.keys:
+                joined.append((trackable, {key: _whole(parts)}))
+            elif (key, 0) in self._on_servers.keys and parts[0].changes is None:
                 targets.append((saved_key, self._stored[key, 0]))
             else:
                 others.setdefault(id(trackable), (trackable, {}))[1][key] = saved_key
         # Local unsharded variables are assigned last, so that a damaged file changes none of them.
-        read = shares.read_all(
-            prefix, {key: specs[key] for _, saved_keys in others.values() for key in saved_keys.values()}
-        )
+        plain = [key for _, saved_keys in others.values() for key in saved_keys.values()]
+        read = {key: _whole(slices[key]) for key in plain if slices[key][0].changes is not None}
+        read |= shares.read_all(prefix, {key: specs[key] for key in plain if key not in read})
         shards.restore(sharded)
         server_tensors.read_into(prefix, targets)
         for trackable, saved_keys in others.values():
@@ -334,6 +348,20 @@ class VariableList:
             # This layer computes with constants that it derives from its variables.
             if isinstance(one.layer, keras.layers.Normalization):
                 one.layer.finalize_state()
+
+
+def _whole(slices: Sequence[StoredSlice]) -> tf.Tensor:
+    """Reads a tensor without holding it twice."""
+    if len(slices) == 1:
+        return slices[0].read()
+    value = None
+    with tf.device(server_tensors.HERE):
+        for stored in slices:
+            rows = stored.read()
+            if value is None:
+                value = tf.zeros([slices[-1].stop, *rows.shape[1:]], rows.dtype)
+            value = tf.raw_ops.InplaceUpdate(x=value, i=tf.range(stored.start, stored.stop), v=rows)
+    return value
 
 
 def _local_copy(slices: Sequence[StoredSlice], table: DiskTable) -> RowFile | None:
@@ -364,17 +392,6 @@ def saved_graph(prefix: str):
     """Returns the `TrackableObjectGraph` of a file."""
     text = tf.train.load_checkpoint(prefix).get_tensor(compat.OBJECT_GRAPH_KEY)
     return compat.TrackableObjectGraph.FromString(text)
-
-
-def saved_specs(prefix: str) -> dict[str, tuple[str, tuple[int, ...]]]:
-    """Returns dtype and shape by key."""
-    reader = tf.train.load_checkpoint(prefix)
-    dtypes = reader.get_variable_to_dtype_map()
-    return {
-        key: (dtypes[key].name, tuple(shape))
-        for key, shape in reader.get_variable_to_shape_map().items()
-        if key != compat.OBJECT_GRAPH_KEY
-    }
 
 
 def restore(

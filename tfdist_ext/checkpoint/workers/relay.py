@@ -33,7 +33,8 @@ def copy_files(
     """
     failure = None
     for name, size in sorted(sizes.items()):
-        path = os.path.join(folder, os.path.basename(name))
+        # Names come from another worker, and must stay within the folder.
+        path = os.path.join(folder, *(part for part in name.split("/") if part != ".."))
         for offset in range(0, size or 1, _CHUNK_BYTES):
             chunk = b""
             if participants.index == source and failure is None:
@@ -48,6 +49,8 @@ def copy_files(
                 try:
                     if len(chunk) != min(_CHUNK_BYTES, size - offset):
                         raise OSError(f"{participants.task_names[source]} could not read {name}.")
+                    if "/" in name:
+                        os.makedirs(os.path.dirname(path), exist_ok=True)
                     with open(path, "ab") as write:
                         write.write(chunk)
                 except OSError as error:

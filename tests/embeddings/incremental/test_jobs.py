@@ -1,0 +1,49 @@
+"""Chains of incremental checkpoints equal the uninterrupted run, whichever jobs write and read them."""
+
+import numpy as np
+import pytest
+
+from tests.embeddings.incremental import programs
+from tests.embeddings.test_checkpoints import run as run
+from tests.tiers import short
+from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
+
+WORKERS, SERVERS = {"where": "workers"}, {"where": "ps"}
+CHAINS = {
+    "both families": [
+        WORKERS | {"folder": "{}/{{rank}}"},
+        SERVERS | {"num_shards": 3, "asynchronous": False},
+    ],
+    "three workers": [SERVERS | {"num_shards": 1}, WORKERS | {"num_workers": 3}],
+    "two devices": [{"where": "one device"}, WORKERS | {"devices": 2, "asynchronous": False}],
+    "relayed restore": [WORKERS, WORKERS | {"num_workers": 3, "folder": "{}/{{rank}}"}],
+}
+
+
+@pytest.mark.parametrize("name", short(["both families"], CHAINS))
+def test_other_jobs_extend_a_chain(run, tmp_path, name):
+    saved = None
+    for job in [*CHAINS[name], WORKERS | {"folder": "{}/{{rank}}"}]:
+        folder = job.get("folder", "{}/0").format(tmp_path)
+        for before, after in run(programs.continue_chain, **job | {"folder": folder}):
+            np.testing.assert_equal(before, saved or before)
+        saved = after
+    with programs.small_limits():
+        programs.assert_uninterrupted(saved, 6)
+    directory = CheckpointDirectory(tmp_path / "0")
+    assert [len(record.bases) for record in directory.records()] == [0, 1, 2, 3, 4, 5]
+    assert directory.check(directory.records()[-1], deep=True) is None
+
+
+@pytest.mark.parametrize("seed", short([1], range(1, 7)))
+def test_random_histories_on_one_device(tmp_path, seed):
+    seen = programs.random_history(str(tmp_path), seed, 120, [{}, {"seed": 2}])
+    assert all(seen.values()), seen
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(3))
+def test_random_histories_with_other_shard_counts(run, tmp_path, seed):
+    jobs = [SERVERS | {"num_shards": number, "seed": number} for number in (1, 2, 3)]
+    (seen,) = run(programs.history_on_servers, where="ps", folder=str(tmp_path), seed=seed, jobs=[*jobs, {}])
+    assert all(seen.values()), seen
