@@ -1,6 +1,6 @@
 """Is anything lost when tasks are killed at random moments?
 
-    python -m benchmarks.torture --kills 30 --json results.json
+    python -m benchmarks.torture --kills 30 [--incremental] --json results.json
 
 Half of the kills are of a job of 2 synchronous workers, half of one on parameter servers (chief, 2 workers, 1 ps);
 half of each come while a checkpoint is being saved. `kill -9` of a random task; `tfdist-ext run --max-restarts` starts
@@ -58,9 +58,10 @@ class Job:
         folder: For everything that it writes.
         epochs: To train.
         max_restarts: For the launcher.
+        incremental: Whether checkpoints are incremental.
     """
 
-    def __init__(self, shape: str, folder: pathlib.Path, epochs: int, max_restarts: int):
+    def __init__(self, shape: str, folder: pathlib.Path, epochs: int, max_restarts: int, incremental: bool):
         flags, self.tasks = SHAPES[shape]
         self.folder = folder
         (folder / "pids").mkdir(parents=True)
@@ -70,6 +71,7 @@ class Job:
             "--restart-backoff-seconds", "0", "--worker-restarts", "1", "--grace-seconds", "1",
         ]  # fmt: skip
         script = [sys.executable, "-m", "benchmarks.torture_train", str(folder), str(epochs)]
+        script += ["incremental"] * incremental
         self._log = open(folder / "log", "wb")  # noqa: SIM115 - closed with the job
         self.process = subprocess.Popen(
             [*launcher, "--", *script], stdin=subprocess.DEVNULL, stdout=self._log, stderr=subprocess.STDOUT,
@@ -114,7 +116,9 @@ class Job:
         return False
 
 
-def torture(shape: str, folder: pathlib.Path, num_kills: int, epochs: int, seed: int) -> dict:
+def torture(
+    shape: str, folder: pathlib.Path, num_kills: int, epochs: int, seed: int, incremental: bool
+) -> dict:
     """Runs one job and kills its tasks.
 
     Args:
@@ -123,6 +127,7 @@ def torture(shape: str, folder: pathlib.Path, num_kills: int, epochs: int, seed:
         num_kills: Kills; fewer happen if the job ends before.
         epochs: To train.
         seed: Of everything that is random here.
+        incremental: Whether checkpoints are incremental.
 
     Returns:
         What was seen: `exit_code`, `kills`, `counts`, `weights`.
@@ -130,7 +135,7 @@ def torture(shape: str, folder: pathlib.Path, num_kills: int, epochs: int, seed:
     draw = random.Random(seed)
     kills: list[Kill] = []
     started = time.monotonic()
-    with Job(shape, folder, epochs, max_restarts=num_kills + 2) as job:
+    with Job(shape, folder, epochs, max_restarts=num_kills + 2, incremental=incremental) as job:
         while len(kills) < num_kills:
             inside = len(kills) % 2 == 0
             seen = job.marks()
@@ -174,7 +179,7 @@ def verdict(seen: dict, epochs: int, undisturbed: dict | None) -> list[str]:
     return problems
 
 
-def run(num_kills: int, seed: int, folder: pathlib.Path) -> list[dict]:
+def run(num_kills: int, seed: int, folder: pathlib.Path, incremental: bool = False) -> list[dict]:
     """Tortures both jobs; returns a result for each."""
     results = []
     for shape in SHAPES:
@@ -182,14 +187,15 @@ def run(num_kills: int, seed: int, folder: pathlib.Path) -> list[dict]:
         epochs = 6 + 3 * kills
         undisturbed = None
         if shape == "workers":
-            undisturbed = torture(shape, folder / "undisturbed", 0, epochs, seed)
-        seen = torture(shape, folder / shape, kills, epochs, seed)
+            undisturbed = torture(shape, folder / "undisturbed", 0, epochs, seed, incremental)
+        seen = torture(shape, folder / shape, kills, epochs, seed, incremental)
         problems = verdict(seen, epochs, undisturbed)
         results.append(
             {
                 "case": shape, "seed": seed, "epochs": epochs, "num_kills": len(seen["kills"]),
                 "num_kills_inside_save": sum(kill.inside_save for kill in seen["kills"]),
                 "killed": [kill.task for kill in seen["kills"]], "seconds": seen["seconds"], "problems": problems,
+                "num_incremental_kept": seen.get("num_incremental"),
                 "rows_exactly_once_an_epoch": not seen["wrong_epochs"]
                 and seen["counts"] == [float(epochs)] * NUM_ROWS,
                 "weights_equal_bit_for_bit": None if undisturbed is None else seen["weights"] == undisturbed["weights"],
@@ -205,11 +211,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.torture")
     parser.add_argument("--kills", type=int, default=30)
     parser.add_argument("--seed", type=int, default=None)
+    parser.add_argument("--incremental", action="store_true", help="save a sharded table incrementally")
     parser.add_argument("--json", metavar="FILE")
     arguments = parser.parse_args(argv)
     seed = random.SystemRandom().randrange(2**31) if arguments.seed is None else arguments.seed
     with tempfile.TemporaryDirectory(prefix="torture-") as folder:
-        results = run(arguments.kills, seed, pathlib.Path(folder))
+        results = run(arguments.kills, seed, pathlib.Path(folder), arguments.incremental)
     for result in results:
         text = ", ".join(
             f"{name} {value}" for name, value in result.items() if name not in ("case", "killed")

@@ -1,8 +1,9 @@
-"""A training script that is killed again and again: `torture_train FOLDER EPOCHS`, on every task of a cluster.
+"""A training script that is killed again and again: `torture_train FOLDER EPOCHS [incremental]`, on every task.
 
 Weight i of its first layer counts how often row i was trained on, exactly; its second part has dropout on shuffled
 rows, and comes out the same bit for bit only if every step was done once and in its order. Under parameter servers,
-where the order of updates is nobody's, only the first is compared.
+where the order of updates is nobody's, only the first is compared. With incremental checkpoints, the counts are rows
+of a sharded table.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import sys
 
 NUM_ROWS, BATCH = 48, 4
 STEP_SECONDS = 0.02
+_TABLE_STRIDE = 2000
 
 
 def _note_pid(folder: pathlib.Path, task: str) -> None:
@@ -29,10 +31,10 @@ def main() -> None:
     config = json.loads(os.environ["TF_CONFIG"])
     task = f"{config['task']['type']}-{config['task']['index']}"
     _note_pid(folder, task)
-    _train(folder, epochs, task, "ps" in config["cluster"])
+    _train(folder, epochs, task, "ps" in config["cluster"], "incremental" in sys.argv[3:])
 
 
-def _train(folder: pathlib.Path, epochs: int, task: str, has_servers: bool) -> None:
+def _train(folder: pathlib.Path, epochs: int, task: str, has_servers: bool, incremental: bool) -> None:
     import time
 
     import keras
@@ -51,7 +53,16 @@ def _train(folder: pathlib.Path, epochs: int, task: str, has_servers: bool) -> N
     leads = task in ("chief-0", "worker-0") if not has_servers else True
     with strategy.scope():
         inputs = keras.Input((NUM_ROWS,))
-        counted = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros", name="counts")(inputs)
+        if incremental:
+            counted = tfdist_ext.layers.ShardedEmbedding(
+                NUM_ROWS * _TABLE_STRIDE,
+                1,
+                embeddings_initializer="zeros",
+                shard_over_workers=True,
+                name="counts",
+            )(keras.ops.argmax(inputs, 1) * _TABLE_STRIDE)
+        else:
+            counted = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros", name="counts")(inputs)
         # Nothing flows back from here into the counts.
         hidden = keras.layers.Dropout(0.25)(keras.layers.Dense(16, activation="tanh")(inputs))
         outputs = keras.layers.Dense(1)(hidden)
@@ -69,6 +80,9 @@ def _train(folder: pathlib.Path, epochs: int, task: str, has_servers: bool) -> N
         if leads and name in ("checkpoint_begun", "checkpoint_committed"):
             marks.write(f"{name} {fields['step']}\n")
 
+    def read_counts():
+        return model.get_layer("counts").get_weights()[0][:: _TABLE_STRIDE if incremental else 1, 0]
+
     class Pace(keras.callbacks.Callback):
         def state_dict(self):
             return {}
@@ -78,7 +92,7 @@ def _train(folder: pathlib.Path, epochs: int, task: str, has_servers: bool) -> N
 
         def on_epoch_end(self, epoch, logs=None):
             # Every row once in each epoch so far: not only at the end, where a loss and a repetition even out.
-            counts = model.get_layer("counts").get_weights()[0][:, 0]
+            counts = read_counts()
             if leads and not np.all(counts == epoch + 1):
                 (folder / "wrong_epochs").open("a").write(f"{epoch} {counts.tolist()}\n")
 
@@ -90,13 +104,14 @@ def _train(folder: pathlib.Path, epochs: int, task: str, has_servers: bool) -> N
     events.subscribe(note)
     state = TrainingState(model, dataset)
     checkpoints = TrainingCheckpointManager(
-        state, folder / "checkpoints", save=EverySteps(3), keep=LatestN(3)
+        state, folder / "checkpoints", save=EverySteps(3), keep=LatestN(3), incremental=incremental
     )
     model.fit(state.dataset, epochs=epochs, verbose=0, callbacks=[checkpoints.keras_callback(), Pace()])
+    weights = {variable.path: variable.numpy().tobytes().hex() for variable in model.weights}
+    result = {"counts": read_counts().tolist(), "weights": weights}
     if leads:
-        weights = {variable.path: variable.numpy().tobytes().hex() for variable in model.weights}
-        counts = model.get_layer("counts").get_weights()[0][:, 0].tolist()
-        (folder / "result.json").write_text(json.dumps({"counts": counts, "weights": weights}))
+        result["num_incremental"] = sum(bool(record.bases) for record in checkpoints.directory.records())
+        (folder / "result.json").write_text(json.dumps(result))
 
 
 def _minus_output(target, prediction):

@@ -9,8 +9,10 @@ pytestmark = pytest.mark.usefixtures("preloaded_python")
 
 
 @pytest.mark.full
-def test_six_kills(tmp_path):
-    for result in torture.run(num_kills=6, seed=20, folder=tmp_path):
+@pytest.mark.parametrize("incremental", [False, True])
+def test_six_kills(tmp_path, incremental):
+    for result in torture.run(num_kills=6, seed=20, folder=tmp_path, incremental=incremental):
+        assert bool(result["num_incremental_kept"]) == incremental
         assert result["problems"] == []
         assert result["num_kills"] == 3 and result["num_kills_inside_save"] == 2
         assert result["rows_exactly_once_an_epoch"]

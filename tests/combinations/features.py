@@ -109,6 +109,7 @@ ROWS = {
     "`FILE` sharding": {"input": "files"},
     "`shard_across_workers`": {"input": "py_dataset"},
     "Checkpoint, restored by an evaluator": {"saving": "checkpoint"},
+    "Incremental checkpoint": {"saving": "incremental"},
     '`input_position="iterator"`': {"saving": "iterator"},
     "`BackupAndRestore`": {"saving": "backup"},
     "`model.save`": {"saving": "keras"},

@@ -12,7 +12,9 @@ import tensorflow as tf
 import tfdist_ext
 from tests.combinations.features import Job
 from tfdist_ext import layers
-from tfdist_ext.checkpoint import TrainingCheckpointManager, TrainingState
+from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
+from tfdist_ext.checkpoint.format import chains
+from tfdist_ext.checkpoint.tensors import row_changes
 
 NUM_EXAMPLES, GLOBAL_BATCH_SIZE = 16, 4
 # Each ID occurs once, because repeated IDs are a documented difference from one device.
@@ -212,6 +214,18 @@ def custom_loop(job, strategy, model, dataset):
         step(batch)
 
 
+@mock.patch.object(row_changes, "MIN_TRACKED_BYTES", 1)
+@mock.patch.object(chains, "is_worthwhile", lambda *sizes: True)
+def fit_incrementally(model, data, folder):
+    """Trains with every variable tracked, and extends the chain after a restore."""
+    state = TrainingState(model, data)
+    manager = TrainingCheckpointManager(state, folder, save=EverySteps(1), incremental=True)
+    model.fit(state.dataset, shuffle=False, verbose=0, callbacks=[manager.keras_callback()])
+    manager.restore_or_initialize()
+    manager.save()
+    manager.wait()
+
+
 def train(job, strategy, model, folder):
     data, callbacks = make_input(job, strategy, folder), []
     if job.loop == "custom":
@@ -220,6 +234,8 @@ def train(job, strategy, model, folder):
         return [
             model.train_on_batch(*batch) for batch in map(Batches(GLOBAL_BATCH_SIZE).__getitem__, range(4))
         ]
+    if job.saving == "incremental":
+        return fit_incrementally(model, data, f"{folder}/saved")
     if job.saving == "backup":
         callbacks = [keras.callbacks.BackupAndRestore(f"{folder}/backup")]
     elif job.saving in ("checkpoint", "iterator"):
@@ -305,5 +321,8 @@ def restored(fields, folder):
         loaded = tf.saved_model.load(f"{folder}/saved")
         return [variable.numpy() for variable in loaded.signatures["serving_default"].variables]
     model = make_model(job)
-    TrainingCheckpointManager(TrainingState(model), f"{folder}/saved").restore_or_initialize()
+    manager = TrainingCheckpointManager(TrainingState(model), f"{folder}/saved")
+    path = manager.restore_or_initialize().path
+    newest = manager.directory.newest_first()[0]
+    assert path == newest.path and bool(newest.bases) == (job.saving == "incremental")
     return model.get_weights()

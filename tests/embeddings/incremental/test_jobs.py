@@ -25,9 +25,10 @@ def test_other_jobs_extend_a_chain(run, tmp_path, name):
     saved = None
     for job in [*CHAINS[name], WORKERS | {"folder": "{}/{{rank}}"}]:
         folder = job.get("folder", "{}/0").format(tmp_path)
-        for before, after in run(programs.continue_chain, **job | {"folder": folder}):
+        results = run(programs.continue_chain, **job | {"folder": folder})
+        for before, _ in results:
             np.testing.assert_equal(before, saved or before)
-        saved = after
+        saved = results[0][1]
     with programs.small_limits():
         programs.assert_uninterrupted(saved, 6)
     directory = CheckpointDirectory(tmp_path / "0")
