@@ -27,13 +27,16 @@ ROWS = 1501
 
 @contextlib.contextmanager
 def small_limits():
-    """Tracks the tables here, in several slices, pieces and chunks each."""
+    """Tracks the tables here, in several slices, pieces and chunks each, and computes in float64."""
     with (
+        contextlib.ExitStack() as cleanup,
         checkpoint_programs.small_limits(),
         small_partitions(),
         mock.patch.multiple(row_changes, MIN_TRACKED_BYTES=300, PIECE_BYTES=90, _CHUNK_BYTES=1000),
         mock.patch.object(chains, "MAX_INCREMENTS", 5),
     ):
+        cleanup.callback(keras.config.set_floatx, keras.config.floatx())
+        keras.config.set_floatx("float64")
         yield
 
 
@@ -156,7 +159,10 @@ def random_history(folder, seed, num_actions, jobs):
     state, manager = start(states[0])
     train(state)
     save()
-    for action in dice.choices(["step", "save", "damage", "restore"], [7, 7, 2, 3], k=num_actions):
+    turns = dice.choices(
+        ["step", "save", "damage", "restore", "damage restore"], [7, 7, 1, 2, 1], k=num_actions
+    )
+    for action in " ".join(turns).split():
         records = manager.directory.newest_first()
         if action == "step":
             train(state)
@@ -164,7 +170,7 @@ def random_history(folder, seed, num_actions, jobs):
             save()
         elif action == "damage":
             if intact := [record for record in records if record.name not in broken | flipped]:
-                record = dice.choice(intact)
+                record = dice.choice(intact[: dice.choice([1, 3, 99])])
                 (broken if damage(pathlib.Path(record.path), dice) else flipped).add(record.name)
         elif usable := [record for record in records if not chain_of(record) & broken]:
             if all(chain_of(record) & flipped for record in usable):

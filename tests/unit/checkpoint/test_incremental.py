@@ -1,7 +1,6 @@
 """Incremental checkpoints in one process: what they write, what is kept, and who can read them."""
 
 import json
-import pathlib
 import shutil
 from unittest import mock
 
@@ -11,7 +10,6 @@ import pytest
 import tensorflow as tf
 
 import tfdist_ext
-from tests.embeddings import checkpoint_programs
 from tests.unit.checkpoint.jobs import Interrupt
 from tests.unit.checkpoint.stored import URL, opened
 from tests.unit.checkpoint.test_evaluator import become_evaluator
@@ -25,11 +23,11 @@ from tfdist_ext.checkpoint import (
 )
 from tfdist_ext.checkpoint import manager as manager_module
 from tfdist_ext.checkpoint.format import chains
-from tfdist_ext.checkpoint.tensors import row_changes, server_tensors
+from tfdist_ext.checkpoint.tensors import entries, row_changes, server_tensors
 from tfdist_ext.errors import CheckpointCorruptError, CheckpointError
 from tfdist_ext.launch import inspect
 from tfdist_ext.layers import ShardedEmbedding
-from tfdist_ext.sharding import disk_table
+from tfdist_ext.sharding import disk_table, initial_values
 
 ROWS, WIDTH = 8192, 8
 
@@ -243,7 +241,10 @@ def test_fit_resumes_exactly_on_two_devices(tmp_path, options):
 
 
 def test_warm_start_and_evaluators_read_a_chain(tmp_path, monkeypatch):
-    with checkpoint_programs.small_limits():
+    with (
+        mock.patch.multiple(entries, SLICE_BYTES=20_000, MAX_WHOLE_BYTES=2000),
+        mock.patch.object(initial_values, "LARGE_TABLE_BYTES", 2000),
+    ):
         trained, larger = network(), network(ROWS + 100)
         assert fit(trained, tmp_path)[-1] > 0
         warm_start(larger, tmp_path, slots=True)
@@ -271,6 +272,5 @@ def test_a_diverged_run_resumes_from_the_newest_finite_link(tmp_path):
     assert manager.restore_or_initialize().step == 2
     manager.save(3)
     manager.wait()
-    assert [pathlib.Path(one.path).name for one in manager.directory.records()[:2]] == [
-        *manager.directory.records()[2].bases
-    ]
+    first, second, third = manager.directory.records()
+    assert third.bases == (first.name, second.name)

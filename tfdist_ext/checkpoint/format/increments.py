@@ -65,7 +65,7 @@ def stored_slices(prefix: str) -> dict[str, list[StoredSlice]]:
     for link in map(_Link, (prefix, *bases)):
         for key, slices in bundle_slices(link.prefix, missing & link.whole).items():
             changes = functools.partial(_with_changes, tuple(later), key) if later else None
-            found[key] = [stored._replace(changes=changes) for stored in slices]
+            found[key] = [StoredSlice(*stored[:-1], changes) for stored in slices]
         missing -= link.whole
         if not missing:
             return found
@@ -97,7 +97,7 @@ class _Link:
                 self.whole.add(name)
         self._pieces = {key: sorted(ranges) for key, ranges in pieces.items()}
         # A piece spans many consecutive slices, and each parameter server is restored by its own thread.
-        self._latest = threading.local()
+        self._latest: dict[int, tuple[list[str], np.ndarray, np.ndarray]] = {}
 
     def changes(
         self, key: str, dtype: tf.DType, start: int, stop: int
@@ -112,8 +112,8 @@ class _Link:
         return found
 
     def _read(self, key: str, dtype: tf.DType, start: int, stop: int) -> tuple[np.ndarray, np.ndarray]:
-        names, latest = piece_keys(key, start, stop), self._latest
-        if getattr(latest, "names", None) != names:
+        names, thread = piece_keys(key, start, stop), threading.get_ident()
+        if thread not in self._latest or self._latest[thread][0] != names:
             with tf.device("/device:CPU:0"):
                 offsets, values = tf.raw_ops.RestoreV2(
                     prefix=self.prefix,
@@ -121,8 +121,8 @@ class _Link:
                     shape_and_slices=["", ""],
                     dtypes=[tf.int32, dtype],
                 )
-            latest.names, latest.piece = names, (offsets.numpy().astype(np.int64) + start, values.numpy())
-        return latest.piece
+            self._latest[thread] = names, offsets.numpy().astype(np.int64) + start, values.numpy()
+        return self._latest[thread][1:]
 
 
 def _with_changes(newest_first: Sequence[_Link], key: str, value: tf.Tensor, start: int) -> tf.Tensor:

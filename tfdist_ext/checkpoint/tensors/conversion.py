@@ -27,7 +27,14 @@ def converted(slices: Sequence[StoredSlice], dtype: str, shape: tuple[int, ...])
     found: list[StoredSlice] = []
     for stored in slices:
         if stored.start < num_rows:
-            part = _ConvertedSlice(*stored._replace(stop=min(stored.stop, num_rows)))
+            part = _ConvertedSlice(
+                stored.prefix,
+                stored.key,
+                stored.dtype,
+                stored.start,
+                min(stored.stop, num_rows),
+                stored.changes,
+            )
             part.target = tf.as_dtype(dtype)
             found.append(part)
     return found
