@@ -10,6 +10,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist_ext
+from tests.embeddings.incremental import programs as incremental
 from tests.gpu.emulator import traffic
 from tests.model_parallel import fully_sharded, programs
 from tests.single_host import oracle
@@ -145,6 +146,18 @@ def test_a_checkpoint_resumes_exactly_and_on_other_layouts(gpus, tmp_path):
     alone = programs.resume(None, str(tmp_path), 2, model="convolutions", optimizer="everything")
     for other in (alone, run(THREE, WEIGHTS, 2), run(TWO_BY_TWO, ZERO, 4)):
         assert other["first"] and oracle.largest_difference(other, whole) < TOLERANCE
+
+
+@pytest.mark.full
+def test_gpu_workers_extend_a_chain_of_incremental_checkpoints(gpus, tmp_path):
+    (_, saved), (restored, final) = (
+        gpus.call(incremental.continue_chain, folder=str(tmp_path), where="workers", **cluster)[0]
+        for cluster in (TWO, TWO_BY_TWO)
+    )
+    np.testing.assert_equal(restored, saved)
+    with incremental.small_limits():
+        incremental.assert_uninterrupted(final, 4)
+    assert len(list(tmp_path.glob("checkpoint-*"))) == 4  # `LatestN(1)` keeps the whole chain.
 
 
 def exchange_tensors(dtypes, **arguments):
