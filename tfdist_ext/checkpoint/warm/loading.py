@@ -85,7 +85,7 @@ def warm_start(
     if slots and not model.optimizer.built:
         with strategy.scope():
             model.optimizer.build(model.trainable_variables)
-    variables = _variables_of(model)
+    variables = variables_of(model)
     optimizers = compat.innermost_optimizers(model.optimizer) if slots else []
 
     def load(record: CheckpointRecord) -> WarmStartReport:
@@ -149,7 +149,7 @@ def _check_arguments(model: object, step: object, rename: object, exclude: objec
         )
 
 
-def _variables_of(model: keras.Model) -> VariableList:
+def variables_of(model: keras.Model) -> VariableList:
     """Lists the variables as a `TrainingState` does, but without building the optimizer."""
     children = {
         "model": model,
