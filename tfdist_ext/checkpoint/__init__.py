@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from tfdist_ext import deprecated, lazy
 
 if TYPE_CHECKING:
+    from tfdist_ext.checkpoint.export.exporting import export_model as export_model
     from tfdist_ext.checkpoint.manager import TrainingCheckpointManager as TrainingCheckpointManager
     from tfdist_ext.checkpoint.policies.keep_policies import BestN as BestN
     from tfdist_ext.checkpoint.policies.keep_policies import LatestN as LatestN
@@ -34,6 +35,7 @@ _HOMES = {
     "TrainingState": "state.training_state",
     "WarmStartReport": "warm.report",
     "assert_resumes_exactly": "verify.resume_check",
+    "export_model": "export.exporting",
     "verify_resume": "verify.resume_check",
     "warm_start": "warm.loading",
 }

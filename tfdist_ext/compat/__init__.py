@@ -107,6 +107,13 @@ from tfdist_ext.compat.deferred_variables import (
     can_read_in_python,
     initialize_variables_within,
 )
+from tfdist_ext.compat.exports import (
+    captured_resources,
+    gathered_from,
+    is_exporting,
+    outside_of_scopes,
+    write_fingerprint,
+)
 from tfdist_ext.compat.failures import (
     cause_in,
     first_line,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+
 import keras
 import tensorflow as tf
 
@@ -24,6 +26,8 @@ def rows_of(table: DynamicTable, fallback: keras.Variable, ids: tf.Tensor, admit
     """Returns the row of each int64 ID, or the fallback row. With `admits`, due IDs have their initial rows."""
     if compat.stored(table.variable) is None or compat.is_inferring_shapes():
         return ids_lib.zero_rows(table.variable, ids)
+    if table.frozen is not None:
+        return rows.in_shape_of(ids, functools.partial(_frozen_rows, table, fallback, admits))
     if (stand_in := _stand_in(table, ids)) is not None:
         return stand_in + fallback
     storage, replica = storage_of(table.variable), replica_state.current_replica()
@@ -43,10 +47,40 @@ def rows_of(table: DynamicTable, fallback: keras.Variable, ids: tf.Tensor, admit
 
 def contains(table: DynamicTable, ids: tf.Tensor) -> tf.Tensor:
     """Returns whether each int64 ID has a row."""
+    if table.frozen is not None:
+        return tf.reshape(table.frozen.find(tf.reshape(ids, [-1]))[1], tf.shape(ids))
     fallback = tf.zeros(table.variable.shape[1:], table.variable.dtype)
     found = _find(Lookup(storage_of(table.variable), tf.reshape(ids, [-1]), fallback=fallback))
     is_known = found.targets < tf.size(found.targets, tf.int64)
     return tf.reshape(tf.gather(is_known, found.places), tf.shape(ids))
+
+
+class IndexLoader(tf.saved_model.experimental.TrackableResource):
+    """Builds the hash tables of a table when a SavedModel is loaded, instead of in each of its first requests.
+
+    Every loader runs the initializers of resources after it has restored the variables.
+    """
+
+    def __init__(self, table: DynamicTable):
+        super().__init__()
+        self._table = table
+
+    def _create_resource(self) -> tf.Tensor:
+        return tf.raw_ops.MutexV2()  # Unused: operations address the hash tables by name.
+
+    def _initialize(self) -> None:
+        contains(self._table, tf.zeros([1], tf.int64))
+
+
+def _frozen_rows(table: DynamicTable, fallback: keras.Variable, admits: bool, ids: tf.Tensor) -> tf.Tensor:
+    assert table.frozen is not None
+    if admits:
+        raise ValueError(
+            f"`{table.name}` is called with `training=True`, but an export cannot admit IDs. Call the layer with "
+            "`training=False`, or set its `trainable` to False."
+        )
+    found, is_known = table.frozen.find(ids)
+    return tf.where(is_known[:, None], found, fallback)
 
 
 def _find(lookup: Lookup) -> Found:

@@ -1,7 +1,7 @@
 """The hash table that finds the row of a key. It is a cache of a map's variables, and is never saved.
 
-Operations address it by name, so a function captures nothing and a SavedModel needs no initializer. It holds the
-version of the variables that it describes. Whatever assigns them, the next use rebuilds it.
+Operations address it by name, so a function captures nothing. It holds the version of the variables that it
+describes. Whatever assigns them, the next use rebuilds it.
 """
 
 from __future__ import annotations

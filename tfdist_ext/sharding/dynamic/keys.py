@@ -35,6 +35,15 @@ def keys_of(ids: tf.Tensor) -> tf.Tensor:
     return tf.bitcast(tf.maximum(mixed, _unsigned(_NUM_RESERVED)), tf.int64) - (_NUM_RESERVED - 1)
 
 
+def ids_of(keys: np.ndarray) -> np.ndarray:
+    """Inverts `keys_of`."""
+    value = (keys + (_NUM_RESERVED - 1)).view(np.uint64)
+    for shift, factor in ((31, 1), *reversed(_ROUNDS)):
+        value = value * np.uint64(pow(factor, -1, 2**64))
+        value = value ^ (value >> np.uint64(shift)) ^ (value >> np.uint64(2 * shift))
+    return (value - np.uint64(_INCREMENT)).view(np.int64)
+
+
 def partition_of(keys: _Keys, num_partitions: int | _Keys) -> _Keys:
     """Returns the partition of each key. A partition is a range of keys, so sorted keys have sorted partitions."""
     shift = np.right_shift if isinstance(keys, np.ndarray) else tf.bitwise.right_shift

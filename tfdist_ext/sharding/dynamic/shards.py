@@ -151,6 +151,7 @@ def _groups(shards: Sequence[Shard]) -> list[list[int]]:
 
 def _on_their_task(shard: Shard) -> contextlib.AbstractContextManager[object]:
     is_elsewhere = index.is_on_server(shard.rows) or is_sharded(shard.table.maps[0].entries)
+    is_elsewhere &= not compat.is_exporting()  # The process that loads a SavedModel has no such task.
     return tf.device(shard.rows.device) if is_elsewhere else contextlib.nullcontext()
 
 

@@ -1,0 +1,1 @@
+"""Writes a SavedModel for serving from a checkpoint, without loading its tables."""

@@ -1,0 +1,132 @@
+"""Matches a model with a checkpoint for an export, and lends it the saved values other than those of tables."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterator, Mapping
+
+import keras
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext import compat, errors
+from tfdist_ext.checkpoint.export.saved_tables import SavedDynamicTable, SavedTable
+from tfdist_ext.checkpoint.format.bundle_index import stored_slices
+from tfdist_ext.checkpoint.tensors import adapters, contents, names, vocabularies
+from tfdist_ext.checkpoint.tensors.snapshot import VariableList
+from tfdist_ext.checkpoint.warm import renaming
+from tfdist_ext.checkpoint.warm.loading import variables_of
+from tfdist_ext.checkpoint.warm.plan import Plan
+from tfdist_ext.sharding.dynamic.table import table_of, tables_among
+
+
+class SavedWeights:
+    """The saved value of each weight of a model.
+
+    Args:
+        model: The model.
+        prefix: The bundle of a checkpoint.
+        paths: The `VariableList.paths()` that it was saved with.
+        rename: See `warm_start`.
+
+    Attributes:
+        tables: Each table of the model with its saved rows.
+
+    Raises:
+        CheckpointMismatchError: The checkpoint lacks a weight, or has another shape or vocabulary.
+    """
+
+    def __init__(self, model: keras.Model, prefix: str, paths: Mapping[str, str], rename: Mapping[str, str]):
+        self._model, self._prefix = model, prefix
+        variables = variables_of(model)
+        self._objects = variables.objects_by_key()
+        saved, here = variables.beside(prefix, paths)
+        lookups = {tuple(name): found for name, found in json.loads(paths.get(contents.VOCABULARIES, "[]"))}
+        _check_vocabularies(variables, {renaming.renamed(name, rename): one for name, one in lookups.items()})
+        plan = Plan(saved, here, rename, {*lookups, *(one.name for one in variables.vocabulary_layers)})
+        plan.add_weights((), {})
+        plan.add_adapters(variables.paths())
+        candidates = [one.maps[1:] for one in tables_among(model.weights)]
+        _check_complete(plan, here, set(variables.keys_of(tf.nest.flatten(candidates))))
+
+        slices, maps = stored_slices(prefix), {one.rows: one for one in here.maps}
+        self.tables: list[tuple[keras.Variable, SavedTable]] = []
+        self._merges, self._sources = plan.merges, {}
+        for key, source in plan.sources.items():
+            if _is_table(variable := self._objects[key]):
+                rows, width = slices[source], variable.shape[1]
+                if key in plan.merges:
+                    rows = adapters.merged(rows, plan.merges[key], slices)
+                if key in maps:
+                    entries, totals = (slices[plan.sources[one]] for one in maps[key].weights[1:])
+                    self.tables.append((variable, SavedDynamicTable(rows, width, entries, totals[-1].stop)))
+                else:
+                    self.tables.append((variable, SavedTable(rows)))
+            elif table_of(variable) is None:
+                self._sources[key] = source
+
+    @contextlib.contextmanager
+    def lent(self) -> Iterator[None]:
+        """Gives the model local copies with the saved values, and afterwards its own back."""
+        loaded = [self._objects[key] for key in self._sources]
+        others = [one for one in loaded if not isinstance(one, keras.Variable)]
+        with contextlib.ExitStack() as stack:
+            # Saving a distributed metric that a layer updates would wait for the other workers.
+            for variable in (*loaded, *self._model.metrics_variables):
+                if isinstance(variable, keras.Variable):
+                    copy = tf.Variable(
+                        tf.zeros(variable.shape, variable.dtype), variable.trainable, name=variable.name
+                    )
+                    stack.enter_context(compat.stored_in(variable, copy))
+            for layer in compat.layers_of(self._model):
+                if (
+                    isinstance(layer, keras.layers.Normalization) and layer.built
+                ):  # `assign` sets its constants.
+                    stack.enter_context(compat.replaced(layer, mean=layer.mean, variance=layer.variance))
+            if others:
+                in_place = VariableList(tf.train.Checkpoint(others=others))
+                stack.callback(in_place.put_back, in_place.snapshot())
+            variables_of(self._model).assign(self._prefix, self._sources, merges=self._merges)
+            yield
+
+
+def _is_table(value: object) -> bool:
+    return (
+        isinstance(value, keras.Variable)
+        and (value.name, value.ndim) == ("embeddings", 2)
+        and tf.as_dtype(value.dtype).is_floating
+    )
+
+
+def _check_vocabularies(variables: VariableList, saved: Mapping[names.Name, list[int]]) -> None:
+    """Compares the vocabularies that both sides have. A model for serving may add preprocessing."""
+    for one in variables.vocabulary_layers:
+        same = [found for name, found in saved.items() if names.identity(name) == names.identity(one.name)]
+        if same and not any(vocabularies.keeps_ids(one.layer, found) for found in same):
+            raise errors.CheckpointMismatchError(
+                f"The vocabulary of `{names.text(one.name)}` differs from the one in the checkpoint, so its IDs would "
+                "select other rows. Build the layer as in training, or give it a new name if it is another layer."
+            )
+
+
+def _check_complete(plan: Plan, here: contents.Contents, unneeded: set[str]) -> None:
+    report = plan.report(0)
+    ignored = set(map(here.text, unneeded))
+    problems = [f"{name} ({why})" for name, why in report.initialized.items() if name not in ignored]
+    dynamic = set(map(here.text, here.resizable))
+    problems += [
+        f"{name} ({old} rows in the checkpoint, {new} in the model)"
+        for name, (old, new) in report.resized.items()
+        if name not in dynamic
+    ]
+    if problems:
+        raise errors.CheckpointMismatchError(
+            f"These weights cannot be exported from the checkpoint: {names.listing(problems)}. Build the layers as in "
+            "training, with the same names, or pass `rename={name in the checkpoint: name in the model}`."
+            + "".join(f" {text}" for text in report.warnings)
+        )
+    # In an unchanged model, matching unnamed layers in order is what a restore does.
+    if report.unused:
+        for text in report.warnings:
+            logging.warning("%s", text)

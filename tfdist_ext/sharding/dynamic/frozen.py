@@ -1,0 +1,26 @@
+"""The read-only form of a dynamic table in an export: sorted keys and their rows, which need no hash table."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import tensorflow as tf
+
+from tfdist_ext.sharding.dynamic.keys import keys_of
+
+
+class FrozenTable(NamedTuple):
+    """The ascending keys of a table, and the row of each."""
+
+    keys: tf.Tensor
+    rows: tf.Tensor
+
+    def find(self, ids: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+        """Returns a row for each of a vector of int64 IDs, and whether that is the ID's."""
+        keys = keys_of(ids)
+        if not self.keys.shape[0]:
+            return tf.zeros([tf.size(keys), self.rows.shape[1]], self.rows.dtype), tf.zeros_like(
+                keys, tf.bool
+            )
+        positions = tf.minimum(tf.searchsorted(self.keys, keys), self.keys.shape[0] - 1)
+        return tf.gather(self.rows, positions), tf.equal(tf.gather(self.keys, positions), keys)
