@@ -38,6 +38,7 @@ class GraphEdges:
     INNER_OPTIMIZERS = "_inner_optimizers"
     LEARNING_RATE = "_learning_rate"
     ITERATIONS = "_iterations"
+    COMPILED_METRICS = "_compile_metrics"
     ATTRIBUTES = "_self_unconditional_dependency_names"
 
 

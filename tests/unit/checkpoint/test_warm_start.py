@@ -40,6 +40,20 @@ def yesterday(tmp_path_factory):
     return folder, saved(ranker(), folder)
 
 
+@pytest.mark.parametrize("earlier_release", [False, True])
+def test_metrics_that_are_not_built_yet_are_not_reported(tmp_path, caplog, earlier_release):
+    def build():
+        model = keras.Sequential([keras.Input((2,)), layers.Dense(1, "sigmoid", name="top")])
+        model.compile("adagrad", "binary_crossentropy", metrics=[keras.metrics.AUC(name="auc")])
+        return model
+
+    (old := build()).train_on_batch(np.ones((2, 2)), np.ones(2))
+    save(state_of(old), tmp_path, earlier_release=earlier_release)
+    report = warm_start(build(), tmp_path, slots=True)
+    assert (report.initialized, report.unused, report.warnings) == ({}, (), ())
+    assert "top/kernel" in report.loaded and "Warm start" not in caplog.text
+
+
 @pytest.mark.parametrize(("rows", "earlier_release"), [(9, False), (4, False), (9, True)])
 def test_common_rows_of_tables_and_slots(tmp_path, caplog, rows, earlier_release):
     old = saved(ranker(), tmp_path, earlier_release=earlier_release)

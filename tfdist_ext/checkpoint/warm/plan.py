@@ -274,6 +274,8 @@ def _weights(side: Contents, ignored: Collection[Name]) -> dict[str, Name]:
         for key, name in side.names.items()
         if name[0] != names.METRICS and name[-1] != names.SEED_STATE and not key.startswith("random/")
         if key not in optimizers and name[:-1] not in ignored
+        # Until the first step, a compiled metric is only found through this attribute, and is named like a weight.
+        if GraphEdges.COMPILED_METRICS not in key
     }
 
 
