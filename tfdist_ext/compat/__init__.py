@@ -310,6 +310,7 @@ from tfdist_ext.compat.sharded_variables import (
     is_inferring_shapes,
     let_keras_variables_be_sharded,
     no_recording,
+    optimizers_built_for,
     reading_iterations_once,
     record_read,
     record_row_read,

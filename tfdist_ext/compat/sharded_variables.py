@@ -30,6 +30,7 @@ from tfdist_ext.compat.variable_initialization import initialization
 
 _keys = itertools.count()
 _by_key: weakref.WeakValueDictionary[int, CustomShardedVariable] = weakref.WeakValueDictionary()
+_optimizers: weakref.WeakSet[keras.Optimizer] = weakref.WeakSet()
 
 
 class _CustomSpec(sharded_variable.ShardedVariableSpec):
@@ -304,8 +305,15 @@ def _as_array(original):
     return array
 
 
+def optimizers_built_for(variable: keras.Variable) -> list[keras.Optimizer]:
+    """Returns the live optimizers that were built for a variable after `let_keras_variables_be_sharded`."""
+    built = [optimizer for optimizer in list(_optimizers) if optimizer.built]
+    return [one for one in built if any(trained is variable for trained in one._trainable_variables)]
+
+
 def _keyed(original):
     def var_key(self, variable):
+        _optimizers.add(self)  # Keras calls this in `build`.
         value = variable._value if isinstance(variable, keras.Variable) else variable
         return (
             value.variables[0]._unique_id if isinstance(value, ShardedVariable) else original(self, variable)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import numbers
+from collections.abc import Iterator
 from typing import Any
 
 import keras
@@ -13,7 +14,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import patches
 from tfdist_ext.keras_seams.hooks import hooks_of, is_synchronous
-from tfdist_ext.layers import dynamic_lookup, pooling
+from tfdist_ext.layers import dynamic_lookup, dynamic_rows, pooling
 from tfdist_ext.sharding import disk_table, sparse_gradients, stacked_update
 from tfdist_ext.sharding.dynamic import index, keys
 from tfdist_ext.sharding.dynamic.functions import Rules
@@ -172,6 +173,52 @@ class DynamicEmbedding(keras.Layer):
         """
         return dynamic_lookup.contains(self._built_table(), self._as_ids(ids))
 
+    def assign(self, ids: Any, vectors: Any) -> None:
+        """Sets the rows of IDs, and resets their slots in every optimizer that trains the table.
+
+        IDs without a row are admitted at once, whatever `min_count` is, and may evict others by the table's rule.
+
+        Runs on: every worker, with the same arguments, between steps; only the chief with parameter servers.
+
+        Args:
+            ids: A dense tensor of integers or strings. An ID may be repeated with the same vector.
+            vectors: An array of shape `ids.shape + [output_dim]`. It is read in chunks, so it may be memory-mapped.
+
+        Raises:
+            ValueError: The IDs do not all fit, an ID has two different vectors, or a vector has the wrong shape or is
+                not finite. Nothing has changed.
+
+        Example:
+            >>> layer = DynamicEmbedding(1000, 2)
+            >>> layer.build()
+            >>> layer.assign([7, 2**60], [[1.0, 2.0], [3.0, 4.0]])
+            >>> layer.remove([7])
+            >>> [(ids.tolist(), vectors.tolist()) for ids, vectors in layer.items()]
+            [([1152921504606846976], [[3.0, 4.0]])]
+        """
+        dynamic_rows.assign(self._built_table(), self._as_dense_ids(ids), vectors)
+
+    def remove(self, ids: Any) -> None:
+        """Frees the rows of a dense tensor of IDs, and erases their vectors, slots and counts.
+
+        Unknown IDs are ignored. A removed ID counts as an eviction, and training admits it again like a new one.
+
+        Runs on: every worker, with the same arguments, between steps; only the chief with parameter servers.
+        """
+        dynamic_rows.remove(self._built_table(), self._as_dense_ids(ids))
+
+    def items(self, batch_size: int = 65_536) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        """Yields all int64 IDs that have rows, with their vectors, in batches of at most `batch_size`.
+
+        Strings are not stored. In place of each, its fingerprint `tf.strings.to_hash_bucket_fast(string, 2**63 - 1)`
+        is listed, which the layer accepts as the same ID. The order does not depend on the number of tasks.
+
+        Runs on: every worker if the table is sharded over workers. Each gets all batches.
+        """
+        if not isinstance(batch_size, numbers.Integral) or batch_size < 1:
+            raise ValueError(f"Argument `batch_size` must be a positive integer; received {batch_size!r}.")
+        return dynamic_rows.items(self._built_table(), batch_size)
+
     def statistics(self) -> dict[str, int]:
         """Returns `capacity` and `occupied` in rows, and the numbers of `admissions`, `evictions` and `rejections`.
 
@@ -198,6 +245,15 @@ class DynamicEmbedding(keras.Layer):
         ids = tf.convert_to_tensor(inputs, dtype_hint=tf.int64)
         self._check_dtype(ids.dtype)
         return keys.as_integers(ids)
+
+    def _as_dense_ids(self, inputs: Any) -> tf.Tensor:
+        if isinstance(inputs, (tf.RaggedTensor, tf.SparseTensor)):
+            raise TypeError(
+                f"Argument `ids` must be dense; received a {type(inputs).__name__}. Pass its values."
+            )
+        if (dtype := getattr(inputs, "dtype", None)) in (np.float32, np.float64):
+            self._check_dtype(tf.as_dtype(dtype))  # TensorFlow would truncate the values of an array.
+        return self._as_ids(inputs)
 
     def _check_dtype(self, dtype: tf.DType) -> None:
         if not (dtype.is_integer or dtype == tf.string):

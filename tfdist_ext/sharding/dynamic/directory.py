@@ -113,6 +113,31 @@ class Directory:
         with tf.control_dependencies([admitted.rows]):
             return counts >= limit
 
+    def remove(self, keys: Keys) -> tf.Tensor:
+        """Frees the rows of sorted, distinct keys, and returns them after all writes. The caller holds the mutexes."""
+        maps, columns = self.maps, dict(zip(Total, tf.unstack(self.totals, axis=1), strict=True))
+        maps.refresh(self.totals, is_updating=True)
+        found = self.find(keys)
+        known = positions_of(found.is_known)
+        (values, parts), rows = keys.take(known), tf.gather(found.rows, known)
+        shards, count, numbers = parts.owners(), tf.size(maps.sizes), tf.range(tf.size(rows, tf.int64))
+        partitions = maps.partitions_of(values, shards)
+        removed = tf.math.unsorted_segment_sum(tf.ones_like(rows), partitions, count)
+        columns[Total.OCCUPIED] -= removed
+        columns[Total.EVICTIONS] += removed
+        starts = tf.math.unsorted_segment_min(numbers, partitions, count)
+        turns = numbers + tf.gather(maps.first_rows + columns[Total.OCCUPIED] - starts, partitions)
+        maps.write(rows, parts, tf.pad(tf.gather(found.order, known)[:, None], [[0, 0], [ORDER, 0]]))
+        written = maps.write(
+            turns, parts, tf.concat([maps.gather(turns, parts)[:, :ORDER], (rows - turns)[:, None]], 1)
+        )
+        changes = digests_of(values, rows - tf.gather(maps.first_rows, partitions), partitions, count)
+        columns[Total.DIGEST] = (columns[Total.DIGEST] * 48271 + changes) % PRIME
+        with tf.control_dependencies([tf.group(written)]):
+            totals = tf.stack(list(columns.values()), axis=1)
+        with tf.control_dependencies([maps.commit(values[:0], rows[:0], shards[:0], totals)]):
+            return tf.identity(rows)
+
     def _steps(self, shards: tf.Tensor) -> tf.Tensor:
         return tf.gather(self.maps.of_shards(self.totals, Total.STEP) + 1, shards)
 

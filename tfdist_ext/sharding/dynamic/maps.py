@@ -38,7 +38,7 @@ class Total(enum.IntEnum):
     """The highest count that was evicted by frequency. New keys start above it, so that old counts are overtaken."""
     STEP = 5
     DIGEST = 6
-    """A hash of all admissions, from which the version of the hash table follows."""
+    """A hash of all admissions and removals, from which the version of the hash table follows."""
     SEED = 7
 
 

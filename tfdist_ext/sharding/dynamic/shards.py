@@ -76,7 +76,7 @@ def read(shards: Sequence[Shard], keys: Sequence[tf.Tensor], after: Sequence[tf.
 def _read(shards: Sequence[Shard], keys: Sequence[tf.Tensor], after: Sequence[tf.Tensor]) -> tf.Tensor:
     with tf.control_dependencies(after):
         whole = tf.identity(joined(keys))
-    maps, parts = _maps(shards), Parts.of(keys)
+    maps, parts = maps_of(shards), Parts.of(keys)
     rows = functions.rows_of((), maps, whole, parts.lengths)
     values = list(map(Shard.gather, shards, parts.split(rows)))
     result = functions.completed(shards[0].table.rules, maps, whole, parts.lengths, rows, joined(values))
@@ -119,7 +119,7 @@ def _update(
     keys = [gradient.indices for gradient in gradients]
     values, rows, lengths, rejections = functions.updated(
         (shards[0].table.rules, tuple((part.dtype, value) for part, value in reset[0])),
-        _maps(shards, is_updating=True),
+        maps_of(shards, is_updating=True),
         [[part.handle for part, _ in same] for same in zip(*reset, strict=True)],
         joined(keys),
         Parts.of(keys).lengths,
@@ -155,7 +155,8 @@ def _on_their_task(shard: Shard) -> contextlib.AbstractContextManager[object]:
     return tf.device(shard.rows.device) if is_elsewhere else contextlib.nullcontext()
 
 
-def _maps(shards: Sequence[Shard], is_updating: bool = False) -> list[Handles]:
+def maps_of(shards: Sequence[Shard], is_updating: bool = False) -> list[Handles]:
+    """Returns the resources of each map of some shards, on the current device."""
     geometry, results = tf.constant([shard.geometry() for shard in shards], tf.int64), []
     for same in zip(*(shard.table.maps for shard in shards), strict=True):
         entries = [shard.part(one.entries) for shard, one in zip(shards, same, strict=True)]

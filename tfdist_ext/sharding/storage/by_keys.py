@@ -93,7 +93,7 @@ class ByKeys(RowsOnServers):
         """See `Storage`."""
         updates: list[_Update] = []
         for storage, parts in zip(storages, gradients, strict=True):
-            initial = [(slot, _initial_value(slot)) for slot in slots.row_slots(optimizer, storage.variable)]
+            initial = slots_to_reset(optimizer, storage.variable)
             for position, part in enumerate(parts):
                 storage.check_gradient(part)
                 updates.append(_Update(_shard(storage, position), part, initial))
@@ -143,6 +143,11 @@ def _warn_of_other_slots(optimizer: keras.Optimizer, table: DynamicTable) -> Non
             *(table.name, optimizer.name, next(iter(known)).name),
         )
     known.add(optimizer)
+
+
+def slots_to_reset(optimizer: keras.Optimizer, variable: keras.Variable) -> shards_lib.Slots:
+    """Returns the slots of a dynamic table, with the values that they have for a new ID."""
+    return [(slot, _initial_value(slot)) for slot in slots.row_slots(optimizer, variable)]
 
 
 def _initial_value(slot: keras.Variable) -> float | None:
