@@ -40,6 +40,8 @@ def apply_on_servers(strategy, optimizer, gradients, variables, method: str = "a
 
 
 def _with_rows(optimizer: keras.Optimizer, gradient: Any, variable: keras.Variable) -> Any:
-    if gradient is None or not (storage := storage_of(variable)).has_keys:
-        return gradient
+    if gradient is None:
+        return None
+    if not (storage := storage_of(variable)).has_keys:
+        return storage.as_summed(gradient)
     return storage.join_rows(storage.to_rows(optimizer, [storage], [storage.split(gradient)])[0])

@@ -38,10 +38,9 @@ WORKERS = {
 SERVERS = {
     **COMMON,
     "one batch at a time": ({}, {"policy": "bounded 0"}),
-    # These steps run whole on the first server, which requires unsharded tables. Like plain Keras, they do not sum
-    # the repeated IDs of the fixed table, to which only SGD is indifferent.
-    "TwoUpdates": ({"model": "TwoUpdates", "optimizer": "sgd"}, {"num_shards": 1, "policy": "bounded 0"}),
-    "eager": ({"optimizer": "sgd"}, {"run_eagerly": True, "num_shards": 1, "policy": "bounded 0"}),
+    # These steps run whole on the first server, which requires unsharded tables.
+    "TwoUpdates": ({"model": "TwoUpdates"}, {"num_shards": 1, "policy": "bounded 0"}),
+    "eager": ({}, {"run_eagerly": True, "num_shards": 1, "policy": "bounded 0"}),
 }
 
 
