@@ -109,6 +109,7 @@ from tfdist_ext.compat.deferred_variables import (
 )
 from tfdist_ext.compat.exports import (
     captured_resources,
+    export_with,
     gathered_from,
     is_exporting,
     outside_of_scopes,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from typing import Any
 
 import keras
 import tensorflow as tf
@@ -21,6 +22,20 @@ def captured_resources(function: tf.types.experimental.ConcreteFunction) -> list
     """Returns the lookup tables and other resources, except variables, that a function uses."""
     owners = (getattr(tensor, "_parent_trackable", lambda: None)() for tensor in function.captured_inputs)
     return [owner for owner in owners if isinstance(owner, resource.CapturableResource)]
+
+
+def export_with(variable: keras.Variable, child: object) -> None:
+    """Adds an object to every Keras export that has a variable, but to no checkpoint.
+
+    A layer cannot hold it: Keras skips the resources of a subclassed model that rejects floating-point inputs.
+    """
+    owner = variable._value
+
+    def children(save_type: str = "checkpoint", **kwargs: Any) -> dict[str, object]:
+        own = type(owner)._trackable_children(owner, save_type, **kwargs)
+        return {**own, "exported_with": child} if save_type == "savedmodel" else own
+
+    vars(owner)["_trackable_children"] = children
 
 
 def gathered_from(variable: keras.Variable, value: tf.Tensor) -> contextlib.AbstractContextManager[None]:

@@ -228,12 +228,6 @@ class DynamicEmbedding(keras.Layer):
         """
         return self._built_table().counts_of(np.asarray(self._table.maps[0].totals))
 
-    def _trackable_children(self, save_type: str = "checkpoint", **kwargs: Any) -> dict[str, Any]:
-        children = super()._trackable_children(save_type, **kwargs)
-        if save_type == "savedmodel" and self.built:
-            children["index_loader"] = dynamic_lookup.IndexLoader(self._table)
-        return children
-
     def _built_table(self) -> DynamicTable:
         if not self.built:
             raise ValueError(f"Layer `{self.name}` is not built. Call it, or its model, on a batch first.")

@@ -30,6 +30,8 @@ def rows_of(table: DynamicTable, fallback: keras.Variable, ids: tf.Tensor, admit
         return rows.in_shape_of(ids, functools.partial(_frozen_rows, table, fallback, admits))
     if (stand_in := _stand_in(table, ids)) is not None:
         return stand_in + fallback
+    if compat.is_exporting():
+        compat.export_with(table.maps[0].totals, _IndexLoader(table))
     storage, replica = storage_of(table.variable), replica_state.current_replica()
     is_watched = table.variable.trainable and disk_table.reader_of(table.variable) is None
     # A tape cannot watch a mirrored variable in cross-replica context.
@@ -55,7 +57,7 @@ def contains(table: DynamicTable, ids: tf.Tensor) -> tf.Tensor:
     return tf.reshape(tf.gather(is_known, found.places), tf.shape(ids))
 
 
-class IndexLoader(tf.saved_model.experimental.TrackableResource):
+class _IndexLoader(tf.saved_model.experimental.TrackableResource):
     """Builds the hash tables of a table when a SavedModel is loaded, instead of in each of its first requests.
 
     Every loader runs the initializers of resources after it has restored the variables.

@@ -35,7 +35,7 @@ def assign(table: DynamicTable, ids: tf.Tensor, vectors: Any) -> None:
         )
     vectors, ids = vectors.reshape(-1, shape[-1]), tf.reshape(ids, [-1])
     keys, firsts, places = np.unique(keys_lib.keys_of(ids), return_index=True, return_inverse=True)
-    chunks, digest = _chunks(table, keys), zlib.crc32(keys)
+    chunks, digest = _chunks(table, keys), zlib.crc32(keys.data)
 
     def values_of(chunk: slice) -> np.ndarray:
         with np.errstate(over="ignore"):
@@ -46,7 +46,7 @@ def assign(table: DynamicTable, ids: tf.Tensor, vectors: Any) -> None:
             raise ValueError(
                 f"Argument `vectors` must be finite in {values.dtype}; row {firsts[chunk][~is_finite][0]} is not."
             )
-        digest = zlib.crc32(values.view(np.uint8), digest)
+        digest = zlib.crc32(values.tobytes(), digest)
     (repeats,) = np.nonzero(firsts[places] != np.arange(len(places)))
     if len(differing := repeats[(vectors[repeats] != vectors[firsts[places[repeats]]]).any(1)]):
         raise ValueError(
@@ -64,7 +64,7 @@ def remove(table: DynamicTable, ids: tf.Tensor) -> None:
     """See `DynamicEmbedding.remove`."""
     _require_outside_of_steps(table, "remove")
     keys, slots = np.unique(keys_lib.keys_of(ids)), _slots(table)
-    _require_same_on_workers(table, "remove", zlib.crc32(keys))
+    _require_same_on_workers(table, "remove", zlib.crc32(keys.data))
     for chunk in _chunks(table, keys):
         editing.remove(table, keys[chunk], slots)
 
@@ -84,7 +84,7 @@ def items(table: DynamicTable, batch_size: int) -> Iterator[tuple[np.ndarray, np
 
 
 def _read(variable: keras.Variable, rows: np.ndarray) -> np.ndarray:
-    read = disk_table.reader_of(variable) or compat.stored(variable).sparse_read
+    read = disk_table.reader_of(variable) or compat.current_component(compat.stored(variable)).sparse_read
     return read(tf.constant(rows)).numpy()
 
 

@@ -1,17 +1,22 @@
 """Plain TensorFlow serves the exports of every kind of job, which are ready when they have loaded."""
 
+import keras
 import numpy as np
 import pytest
+import tensorflow as tf
 
+import tfdist_ext
+from tests.embeddings.dynamic import programs as dynamic
 from tests.embeddings.export import programs
 from tests.embeddings.test_checkpoints import run as run
 from tests.tiers import short
 from tfdist_ext.checkpoint import export_model
+from tfdist_ext.layers import DynamicEmbedding
 
 pytestmark = pytest.mark.usefixtures("float64")
 
 
-@pytest.mark.parametrize("where", short(["workers"], ["one device", "workers", "ps"]))
+@pytest.mark.parametrize("where", short(["one device"], ["one device", "workers", "ps"]))
 def test_exports_of_a_training_job(run, tmp_path, where):
     chief, *others = run(programs.train_and_export, folder=str(tmp_path), where=where)
     assert [result["step"] for result in (chief, *others)] == [8] + [None] * len(others)
@@ -31,3 +36,55 @@ def test_exports_of_a_training_job(run, tmp_path, where):
     assert trained["indexed"] == int8["indexed"] == []
     # A request decodes only its rows.
     assert int8["largest_floats"] < programs.NUM_ROWS * programs.WIDTH <= trained["largest_floats"]
+
+
+SIGNATURE = [
+    {
+        "ids": tf.TensorSpec([None, 3], "int64"),
+        "words": tf.RaggedTensorSpec([None, None], "string"),
+        "weights": tf.RaggedTensorSpec([None, None], "float64"),
+    }
+]
+
+
+@dynamic.small_partitions()
+def train_stacks(folder, sharded=True, **arguments):
+    keras.config.set_floatx("float64")
+    with tfdist_ext.MultiWorkerMirroredStrategy(**arguments).scope():
+        model = dynamic.Stacks(shard_over_workers=sharded)
+        model.compile("adagrad", "mse")
+    model.fit(dynamic.dataset(), verbose=0, shuffle=False)
+    programs.save(model, f"{folder}/checkpoints")
+    export_model(model, f"{folder}/checkpoints", f"{folder}/trained", input_signature=SIGNATURE)
+    return model.predict(dynamic.dataset(seed=1), verbose=0)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("options", [{"devices": 2}, {"sharded": False, "shard_weights": True}], ids=str)
+def test_stacked_tables_of_a_subclassed_model(run, tmp_path, options):
+    expected = run(train_stacks, folder=str(tmp_path), **options)[0]
+    built = programs.export(
+        dynamic.Stacks, tmp_path / "checkpoints", tmp_path / "1", input_signature=SIGNATURE
+    )
+    for served in (built, tf.saved_model.load(str(tmp_path / "trained"))):
+        np.testing.assert_allclose(served.serve(dynamic.examples(seed=1)[0]), expected, rtol=0, atol=1e-12)
+
+
+class InList(keras.Model):
+    def __init__(self):
+        super().__init__()
+        self.tables = [DynamicEmbedding(9, 2), DynamicEmbedding(9, 2)]
+
+    def call(self, ids):
+        return self.tables[0](ids)
+
+
+@pytest.mark.full
+def test_the_keras_export_of_a_subclassed_model_is_ready_too(tmp_path):
+    model, ids = InList(), np.arange(5)
+    model.tables[1].build()
+    model(ids)
+    model.tables[0].assign(ids, np.ones((5, 2)))
+    model.export(tmp_path / "1", verbose=False, input_signature=[tf.TensorSpec([None], "int64", "ids")])
+    (served,) = programs.served_by_plain_tensorflow([tmp_path / "1"], {"ids": ids})
+    assert (served["indexed"], served["session"]) == ([6], [[1, 1]] * 5)

@@ -37,7 +37,7 @@ class ServedTable:
         self._dtype = tf.as_dtype(dtype or variable.dtype)
         # TensorFlow's reader cannot join slices of float16.
         stored = tf.int16 if self._dtype == tf.float16 else self._dtype
-        specs = {"rows": ((num_rows, variable.shape[1]), stored)}
+        specs: dict[str, tuple[tuple[int, ...], tf.DType]] = {"rows": ((num_rows, variable.shape[1]), stored)}
         if self._dtype == tf.int8:
             specs["scales"] = (num_rows,), tf.float32
         if self._dynamic is not None:
