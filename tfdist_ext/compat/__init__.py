@@ -107,6 +107,14 @@ from tfdist_ext.compat.deferred_variables import (
     can_read_in_python,
     initialize_variables_within,
 )
+from tfdist_ext.compat.exports import (
+    captured_resources,
+    export_with,
+    gathered_from,
+    is_exporting,
+    outside_of_scopes,
+    write_fingerprint,
+)
 from tfdist_ext.compat.failures import (
     cause_in,
     first_line,
@@ -303,6 +311,7 @@ from tfdist_ext.compat.sharded_variables import (
     is_inferring_shapes,
     let_keras_variables_be_sharded,
     no_recording,
+    optimizers_built_for,
     reading_iterations_once,
     record_read,
     record_row_read,
