@@ -79,6 +79,7 @@ py_library(
     deps = [
         ":base",
         ":compat",
+        ":data",
         ":update_policies",
     ],
 )

@@ -6,7 +6,8 @@ Strategies and datasets derive from these classes, and checkpoints ask for them:
 from __future__ import annotations
 
 import abc
-from collections.abc import Iterator, Mapping, Sequence
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 
@@ -181,6 +182,38 @@ def batch_spec_of(dataset) -> Any:
     if isinstance(dataset, BatchedDataset):
         return dataset.batch_spec
     return None if dataset is None else dataset.element_spec
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class IndexedRows:
+    """The examples of an `IndexedSource`.
+
+    Attributes:
+        read: Traces the reading of a batch of positions, or of any ascending selection from it.
+        batch_size: Examples per batch.
+        num_rows: Examples per pass, including a dropped remainder.
+        drops_remainder: Whether a partial last batch is dropped.
+        num_files: The number of files.
+        files: A fingerprint of the files that does not depend on their location.
+        order: The settings that select and order the examples, apart from seeds.
+    """
+
+    read: Callable[[Any], Any]
+    batch_size: int
+    num_rows: int
+    drops_remainder: bool
+    num_files: int
+    files: int
+    order: tuple[int, ...]
+
+
+class IndexedSource:
+    """A `map` stage that reads batches of examples from files, given batches of their positions.
+
+    It is fast only if it is called once at a time, with positions that increase during a pass.
+    """
+
+    indexed_rows: IndexedRows
 
 
 class CountedDataset:

@@ -421,6 +421,7 @@ def _start_once(
 ) -> None:
     from tfdist_ext import compat
     from tfdist_ext.cluster import scheduling
+    from tfdist_ext.data.parquet_reader import service
 
     global _serves
     task = specification.task
@@ -434,6 +435,7 @@ def _start_once(
         # Before the server listens: who finds it can already call.
         compat.register_python_function(TOKEN, control)
         scheduling.register()
+        service.register()
         _held.extend([control, _start_server(specification)])
         _serves = task
 

@@ -46,10 +46,12 @@ from tfdist_ext.compat.dataset_seeds import (
     unseeded_steps,
 )
 from tfdist_ext.compat.dataset_sources import (
+    DECODER_TOKEN,
     dataset_settings,
     dataset_tables,
     function_contents,
     hidden_contents,
+    node_type,
     operation_types,
     reader_inputs,
     reads_files,

@@ -15,6 +15,8 @@ from tfdist_ext.compat.datasets import (
     serialized_graph,
 )
 
+# Starts the tokens of pure Python functions that every task registers, so that they can be used like native operations.
+DECODER_TOKEN = "tfdist_ext_decode_"
 # Tokenizers fill their caches in conditional branches.
 _MAY_WRITE = frozenset({"LookupTableInsertV2", "If", "Case", "While"})
 _READERS = ("tfrecord", "textline", "fixedlengthrecord", "csvdataset", "parquet", "readfile")
@@ -26,11 +28,17 @@ def reader_inputs(node: tf.data.Dataset) -> list[tf.data.Dataset]:
     return [names] if isinstance(names, tf.data.Dataset) else dataset_inputs(node)
 
 
+def node_type(node: Any) -> str:
+    """Returns the operation type of a NodeDef, or "Decode" for a Python function with `DECODER_TOKEN`."""
+    is_decoder = node.op == "PyFuncStateless" and node.attr["token"].s.startswith(DECODER_TOKEN.encode())
+    return "Decode" if is_decoder else node.op
+
+
 def operation_types(graph: tf.Graph) -> Iterator[str]:
-    """Yields the operation types of a graph and of the functions in its library."""
-    yield from (operation.type for operation in graph.get_operations())
+    """Yields the `node_type` of each operation of a graph and of the functions in its library."""
+    yield from (node_type(op.node_def) if "PyFunc" in op.type else op.type for op in graph.get_operations())
     for function in graph._functions.values():
-        yield from (node.op for node in function.cached_definition.node_def)
+        yield from map(node_type, function.cached_definition.node_def)
 
 
 def reads_files(dataset: tf.data.Dataset) -> bool:

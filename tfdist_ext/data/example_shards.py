@@ -263,7 +263,7 @@ class ExampleShards:
 
     def _types(self, nodes: Sequence[Node]) -> set[str]:
         bodies = (self._library[name].node_def for name in self._function_names(nodes))
-        return {node.op for node in itertools.chain(nodes, *bodies)}
+        return set(map(compat.node_type, itertools.chain(nodes, *bodies)))
 
     def _constant(self, name: str) -> Any:
         return tf.make_ndarray(self._nodes[name].attr["value"].tensor)

@@ -14,6 +14,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.state.input_changes import Batching, InputDescription, InputIdentity
 from tfdist_ext.checkpoint.state.pass_order import pipelines_of
+from tfdist_ext.contracts import IndexedSource
 from tfdist_ext.data import fingerprints
 
 _NO_EFFECT = frozenset({"Prefetch", "Options", "Cache", "AssertCardinality", "Snapshot"})
@@ -101,6 +102,9 @@ class _Walk:
 
     def visit(self, node: tf.data.Dataset, readers: frozenset[str]) -> bool:
         """Adds a dataset that is read by transformations of the given kinds; returns whether it yields indices."""
+        if isinstance(node, IndexedSource):
+            self._add_indexed(node)
+            return False
         kind, settings = _kind(node), compat.dataset_settings(node)
         if "batch_size" in settings:
             self.batch_sizes.append(settings.pop("batch_size"))
@@ -130,6 +134,15 @@ class _Walk:
                 self._add_function(function.graph)
         holds_indices = len(tensors) == 1 and tensors[0].dtype.is_integer and tensors[0].shape.rank == 1
         return kind == "Range" or holds_indices or (reads_indices and kind in _IGNORES_VALUES - {"Map"})
+
+    def _add_indexed(self, source: IndexedSource) -> None:
+        rows = source.indexed_rows
+        self.batch_sizes.append(rows.batch_size)
+        self.num_files += rows.num_files
+        self.files.append(rows.files)
+        self.transformations.append((rows.order, rows.drops_remainder))
+        for settings in map(compat.dataset_settings, compat.dataset_nodes(source)):
+            self.seeds += [settings[name] for name in ("seed", "seed2") if name in settings]
 
     def _add_source(self, tensor: tf.Tensor) -> None:
         if tensor.dtype == tf.string and self.reads_files:
@@ -195,6 +208,9 @@ def _batching(pipeline: tf.data.Dataset) -> Batching | None:
     """Returns how the last `batch` of a pipeline groups examples, if later transformations keep its batches."""
     node, repeats = pipeline, False
     while (kind := _kind(node)) not in _BATCHES:
+        if isinstance(node, IndexedSource):
+            rows = node.indexed_rows
+            return Batching(rows.batch_size, rows.num_rows if repeats else None, rows.drops_remainder)
         if kind not in _KEEPS_PREFIX or (kind == "Take" and repeats):
             return None
         repeats |= kind == "Repeat"

@@ -14,6 +14,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.contracts import IndexedSource
 from tfdist_ext.data import batches, messages, seed_draws
 from tfdist_ext.data.preprocessing import costs, function_cut, nested_maps
 from tfdist_ext.data.preprocessing.map_function import MapFunction, NotDeferrableError, on_element
@@ -35,7 +36,7 @@ class Deferred:
     Attributes:
         source: Yields one raw element for each element of the pipeline.
         maps: The pending functions of whole elements, in order.
-        join: The `batch` or `zip` that produces the input of `maps`, or None.
+        join: The `batch`, `zip` or `IndexedSource` that produces the input of `maps`, or None.
         inputs: The inputs of `join`, if any of them has pending work.
         obstacle: Why expensive work remains in `source`, with the remedy, or None.
         is_cached: Whether a `cache` was taken out too. The reader must cache the results, which all passes share.
@@ -56,7 +57,7 @@ class Deferred:
     @property
     def is_batched(self) -> bool:
         """Whether `join` is a batching stage."""
-        return compat.dataset_type_name(self.join) in _BATCHES
+        return compat.dataset_type_name(self.join) in _BATCHES or isinstance(self.join, IndexedSource)
 
     def functions(self) -> Iterator[MapFunction]:
         """Yields all pending functions."""
@@ -81,6 +82,9 @@ class Deferred:
         """Turns pairs of raw data and a context into pairs of the input of `maps` and that context."""
         if not self.inputs:
             return pairs
+        if isinstance(self.join, IndexedSource):
+            read = self.join.indexed_rows.read
+            return pairs.map(on_element(lambda pair: (read(pair[0]), pair[1]), pairs), num_parallel_calls=1)
         if not self.is_batched:
             return self.map(pairs, lambda pair: (self._zip(pair[0]), pair[1]))
         (examples,) = self.inputs
@@ -158,6 +162,9 @@ def _needs_every_element(name: str) -> str:
 
 
 def _defer_stage(stage: tf.data.Dataset, rules: Rules) -> Deferred:
+    if isinstance(stage, IndexedSource):
+        (positions,) = compat.dataset_inputs(stage)
+        return Deferred(positions, (), stage, (Deferred(positions, (MapFunction(stage, False),)),))
     name = compat.dataset_type_name(stage)
     if name not in (*_MAPS, *_BATCHES, "_ZipDataset") and not compat.is_positional_stage(stage):
         if "GeneratorDataset" in costs.operation_types(stage):
@@ -205,6 +212,10 @@ def _defer_input(reader: str, stage: tf.data.Dataset, rules: Rules) -> Deferred:
     deferred = defer(stage, rules)
     if deferred.is_cached and reader not in (*_BATCHES, "_PrefetchDataset", "_OptionsDataset"):
         return _in_place(stage, _needs_every_element("CacheDataset"))
+    if reader == "_ShuffleDataset" and isinstance(deferred.join, IndexedSource):
+        return _in_place(
+            stage, "`shuffle()` reorders batches that are read from files. Pass `shuffle=True` instead"
+        )
     holds_elements = reader in (*_BATCHES, "_ShuffleDataset")
     if not holds_elements or not deferred.has_work or (deferred.is_batched and deferred.inputs):
         return deferred

@@ -364,7 +364,8 @@ def _shippable_graph(dataset):
     if len(text) > _LARGEST_GRAPH_BYTES:
         return None, f"its arrays are {len(text) >> 20} MiB; files would let the workers read"
     graph = tf.compat.v1.GraphDef.FromString(text)
-    if any("PyFunc" in node.op for function in graph.library.function for node in function.node_def):
+    nodes = (node for function in graph.library.function for node in function.node_def)
+    if any("PyFunc" in compat.node_type(node) for node in nodes):
         return None, "it calls a Python function"
     # Variables of a dataset to which a function refers are seen only here.
     if any(node.op == "VarHandleOp" for node in graph.node):
@@ -387,9 +388,8 @@ def _reads_data_service(graph: tf.compat.v1.GraphDef) -> bool:
 def _bound_to_the_chief(dataset) -> str | None:
     for node in compat.dataset_nodes(dataset):
         for function in compat.dataset_functions(node):
-            for operation in function.graph.get_operations():
-                if "PyFunc" in operation.type:
-                    return f"`{compat.dataset_type_name(node)}` calls a Python function"
+            if any("PyFunc" in kind for kind in compat.operation_types(function.graph)):
+                return f"`{compat.dataset_type_name(node)}` calls a Python function"
             if any(tensor.dtype == tf.resource for tensor in function.captured_inputs):
                 return f"`{compat.dataset_type_name(node)}` uses a table or a variable of this process"
     return None

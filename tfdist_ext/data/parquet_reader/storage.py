@@ -1,0 +1,175 @@
+"""Lists and reads files on a local disk or at a URL. Every failure here is an `OSError`, and never means damage."""
+
+from __future__ import annotations
+
+import abc
+import glob
+import os
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+import tensorflow as tf
+
+RETRY_SECONDS = (0.25, 1.0, 4.0)
+# The entries of fsspec's `info` that identify the version of a file in the common stores.
+_VERSIONS = ("size", "ETag", "etag", "generation", "mtime", "created")
+_Result = TypeVar("_Result")
+
+
+class Storage(abc.ABC):
+    """A file system. Paths keep their scheme."""
+
+    @abc.abstractmethod
+    def glob(self, pattern: str) -> list[str]:
+        """Returns the paths that match a pattern."""
+
+    @abc.abstractmethod
+    def exists(self, path: str) -> bool:
+        """Returns whether a path is a file or a directory."""
+
+    @abc.abstractmethod
+    def files_in(self, path: str) -> list[str] | None:
+        """Returns the relative names of all files below a directory, or None if `path` is a file."""
+
+    @abc.abstractmethod
+    def status(self, path: str) -> tuple[int, str]:
+        """Returns the size of a file, and a string that changes when the file does."""
+
+    @abc.abstractmethod
+    def read(self, path: str, start: int, stop: int) -> bytes:
+        """Returns a range of a file."""
+
+
+class _Local(Storage):
+    def glob(self, pattern: str) -> list[str]:
+        return glob.glob(pattern, recursive=True)
+
+    def exists(self, path: str) -> bool:
+        return os.path.lexists(path)
+
+    def files_in(self, path: str) -> list[str] | None:
+        def fail(error: OSError) -> None:
+            raise error
+
+        if not os.path.isdir(path):
+            return None
+        tree = os.walk(path, onerror=fail, followlinks=True)
+        return [os.path.relpath(os.path.join(top, name), path) for top, _, names in tree for name in names]
+
+    def status(self, path: str) -> tuple[int, str]:
+        status = os.stat(path)
+        return status.st_size, f"{status.st_ino} {status.st_mtime_ns}"
+
+    def read(self, path: str, start: int, stop: int) -> bytes:
+        with open(path, "rb") as file:
+            file.seek(start)
+            return file.read(stop - start)
+
+
+class _Fsspec(Storage):
+    def __init__(self, url: str) -> None:
+        import fsspec
+
+        self._scheme = url.partition("://")[0]
+        self._system = fsspec.core.url_to_fs(url, use_listings_cache=False)[0]
+        self._is_web = self._scheme in ("http", "https")
+
+    def glob(self, pattern: str) -> list[str]:
+        return [self._system.unstrip_protocol(path) for path in self._system.glob(pattern)]
+
+    def exists(self, path: str) -> bool:
+        # Web servers have no directories, and fsspec would report a failed request as a missing file.
+        return self._is_web or bool(self._system.exists(path))
+
+    def files_in(self, path: str) -> list[str] | None:
+        if self._is_web or (info := self._system.info(path))["type"] != "directory":
+            return None
+        top = info["name"].rstrip("/")
+        return [name[len(top) + 1 :] for name in self._system.find(path) if not name.endswith("/")]
+
+    def status(self, path: str) -> tuple[int, str]:
+        try:
+            info = self._system.info(path)
+        except FileNotFoundError as error:
+            if self._is_web and error.__cause__ is not None:
+                raise error.__cause__ from None
+            raise
+        if info["size"] is None:
+            raise OSError("the server does not report the size of the file")
+        return info["size"], repr([info.get(name) for name in _VERSIONS])
+
+    def read(self, path: str, start: int, stop: int) -> bytes:
+        content: bytes = self._system.cat_file(path, start=start, end=stop)
+        if len(content) > stop - start:
+            raise OSError("the server does not support range requests")
+        return content
+
+
+class _TensorFlow(Storage):
+    def glob(self, pattern: str) -> list[str]:
+        return list(tf.io.gfile.glob(pattern))
+
+    def exists(self, path: str) -> bool:
+        return bool(tf.io.gfile.exists(path))
+
+    def files_in(self, path: str) -> list[str] | None:
+        if not tf.io.gfile.isdir(path):
+            return None
+        found = []
+        # `gfile.walk` reports a directory that it cannot list as empty.
+        for name in (name.rstrip("/") for name in tf.io.gfile.listdir(path)):
+            inner = self.files_in(f"{path.rstrip('/')}/{name}")
+            found += [name] if inner is None else [f"{name}/{one}" for one in inner]
+        return found
+
+    def status(self, path: str) -> tuple[int, str]:
+        status = tf.io.gfile.stat(path)
+        return status.length, str(status.mtime_nsec)
+
+    def read(self, path: str, start: int, stop: int) -> bytes:
+        with tf.io.gfile.GFile(path, "rb") as file:
+            file.seek(start)
+            return bytes(file.read(stop - start))
+
+
+def is_url(path: str) -> bool:
+    """Returns whether a path has a scheme."""
+    return "://" in path
+
+
+def of(path: str) -> Storage:
+    """Returns the file system of a path. fsspec takes precedence over TensorFlow for a scheme that both know.
+
+    Raises:
+        ImportError: No installed package supports the scheme.
+    """
+    if not is_url(path):
+        return _Local()
+    try:
+        return _Fsspec(path)
+    except (ImportError, ValueError) as error:
+        if path.partition("://")[0] in tf.io.gfile.get_registered_schemes():
+            return _TensorFlow()
+        raise ImportError(
+            f"No installed package can open {path} ({error}). Install tfdist_ext with the `parquet` extra, and with "
+            "the `cloud` extra for s3:// and gs://."
+        ) from error
+
+
+def retried(path: str, request: Callable[[], _Result]) -> _Result:
+    """Makes a request about a path, and repeats it after a failure that may pass."""
+    delays = iter(RETRY_SECONDS)
+    while True:
+        try:
+            return request()
+        except (FileNotFoundError, tf.errors.NotFoundError):
+            raise FileNotFoundError(f"{path} does not exist. Every worker must be able to read it.") from None
+        except PermissionError:
+            raise
+        except Exception as error:  # The client of each store has its own classes.
+            if (seconds := next(delays, None)) is None:
+                raise OSError(
+                    f"Cannot reach {path} ({type(error).__name__}: {error}). Restart the job once it is available."
+                ) from error
+        time.sleep(seconds)
