@@ -15,7 +15,7 @@ from examples.click_ranking.criteo import command, files, tasks
 def _parser() -> argparse.ArgumentParser:
     parser = command.create_parser(__doc__)
     add = parser.add_argument
-    add("--train", metavar="PATTERN", help="TSV, gzip or Parquet files, or directories; generated if omitted")
+    add("--train", metavar="PATTERN", help="TSV, CSV or Parquet files, or directories; generated if omitted")
     add("--test", metavar="PATTERN", help="held-out files; required with --train")
     add("--format", choices=["tsv", "parquet"], default="tsv", help="of generated files")
     add("--examples", type=int, default=200_000, help="generated training examples")

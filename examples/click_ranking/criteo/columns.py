@@ -1,7 +1,10 @@
 """The 40 columns of a click log: their names, and the values that they may hold."""
 
+import functools
 import re
 from collections.abc import Sequence
+
+from absl import logging
 
 from examples.click_ranking.criteo.errors import ClickLogError
 
@@ -28,10 +31,11 @@ _PANDAS_INDEX = r"|indexlevel\d+|unnamed0"
 def positions(names: Sequence[str], location: str) -> tuple[int, ...]:
     """Returns the position in `names` of each column of `NAMES`.
 
-    Case and punctuation are ignored, numbering may start at 0 or 1, and an unnamed pandas index is skipped.
+    Case and punctuation are ignored, numbering may start at 0 or 1, and an unnamed pandas index is skipped. Other
+    named columns are skipped with a warning.
 
     Raises:
-        ClickLogError: A column is missing, unknown or repeated. The message starts with `location`.
+        ClickLogError: A column is missing or repeated. The message starts with `location`.
     """
     keys = {position: re.sub(r"[\W_]", "", name).lower() for position, name in enumerate(names)}
     keys = {position: key for position, key in keys.items() if not re.fullmatch(_PANDAS_INDEX, key)}
@@ -42,7 +46,8 @@ def positions(names: Sequence[str], location: str) -> tuple[int, ...]:
         return {p: standard[n - first] for p, n in numbers.items() if n - first < len(standard)}
 
     found = numbered(_POSITION, NAMES)
-    if len(found) < len(NAMES):
+    is_positional = len(found) >= len(NAMES)
+    if not is_positional:
         found = {position: "label" for position, key in keys.items() if re.fullmatch(_LABEL, key)}
         found |= numbered(_COUNT, NAMES[1:NUM_NUMBERS]) | numbered(_CATEGORY, NAMES[NUM_NUMBERS:])
     position_of = {name: position for position, name in reversed(found.items())}
@@ -51,13 +56,20 @@ def positions(names: Sequence[str], location: str) -> tuple[int, ...]:
         "repeated": [repr(names[p]) for p, name in found.items() if position_of[name] != p],
         "missing": [name for name in NAMES if name not in position_of],
     }
+    # A further position leaves open which of the columns is the extra one.
+    is_ambiguous = is_positional and any(re.fullmatch(_POSITION, keys[p]) for p in keys if p not in found)
+    if not (problems["repeated"] or problems["missing"] or is_ambiguous):
+        if problems["unknown"]:
+            _report_unused(", ".join(problems["unknown"]))
+        return tuple(position_of[name] for name in NAMES)
     causes = [
         f"{kind} columns {', '.join(listed[:4])}{f' and {len(listed) - 4} more' if listed[4:] else ''}"
         for kind, listed in problems.items()
         if listed
     ]
-    if causes:
-        raise ClickLogError(
-            location, f"{'; '.join(causes)}. Write exactly the columns label, I1 to I13 and C1 to C26."
-        )
-    return tuple(position_of[name] for name in NAMES)
+    raise ClickLogError(location, f"{'; '.join(causes)}. Write the columns label, I1 to I13 and C1 to C26.")
+
+
+@functools.cache
+def _report_unused(names: str) -> None:
+    logging.warning("Ignoring the columns %s: the model uses only label, I1 to I13 and C1 to C26.", names)

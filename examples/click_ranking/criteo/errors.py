@@ -27,7 +27,8 @@ def check(is_valid: tf.Tensor, location: tf.Tensor, problem: tf.Tensor) -> tf.Op
 def message_of(error: BaseException | None) -> str | None:
     """Returns the message about a damaged file that caused `error`, or None if it has another cause."""
     while error is not None:
-        if isinstance(error, ClickLogError):
+        # `tfdist_ext.data.parquet` starts its messages with the same words.
+        if isinstance(error, ValueError) and str(error).startswith(_PREFIX):
             return str(error)
         # An operation's error keeps only its text, also across tasks. TensorFlow escapes it as a C string.
         if match := _ASSERTION.search(str(error)):

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 import tensorflow as tf
 
-from examples.click_ranking.criteo import parquet, tsv
+from examples.click_ranking.criteo import parquet_columns, tsv
 from examples.click_ranking.criteo.columns import NAMES, NUM_CATEGORIES, NUM_COUNTS
 from examples.click_ranking.criteo.errors import ClickLogError
 
@@ -49,11 +49,11 @@ def _data_files(paths: Sequence[str]) -> Iterator[str]:
             yield path
 
 
-def _inspect(path: str) -> parquet.File | tsv.File | None:
+def _inspect(path: str) -> parquet_columns.File | tsv.File | None:
     with tf.io.gfile.GFile(path, "rb") as file:
         start = file.read(4)
     is_parquet = start == b"PAR1" or (start and path.endswith(".parquet"))
-    return parquet.inspect(path) if is_parquet else tsv.inspect(path)
+    return parquet_columns.inspect(path) if is_parquet else tsv.inspect(path)
 
 
 def read(
@@ -62,10 +62,10 @@ def read(
     """Returns batches of features and labels, in file order.
 
     Args:
-        paths: Any mix of TSV files, gzip-compressed TSV files, Parquet files and directories of them.
+        paths: Any mix of TSV or CSV files, also compressed with gzip, Parquet files and directories of them.
         batch_size: Examples per batch.
         table_rows: Number of hash buckets, or None to keep the categories as strings.
-        shard: The number of readers and the index of this one, which divide the lines or row groups.
+        shard: The number of readers and the index of this one, which divide the examples evenly.
 
     Returns:
         A dataset of `({"counts": [batch, 13], "ids": [batch, 26]}, [batch, 1])`. Counts and labels are float32.
@@ -73,7 +73,7 @@ def read(
         Iteration raises `InvalidArgumentError` at a damaged example; `errors.message_of` extracts the message.
 
     Raises:
-        ClickLogError: A file has unknown columns or is truncated, or no file has an example.
+        ValueError: A file lacks a column or is truncated, or no file has an example.
     """
     with concurrent.futures.ThreadPoolExecutor() as pool:
         files = [file for file in pool.map(_inspect, _data_files([*map(os.fspath, paths)])) if file]
@@ -83,8 +83,8 @@ def read(
             location, "there are no examples. Check the pattern and the job that wrote the files."
         )
     parts = [
-        (parquet if layout is None else tsv).read(list(group), batch_size, shard)
-        for layout, group in itertools.groupby(files, lambda f: f.layout if isinstance(f, tsv.File) else None)
+        (tsv if kind is tsv.File else parquet_columns).read(list(group), batch_size, shard)
+        for (kind, _), group in itertools.groupby(files, lambda file: (type(file), file.layout))
     ]
     batches = functools.reduce(tf.data.Dataset.concatenate, parts)
     if len(parts) > 1:

@@ -25,8 +25,8 @@ COLUMNS = dict(zip(NAMES, map(list, zip(*ROWS, strict=True)), strict=True))
 ZERO_BASED = ["Click", *(f"int_{i}" for i in range(13)), *(f"cat_{i}" for i in range(26))]
 
 
-def text(rows=ROWS, missing="", template="{}"):
-    lines = ("\t".join(missing if v is None else template.format(v) for v in row) + "\n" for row in rows)
+def text(rows=ROWS, missing="", template="{}", separator="\t"):
+    lines = (separator.join(missing if v is None else template.format(v) for v in row) + "\n" for row in rows)
     return "".join(lines).encode()
 
 
@@ -54,7 +54,7 @@ def assert_examples(dataset, rows):
 
 
 def failure(paths, shard=(1, 0)):
-    with pytest.raises((errors.ClickLogError, tf.errors.InvalidArgumentError)) as raised:
+    with pytest.raises((ValueError, tf.errors.InvalidArgumentError)) as raised:
         list(files.read(paths, 64, 10, shard))
     return errors.message_of(raised.value)
 
@@ -73,7 +73,13 @@ def test_a_directory_of_parts_in_ordinary_forms_gives_the_clean_examples(tmp_pat
         text([[bool(row[0]), *(v and f"{v:e}" for v in row[1:14]), *row[14:]] for row in ROWS]),
         *(text(missing=word) for word in columns.MISSING),
         gzip.compress(header + text(ROWS[:3])) + gzip.compress(text(ROWS[3:])),
+        text(separator=","),
+        text([[*NAMES, "note"], *([*row, '"a, ""b"""'] for row in ROWS)], separator=","),
+        text([["site", *NAMES], *(["a", *row] for row in ROWS)]),
+        text([[*row[:14], *(f" {v or 'NULL'}  " for v in row[14:])] for row in ROWS]),
+        text([[*row[:-1], f"{row[-1] or ''} "] for row in ROWS]),
         table(),
+        table(C1=[f" {v or ''} " for v in COLUMNS["C1"]], note=[{"a": 1}] * 7),
         table().select(sorted(NAMES)),
         table(__index_level_0__=list(range(7))).rename_columns([*ZERO_BASED, "__index_level_0__"]),
         table(lambda _, values: np.array(values, float)),
@@ -90,6 +96,19 @@ def test_a_directory_of_parts_in_ordinary_forms_gives_the_clean_examples(tmp_pat
     assert files.find(f"{tmp_path}/*") == files.find(str(tmp_path))
     sizes = assert_examples(files.read([str(tmp_path)], 5, None), ROWS * len(forms))
     assert set(sizes[:-1]) == {5}
+
+
+def test_an_unused_column_is_reported_once(caplog):
+    for location in "ab":
+        assert columns.positions(["user agent", *NAMES], location) == tuple(range(1, 41))
+    assert caplog.text.count("Ignoring the columns 'user agent'") == 1
+
+
+@pytest.mark.full
+def test_quoted_csv_categories_equal_the_clean_ones(tmp_path):
+    rows = [[*row[:-2], 'a"b', 'c, "d"'] for row in ROWS]
+    content = text([[*row[:-2], '"a""b"', '"c, ""d"""'] for row in ROWS], separator=",")
+    assert_examples(files.read([write(tmp_path / "a.csv", content)], 4, None), rows)
 
 
 @pytest.mark.full
@@ -111,8 +130,9 @@ def test_shards_alternate_over_the_examples_of_all_files(tmp_path):
 
 
 @pytest.mark.full
-def test_workers_of_parameter_servers_read_tsv_files_themselves(tmp_path):
+def test_workers_of_parameter_servers_read_the_files_themselves(tmp_path):
     paths = [write(tmp_path / "a.tsv", text()), write(tmp_path / "b.gz", gzip.compress(text()))]
+    paths.append(write(tmp_path / "c.parquet", table()))
     dataset = WorkerDataset.from_function(
         lambda context: files.read(paths, 2, 10, (2, context.input_pipeline_id)), 2
     )
@@ -155,14 +175,18 @@ DAMAGED = {
     ),
     "empty.tsv": (text([NAMES]), ": there are no examples"),
     "truncated.parquet": (b"PAR1" + bytes(100), ": the Parquet data is truncated"),
-    "extra.parquet": (table(C27=COLUMNS["C1"]), ": unknown columns 'C27'. Write exactly"),
+    "positions.parquet": (
+        table(x=COLUMNS["C1"]).rename_columns([*map(str, range(41))]),
+        ": unknown columns '40'",
+    ),
     "repeated.parquet": (table(int_1=COLUMNS["I1"]), ": repeated columns 'int_1'"),
-    "nested.parquet": (table(C3=[[1]] * 7), ": column C3 has the type list"),
+    "nested.parquet": (table(C3=[[1]] * 7), ": column 'C3' has the type list"),
     "label.parquet": (table(label=[0, 1, 0, 1, -1, 0, 0]), ", row 5: label is `-1`"),
 }
 SLOW_DAMAGED = {
     "truncated.tsv": (text()[:-100], ", line 7: expected 40 columns, found 3"),
-    "commas.csv": (text().replace(b"\t", b","), ", line 1: expected 40 columns, found 1."),
+    "commas.csv": (text(separator=",") + b"0,1\n", ", line 8: expected 40 columns, found 2."),
+    "semicolons.csv": (text(separator=";"), ", line 1: expected 40 columns, found 1."),
     "first.tsv": (b"x" + text(), ", line 1: label is `x0`"),
     "nan.parquet": (table(label=[0, np.nan, *[1] * 5]), ", row 2: label is `nan`"),
     "infinite.parquet": (table(I4=[*[1] * 6, -np.inf]), ", row 7: I4 is `-inf`"),
@@ -184,7 +208,7 @@ def test_a_corrupt_parquet_page_is_reported_with_its_rows(tmp_path):
         file.seek(pyarrow.parquet.read_metadata(path).row_group(1).column(0).data_page_offset)
         file.write(b"\xff" * 16)
     assert failure([path]).startswith(
-        f"Cannot read {path}, rows 4 to 6: the Parquet data is truncated or corrupt"
+        f"Cannot read {path}, rows 1 to 7: the Parquet data is truncated or corrupt"
     )
 
 

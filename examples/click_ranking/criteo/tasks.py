@@ -116,7 +116,7 @@ def export_model(
     archive.track(model)
     archive.add_endpoint(
         "serve",
-        lambda counts, categories: model(features_of(counts, categories)),
+        lambda counts, categories: model(features_of(counts, tf.strings.strip(categories))),
         [tf.TensorSpec([None, files.NUM_COUNTS]), tf.TensorSpec([None, files.NUM_CATEGORIES], tf.string)],
     )
     archive.write_out(f"{directory}/export", verbose=False)

@@ -1,6 +1,7 @@
-"""Reads TSV files with TensorFlow operations only, so that workers of parameter servers can run the pipeline."""
+"""Reads TSV and CSV files with TensorFlow operations only, so that workers of parameter servers can run them."""
 
 import codecs
+import csv
 import dataclasses
 import functools
 import gzip
@@ -10,34 +11,34 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
-from examples.click_ranking.criteo import columns, errors
+from examples.click_ranking.criteo import columns, errors, values
 from examples.click_ranking.criteo.columns import NAMES, NUM_NUMBERS
 
 _GZIP_MAGIC = b"\x1f\x8b"
 _BLOCK_LINES, _BLOCK_BYTES = 2048, 1 << 20
-_FORMATS = "tab-separated UTF-8 text, optionally compressed with gzip, or Parquet"
+_FORMATS = "tab- or comma-separated UTF-8 text, optionally compressed with gzip, or Parquet"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class File:
-    """A TSV file with at least one example.
+    """A text file with at least one example.
 
     Attributes:
         path: Its path.
         is_gzip: Whether it is compressed.
         header: Its header line, or None.
-        layout: The number of fields in a line, and the position of each column of `NAMES`.
+        layout: Whether commas separate the fields, their number, and the position of each column of `NAMES`.
     """
 
     path: str
     is_gzip: bool
     header: bytes | None
-    layout: tuple[int, tuple[int, ...]]
+    layout: tuple[bool, int, tuple[int, ...]]
 
 
 def inspect(path: str) -> File | None:
     """Checks a file's header and compression. Returns None if it has no examples."""
-    header, layout = None, (len(NAMES), tuple(range(len(NAMES))))
+    header, layout = None, (False, len(NAMES), tuple(range(len(NAMES))))
     with tf.io.gfile.GFile(path, "rb") as raw:
         is_gzip = raw.read(2) == _GZIP_MAGIC
         raw.seek(0)
@@ -48,10 +49,17 @@ def inspect(path: str) -> File | None:
     for number, line in enumerate(start.removeprefix(codecs.BOM_UTF8).replace(b"\r", b"").split(b"\n"), 1):
         if not line.strip() or line == header:
             continue
-        names = line.decode(errors="replace").split("\t")
-        if header is not None or not _is_header(names):
-            return File(path=path, is_gzip=is_gzip, header=header, layout=layout)
-        header, layout = line, (len(names), columns.positions(names, f"{path}, line {number}"))
+        if header is None:
+            text, is_csv = line.decode(errors="replace"), b"," in line and b"\t" not in line
+            names = next(csv.reader([text[: csv.field_size_limit()]])) if is_csv else text.split("\t")
+            if _is_header(names):
+                header, layout = (
+                    line,
+                    (is_csv, len(names), columns.positions(names, f"{path}, line {number}")),
+                )
+                continue
+            layout = is_csv, *layout[1:]
+        return File(path=path, is_gzip=is_gzip, header=header, layout=layout)
     is_whole = len(start) < _BLOCK_BYTES
     return None if is_whole else File(path=path, is_gzip=is_gzip, header=header, layout=layout)
 
@@ -60,8 +68,8 @@ def _is_header(fields: list[str]) -> bool:
     # pandas numbers the columns of a table without names.
     if fields[-len(NAMES) :] == [str(position) for position in range(len(NAMES))]:
         return True
-    values = [field.strip('"') for field in fields[:NUM_NUMBERS]]
-    words = {v for v in values if v not in columns.MISSING and not re.fullmatch(columns.NUMBER_PATTERN, v)}
+    texts = [field.strip('" ') for field in fields[:NUM_NUMBERS]]
+    words = {v for v in texts if v not in columns.MISSING and not re.fullmatch(columns.NUMBER_PATTERN, v)}
     return len(words) > NUM_NUMBERS // 2
 
 
@@ -93,7 +101,7 @@ def read(files: Sequence[File], batch_size: int, shard: tuple[int, int]) -> tf.d
         def examples_of(block_index: tf.Tensor, lines: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
             # Concatenated files have a byte order mark and a header at the start of each part.
             lines = tf.strings.regex_replace(lines, "^\ufeff", "")
-            is_skipped = tf.strings.regex_full_match(lines, r"\s*") | _is_any_of(lines, headers)
+            is_skipped = tf.strings.regex_full_match(lines, r"\s*") | values.is_any_of(lines, headers)
             kept = tf.where(~is_skipped)[:, 0]
             numbers = block_index * _BLOCK_LINES + kept + 1
             return tf.gather(lines, kept), tf.stack([tf.fill(tf.shape(kept), file_index), numbers], 1)
@@ -105,7 +113,8 @@ def read(files: Sequence[File], batch_size: int, shard: tuple[int, int]) -> tf.d
     @tf.autograph.experimental.do_not_convert
     def parse_share(lines: tf.Tensor, origins: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
         share = slice(shard_index, None, num_shards)
-        lines, layout = lines[share], files[0].layout
+        is_csv, *layout = files[0].layout
+        lines = _with_tabs(lines[share]) if is_csv else lines[share]
         return tf.cond(
             tf.reduce_all(tf.strings.regex_full_match(lines, _plain_line_pattern(*layout))),
             lambda: _parse_plain(lines, *layout),
@@ -122,14 +131,10 @@ def read(files: Sequence[File], batch_size: int, shard: tuple[int, int]) -> tf.d
     )
 
 
-def _is_any_of(strings: tf.Tensor, values: Sequence[str | bytes]) -> tf.Tensor:
-    return functools.reduce(tf.logical_or, [strings == v for v in values], tf.zeros_like(strings, tf.bool))
-
-
 def _plain_line_pattern(num_fields: int, positions: Sequence[int]) -> str:
-    """Returns a pattern for valid lines without quotes or words for missing values."""
+    """Returns a pattern for valid lines without quotes, words for missing values or spaces around a field."""
     initials = re.escape("".join(sorted({word[0] for word in columns.MISSING})))
-    fields = [rf'([^\t"{initials}][^\t]*)?'] * num_fields
+    fields = [rf'([^\s\v"{initials}]([^\t]*[^\s\v])?)?'] * num_fields
     fields[positions[0]] = r"[01](\.0)?"
     for position in positions[1:NUM_NUMBERS]:
         fields[position] = r"(-?[0-9]{1,12}(\.[0-9]{1,12})?)?"
@@ -166,32 +171,19 @@ def _parse(
     # `\C` matches any byte, whereas `.` matches only valid UTF-8.
     fields = tf.cond(
         tf.reduce_any(tf.strings.regex_full_match(lines, r'\C*"\C*')),
-        lambda: tf.strings.regex_replace(fields, r'^"(\C*)"$', r"\1"),
+        lambda: _unquoted(fields),
         lambda: fields,
     )
-    texts = tf.gather(fields, positions[:NUM_NUMBERS], axis=1)
-    labels = tf.strings.regex_replace(
-        tf.strings.regex_replace(texts[:, :1], "(?i)^true$", "1"), "(?i)^false$", "0"
-    )
-    counts = tf.where(_is_any_of(texts[:, 1:], ["", *columns.MISSING]), "0", texts[:, 1:])
-    values = tf.concat([labels, counts], 1)
-    numbers = tf.strings.to_number(
-        tf.where(tf.strings.regex_full_match(values, columns.NUMBER_PATTERN), values, "nan")
-    )
-    is_valid = tf.concat(
-        [(numbers[:, :1] == 0) | (numbers[:, :1] == 1), tf.math.is_finite(numbers[:, 1:])], 1
-    )
-    row = tf.argmin(tf.reduce_all(is_valid, 1))
-    column = tf.argmin(is_valid[row])
-    problem = tf.strings.join(
-        [
-            tf.gather(NAMES, column),
-            " is `",
-            tf.strings.substr(texts[row, column], 0, 40),
-            "`: ",
-            tf.gather(columns.INVALID_NUMBER, column),
-        ]
-    )
-    words = tf.gather(fields, positions[NUM_NUMBERS:], axis=1)
-    with tf.control_dependencies([errors.check(is_valid[row, column], location(row), problem)]):
-        return tf.identity(numbers), tf.where(_is_any_of(words, columns.MISSING), "", words)
+    numbers = values.numbers_of(tf.gather(fields, positions[:NUM_NUMBERS], axis=1), location)
+    return numbers, values.categories_of(tf.gather(fields, positions[NUM_NUMBERS:], axis=1))
+
+
+def _unquoted(fields: tf.Tensor) -> tf.Tensor:
+    inner = tf.strings.regex_replace(fields, r'^ *"(\C*)" *$', r"\1")
+    return tf.where(inner == fields, fields, tf.strings.regex_replace(inner, '""', '"'))
+
+
+def _with_tabs(lines: tf.Tensor) -> tf.Tensor:
+    """Replaces the commas that are not within a quoted field."""
+    ended = tf.strings.regex_replace(lines + ",", r'( *"(?:""|[^"])*" *|[^,]*),', "\\1\t")
+    return tf.strings.substr(ended, tf.zeros_like(ended, tf.int32), tf.strings.length(ended) - 1)
