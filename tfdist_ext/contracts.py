@@ -189,7 +189,8 @@ class IndexedRows:
     """The examples of an `IndexedSource`.
 
     Attributes:
-        read: Traces the reading of a batch of positions, or of any ascending selection from it.
+        positions: A dataset with the positions of each batch's examples, which counts its passes with the source.
+        read: Traces the reading of a batch of `positions`, or of a selection from it.
         batch_size: Examples per batch.
         num_rows: Examples per pass, including a dropped remainder.
         drops_remainder: Whether a partial last batch is dropped.
@@ -198,6 +199,7 @@ class IndexedRows:
         order: The settings that select and order the examples, apart from seeds.
     """
 
+    positions: Any
     read: Callable[[Any], Any]
     batch_size: int
     num_rows: int
@@ -208,7 +210,7 @@ class IndexedRows:
 
 
 class IndexedSource:
-    """A `map` stage that reads batches of examples from files, given batches of their positions.
+    """A `map` stage that reads batches of examples from files by their positions.
 
     It is fast only if it is called once at a time, with positions that increase during a pass.
     """

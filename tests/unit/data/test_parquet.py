@@ -19,7 +19,7 @@ from tfdist_ext.data.parquet_reader import files, storage
 
 ROWS = {
     "id": list(range(7)),
-    "word": [b"a", b"", "é".encode(), b"a", b"b" * 40, b"c", b""],
+    "word": [b"a", b"", "é".encode(), b"a", b"b" * 300, b"c", b""],
     "score": [0.5, 1.5, -2.0, 0.0, 4.0, 5.0, 6.25],
     "tags": [[b"x"], [], [b"y", b"z"], [], [b""], [b"x"], [b"w"] * 3],
 }

@@ -1,9 +1,9 @@
-"""Converts Arrow arrays to the type of a `Column`, and then to the buffers from which a graph builds its tensors."""
+"""Converts Arrow arrays to the dtype and shape of a `Column`, and replaces their nulls."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 import pyarrow as pa
@@ -50,7 +50,7 @@ def null_problem(names: Sequence[str], dtype: str) -> str:
 def converted(array: pa.Array, column: Column, depth: int = 0) -> pa.Array:
     """Returns the values of a column from dimension `depth` on, as large lists of its dtype.
 
-    The only nulls that remain are strings whose default is empty.
+    Strings outside of lists may keep 32-bit offsets. The only nulls that remain are strings whose default is empty, which have no bytes in Arrow's buffer.
 
     Raises:
         ConversionError: That is impossible without changing a value.
@@ -81,23 +81,6 @@ def converted(array: pa.Array, column: Column, depth: int = 0) -> pa.Array:
     return pa.LargeListArray.from_arrays(splits, converted(values, column, depth + 1))
 
 
-def buffers(array: pa.Array, column: Column) -> Iterator[np.ndarray]:
-    """Yields the arrays of `Plan.output_dtypes` for rows that `take` has selected from a result of `converted`."""
-    for size in column.shape:
-        if size is None:
-            yield array.offsets.to_numpy()
-        array = array.flatten()
-    if column.dtype != "string":
-        yield array.to_numpy(zero_copy_only=False)
-        return
-    _, offsets, content = array.buffers()
-    splits = np.frombuffer(offsets, np.int64, len(array) + 1, 8 * array.offset)
-    # As an object, because NumPy's own strings drop trailing zero bytes.
-    yield np.array(b"" if content is None else content[: int(splits[-1])].to_pybytes(), object)
-    yield splits[:-1]
-    yield np.diff(splits)
-
-
 def _flags(array: pa.BooleanArray) -> np.ndarray:
     return np.asarray(array.to_numpy(zero_copy_only=False))
 
@@ -105,7 +88,9 @@ def _flags(array: pa.BooleanArray) -> np.ndarray:
 def _cast(array: pa.Array, column: Column) -> pa.Array:
     source = array.type
     target = pa.large_binary() if column.dtype == "string" else pa.type_for_alias(column.dtype)
-    if source == target:
+    # Widening the offsets of strings is a measurable part of the time to read them.
+    is_ready = column.dtype == "string" and not column.shape and source in (pa.string(), pa.binary())
+    if source == target or is_ready:
         return array
     try:
         if types.is_floating(source) and not types.is_floating(target):
@@ -151,5 +136,5 @@ def _filled(array: pa.Array, column: Column) -> pa.Array:
         row = None if column.shape else int(_flags(array.is_null()).argmax())
         raise ConversionError(null_problem([column.name], column.dtype), row)
     if isinstance(default, str):
-        return array.fill_null(default.encode("latin-1"))
+        return array.cast(pa.large_binary()).fill_null(default.encode("latin-1"))
     return array.fill_null(pa.scalar(math.nan if default is None else default).cast(array.type, safe=False))

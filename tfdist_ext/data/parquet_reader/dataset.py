@@ -119,11 +119,12 @@ def parquet(
     if shuffle:
         starts = tf.data.Dataset.zip(starts, _seed_of_each_pass(int(seed)))
     service.register()
-    read = _plain(functools.partial(_read, plan, plan.to_bytes()))
+    read = functools.partial(_read, plan, plan.to_bytes())
     # TensorFlow would run a plain `map` in parallel, and calls that overtake each other decode rows again.
-    dataset = starts.map(requests).map(_plain(lambda pairs: read(pairs)), num_parallel_calls=1)
+    dataset = starts.map(_plain(lambda *start: read(requests(*start))), synchronous=True)
     dataset.__class__ = _indexed_kind(type(dataset))
     dataset.indexed_rows = contracts.IndexedRows(
+        positions=starts.map(requests, synchronous=True),
         read=read,
         batch_size=batch_size,
         num_rows=num_rows,
@@ -174,8 +175,7 @@ def _read(plan: Plan, content: bytes, requests: tf.Tensor) -> _Batch:
             splits = [tf.ensure_shape(next(outputs), [None]) for _ in range(shape.count(None))]
             values = next(outputs)
             if values.dtype == tf.string:
-                # One copy of Arrow's buffer replaces a Python object for each string.
-                values = tf.strings.substr(values, next(outputs), next(outputs))
+                values = tf.io.parse_tensor(values, tf.string)
             if splits:
                 splits[0] = tf.ensure_shape(splits[0], [size and size + 1])
                 values = tf.reshape(values, [splits[-1][-1], *shape[len(splits) :]])

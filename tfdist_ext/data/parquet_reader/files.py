@@ -20,7 +20,7 @@ _TAIL_BYTES = 64 << 10
 # Per column. Without a buffer, Arrow reads the whole column of a row group at once.
 _LOCAL_BUFFER_BYTES, _REMOTE_BUFFER_BYTES = 64 << 10, 1 << 20
 _ONE_REQUEST_BYTES = 32 << 20
-_CHUNK_ROWS, _CHUNK_BYTES = 8192, 8 << 20
+_CHUNK_ROWS, _CHUNK_BYTES = 16_384, 8 << 20
 _CORRUPT = "the Parquet data is truncated or corrupt ({}). Copy or write the file again."
 
 

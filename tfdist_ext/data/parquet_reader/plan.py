@@ -108,11 +108,10 @@ class Plan:
 
     @functools.cached_property
     def output_dtypes(self) -> list[str]:
-        """For each group: its row splits, then its values, or its bytes with the start and length of each string."""
+        """For each group: its row splits, then its values. Strings are one serialized tensor."""
         dtypes = []
         for column, *_ in self.groups:
-            dtypes += ["int64"] * column.shape.count(None)
-            dtypes += ["string", "int64", "int64"] if column.dtype == "string" else [column.dtype]
+            dtypes += [*["int64"] * column.shape.count(None), column.dtype]
         return dtypes
 
     @functools.cached_property

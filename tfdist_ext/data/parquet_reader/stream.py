@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import numpy as np
 import pyarrow as pa
 
-from tfdist_ext.data.parquet_reader import arrays, files, listing
+from tfdist_ext.data.parquet_reader import arrays, buffers, files, listing
 from tfdist_ext.data.parquet_reader.plan import FILE_COLUMN, ROW_COLUMN, Column, Plan, UnreadableError
 
 
@@ -29,55 +29,54 @@ class Stream:
             self._pieces = plan.pieces[plan.permutation(len(plan.pieces), seed, -1)]
         self._ends = np.cumsum(self._pieces[:, 3])
         self.start = self._stop = 0
-        # For each group, the rows of the window column after column.
-        self._window: list[pa.Array] = []
-        self._order: np.ndarray | None = None
+        self._window: list[buffers.Buffers] = []
         self._piece = -1
         self._chunks: Iterator[pa.RecordBatch] = iter(())
         self._chunk: pa.RecordBatch | None = None
         self._chunk_start = self._chunk_stop = 0
 
     def read(self, positions: np.ndarray) -> list[np.ndarray]:
-        """Returns the arrays of `Plan.output_dtypes` for at least one position, in ascending order."""
-        parts, sizes = [], []
-        while len(positions):
-            if not self.start <= positions[0] < self._stop:
-                self._load(int(positions[0]))
-            inside, positions = np.split(positions, [np.searchsorted(positions, self._stop)])
-            rows = inside - self.start if self._order is None else self._order[inside - self.start]
-            size = self._stop - self.start
-            parts.append(
-                [one.take((np.arange(0, len(one), size)[:, None] + rows).ravel()) for one in self._window]
-            )
-            sizes.append(len(rows))
-        outputs: list[np.ndarray] = []
-        for group, pieces in zip(self.plan.groups, zip(*parts, strict=True), strict=True):
-            array = pieces[0]
-            if len(pieces) > 1:
-                bounds = np.cumsum(sizes) * len(group)
-                indices = np.split(np.arange(bounds[-1]), bounds[:-1])
-                array = pa.concat_arrays(pieces).take(
-                    np.hstack([i.reshape(len(group), -1) for i in indices]).ravel()
-                )
-            outputs += arrays.buffers(array, group[0])
-        return outputs
+        """Returns the arrays of `Plan.output_dtypes` for at least one position."""
+        ranges = []
+        gaps = (np.flatnonzero(positions[1:] - positions[:-1] != 1) + 1).tolist()
+        for first, end in itertools.pairwise([0, *gaps, len(positions)]):
+            position, stop = int(positions[first]), int(positions[end - 1]) + 1
+            while position < stop:
+                if not self.start <= position < self._stop:
+                    self._load(position)
+                limit = min(stop, self._stop)
+                ranges.append([(group, position - self.start, limit - self.start) for group in self._window])
+                position = limit
+        return [array for group in zip(*ranges, strict=True) for array in buffers.outputs(group)]
 
     def _load(self, position: int) -> None:
-        """Replaces the window with the one that has a position."""
+        """Replaces the window with one that has a position: the rest of a chunk, or a shuffled window."""
         self._window, size = [], self.plan.window_rows
-        self.start = self._stop = position - position % size if size else position
-        end = min(self.start + size, self.plan.num_rows) if size else self.plan.num_rows
-        parts: list[list[list[pa.Array]]] = []
-        while not parts or (size and self._stop < end):
-            parts.append(self._rows(self._stop, end))
-            self._stop += len(parts[-1][0][0])
-        for chunks in zip(*parts, strict=True):
-            self._window.append(pa.concat_arrays([*itertools.chain(*zip(*chunks, strict=True))]))
         if size:
-            self._order = self.plan.permutation(end - self.start, self.seed, self.start // size)
+            self.start = position - position % size
+            columns = self._shuffled(self.start, min(self.start + size, self.plan.num_rows))
+        else:
+            self.start, columns = position, self._rows(position, self.plan.num_rows)
+        self._stop = self.start + _length(columns)
+        for group in self.plan.groups:
+            self._window.append(buffers.Buffers([columns.pop(column.name) for column in group], group[0]))
 
-    def _rows(self, start: int, stop: int) -> list[list[pa.Array]]:
-        """Returns each group's columns from `start` to `stop` or to the end of a chunk, in the order of the pieces."""
+    def _shuffled(self, start: int, stop: int) -> dict[str, pa.Array]:
+        order = pa.array(self.plan.permutation(stop - start, self.seed, start // self.plan.window_rows))
+        parts = []
+        while start < stop:
+            parts.append(self._rows(start, stop))
+            start += _length(parts[-1])
+        columns = {}
+        for column in self.plan.columns:
+            chunks = [part.pop(column.name) for part in parts]
+            if column.dtype == "string" and not column.shape:
+                chunks = [chunk.cast(pa.large_binary()) for chunk in chunks]
+            columns[column.name] = pa.concat_arrays(chunks).take(order)
+        return columns
+
+    def _rows(self, start: int, stop: int) -> dict[str, pa.Array]:
+        """Returns the columns from `start` to `stop` or to the end of a chunk, in the order of the pieces."""
         piece = int(np.searchsorted(self._ends, start, "right"))
         number, block, first, size = self._pieces[piece].tolist()
         file, remaining = self.plan.files[number], int(self._ends[piece]) - start
@@ -102,7 +101,7 @@ class Stream:
             return arrays.converted(pa.array([constants.get(column.name)]), column).take(np.zeros(count, int))
 
         try:
-            return [[*map(values, group)] for group in self.plan.groups]
+            return {column.name: values(column) for column in self.plan.columns}
         except arrays.ConversionError as error:
             rows = (
                 f"rows {before + 1} to {before + count}"
@@ -110,3 +109,7 @@ class Stream:
                 else f"row {before + error.row + 1}"
             )
             raise UnreadableError(f"{file.path}, {rows}", str(error)) from None
+
+
+def _length(columns: dict[str, pa.Array]) -> int:
+    return len(next(iter(columns.values())))

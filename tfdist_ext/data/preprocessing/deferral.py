@@ -84,7 +84,7 @@ class Deferred:
             return pairs
         if isinstance(self.join, IndexedSource):
             read = self.join.indexed_rows.read
-            return pairs.map(on_element(lambda pair: (read(pair[0]), pair[1]), pairs), num_parallel_calls=1)
+            return pairs.map(on_element(lambda pair: (read(pair[0]), pair[1]), pairs), synchronous=True)
         if not self.is_batched:
             return self.map(pairs, lambda pair: (self._zip(pair[0]), pair[1]))
         (examples,) = self.inputs
@@ -163,7 +163,7 @@ def _needs_every_element(name: str) -> str:
 
 def _defer_stage(stage: tf.data.Dataset, rules: Rules) -> Deferred:
     if isinstance(stage, IndexedSource):
-        (positions,) = compat.dataset_inputs(stage)
+        positions = stage.indexed_rows.positions
         return Deferred(positions, (), stage, (Deferred(positions, (MapFunction(stage, False),)),))
     name = compat.dataset_type_name(stage)
     if name not in (*_MAPS, *_BATCHES, "_ZipDataset") and not compat.is_positional_stage(stage):
