@@ -15,7 +15,7 @@ import pytest
 import tensorflow as tf
 
 from tfdist_ext.data import parquet
-from tfdist_ext.data.parquet_reader import files, storage
+from tfdist_ext.data.parquet_reader import files, schema, storage
 
 ROWS = {
     "id": list(range(7)),
@@ -199,7 +199,6 @@ def whole_file():
         ),
         ({"a": [{"x": 1}]}, {}, ": column 'a' has the unsupported type struct"),
         ({"a": [[1]]}, {"columns": {"a": tf.TensorSpec([], tf.int64)}}, ": column 'a' has the type list"),
-        ({"a": [None, 1]}, {}, ": column 'a' has nulls. Choose their value"),
         ({"a": [1, 2, 3, None]}, {}, ", row 4: column 'a' has nulls"),
         (
             {"a": [1.5]},
@@ -246,6 +245,22 @@ def test_a_corrupt_page_is_reported_with_its_rows(tmp_path, small_chunks):
         file.seek(pq.read_metadata(path).row_group(1).column(0).data_page_offset)
         file.write(b"\xff" * 16)
     assert f"Cannot read {path}, rows 4 to 7: the Parquet data is truncated or corrupt" in failure(path, 2)
+
+
+@pytest.mark.full
+def test_a_changed_byte_of_the_footer_never_crashes_the_reader(tmp_path):
+    content = pathlib.Path(write(tmp_path / "whole", table(), store_schema=False)).read_bytes()
+    outcomes = set()
+    for index in range(len(content) - int.from_bytes(content[-8:-4], "little") - 8, len(content)):
+        path = write(
+            tmp_path / str(index), content[:index] + bytes([content[index] ^ 2]) + content[index + 1 :]
+        )
+        try:
+            (file,), columns = schema.inspect([path], None, {})
+            outcomes.add(sum(map(len, files.chunks(file, 0, {column.name for column in columns}))))
+        except ValueError as error:
+            outcomes.add(str(error).startswith(f"Cannot read {path}"))
+    assert outcomes == {7, True}
 
 
 @pytest.mark.parametrize("num_read", [0, 1])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 
 import numpy as np
 import pyarrow as pa
@@ -35,16 +34,6 @@ def plain_type(kind: pa.DataType) -> pa.DataType:
 def is_list(kind: pa.DataType) -> bool:
     """Returns whether a type is one of Arrow's lists."""
     return str(kind).startswith(("list", "large_list", "fixed_size_list"))
-
-
-def null_problem(names: Sequence[str], dtype: str) -> str:
-    """Returns the error message for nulls in columns without a default; `dtype` is that of the first."""
-    value = {"string": "''", "bool": "False"}.get(dtype, "0")
-    others = f", as do {len(names) - 1} other columns" if names[1:] else ""
-    return (
-        f"column {names[0]!r} has nulls{others}. Choose their value by name or by dtype, as in "
-        f"`defaults={{{names[0]!r}: {value}}}` or `defaults={{tf.{dtype}: {value}}}`."
-    )
 
 
 def converted(array: pa.Array, column: Column, depth: int = 0) -> pa.Array:
@@ -134,7 +123,12 @@ def _filled(array: pa.Array, column: Column) -> pa.Array:
         return array
     if default is None and not types.is_floating(array.type):
         row = None if column.shape else int(_flags(array.is_null()).argmax())
-        raise ConversionError(null_problem([column.name], column.dtype), row)
+        value = {"string": "''", "bool": "False"}.get(column.dtype, "0")
+        raise ConversionError(
+            f"column {column.name!r} has nulls. Choose their value with `defaults={{{column.name!r}: {value}}}`, or "
+            f"for all columns of its dtype with `defaults={{tf.{column.dtype}: {value}}}`.",
+            row,
+        )
     if isinstance(default, str):
         return array.cast(pa.large_binary()).fill_null(default.encode("latin-1"))
     return array.fill_null(pa.scalar(math.nan if default is None else default).cast(array.type, safe=False))

@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import functools
 import io
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Set
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -19,30 +19,27 @@ _MAGIC, _ENCRYPTED_MAGIC = b"PAR1", b"PARE"
 _TAIL_BYTES = 64 << 10
 # Per column. Without a buffer, Arrow reads the whole column of a row group at once.
 _LOCAL_BUFFER_BYTES, _REMOTE_BUFFER_BYTES = 64 << 10, 1 << 20
-_ONE_REQUEST_BYTES = 32 << 20
-_CHUNK_ROWS, _CHUNK_BYTES = 16_384, 8 << 20
+_CHUNK_ROWS, _CHUNK_BYTES = 16_384, 16 << 20
 _CORRUPT = "the Parquet data is truncated or corrupt ({}). Copy or write the file again."
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Footer:
-    """The metadata of one version of a file."""
+    """The metadata of one version of a file.
+
+    Attributes:
+        size: Of the file.
+        fingerprint: See `File`.
+        blocks: See `File`.
+        types: The type of each column in the order of the file; None if its name is repeated.
+        metadata: Arrow's object. Its column chunks must not be accessed: that aborts the process if they are damaged.
+    """
 
     size: int
     fingerprint: str
+    blocks: list[list[int]]
+    types: dict[str, pa.DataType | None]
     metadata: pq.FileMetaData
-    schema: pa.Schema
-
-    def blocks(self) -> list[list[int]]:
-        """Returns `File.blocks`."""
-        blocks: list[list[int]] = []
-        for index in range(self.metadata.num_row_groups):
-            group = self.metadata.row_group(index)
-            if blocks and blocks[-1][2] + group.num_rows <= _CHUNK_ROWS:
-                blocks[-1][1:] = index + 1, blocks[-1][2] + group.num_rows
-            elif group.num_rows:
-                blocks.append([index, index + 1, group.num_rows])
-        return blocks
 
 
 def read_footer(path: str) -> Footer:
@@ -72,15 +69,32 @@ def _footer(path: str, size: int, version: str) -> Footer:
     content = tail[-length:] if length <= len(tail) else source.fetch(size - length, size)
     with source.decoding(path):
         reader = pq.ParquetFile(pa.BufferReader(_MAGIC + content), coerce_int96_timestamp_unit="us")
+        types: dict[str, pa.DataType | None] = {}
+        for field in reader.schema_arrow:
+            types[field.name] = None if field.name in types else field.type
         return Footer(
             size=size,
             fingerprint=fingerprints.of_bytes(content),
+            blocks=_blocks(reader.metadata),
+            types=types,
             metadata=reader.metadata,
-            schema=reader.schema_arrow,
         )
 
 
-def chunks(file: File, block: int, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+def _blocks(metadata: pq.FileMetaData) -> list[list[int]]:
+    sizes = [metadata.row_group(index).num_rows for index in range(metadata.num_row_groups)]
+    if sum(sizes) != metadata.num_rows or min(sizes, default=0) < 0:
+        raise ValueError("the sizes of the row groups do not add up")
+    blocks: list[list[int]] = []
+    for index, size in enumerate(sizes):
+        if blocks and blocks[-1][2] + size <= _CHUNK_ROWS:
+            blocks[-1][1:] = index + 1, blocks[-1][2] + size
+        elif size:
+            blocks.append([index, index + 1, size])
+    return blocks
+
+
+def chunks(file: File, block: int, names: Set[str]) -> Iterator[pa.RecordBatch]:
     """Yields the rows of a block in chunks of bounded size, with those of the named columns that the file has.
 
     Raises:
@@ -90,14 +104,13 @@ def chunks(file: File, block: int, names: Sequence[str]) -> Iterator[pa.RecordBa
     footer = _unchanged_footer(file)
     first, end, num_rows = file.blocks[block]
     before = sum(one[2] for one in file.blocks[:block])
-    source, present = _Source(file.path, footer.size), set(footer.schema.names).intersection(names)
+    present, is_remote = [name for name in footer.types if name in names], storage.is_url(file.path)
+    num_bytes = sum(footer.metadata.row_group(index).total_byte_size for index in range(first, end))
+    # One request replaces one for each small column, unless most of them are not needed.
+    is_compact = is_remote and num_bytes <= _CHUNK_BYTES and 4 * len(present) >= len(footer.types)
+    source = _Source(file.path, footer.size, num_bytes if is_compact else 0)
     try:
         with source.decoding(f"{file.path}, rows {before + 1} to {before + num_rows}"):
-            parts = _column_chunks(footer.metadata, range(first, end), present)
-            num_bytes = sum(part.total_uncompressed_size for part in parts)
-            is_remote = storage.is_url(file.path)
-            if is_remote and parts:
-                source.preload(parts)
             reader = pq.ParquetFile(
                 source,
                 metadata=footer.metadata,
@@ -107,7 +120,7 @@ def chunks(file: File, block: int, names: Sequence[str]) -> Iterator[pa.RecordBa
                 page_checksum_verification=True,
             )
             size = max(1, min(_CHUNK_ROWS, _CHUNK_BYTES * num_rows // max(1, num_bytes)))
-            for chunk in reader.iter_batches(size, range(first, end), sorted(present), use_threads=False):
+            for chunk in reader.iter_batches(size, range(first, end), present, use_threads=False):
                 num_rows -= chunk.num_rows
                 if num_rows <= 0:
                     break
@@ -132,39 +145,29 @@ def _unchanged_footer(file: File) -> Footer:
     return footer
 
 
-def _column_chunks(metadata: pq.FileMetaData, groups: range, names: set[str]) -> list[pq.ColumnChunkMetaData]:
-    paths = (metadata.schema.column(index).path for index in range(metadata.num_columns))
-    indices = [index for index, path in enumerate(paths) if path in names or path.partition(".")[0] in names]
-    return [group.column(index) for group in map(metadata.row_group, groups) for index in indices]
-
-
 class _Source(io.RawIOBase):
     """A file for Arrow to read. It records failures of the storage, because Arrow raises `OSError` for damage too."""
 
-    def __init__(self, path: str, size: int) -> None:
+    def __init__(self, path: str, size: int, read_ahead_bytes: int = 0) -> None:
         self._path, self._size, self._storage = path, size, storage.of(path)
-        self._position = 0
-        self._preloaded = 0, b""
+        self._position, self._read_ahead_bytes = 0, read_ahead_bytes
+        self._fetched = 0, b""
         self._failure: OSError | None = None
 
     def fetch(self, start: int, stop: int) -> bytes:
         start, stop = max(0, start), min(stop, self._size)
-        offset, content = self._preloaded
-        if start >= stop or offset <= start < stop <= offset + len(content):
-            return content[start - offset : stop - offset] if start < stop else b""
-        try:
-            return storage.retried(self._path, lambda: self._storage.read(self._path, start, stop))
-        except OSError as error:
-            self._failure = error
-            raise
-
-    def preload(self, parts: Sequence[pq.ColumnChunkMetaData]) -> None:
-        """Fetches small column chunks that are close together with one request."""
-        starts = [part.dictionary_page_offset or part.data_page_offset for part in parts]
-        sizes = [part.total_compressed_size for part in parts]
-        start, stop = max(0, min(starts)), max(map(sum, zip(starts, sizes, strict=True)))
-        if stop - start <= min(_ONE_REQUEST_BYTES, 2 * sum(sizes)):
-            self._preloaded = start, self.fetch(start, stop)
+        if start >= stop:
+            return b""
+        offset, content = self._fetched
+        if start < offset or stop > offset + len(content):
+            end = min(max(stop, start + self._read_ahead_bytes), self._size)
+            try:
+                content = storage.retried(self._path, lambda: self._storage.read(self._path, start, end))
+            except OSError as error:
+                self._failure = error
+                raise
+            offset, _ = self._fetched = start, content
+        return content[start - offset : stop - offset]
 
     @contextlib.contextmanager
     def decoding(self, location: str) -> Iterator[None]:

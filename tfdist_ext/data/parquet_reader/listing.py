@@ -41,6 +41,7 @@ def find(pattern: str) -> list[str]:
 
 def partitions(path: str) -> dict[str, str | None]:
     """Returns the value of each `name=value` folder of a path."""
+    path = path.partition("?")[0] if path.startswith(("http://", "https://")) else path
     pairs = (folder.partition("=") for folder in path.split("/")[:-1])
     return {
         urllib.parse.unquote(name): None if value in _NULL_PARTITIONS else urllib.parse.unquote(value)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import concurrent.futures
-import dataclasses
 import numbers
 import re
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -21,13 +21,11 @@ _PANDAS_INDEX = re.compile(r"__index_level_\d+__")
 _NUM_THREADS = 16
 
 
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class _Table:
-    """A file with the type of each column, which is None if its name is repeated, and those known to have nulls."""
+class _Table(NamedTuple):
+    """A file with the types of its columns; see `files.Footer`."""
 
     file: File
     types: dict[str, pa.DataType | None]
-    with_nulls: set[str]
 
 
 def inspect(
@@ -56,26 +54,12 @@ def inspect(
             f"The keys of `defaults` must be dtypes or columns that are read; received {unused}."
         )
     columns = [_column(name, spec, defaults, tables) for name, spec in requested.items()]
-    needy = [one for one in columns if one.default is None and not one.shape and "float" not in one.dtype]
-    for table in tables:
-        if found := [column for column in needy if column.name in table.with_nulls]:
-            problem = arrays.null_problem([column.name for column in found], found[0].dtype)
-            raise UnreadableError(table.file.path, problem)
     return [table.file for table in tables], columns
 
 
 def _table(path: str) -> _Table:
     footer = files.read_footer(path)
-    kinds: dict[str, pa.DataType | None] = {}
-    for field in footer.schema:
-        kinds[field.name] = None if field.name in kinds else field.type
-    file = File(path=path, fingerprint=footer.fingerprint, blocks=footer.blocks())
-    # The first row group reports most missing defaults before training starts. Reading reports the others.
-    parts = (
-        map(footer.metadata.row_group(0).column, range(footer.metadata.num_columns)) if file.blocks else ()
-    )
-    with_nulls = {part.path_in_schema for part in parts if part.is_stats_set and part.statistics.null_count}
-    return _Table(file=file, types=kinds, with_nulls=with_nulls)
+    return _Table(File(path=path, fingerprint=footer.fingerprint, blocks=footer.blocks), dict(footer.types))
 
 
 def _add_partitions(tables: Sequence[_Table]) -> None:
@@ -89,7 +73,6 @@ def _add_partitions(tables: Sequence[_Table]) -> None:
         for table, one in zip(tables, partitions, strict=True):
             if name in one and name not in table.types:
                 table.types[name] = pa.null() if one[name] is None else kind
-                table.with_nulls.update([name] if one[name] is None else [])
 
 
 def _column(name: str, spec: object, defaults: Mapping[object, object], tables: Sequence[_Table]) -> Column:

@@ -79,7 +79,7 @@ class _Fsspec(Storage):
         return [self._system.unstrip_protocol(path) for path in self._system.glob(pattern)]
 
     def exists(self, path: str) -> bool:
-        # Web servers have no directories, and fsspec would report a failed request as a missing file.
+        # Web servers have no directories, and `?` in their URLs is no wildcard.
         return self._is_web or bool(self._system.exists(path))
 
     def files_in(self, path: str) -> list[str] | None:
@@ -92,7 +92,8 @@ class _Fsspec(Storage):
         try:
             info = self._system.info(path)
         except FileNotFoundError as error:
-            if self._is_web and error.__cause__ is not None:
+            # fsspec reports every failed request to a web server as a missing file.
+            if self._is_web and error.__cause__ is not None and not str(error.__cause__).startswith("404"):
                 raise error.__cause__ from None
             raise
         if info["size"] is None:

@@ -82,7 +82,7 @@ class Stream:
         file, remaining = self.plan.files[number], int(self._ends[piece]) - start
         row = first + size - remaining
         if piece != self._piece or row < self._chunk_start:
-            self._chunks = files.chunks(file, block, [column.name for column in self.plan.columns])
+            self._chunks = files.chunks(file, block, {column.name for column in self.plan.columns})
             self._piece, self._chunk_start, self._chunk_stop = piece, 0, 0
         while row >= self._chunk_stop:
             self._chunk = next(self._chunks)
