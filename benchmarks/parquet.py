@@ -114,7 +114,7 @@ def speeds(folder: pathlib.Path, options: argparse.Namespace) -> list[dict[str, 
 
 
 def memory(folder: pathlib.Path, options: argparse.Namespace) -> list[dict[str, Any]]:
-    """Returns the memory that new processes need for one row group of `options.rows`, and for one ten times as large."""
+    """Returns what new processes need for one row group of `options.rows`, and for one ten times as large."""
     table, results = click_log(options.rows), []
     for factor in (1, 10):
         path, num_rows = str(folder / f"{factor}.parquet"), factor * options.rows

@@ -196,7 +196,8 @@ class IndexedRows:
         drops_remainder: Whether a partial last batch is dropped.
         num_files: The number of files.
         files: A fingerprint of the files that does not depend on their location.
-        order: The settings that select and order the examples, apart from seeds.
+        num_shards: Among how many pipelines the examples of the files are divided.
+        order: The other settings that select and order the examples, apart from seeds.
     """
 
     positions: Any
@@ -206,6 +207,7 @@ class IndexedRows:
     drops_remainder: bool
     num_files: int
     files: int
+    num_shards: int
     order: tuple[int, ...]
 
 

@@ -50,6 +50,29 @@ def fit(model, dataset, directory, stop_at):
     return True
 
 
+def mismatches(path):
+    """Returns the errors of a global and of a per-worker dataset, if the workers have different files."""
+    strategy, messages = tfdist_ext.MultiWorkerMirroredStrategy(), []
+    with strategy.scope():
+        model = keras.Sequential([keras.Input([4]), keras.layers.Dense(1)])
+        model.compile("sgd", "mse")
+
+    def read(shard=(1, 0)):
+        return tfdist_ext.data.parquet(path, BATCH_SIZE, shard=shard).map(features)
+
+    for use in (
+        lambda: strategy.distribute_datasets_from_function(
+            lambda context: read((2, context.input_pipeline_id))
+        ),
+        lambda: model.fit(read(), shuffle=False, verbose=0),
+    ):
+        try:
+            use()
+        except tfdist_ext.errors.ConfigurationMismatchError as error:
+            messages.append(str(error))
+    return messages
+
+
 def regression(path, directory, is_distributed=True, stop_at=None):
     """Returns the weights, the loss and the predictions in float64, and how many rows `evaluate` read here."""
     strategy = tfdist_ext.MultiWorkerMirroredStrategy() if is_distributed else tf.distribute.get_strategy()

@@ -30,6 +30,14 @@ def test_synchronous_workers_resume_and_equal_one_device(before, after, path, tm
         assert found["positions"] == [*own, NUM_ROWS - 1]
 
 
+@pytest.mark.full
+def test_workers_with_different_files_fail(path, worker_pool):
+    pq.write_table(pq.read_table(path).sort_by("x"), f"{path}.sorted")
+    paths = [{"path": path}, {"path": f"{path}.sorted"}]
+    for messages in worker_pool.run(programs.mismatches, per_worker=paths, timeout_seconds=300, fresh=True):
+        assert len(messages) == 2 and "fingerprint of the Parquet files" in messages[0]
+
+
 @pytest.fixture(scope="module")
 def cluster():
     with Cluster(num_workers=2, spare=False) as running:

@@ -9,7 +9,7 @@ import tensorflow as tf
 
 from tfdist_ext.checkpoint.state.input_changes import Batching
 from tfdist_ext.checkpoint.state.input_description import describe
-from tfdist_ext.data import parquet
+from tfdist_ext.data import parquet, shard_examples
 from tfdist_ext.data.parquet_reader import files
 from tfdist_ext.data.parquet_reader.stream import Stream
 from tfdist_ext.data.preprocessing import deferral, skipping
@@ -102,6 +102,15 @@ def test_workers_of_parameter_servers_read_their_batches_of_any_pass(path, posit
         positions.clear()
         assert list(map(examples, ShardReader("/CPU:0").at(iter(dataset), 0, 1))) == batches[2::2]
         assert positions == [*range(16, 24), 32, 33]
+
+
+@pytest.mark.full
+def test_shard_examples_divides_the_batches_among_workers_of_parameter_servers(path):
+    dataset = WorkerDataset.from_dataset(shard_examples(shuffled(path, columns=["id"]).unbatch().batch(3)), 2)
+    one_pass = iter(dataset)
+    shards = [ShardReader("/CPU:0").at(one_pass, shard, 0) for shard in range(2)]
+    ids = [int(one) for shard in shards for batch in shard for one in batch["id"]]
+    assert dataset.input_layout["example_shards"] and sorted(ids) == list(range(NUM_ROWS))
 
 
 def test_a_resume_reads_nothing_before_its_position(path, positions):

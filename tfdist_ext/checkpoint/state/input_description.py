@@ -140,7 +140,7 @@ class _Walk:
         self.batch_sizes.append(rows.batch_size)
         self.num_files += rows.num_files
         self.files.append(rows.files)
-        self.transformations.append((rows.order, rows.drops_remainder))
+        self.transformations.append((rows.num_shards, rows.order, rows.drops_remainder))
         for settings in map(compat.dataset_settings, compat.dataset_nodes(source)):
             self.seeds += [settings[name] for name in ("seed", "seed2") if name in settings]
 

@@ -39,7 +39,8 @@ def is_list(kind: pa.DataType) -> bool:
 def converted(array: pa.Array, column: Column, depth: int = 0) -> pa.Array:
     """Returns the values of a column from dimension `depth` on, as large lists of its dtype.
 
-    Strings outside of lists may keep 32-bit offsets. The only nulls that remain are strings whose default is empty, which have no bytes in Arrow's buffer.
+    Strings outside of lists may keep 32-bit offsets. The only nulls that remain are strings whose default is empty,
+    which have no bytes in Arrow's buffer.
 
     Raises:
         ConversionError: That is impossible without changing a value.

@@ -131,7 +131,8 @@ def parquet(
         drops_remainder=bool(drop_remainder),
         num_files=len(found),
         files=plan.fingerprint,
-        order=(num_shards, index, window_rows),
+        num_shards=num_shards,
+        order=(index, window_rows),
     )
     return dataset
 

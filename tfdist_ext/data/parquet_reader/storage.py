@@ -86,7 +86,9 @@ class _Fsspec(Storage):
         if self._is_web or (info := self._system.info(path))["type"] != "directory":
             return None
         top = info["name"].rstrip("/")
-        return [name[len(top) + 1 :] for name in self._system.find(path) if not name.endswith("/")]
+        # The generic `find`, which object stores replace, would report a directory that it cannot list as empty.
+        names = self._system.find(path, **({} if self._system.async_impl else {"on_error": "raise"}))
+        return [name[len(top) + 1 :] for name in names if not name.endswith("/")]
 
     def status(self, path: str) -> tuple[int, str]:
         try:

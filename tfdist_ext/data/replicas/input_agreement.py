@@ -13,6 +13,7 @@ from typing import Any, Protocol
 import tensorflow as tf
 
 from tfdist_ext import compat, errors
+from tfdist_ext.contracts import IndexedSource
 from tfdist_ext.data import fingerprints, messages
 
 _MAX_COMPUTED_NAMES = 100_000
@@ -67,6 +68,9 @@ def check_sharded_files(dataset: tf.data.Dataset, num_pipelines: int, group: Wor
     shards = compat.shard_steps(dataset) if compat.reads_files(dataset) else []
     divided = [step for step, count, _ in shards if count == num_pipelines]
     _check_names([names for step in divided for names in compat.source_strings(step)], group)
+    sources = [node.indexed_rows for node in compat.dataset_nodes(dataset) if isinstance(node, IndexedSource)]
+    files = ", ".join(f"{rows.files:016x}" for rows in sources if rows.num_shards == num_pipelines)
+    _require_equal(group, "fingerprint of the Parquet files", files or "absent", "input_files", _FILES_REMEDY)
 
 
 def describe_tables(dataset: tf.data.Dataset) -> str:
