@@ -87,7 +87,7 @@ def _tensor_proto(lengths: np.ndarray, contents: Sequence[memoryview]) -> bytes:
         varints[:, :-1] |= 0x80
     size = varints.size + sum(map(len, contents))
     return b"".join(
-        [_STRING_VECTOR, _varint(len(lengths)), _TENSOR_CONTENT, _varint(size), varints, *contents]
+        [_STRING_VECTOR, _varint(len(lengths)), _TENSOR_CONTENT, _varint(size), varints.data, *contents]
     )
 
 
