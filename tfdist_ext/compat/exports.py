@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 from collections.abc import Iterator
 from typing import Any
@@ -55,12 +56,15 @@ def gathered_from(variable: keras.Variable, value: tf.Tensor) -> contextlib.Abst
 
 @contextlib.contextmanager
 def outside_of_scopes() -> Iterator[None]:
-    """Suspends the current strategy, with its variable creators and its device."""
+    """Suspends the current strategy, with its creators of variables and lookup tables, and its device."""
     graph = ops.get_default_graph()
-    saved = graph._distribution_strategy_stack, graph._variable_creator_stack
+    strategies, variables = graph._distribution_strategy_stack, graph._variable_creator_stack
+    resources = graph._resource_creator_stack
     graph._distribution_strategy_stack, graph._variable_creator_stack = [], []
+    graph._resource_creator_stack = collections.defaultdict(list)
     try:
         with tf.device(None):
             yield
     finally:
-        graph._distribution_strategy_stack, graph._variable_creator_stack = saved
+        graph._distribution_strategy_stack, graph._variable_creator_stack = strategies, variables
+        graph._resource_creator_stack = resources

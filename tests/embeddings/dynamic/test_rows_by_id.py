@@ -59,10 +59,11 @@ def test_keys_are_inverted():
     np.testing.assert_array_equal(keys.ids_of(keys.keys_of(tf.constant(IDS)).numpy()), IDS)
 
 
+@pytest.mark.parametrize("num_edits", short([20], [20, 100]))
 @pytest.mark.parametrize("eviction", short(["age"], ["age", "frequency", None]))
-def test_random_edits_follow_a_dictionary(eviction):
+def test_random_edits_follow_a_dictionary(eviction, num_edits):
     (model, table), random, expected = network(eviction=eviction), np.random.default_rng(0), {}
-    for _ in range(60):
+    for _ in range(num_edits):
         ids, action = random.choice(IDS, random.integers(1, 25), replace=False), random.integers(3)
         vectors, evictions = random.normal(size=(len(ids), 2)), table.statistics()["evictions"]
         if action == 0:

@@ -47,7 +47,9 @@ def ranker(**options):
         "word": keras.Input((), dtype="string", name="word"),
     }
     items = ShardedEmbedding(NUM_ROWS, WIDTH, combiner="mean", mask_zero=True, name="items", **options)
+    words = layers.StringLookup(vocabulary=["w1", "w2"], name="vocabulary")(inputs["word"])
     rows = [
+        layers.Embedding(3, 1, name="known")(words),
         layers.Embedding(NUM_ROWS, WIDTH, name="plain")(inputs["user"]),
         ShardedEmbedding(NUM_ROWS, WIDTH, name="users", **options)(inputs["user"]),
         items(inputs["history"], inputs["weights"]),
@@ -102,6 +104,7 @@ def train_and_export(folder, where):
     before = save(model, f"{folder}/checkpoints", 8).predict(request, verbose=0)
     with small_limits(), checkpoint_programs.no_whole_tables(), oracle.scope_of(strategy):
         step = export_model(model, f"{folder}/checkpoints", f"{folder}/trained")
+        export_model(ranker, f"{folder}/checkpoints", f"{folder}/int8", table_dtype="int8")
     model.export(f"{folder}/keras", verbose=False)
     occupied = [model.get_layer(name).statistics()["occupied"] for name in ("words", "raw")]
     return {"before": before, "after": model.predict(request, verbose=0), "step": step, "occupied": occupied}

@@ -9,20 +9,18 @@ import tfdist_ext
 from tests.embeddings.dynamic import programs as dynamic
 from tests.embeddings.export import programs
 from tests.embeddings.test_checkpoints import run as run
-from tests.tiers import short
 from tfdist_ext.checkpoint import export_model
 from tfdist_ext.layers import DynamicEmbedding
 
 pytestmark = pytest.mark.usefixtures("float64")
 
 
-@pytest.mark.parametrize("where", short(["one device"], ["one device", "workers", "ps"]))
+@pytest.mark.full
+@pytest.mark.parametrize("where", ["one device", "workers", "ps"])
 def test_exports_of_a_training_job(run, tmp_path, where):
     chief, *others = run(programs.train_and_export, folder=str(tmp_path), where=where)
     assert [result["step"] for result in (chief, *others)] == [8] + [None] * len(others)
     np.testing.assert_array_equal(chief["after"], chief["before"])
-    with programs.small_limits():
-        export_model(programs.ranker, tmp_path / "checkpoints", tmp_path / "int8", table_dtype="int8")
     folders = [tmp_path / name for name in ("trained", "keras", "int8")]
     trained, of_keras, int8 = programs.served_by_plain_tensorflow(folders, programs.examples(1)[0])
     for loader in ("python", "session"):
@@ -79,12 +77,15 @@ class InList(keras.Model):
         return self.tables[0](ids)
 
 
-@pytest.mark.full
-def test_the_keras_export_of_a_subclassed_model_is_ready_too(tmp_path):
-    model, ids = InList(), np.arange(5)
+def test_exports_of_a_subclassed_model_are_ready_when_loaded(tmp_path):
+    model, ids, signature = InList(), np.arange(6), [tf.TensorSpec([None], "int64", "ids")]
     model.tables[1].build()
     model(ids)
-    model.tables[0].assign(ids, np.ones((5, 2)))
-    model.export(tmp_path / "1", verbose=False, input_signature=[tf.TensorSpec([None], "int64", "ids")])
-    (served,) = programs.served_by_plain_tensorflow([tmp_path / "1"], {"ids": ids})
-    assert (served["indexed"], served["session"]) == ([6], [[1, 1]] * 5)
+    model.tables[0].assign(ids[:5], np.full((5, 2), 127))
+    model.export(tmp_path / "keras", verbose=False, input_signature=signature)
+    programs.save(model, tmp_path / "run")
+    export_model(model, tmp_path / "run", tmp_path / "int8", table_dtype="int8", input_signature=signature)
+    served = programs.served_by_plain_tensorflow([tmp_path / "keras", tmp_path / "int8"], {"ids": ids})
+    assert [one["indexed"] for one in served] == [[6], []]  # Five IDs and a version; no hash table.
+    for one in served:
+        assert one["session"] == one["python"] == [[127, 127]] * 5 + [[0, 0]]
