@@ -59,7 +59,7 @@ def export_model(
             their own dtype. A table is a floating-point matrix named "embeddings", as in all embedding layers.
         step: The checkpoint to export; None for the newest intact one.
         input_signature: A list with the `tf.TypeSpec`, or a structure of them, for each argument of the model. By
-            default that of its `keras.Input`s.
+            default that of its `keras.Input` layers.
         rename: See `warm_start`.
 
     Returns:
