@@ -190,7 +190,7 @@ class IndexedRows:
 
     Attributes:
         positions: A dataset with the positions of each batch's examples, which counts its passes with the source.
-        read: Traces the reading of a batch of `positions`, or of a selection from it.
+        read: Traces the reading of a batch of `positions`, or of an ascending selection from it.
         batch_size: Examples per batch.
         num_rows: Examples per pass, including a dropped remainder.
         drops_remainder: Whether a partial last batch is dropped.

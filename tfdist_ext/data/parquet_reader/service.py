@@ -55,14 +55,15 @@ class Service:
         Raises:
             OSError: The storage failed.
         """
-        stream = self._take(key, content, *requests[0].tolist())
+        mixed_seed, position = requests[0].tolist()
+        stream = self._take(key, content, mixed_seed, position)
         try:
             outputs = stream.read(requests[:, 1])
         except UnreadableError as error:
             # TensorFlow would log an exception, and add a traceback to its message.
             empty = (np.empty(0, "S" if dtype == "string" else dtype) for dtype in stream.plan.output_dtypes)
             return [np.array(str(error).encode(errors="replace"), object), *empty]
-        if requests[0, 1] < stream.plan.last_batch:
+        if position < stream.plan.last_batch:
             with self._lock:
                 streams = self._idle.setdefault(key, [])
                 streams[:] = [*streams[1 - _STREAMS_PER_PLAN :], (stream, time.monotonic())]
@@ -78,13 +79,13 @@ class Service:
             closest = max(usable, key=lambda pair: pair[0].start, default=None)
             if closest is not None:
                 streams.remove(closest)
+                return closest[0]
+            # Streams of abandoned passes are released when another one is opened.
             oldest = time.monotonic() - _IDLE_SECONDS
             recent = {
                 name: [pair for pair in pairs if pair[1] > oldest] for name, pairs in self._idle.items()
             }
             self._idle = {name: pairs for name, pairs in recent.items() if pairs}
-        if closest is not None:
-            return closest[0]
         require_pyarrow()
         from tfdist_ext.data.parquet_reader import stream
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 from collections.abc import Iterator
 
@@ -36,11 +35,9 @@ class Stream:
         self._chunk_start = self._chunk_stop = 0
 
     def read(self, positions: np.ndarray) -> list[np.ndarray]:
-        """Returns the arrays of `Plan.output_dtypes` for at least one position."""
+        """Returns the arrays of `Plan.output_dtypes` for at least one position, in ascending order."""
         ranges = []
-        gaps = (np.flatnonzero(positions[1:] - positions[:-1] != 1) + 1).tolist()
-        for first, end in itertools.pairwise([0, *gaps, len(positions)]):
-            position, stop = int(positions[first]), int(positions[end - 1]) + 1
+        for position, stop in _runs(positions):
             while position < stop:
                 if not self.start <= position < self._stop:
                     self._load(position)
@@ -109,6 +106,15 @@ class Stream:
                 else f"row {before + error.row + 1}"
             )
             raise UnreadableError(f"{file.path}, {rows}", str(error)) from None
+
+
+def _runs(positions: np.ndarray) -> list[tuple[int, int]]:
+    """Returns the start and the stop of each run of consecutive positions."""
+    start, stop = positions.item(0), positions.item(-1) + 1
+    if stop - start == len(positions):
+        return [(start, stop)]
+    parts = np.split(positions, np.flatnonzero(np.diff(positions) > 1) + 1)
+    return [(part.item(0), part.item(-1) + 1) for part in parts]
 
 
 def _length(columns: dict[str, pa.Array]) -> int:
