@@ -236,6 +236,8 @@ class DynamicEmbedding(keras.Layer):
     def _as_ids(self, inputs: Any) -> Any:
         if isinstance(inputs, (tf.RaggedTensor, tf.SparseTensor)):
             return inputs.with_values(self._as_ids(inputs.values))
+        if isinstance(inputs, np.ndarray | np.generic) and inputs.size and inputs.dtype.kind == "f":
+            self._check_dtype(tf.as_dtype(inputs.dtype))  # TensorFlow would truncate the values.
         ids = tf.convert_to_tensor(inputs, dtype_hint=tf.int64)
         self._check_dtype(ids.dtype)
         return keys.as_integers(ids)
@@ -245,8 +247,6 @@ class DynamicEmbedding(keras.Layer):
             raise TypeError(
                 f"Argument `ids` must be dense; received a {type(inputs).__name__}. Pass its values."
             )
-        if (dtype := getattr(inputs, "dtype", None)) in (np.float32, np.float64):
-            self._check_dtype(tf.as_dtype(dtype))  # TensorFlow would truncate the values of an array.
         return self._as_ids(inputs)
 
     def _check_dtype(self, dtype: tf.DType) -> None:

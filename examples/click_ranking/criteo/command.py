@@ -11,6 +11,7 @@ import tfdist_ext
 from examples.click_ranking.criteo import errors
 
 _LOCAL_TASKS = {"workers": "--workers 2", "servers": "--chief --workers 2 --ps 2"}
+_TABLE_DTYPES = ("float32", "float16", "int8")
 _PEER_EXIT_SECONDS = 15
 
 
@@ -25,6 +26,7 @@ def create_parser(description: str) -> argparse.ArgumentParser:
     add("--batch-size", type=int, default=512, help="examples per worker")
     add("--save-every", type=int, default=50, metavar="STEPS", help="checkpoint interval")
     add("--kill-at-step", type=int, metavar="STEP", help="kill the chief once, to show a resume")
+    add("--table-dtypes", nargs="+", choices=_TABLE_DTYPES, default=_TABLE_DTYPES, help="one export each")
     add("--export-only", action="store_true", help="export the latest checkpoint and exit")
     return parser
 

@@ -75,6 +75,13 @@ def read(
     Raises:
         ValueError: A file lacks a column or is truncated, or no file has an example.
     """
+    return read_raw(paths, batch_size, shard).map(
+        lambda numbers, words: (features_of(numbers[:, 1:], words, table_rows), numbers[:, :1])
+    )
+
+
+def read_raw(paths: Sequence[str], batch_size: int, shard: tuple[int, int] = (1, 0)) -> tf.data.Dataset:
+    """Like `read`, but returns the label and the counts `[batch, 14]`, and the categories `[batch, 26]`."""
     with concurrent.futures.ThreadPoolExecutor() as pool:
         files = [file for file in pool.map(_inspect, _data_files([*map(os.fspath, paths)])) if file]
     if not files:
@@ -87,11 +94,7 @@ def read(
         for (kind, _), group in itertools.groupby(files, lambda file: (type(file), file.layout))
     ]
     batches = functools.reduce(tf.data.Dataset.concatenate, parts)
-    if len(parts) > 1:
-        batches = batches.rebatch(batch_size)
-    return batches.map(
-        lambda numbers, words: (features_of(numbers[:, 1:], words, table_rows), numbers[:, :1])
-    )
+    return batches.rebatch(batch_size) if len(parts) > 1 else batches
 
 
 def generate(path: pathlib.Path, size: int, seed: int) -> None:

@@ -112,12 +112,13 @@ def test_a_damaged_example_stops_the_job_with_one_error(strategy, file_format, t
 @pytest.mark.full
 def test_a_model_with_a_non_finite_weight_is_not_exported(tmp_path):
     options = argparse.Namespace(table_rows=10, directory=tmp_path, checkpoints=f"{tmp_path}/checkpoints")
+    options.table_dtypes, options.test = ["float32"], None
     model = build_model(options.table_rows)
     (table,) = model.get_layer("C26").weights
     table.assign(tf.tensor_scatter_nd_update(table, [[9, 0]], [np.nan]))
     manager = TrainingCheckpointManager(TrainingState(model, allow_missing=["input"]), options.checkpoints)
     manager.save()
     manager.wait()
-    with pytest.raises(FloatingPointError, match="C26.* is not finite"):
+    with pytest.raises(FloatingPointError, match="C26.* contains NaN"):
         tasks.export(options)
     assert not (tmp_path / "export").exists()

@@ -5,14 +5,12 @@ import functools
 import os
 import signal
 import time
-from collections.abc import Callable
 
 import keras
-import numpy as np
 import tensorflow as tf
 
 import tfdist_ext
-from examples.click_ranking.criteo import files
+from examples.click_ranking.criteo import files, serving
 from examples.click_ranking.criteo.model import build_model
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
 
@@ -51,9 +49,11 @@ def train(options: argparse.Namespace) -> None:
         shard = context.num_input_pipelines, context.input_pipeline_id
         return files.read(paths, options.batch_size, options.table_rows, shard)
 
-    # tfdist_ext: each task saves its own rows, and the input position is saved with them.
+    # tfdist_ext: each task saves those of its rows that have changed, and the input position is saved with them.
     state = TrainingState(model, strategy.distribute_datasets_from_function(read_shard))
-    manager = TrainingCheckpointManager(state, options.checkpoints, save=EverySteps(options.save_every))
+    manager = TrainingCheckpointManager(
+        state, options.checkpoints, save=EverySteps(options.save_every), incremental=True
+    )
     restored = manager.restore_or_initialize()
     is_chief = tfdist_ext.cluster.resolve().is_chief
     if restored is not None and is_chief:
@@ -89,35 +89,8 @@ def evaluate(options: argparse.Namespace) -> None:
 
 
 def export(options: argparse.Namespace) -> None:
-    """Writes the latest checkpoint as a SavedModel that takes raw features."""
+    """Writes the latest checkpoint as SavedModels that take raw features."""
+    if not tf.io.gfile.glob(f"{options.checkpoints}/checkpoint-*"):
+        raise FileNotFoundError(f"There is no checkpoint to export in {options.checkpoints}.")
     features_of = functools.partial(files.features_of, table_rows=options.table_rows)
-    state = TrainingState(build_model(options.table_rows))
-    export_model(state, features_of, options.checkpoints, options.directory)
-
-
-def export_model(
-    state: TrainingState,
-    features_of: Callable[[tf.Tensor, tf.Tensor], files.Features],
-    checkpoints: str,
-    directory: str,
-) -> None:
-    """Restores `state` and writes `directory/export`, which applies `features_of` to raw counts and categories."""
-    # tfdist_ext: one device restores the checkpoint of either strategy.
-    if TrainingCheckpointManager(state, checkpoints).restore_or_initialize() is None:
-        raise FileNotFoundError(f"There is no checkpoint to export in {checkpoints}.")
-    model = state.model
-    for weight in model.weights:
-        if not np.isfinite(weight.numpy()).all():
-            raise FloatingPointError(
-                f"Training diverged: {weight.path} is not finite in the latest checkpoint, so it was not exported. "
-                f"Delete {checkpoints} and train again with a lower learning rate."
-            )
-    archive = keras.export.ExportArchive()
-    archive.track(model)
-    archive.add_endpoint(
-        "serve",
-        lambda counts, categories: model(features_of(counts, tf.strings.strip(categories))),
-        [tf.TensorSpec([None, files.NUM_COUNTS]), tf.TensorSpec([None, files.NUM_CATEGORIES], tf.string)],
-    )
-    archive.write_out(f"{directory}/export", verbose=False)
-    print(f"exported to {directory}/export")
+    serving.export(lambda: build_model(options.table_rows), features_of, options.checkpoints, options)

@@ -146,6 +146,7 @@ def test_errors_change_nothing():
         (ValueError, r"shape \(2, 2\)", lambda: table.assign([5, 6], VECTORS[:3])),
         (ValueError, "row 1 is not", lambda: table.assign([5, 6], [[0, 0], [0, np.inf]])),
         (TypeError, "integer or string", lambda: table.remove(np.array([0.5]))),
+        (TypeError, "integer or string", lambda: table.contains(np.array([0.5]))),
         (TypeError, "must be dense", lambda: table.remove(tf.ragged.constant([[1], []]))),
         (ValueError, "positive integer", lambda: table.items(0)),
         (ValueError, "not built", lambda: DynamicEmbedding(4, 2).remove([1])),

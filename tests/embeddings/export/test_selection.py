@@ -76,7 +76,7 @@ def test_a_full_disk_is_not_taken_for_damage_and_nothing_appears(run, tmp_path):
 
 @pytest.mark.parametrize(
     ("value", "dtype", "message"),
-    [(7e4, "float16", "contains 70000. Pass a `table_dtype`"), (np.nan, "int8", "contains nan. If training")],
+    [(7e4, "float16", "contains 70000. Pass a `table_dtype`"), (np.inf, "int8", "contains inf. If training")],
 )
 def test_values_that_do_not_fit_are_an_error_without_fallback(run, tmp_path, value, dtype, message):
     model = network()
@@ -89,6 +89,19 @@ def test_values_that_do_not_fit_are_an_error_without_fallback(run, tmp_path, val
     ):
         export(network, run, tmp_path / "1", table_dtype=dtype)
     np.testing.assert_array_equal(export(network, run, tmp_path / "1").serve(IDS), rows)
+
+
+@pytest.mark.parametrize(("position", "name"), [(0, "table/embeddings"), (1, "top/kernel")])
+def test_a_diverged_model_is_not_exported(run, tmp_path, position, name):
+    model = network(top=[layers.Dense(1, name="top")])
+    model.weights[position].value[3, 0].assign(np.nan)
+    save(model, run, 3)
+    with pytest.raises(
+        FloatingPointError, match=f"Step 3 was not exported, because .*{name}` contains NaN"
+    ) as raised:
+        export_model(model, run, tmp_path / "1")
+    assert raised.value.__context__ is None
+    assert not (tmp_path / "1").exists()
 
 
 class Shift(keras.Layer):

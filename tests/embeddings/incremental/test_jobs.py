@@ -2,10 +2,12 @@
 
 import numpy as np
 import pytest
+import tensorflow as tf
 
 from tests.embeddings.incremental import programs
 from tests.embeddings.test_checkpoints import run as run
 from tests.tiers import short
+from tfdist_ext.checkpoint import export_model
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
 
 WORKERS, SERVERS = {"where": "workers"}, {"where": "ps"}
@@ -34,6 +36,23 @@ def test_other_jobs_extend_a_chain(run, tmp_path, name):
     directory = CheckpointDirectory(tmp_path / "0")
     assert [len(record.bases) for record in directory.records()] == [0, 1, 2, 3, 4, 5]
     assert directory.check(directory.records()[-1], deep=True) is None
+
+
+@programs.small_limits()
+def test_a_chain_with_removed_and_assigned_ids_is_exported(tmp_path):
+    state = programs.make_state()
+    manager = programs.manager_of(state, str(tmp_path / "run"), incremental=True)
+    users = state.model.get_layer("users")
+    for edit in (lambda: users.assign([1, 2, 3], np.eye(3)), lambda: users.remove([2])):
+        programs.train(state)
+        edit()
+        manager.save()
+    manager.wait()
+    assert manager.directory.records()[-1].bases
+    assert export_model(lambda: programs.make_state(seed=2).model, tmp_path / "run", tmp_path / "1") == 2
+    ids = np.array([[1, 2], [3, 4], *np.random.default_rng(1).integers(10**6, size=(6, 2))])
+    served = tf.saved_model.load(tmp_path / "1")
+    np.testing.assert_array_equal(served.serve(ids), state.model(ids))
 
 
 @pytest.mark.parametrize("seed", short([1], range(1, 7)))

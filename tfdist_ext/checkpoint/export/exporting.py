@@ -68,6 +68,7 @@ def export_model(
     Raises:
         TypeError: An argument has the wrong type.
         ValueError: The model is not built or has no signature, or `table_dtype` cannot represent a saved value.
+        FloatingPointError: A table or a trainable weight contains NaN.
         FileExistsError: `destination` is not empty.
         CheckpointError: The directory has no such checkpoint, or no intact one.
         CheckpointMismatchError: The checkpoint lacks a weight of the model, or has another shape or vocabulary.
@@ -106,7 +107,9 @@ def export_model(
         try:
             exported = Selection(participants.Alone(), opened, [True], step).read(export)
         except _ExportError as error:
-            raise error.args[0] from error.args[0].__cause__
+            exported = error.args[0]
+    if isinstance(exported, Exception):
+        raise exported  # Within the handler, it would become the context of its own context.
     if exported is None:
         raise errors.CheckpointError(
             f"There is no checkpoint in {opened.path} to export. Pass the directory that the training run gave to its "
@@ -146,6 +149,9 @@ def _export(
             tables = [ServedTable(table, saved.num_rows, table_dtype) for table, saved in weights.tables]
             stack.enter_context(weights.lent())
         with _without_fallback():
+            in_tables = {id(table) for table, _ in weights.tables}
+            for variable in (one for one in model.trainable_weights if id(one) not in in_tables):
+                _require_numbers(variable.path, variable.value, record.step)
             target.parent.mkdir(parents=True, exist_ok=True)
             # Servers ignore a directory whose name is not a number.
             staging = tempfile.TemporaryDirectory(prefix=f".{target.name}.", dir=target.parent)
@@ -154,15 +160,25 @@ def _export(
             columns = [column for table in tables for column in table.columns.values()]
             writer = BundleWriter(folder, sum(one.shape.num_elements() * one.dtype.size for one in columns))
         stack.enter_context(tf.device(HERE))
-        for table, own, (_, saved) in zip(tables, keys, weights.tables, strict=True):
+        for table, own, (variable, saved) in zip(tables, keys, weights.tables, strict=True):
             for chunk in saved.chunks():
                 with _without_fallback():
+                    _require_numbers(variable.path, chunk.rows, record.step)
                     for name, values in table.encoded(chunk).items():
                         writer.add(own[name], saved.num_rows, chunk.start, values)
         with _without_fallback():
             writer.finish()
             _publish(folder, target)
     return record.step
+
+
+def _require_numbers(path: str, value: tf.Tensor, step: int) -> None:
+    """Allows infinities, which can be masks."""
+    if value.dtype.is_floating and tf.reduce_any(tf.math.is_nan(value)):
+        raise FloatingPointError(
+            f"Step {step} was not exported, because `{path}` contains NaN: training has diverged. Export an earlier "
+            "`step`, or train again with a lower learning rate."
+        )
 
 
 def _save_without_tables(

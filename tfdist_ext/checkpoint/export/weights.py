@@ -12,7 +12,7 @@ from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.export.saved_tables import SavedDynamicTable, SavedTable
-from tfdist_ext.checkpoint.format.bundle_index import stored_slices
+from tfdist_ext.checkpoint.format.increments import stored_slices
 from tfdist_ext.checkpoint.tensors import adapters, contents, names, vocabularies
 from tfdist_ext.checkpoint.tensors.snapshot import VariableList
 from tfdist_ext.checkpoint.warm import renaming

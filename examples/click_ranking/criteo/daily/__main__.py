@@ -16,11 +16,18 @@ def _normalized(pattern: str) -> str:
     return pattern.rstrip("/") if "://" in pattern else os.path.abspath(pattern)
 
 
+def _id(text: str) -> str:
+    column, value = text.removeprefix("C").split("=", 1)
+    return f"{range(1, files.NUM_CATEGORIES + 1).index(int(column))}:{value}"
+
+
 def create_parser(description: str) -> argparse.ArgumentParser:
     """Returns a parser with the flags of the daily job."""
     parser = command.create_parser(description)
     add = parser.add_argument
     add("--days", nargs="+", type=_normalized, metavar="PATTERN", help="one per day; generated if omitted")
+    add("--test", metavar="PATTERN", help="held-out files for the AUC of the exports")
+    add("--forget", nargs="+", type=_id, metavar="C3=VALUE", help="IDs to remove before each day's training")
     add("--num-days", type=int, default=5, help="generated days")
     add("--examples", type=int, default=100_000, help="generated examples per day")
     add("--capacity", type=int, default=100_000, help="embedding rows for all 26 columns")
@@ -34,13 +41,17 @@ def _run(options: argparse.Namespace) -> None:
         tasks.train(create_strategy(options.strategy), options)
         return
     if not options.export_only:
-        patterns = options.days or drift.generate(options.directory, options.num_days, options.examples)
-        if pending := journal.pending(patterns, journal.read(options.directory)):
+        if not options.days:
+            *options.days, next_day = drift.generate(
+                options.directory, options.num_days + 1, options.examples
+            )
+            options.test = options.test or next_day
+        if pending := journal.pending(options.days, journal.read(options.directory)):
             for pattern in pending:
                 files.find(pattern)
             command.launch(__package__, options.strategy, ["--days", *pending])
     tasks.report(journal.read(options.directory))
-    tasks.export(options.directory)
+    tasks.export(options)
 
 
 def main() -> None:

@@ -57,7 +57,7 @@ def main() -> None:
     add("--num-days", type=int, default=5, help="generated days")
     add("--examples", type=int, default=100_000, help="generated examples per day")
     add("--batch-size", type=int, default=1024, help="examples per step")
-    parser.set_defaults(save_every=10_000, kill_at_step=None)
+    parser.set_defaults(save_every=10_000, kill_at_step=None, forget=None)
     options = parser.parse_args()
     if options.num_days < drift.FIRST_DAY_OF_C26:
         parser.error(f"--num-days must be at least {drift.FIRST_DAY_OF_C26}, when all columns have a table")

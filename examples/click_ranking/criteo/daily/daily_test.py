@@ -16,6 +16,7 @@ from examples.click_ranking.criteo.daily.__main__ import create_parser
 from examples.click_ranking.criteo.daily.model import Table, build_model, inputs_of
 from examples.click_ranking.criteo.job_test import SERVE
 from tfdist_ext.checkpoint import warm_start
+from tfdist_ext.checkpoint.stores.opening import open_directory
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
@@ -80,15 +81,34 @@ def test_a_day_starts_from_the_rows_and_slots_of_the_previous_one_also_with_a_ne
 
 
 @pytest.mark.full
+def test_a_large_table_is_saved_incrementally_and_forgets_ids(tmp_path):
+    first, second = drift.generate(tmp_path, 2, 1024)
+    gone, kept = sorted(set(drift.sample(1, 1024)[0][38]) - set(drift.sample(2, 1024)[0][38]))[:2]
+    flags = f"--directory {tmp_path} --days {first} {second} --min-count 1 --save-every 1 --forget C25={gone}"
+    tasks.train(tf.distribute.get_strategy(), create_parser("").parse_args(flags.split()))
+    day = journal.read(tmp_path)[1]
+    warm_start(model := build_model(day.tables), tmp_path / day.checkpoints)
+    assert list(model.get_layer("table_C1").contains(tf.constant([f"24:{gone}", f"24:{kept}"]))) == [
+        False,
+        True,
+    ]
+    assert open_directory(tmp_path / day.checkpoints).newest_first()[0].bases
+
+
+@pytest.mark.full
 @pytest.mark.parametrize(("strategy", "num_steps"), [("workers", 32), ("servers", 64)])
 def test_the_job_resumes_trains_only_new_days_and_serves_what_it_measures(strategy, num_steps, tmp_path):
     _, first, second = drift.generate(tmp_path, 3, 32768)
     flags = f"--strategy {strategy} --directory {tmp_path} --capacity 20000 --batch-size 512 --save-every 16"
-    output = run(f"{flags} --days {first} --kill-at-step 20")
+    output = run(f"{flags} --days {first} --kill-at-step 20 --test {second}")
     assert re.findall(r"day (\d): training on .* from step (\d+)", output) == [("1", "0"), ("1", "16")]
-    (tmp_path / "test.tsv").symlink_to(second)
+    files.write(tmp_path / "test.tsv", drift.sample(3, 32768)[0])
     subprocess.run([sys.executable, "-c", SERVE], cwd=tmp_path, check=True, timeout=300)
     served = quality.area_under_curve(*np.load(tmp_path / "served.npy"))
+    exports = re.findall(r"exported to .*: (.*) tables, (.*) MB, AUC (.*)", output)
+    assert [dtype for dtype, _, _ in exports] == ["float32", "float16", "int8"]
+    assert float(exports[0][1]) > float(exports[1][1]) > float(exports[2][1])
+    assert [float(auc) for _, _, auc in exports] == pytest.approx([served] * 3, abs=1e-3)
 
     output = run(f"{flags} --days {first} {second}")
     assert re.findall(r"day (\d): training on .* from step (\d+)", output) == [("2", "0")]
@@ -107,7 +127,7 @@ def test_the_job_resumes_trains_only_new_days_and_serves_what_it_measures(strate
 @pytest.mark.full
 @pytest.mark.parametrize("strategy", ["workers", "servers"])
 def test_a_damaged_day_stops_the_job_with_one_error_and_is_not_recorded(strategy, tmp_path):
-    good, bad = map(pathlib.Path, drift.generate(tmp_path, 2, 512))
+    good, bad = map(pathlib.Path, drift.generate(tmp_path, 2, 512, ".tsv"))
     # The damage is after the examples in which the job looks for new columns, so the evaluation finds it.
     lines = bad.read_text().splitlines(keepends=True) * 40
     bad.write_text("".join([*lines[:-1], "-1" + lines[-1][1:]]))

@@ -37,13 +37,14 @@ def sample(day: int, size: int) -> tuple[list[np.ndarray], np.ndarray]:
     return [(random.logistic(size=size) < logits).astype(int), *counts, *categories], logits
 
 
-def generate(directory: str, num_days: int, size: int) -> list[str]:
+def generate(directory: str, num_days: int, size: int, suffix: str = ".parquet") -> list[str]:
     """Returns the paths of the first days in `directory`, and writes those that do not exist."""
     folder = pathlib.Path(directory).absolute()
     folder.mkdir(parents=True, exist_ok=True)
-    paths = [folder / f"generated-day-{day}.tsv" for day in range(1, num_days + 1)]
+    suffix = ".tsv" if (folder / "generated-day-1.tsv").exists() else suffix
+    paths = [folder / f"generated-day-{day}{suffix}" for day in range(1, num_days + 1)]
     for day, path in enumerate(paths, 1):
         if not path.exists():
-            files.write(path.with_suffix(".partial"), sample(day, size)[0])
-            path.with_suffix(".partial").rename(path)
+            files.write(partial := path.with_stem("partial"), sample(day, size)[0])
+            partial.rename(path)
     return [str(path) for path in paths]

@@ -10,7 +10,7 @@ import numpy as np
 import tensorflow as tf
 
 import tfdist_ext
-from examples.click_ranking.criteo import files, tasks
+from examples.click_ranking.criteo import files, serving, tasks
 from examples.click_ranking.criteo.daily import journal
 from examples.click_ranking.criteo.daily.model import Table, build_model, inputs_of
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState, warm_start
@@ -60,16 +60,19 @@ def _train_day(
     # With the checksum, a day that replaces an unfinished one does not resume from its checkpoints.
     name = f"checkpoints/day-{len(days) + 1}-{zlib.crc32(pattern.encode()):08x}"
     auc = tf.Variable(0.0)
-    # tfdist_ext: a checkpoint has the IDs and their rows, the input position, and here also the AUC.
+    # tfdist_ext: a checkpoint has the IDs and rows that changed, the input position, and here also the AUC.
     state = TrainingState(model, strategy.distribute_datasets_from_function(read_shard), auc=auc)
     manager = TrainingCheckpointManager(
-        state, f"{options.directory}/{name}", save=EverySteps(options.save_every)
+        state, f"{options.directory}/{name}", save=EverySteps(options.save_every), incremental=True
     )
     restored = manager.restore_or_initialize()
     if restored is None and days:
         # tfdist_ext: loads the weights, IDs and optimizer slots by name. A new table stays empty.
         warm_start(model, f"{options.directory}/{days[-1].checkpoints}", slots=True)
         auc.assign(model.evaluate(strategy.distribute_datasets_from_function(read_shard), verbose=0)[1])
+        for table in tables if options.forget else ():
+            # tfdist_ext: erases the rows and optimizer slots of these IDs.
+            model.get_layer(table.name).remove(options.forget)
     if is_chief:
         print(f"day {len(days) + 1}: training on {pattern} from step {state.step}", flush=True)
     callbacks = [manager.keras_callback()]
@@ -102,15 +105,13 @@ def report(days: Sequence[journal.Day]) -> None:
             print(f"{number:3}  {auc:>12}  {name:10}  {columns}")
 
 
-def export(directory: str) -> None:
-    """Writes the model of the last finished day as a SavedModel that takes raw features."""
-    if not (days := journal.read(directory)):
-        raise FileNotFoundError(f"There is no finished day to export in {directory}.")
-    tables = days[-1].tables
-    keras.utils.set_random_seed(1)
-    tasks.export_model(
-        TrainingState(build_model(tables), auc=tf.Variable(0.0)),
-        lambda counts, categories: inputs_of(tables, files.features_of(counts, categories, None)),
-        f"{directory}/{days[-1].checkpoints}",
-        directory,
+def export(options: argparse.Namespace) -> None:
+    """Writes the model of the last finished day as SavedModels that take raw features."""
+    if not (days := journal.read(options.directory)):
+        raise FileNotFoundError(f"There is no finished day to export in {options.directory}.")
+    serving.export(
+        lambda: build_model(days[-1].tables),
+        lambda counts, categories: inputs_of(days[-1].tables, files.features_of(counts, categories, None)),
+        f"{options.directory}/{days[-1].checkpoints}",
+        options,
     )
