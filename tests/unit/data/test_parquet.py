@@ -151,6 +151,7 @@ def test_columns_are_converted_exactly(tmp_path):
         "date": [moment.date()] * 2,
         "price": [decimal.Decimal("1.25")] * 2,
         "key": [1e15, math.nan],
+        "code": pa.array([b"ab", None], pa.binary(2)),
         "vector": [[1, 2], None],
         "nested": [[[1], []], []],
         "points": pa.array([[[1, 2]], []], pa.list_(pa.list_(pa.int8(), 2))),
@@ -163,13 +164,14 @@ def test_columns_are_converted_exactly(tmp_path):
         "vector": tf.TensorSpec([2], tf.float32),
         "points": tf.TensorSpec([None, 2], tf.int8),
     }
-    dataset = parquet(tmp_path, 3, columns, defaults={"key": "none", "vector": 0})
+    dataset = parquet(tmp_path, 3, columns, defaults={"key": "none", "code": "", "vector": 0})
     assert dataset.element_spec["vector"] == tf.TensorSpec([None, 2], tf.float32)
     assert rows_of(dataset) == {
         "time": [86_400_000_005] * 4,
         "date": [86_400_000_000] * 4,
         "price": [1.25] * 4,
         "key": [b"1000000000000000", b"none"] * 2,
+        "code": [b"ab", b""] * 2,
         "vector": [[1, 2], [0, 0]] * 2,
         "nested": [[[1], []], []] * 2,
         "points": [[[1, 2]], []] * 2,

@@ -50,7 +50,9 @@ def converted(array: pa.Array, column: Column, depth: int = 0) -> pa.Array:
     if isinstance(array, pa.DictionaryArray):
         array = array.dictionary_decode()
     if depth == len(column.shape):
-        return _filled(_cast(array, column), column)
+        values = _cast(array, column)
+        # A cast can leave bytes in the place of a null, whereas the decoder does not.
+        return values if values is array and column.default == "" else _filled(values, column)
     if is_list(array.type):
         lengths, values = pc.list_value_length(array).fill_null(0).to_numpy(), array.flatten()
     else:
@@ -120,7 +122,7 @@ def _as_bytes(array: pa.Array) -> pa.Array:
 
 def _filled(array: pa.Array, column: Column) -> pa.Array:
     default = column.default
-    if not array.null_count or default == "":
+    if not array.null_count:
         return array
     if default is None and not types.is_floating(array.type):
         row = None if column.shape else int(_flags(array.is_null()).argmax())

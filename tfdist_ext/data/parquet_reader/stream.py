@@ -57,6 +57,8 @@ class Stream:
         self._stop = self.start + _length(columns)
         for group in self.plan.groups:
             self._window.append(buffers.Buffers([columns.pop(column.name) for column in group], group[0]))
+        # Calls come from several threads, and Arrow's allocator would keep the freed memory of each.
+        pa.default_memory_pool().release_unused()
 
     def _shuffled(self, start: int, stop: int) -> dict[str, pa.Array]:
         order = pa.array(self.plan.permutation(stop - start, self.seed, start // self.plan.window_rows))
