@@ -1,5 +1,7 @@
 """Jobs of both families train on Parquet files like one device, and resume on another number of workers."""
 
+import os
+
 import numpy as np
 import pyarrow.parquet as pq
 import pytest
@@ -75,3 +77,12 @@ def test_the_chief_reports_damage_that_a_worker_finds(size, path, cluster):
         file.write(b"\xff" * 16)
     message = count(cluster, path, size=size)
     assert message.startswith("InvalidArgumentError") and f"Cannot read {path}, rows 1 to 37" in message
+
+
+@pytest.mark.full
+def test_a_job_fails_while_a_file_is_unavailable_and_then_resumes(path, cluster):
+    assert count(cluster, path, size=2, stop_at=4) is None
+    message = count(cluster, path, size=2, hides_file=True)
+    assert message.startswith("UnknownError") and f"{path} does not exist" in message
+    os.rename(f"{path}.hidden", path)
+    check(count(cluster, path, size=2))

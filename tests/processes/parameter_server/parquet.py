@@ -1,5 +1,7 @@
 """What the chief runs to train on a Parquet file that the workers read."""
 
+import os
+
 import tensorflow as tf
 
 import tfdist_ext
@@ -12,12 +14,14 @@ def one_hot(batch):
     return tf.one_hot(batch["id"], NUM_ROWS), tf.cast(batch["id"][:, None], tf.float32)
 
 
-def count(path, directory, size, pids, stop_at=None):
+def count(path, directory, size, pids, stop_at=None, hides_file=False):
     """Returns how often the rows were applied, their mean label, and how many of them the chief has read."""
     model = counting_model(
         strategy_of_all(update_policy=tfdist_ext.Asynchronous()), NUM_ROWS, steps_per_execution=size
     )
     data = tfdist_ext.data.parquet(path, BATCH_SIZE, shuffle=True, shuffle_buffer_size=16).map(one_hot)
+    if hides_file:
+        os.rename(path, f"{path}.hidden")
     read, sizes = Stream.read, []
     Stream.read = lambda self, positions: sizes.append(len(positions)) or read(self, positions)
     try:
