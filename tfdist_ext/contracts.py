@@ -189,7 +189,7 @@ class IndexedRows:
     """The examples of an `IndexedSource`.
 
     Attributes:
-        positions: A dataset with the positions of each batch's examples, which counts its passes with the source.
+        positions: Returns a dataset of the positions of each batch, which counts its passes with the source.
         read: Traces the reading of a batch of `positions`, or of an ascending selection from it.
         batch_size: Examples per batch.
         num_rows: Examples per pass, including a dropped remainder.
@@ -200,7 +200,7 @@ class IndexedRows:
         order: The other settings that select and order the examples, apart from seeds.
     """
 
-    positions: Any
+    positions: Callable[[], Any]
     read: Callable[[Any], Any]
     batch_size: int
     num_rows: int

@@ -16,10 +16,11 @@ def one_hot(batch):
 
 def count(path, directory, size, pids, stop_at=None, hides_file=False):
     """Returns how often the rows were applied, their mean label, and how many of them the chief has read."""
+    # In the first call, the dataset exists before the chief connects to the cluster.
+    data = tfdist_ext.data.parquet(path, BATCH_SIZE, shuffle=True, shuffle_buffer_size=16).map(one_hot)
     model = counting_model(
         strategy_of_all(update_policy=tfdist_ext.Asynchronous()), NUM_ROWS, steps_per_execution=size
     )
-    data = tfdist_ext.data.parquet(path, BATCH_SIZE, shuffle=True, shuffle_buffer_size=16).map(one_hot)
     if hides_file:
         os.rename(path, f"{path}.hidden")
     read, sizes = Stream.read, []

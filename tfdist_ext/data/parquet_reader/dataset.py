@@ -124,7 +124,7 @@ def parquet(
     dataset = starts.map(_plain(lambda *start: read(requests(*start))), synchronous=True)
     dataset.__class__ = _indexed_kind(type(dataset))
     dataset.indexed_rows = contracts.IndexedRows(
-        positions=starts.map(requests, synchronous=True),
+        positions=lambda: starts.map(requests, synchronous=True),
         read=read,
         batch_size=batch_size,
         num_rows=num_rows,

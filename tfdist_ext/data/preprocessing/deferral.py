@@ -163,7 +163,7 @@ def _needs_every_element(name: str) -> str:
 
 def _defer_stage(stage: tf.data.Dataset, rules: Rules) -> Deferred:
     if isinstance(stage, IndexedSource):
-        positions = stage.indexed_rows.positions
+        positions = stage.indexed_rows.positions()
         return Deferred(positions, (), stage, (Deferred(positions, (MapFunction(stage, False),)),))
     name = compat.dataset_type_name(stage)
     if name not in (*_MAPS, *_BATCHES, "_ZipDataset") and not compat.is_positional_stage(stage):
