@@ -1,5 +1,6 @@
 """Generates daily click logs whose IDs appear and expire."""
 
+import importlib.util
 import pathlib
 
 import numpy as np
@@ -41,7 +42,8 @@ def generate(directory: str, num_days: int, size: int, suffix: str = ".parquet")
     """Returns the paths of the first days in `directory`, and writes those that do not exist."""
     folder = pathlib.Path(directory).absolute()
     folder.mkdir(parents=True, exist_ok=True)
-    suffix = ".tsv" if (folder / "generated-day-1.tsv").exists() else suffix
+    if (folder / "generated-day-1.tsv").exists() or importlib.util.find_spec("pyarrow") is None:
+        suffix = ".tsv"
     paths = [folder / f"generated-day-{day}{suffix}" for day in range(1, num_days + 1)]
     for day, path in enumerate(paths, 1):
         if not path.exists():
