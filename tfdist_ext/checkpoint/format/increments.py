@@ -135,8 +135,8 @@ def _with_changes(newest_first: Sequence[_Link], key: str, value: tf.Tensor, sta
             updates.append((rows[is_new] - start, values[is_new]))
     if not is_changed.any():
         return value
+    rows, values = map(np.concatenate, zip(*updates, strict=True))
     with tf.device("/device:CPU:0"):
-        rows, values = (tf.constant(np.concatenate(column)) for column in zip(*updates, strict=True))
-        rows = rows[:, None]
+        indices, changed = tf.constant(rows[:, None]), tf.constant(values)
     with tf.device(value.device):
-        return tf.tensor_scatter_nd_update(value, rows, values)
+        return tf.tensor_scatter_nd_update(value, indices, changed)
