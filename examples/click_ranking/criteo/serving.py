@@ -26,6 +26,7 @@ class RawFeatureModel(keras.Model):
         self.network, self._features_of = network, features_of
 
     def call(self, counts: tf.Tensor, categories: tf.Tensor) -> tf.Tensor:
+        """Returns the click probabilities."""
         return self.network(self._features_of(counts, tf.strings.strip(categories)))
 
 
