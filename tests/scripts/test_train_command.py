@@ -191,6 +191,9 @@ def test_without_turns_all_workers_run_everything(tmp_path):
 
 def test_under_tf_config_it_is_one_task(tmp_path, monkeypatch):
     monkeypatch.delenv("PRELOADED_PYTHON")  # Its processes have their own hash seeds.
+    monkeypatch.setenv(
+        "TF_ENABLE_ONEDNN_OPTS", "0"
+    )  # On some CPUs, TensorFlow announces it at any log level.
     source = """
         from parts import *
         words = list({f"word {number}" for number in range(20)})

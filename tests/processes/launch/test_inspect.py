@@ -175,7 +175,7 @@ def test_a_checkpoint_that_training_deletes_meanwhile_is_left_out(path, capsys, 
             return "state is missing."
         return None
 
-    monkeypatch.setattr(CheckpointDirectory, "check", check)
+    monkeypatch.setattr(CheckpointDirectory, "check_files", check)
     assert inspect.main([path]) == 0
     assert "2 checkpoints" in capsys.readouterr().out
 
