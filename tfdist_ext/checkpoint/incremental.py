@@ -125,7 +125,8 @@ class IncrementalSaves(FullSaves):
         try:
             records = {record.name: record for record in self._directory.records()}
             base = records.get(self._base)
-            problem = "It no longer exists." if base is None else self._directory.look(base)
+            is_listed = base is not None and records.keys() >= set(base.bases)
+            problem = self._directory.look(base) if base and is_listed else "Its chain is incomplete."
         except errors.CheckpointError as error:
             base, problem = None, str(error)
         if base is None or problem is not None:
@@ -133,9 +134,7 @@ class IncrementalSaves(FullSaves):
                 "Writing a full checkpoint, because %s cannot be built on: %s", self._base, problem
             )
             return None
-        return [
-            (name, _variable_bytes(records[name])) for name in (*base.bases, base.name) if name in records
-        ]
+        return [(name, _variable_bytes(records[name])) for name in (*base.bases, base.name)]
 
 
 def _variable_bytes(record: CheckpointRecord) -> int:

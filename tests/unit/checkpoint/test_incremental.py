@@ -139,6 +139,16 @@ def test_a_lost_base_makes_the_next_save_full(tmp_path, caplog):
     assert "Writing a full checkpoint" in caplog.text and "state.index is missing" in caplog.text
 
 
+def test_a_link_that_one_listing_omits_is_not_left_out_of_the_chain(tmp_path):
+    job = Job(tmp_path).save(1, 2, 3)
+    records = job.manager.directory.records
+    answers = iter([[record for record in records() if record.step != 2]])
+    with mock.patch.object(job.manager.directory, "records", lambda: next(answers, None) or records()):
+        job.save(4)
+    assert job.chain_lengths()[4] == 0
+    assert Job(tmp_path).restored_rows() == [1, 2, 3, 4]
+
+
 def test_the_changes_of_a_failed_save_are_in_the_next(tmp_path):
     job = Job(tmp_path).save(1)
     with mock.patch.object(server_tensors, "_save", side_effect=OSError), pytest.raises(CheckpointError):
