@@ -36,7 +36,7 @@ class Selection:
         unusable: The problems of checkpoints by path, shared between searches so that each is reported once.
 
     Attributes:
-        received: Holds the files that were sent to this worker; they are deleted with it.
+        received: Holds the files that this worker downloaded or was sent; they are deleted with it.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class Selection:
         accepts: Callable[[CheckpointRecord], bool] = lambda record: True,
         unusable: dict[str, str] | None = None,
     ):
-        self.received: tempfile.TemporaryDirectory[str] | None = None
+        self.received: object = None if directory.is_local else directory
         self._participants = participants
         self._directory = directory
         self._sees_directory = sees_directory

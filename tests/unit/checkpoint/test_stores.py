@@ -193,6 +193,19 @@ def test_a_writer_leaves_what_another_reader_of_its_process_has_fetched(tmp_path
     assert os.path.isdir(record.path)
 
 
+def test_a_reader_keeps_only_downloads_that_the_store_still_has_and_none_at_its_end(tmp_path):
+    objects, spill = {}, tmp_path / "reader"
+    writer, reader = opened(objects, tmp_path / "writer"), opened(objects, spill)
+    for step in range(1, 6):
+        save(writer, step, "a", b"weights")
+        writer.retain(lambda records: [record.step for record in records[-2:]])
+        assert reader.check(reader.newest_first()[0]) is None
+    assert {path.name for path in spill.glob("*/*")} == {record.name for record in writer.records()}
+    assert len(writer.records()) == 2
+    del reader
+    assert not list(spill.iterdir())
+
+
 def test_a_file_url_is_a_folder(tmp_path):
     assert open_directory(f"file://{tmp_path}/run").path == str(tmp_path / "run")
 

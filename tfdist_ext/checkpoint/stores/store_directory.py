@@ -17,6 +17,7 @@ import functools
 import os
 import shutil
 import tempfile
+import weakref
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
@@ -73,6 +74,7 @@ class StoreDirectory(Directory):
         self._file_system = LocalFileSystem() if file_system is None else file_system
         self._waiting = CheckpointDirectory(spill, file_system=self._file_system)
         self._fetched = fetched_folder(spill)
+        weakref.finalize(self, shutil.rmtree, self._fetched, ignore_errors=True)
         self._manifests: dict[str, CheckpointRecord] = {}
         self._needs_sweep = False
 
@@ -161,7 +163,16 @@ class StoreDirectory(Directory):
         def problem_of(link: CheckpointRecord) -> str | None:
             return self.check_files(self._as_fetched(link) if record.bases else link, deep=deep)
 
+        if not os.path.isdir(record.path):
+            self._discard_expired_copies()
         return self._first_problem(record, problem_of, known)
+
+    def _discard_expired_copies(self) -> None:
+        """Removes the downloads of checkpoints that another process has deleted since."""
+        if os.path.isdir(self._fetched):
+            for name in set(os.listdir(self._fetched)) - {record.name for record in self.records()}:
+                if parse_name(name):
+                    shutil.rmtree(os.path.join(self._fetched, name), ignore_errors=True)
 
     def check_files(self, record: CheckpointRecord, *, deep: bool = False) -> str | None:
         """Fetches a checkpoint and compares its files with its manifest; see `Directory.check_files`."""
