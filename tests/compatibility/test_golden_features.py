@@ -1,4 +1,4 @@
-"""Files that 88a9149 wrote with raw IDs, sharded weights, several phases and `tune` keep their meaning."""
+"""Files that releases wrote with raw IDs, sharded weights, phases, increments and `tune` keep their meaning."""
 
 import json
 import pathlib
@@ -9,26 +9,28 @@ import pytest
 
 from tests import tiers
 from tests.compatibility.test_golden_phases import train_and_note_warnings
+from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.launch.tuning import settings_file
 from tfdist_ext.launch.tuning.settings import Settings, worker_runtime
 
-GOLDEN = pathlib.Path(__file__).parent / "golden/88a9149"
-NUM_WORKERS = {"raw_ids_workers": 2, "sharded_weights": 2, "phases_sharded": 2}
+GOLDEN = pathlib.Path(__file__).parent / "golden"
+RELEASES = tiers.short(["88a9149"], ["88a9149", "0.4.0"])
+NUM_WORKERS = {"raw_ids_workers": 2, "sharded_weights": 2, "phases_sharded": 2, "increments_workers": 2}
 
 
-def resume(pool, function, setup, directory):
+def resume(pool, function, release, setup, directory):
     """Returns the result of each resumed worker, and that of the uninterrupted run."""
-    shutil.copytree(GOLDEN / setup, directory, dirs_exist_ok=True)
+    shutil.copytree(GOLDEN / release / setup, directory, dirs_exist_ok=True)
     results = pool.run(
         function,
         num_workers=NUM_WORKERS.get(setup, 1),
-        fresh=setup == "raw_ids_servers",
+        fresh=setup.endswith("_servers"),
         timeout_seconds=240,
         setup=setup,
         directory=str(directory),
         save_every_steps=100,
     )
-    return results, json.loads((GOLDEN / f"{setup}.json").read_text())
+    return results, json.loads((GOLDEN / release / f"{setup}.json").read_text())
 
 
 def assert_same_training(result, expected):
@@ -45,8 +47,10 @@ def assert_same_training(result, expected):
         ["raw_ids", "raw_ids_workers", "raw_ids_servers", "sharded_weights"],
     ),
 )
-def test_a_resumed_run_matches_the_uninterrupted_run(setup, worker_pool, tmp_path):
-    results, expected = resume(worker_pool, "tests.compatibility.golden_features:train", setup, tmp_path)
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_resumed_run_matches_the_uninterrupted_run(release, setup, worker_pool, tmp_path):
+    program = "tests.compatibility.golden_features:train"
+    results, expected = resume(worker_pool, program, release, setup, tmp_path)
     for result in results:
         assert result["restored_step"] == expected["restored_step"]
         assert result["has_row"] == expected["has_row"]
@@ -54,15 +58,36 @@ def test_a_resumed_run_matches_the_uninterrupted_run(setup, worker_pool, tmp_pat
 
 
 @pytest.mark.parametrize("setup", tiers.short(["phases"], ["phases", "phases_sharded"]))
-def test_the_first_fit_is_skipped_and_the_second_resumes(setup, worker_pool, tmp_path):
-    results, expected = resume(worker_pool, train_and_note_warnings, setup, tmp_path)
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_first_fit_is_skipped_and_the_second_resumes(release, setup, worker_pool, tmp_path):
+    results, expected = resume(worker_pool, train_and_note_warnings, release, setup, tmp_path)
     for result, warnings in results:
         assert_same_training(result, expected)
         assert "step 11 belongs to call 2 of `fit`" in warnings and "not saved" not in warnings
 
 
+@pytest.mark.parametrize(
+    "setup", tiers.short(["increments_workers"], ["increments_workers", "increments_servers"])
+)
+def test_a_chain_of_increments_resumes_within_a_parquet_file(setup, worker_pool, tmp_path):
+    assert len(open_directory(GOLDEN / "0.4.0" / setup).newest_first()[0].bases) == 2
+    program = "tests.compatibility.golden_increments:train"
+    results, expected = resume(worker_pool, program, "0.4.0", setup, tmp_path)
+    for result in results:
+        assert result["restored_step"] == expected["restored_step"]
+        assert result["trained_rows"] == expected["trained_rows"]
+        assert_same_training(result, expected)
+
+
+def test_a_settings_file_for_gpus_keeps_its_values():
+    tuned = settings_file.read(GOLDEN / "0.4.0/tuned.json")
+    assert tuned.settings == Settings(num_workers=2, xla=False, bucket_bytes=2**22)
+    assert worker_runtime(tuned.settings, 0, inherited={}).variables["TFDIST_EXT_XLA"] == "0"
+    assert tuned.adapted(2, 8, ["T4", "T4"]) == (tuned.settings, [])
+
+
 def test_a_settings_file_keeps_its_values():
-    tuned = settings_file.read(GOLDEN / "tuned.json")
+    tuned = settings_file.read(GOLDEN / "88a9149/tuned.json")
     assert tuned.settings == Settings(num_workers=2)
     assert (tuned.num_cpus, tuned.cpus_per_worker) == (2, 1)
     # Its `"xla": false` leaves the choice to Keras, and it was tuned on CPUs.

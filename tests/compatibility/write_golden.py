@@ -14,7 +14,10 @@ STEPS = {"one_device": 11, "two_workers": 11, "parameter_servers": 11, "default_
 PHASES = {"phases": 11, "phases_sharded": 11}
 # From 88a9149 on. A step of `Synchronous()` on two workers covers two batches.
 FEATURES = {"raw_ids": 11, "raw_ids_workers": 11, "raw_ids_servers": 5, "sharded_weights": 11}
-TWO_WORKERS = ("two_workers", "phases_sharded", "raw_ids_workers", "sharded_weights")
+# From 0.4.0 on. Saves are 3 steps apart, so this is the second increment of a chain.
+INCREMENTS = {"increments_workers": 9, "increments_servers": 9}
+PROGRAMS = {"programs": STEPS, "phases": PHASES, "features": FEATURES, "increments": INCREMENTS}
+TWO_WORKERS = ("two_workers", "phases_sharded", "raw_ids_workers", "sharded_weights", "increments_workers")
 
 
 def main() -> None:
@@ -22,8 +25,8 @@ def main() -> None:
     parser.add_argument("release", help="name of the new folder under golden/")
     golden = pathlib.Path(__file__).parent / "golden" / parser.parse_args().release
     with WorkerPool() as pool:
-        for setup, step in (STEPS | PHASES | FEATURES).items():
-            module = "phases" if setup in PHASES else "features" if setup in FEATURES else "programs"
+        for setup, step in (STEPS | PHASES | FEATURES | INCREMENTS).items():
+            (module,) = (name for name, setups in PROGRAMS.items() if setup in setups)
             with tempfile.TemporaryDirectory() as directory:
                 result, *_ = pool.run(
                     f"golden_{module}:train",
@@ -32,12 +35,13 @@ def main() -> None:
                     timeout_seconds=300,
                     setup=setup,
                     directory=directory,
-                    save_every_steps=step,
+                    save_every_steps=3 if setup in INCREMENTS else step,
                 )
                 if result.pop("source_tree") != str(pathlib.Path.cwd()):
                     parser.error("the working directory must be the release, and first on PYTHONPATH")
-                # A restart also reads the final state of the first phase.
-                for kept in (8, step) if setup in PHASES else (step,):
+                # A restart also reads the final state of the first phase, or the earlier links of a chain.
+                earlier = (8,) if setup in PHASES else (3, 6) if setup in INCREMENTS else ()
+                for kept in (*earlier, step):
                     (checkpoint,) = pathlib.Path(directory).glob(f"checkpoint-{kept:010}-*")
                     shutil.copytree(checkpoint, golden / setup / checkpoint.name)
             (golden / f"{setup}.json").write_text(json.dumps({**result, "restored_step": step}) + "\n")
