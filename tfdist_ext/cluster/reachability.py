@@ -209,12 +209,33 @@ def hang_up(address: str) -> None:
     if tunnel.current is not None:
         tunnel.current.hang_up(address)
         return
+    _shut_down(*_places_of(address))
+
+
+def probe_connections(address: str) -> None:
+    """Lets the kernel end those connections to an address that the other host has dropped during an outage.
+
+    A gRPC server drops a connection whose reply stays unacknowledged for 20 seconds. A client that only waits for that
+    reply sends nothing, so without a keepalive it never finds out.
+    """
+    if tunnel.current is not None or sys.platform != "linux":
+        return  # The proxies have their own keepalives.
+    for connection in _connections_to(*_places_of(address)):
+        with contextlib.suppress(OSError):
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            # Linux's largest count, so that a later outage has two hours. Setting the idle time restarts the timer.
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 127)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 60)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 10)
+
+
+def _places_of(address: str) -> tuple[set[object], int]:
     host, port = split_address(address)
     try:
-        places = {info[4][0] for info in socket.getaddrinfo(host, port)}
+        places: set[object] = {info[4][0] for info in socket.getaddrinfo(host, port)}
     except OSError:
         places = set()
-    _shut_down(places | {_last_places.get(address)}, port)
+    return places | {_last_places.get(address)}, port
 
 
 def _hang_up_if_moved(address: str, place: str) -> None:
@@ -227,11 +248,17 @@ def _hang_up_if_moved(address: str, place: str) -> None:
 
 
 def _shut_down(places: Container[object], port: int) -> None:
+    for connection in _connections_to(places, port):
+        with contextlib.suppress(OSError):
+            connection.shutdown(socket.SHUT_RDWR)
+
+
+def _connections_to(places: Container[object], port: int) -> Iterator[socket.socket]:
     for connection in open_sockets():
         with contextlib.suppress(OSError):  # Not connected.
             peer = connection.getpeername()
             if peer[1] == port and peer[0].removeprefix("::ffff:") in places:
-                connection.shutdown(socket.SHUT_RDWR)
+                yield connection
 
 
 def open_sockets() -> Iterator[socket.socket]:

@@ -3,11 +3,12 @@
 The chief and a worker are on one, a worker and the ps on the other.
 """
 
+import signal
 import time
 
 import pytest
 
-from tests.processes.parameter_server.cluster import Cluster
+from tests.processes.parameter_server.cluster import DEADLINE_SECONDS, Cluster
 from tfdist_ext.cluster import ServingExit, Task, environment
 from tfdist_ext.testing import lab
 
@@ -44,7 +45,28 @@ def test_a_link_that_is_cut_for_a_while_costs_no_row_and_none_counts_twice(size,
         time.sleep(seconds)  # The cut.
         assert cluster.is_running()
         hosts.hosts[0].plug()
-        fact, output = cluster.result(), cluster.output()
+        assert_trained_exactly(cluster, seconds)
+
+
+@pytest.mark.full
+@each_size
+def test_a_connection_that_the_server_dropped_during_a_cut_does_not_block_the_chief(size):
+    """The chief's requests are acknowledged before the cut, so no retransmission reveals the loss."""
+    with lab.Lab(2) as hosts, cluster_on(hosts.hosts) as cluster:
+        cluster.begin("train_over_a_link", host=hosts.hosts[0].pid, timeout_seconds=600.0, size=size)
+        cluster.wait_for("in mid-epoch")
+        cluster.signal("ps", 0, signal.SIGSTOP)
+        cluster.wait_for("training waits")
+        hosts.hosts[0].unplug()
+        cluster.signal("ps", 0, signal.SIGCONT)
+        time.sleep(40.0)  # The cut.
+        hosts.hosts[0].plug()
+        assert_trained_exactly(cluster, 40.0)
+
+
+def assert_trained_exactly(cluster, seconds):
+    # The next retransmission can take as long again as the cut.
+    fact, output = cluster.result(DEADLINE_SECONDS + seconds), cluster.output()
     if seconds > 20 and not environment.protects_traffic() and "counts" not in fact:
         # Without a proxy, gRPC has closed the connection of an update that may or may not have been applied.
         assert fact["task"] == "ps:0" and "A connection to a ps broke" in fact["text"], output

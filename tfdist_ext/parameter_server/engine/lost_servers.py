@@ -39,7 +39,10 @@ class LostServers:
     def look(self) -> errors.ParameterServerLostError | None:
         """Asks each whether it answers, says which does not, and returns the error to raise if one is given up."""
         for task, address in self._addresses.items():
-            words = self.account.seen(task, reachability.answers(address), time.monotonic())
+            answers = reachability.answers(address)
+            if answers and task in self.account.given_up(after_seconds=0.0):
+                reachability.probe_connections(address)
+            words = self.account.seen(task, answers, time.monotonic())
             if words is not None:
                 logging.warning("%s", words)
         return self.silent()
