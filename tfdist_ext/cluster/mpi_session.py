@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 # The name of the thread in `checkpoint/workers/background.py`.
 WRITER_THREAD = "checkpoint writer"
 _IDLE_SECONDS = 0.2
-# How long a rank that has failed waits for a silent one, and how long the others leave it to exit first.
+# How long a rank that has failed waits for a silent one, and how long a rank leaves others to exit first.
 _ANSWER_SECONDS, _LINGER_SECONDS = 5.0, 2.0
 _SPIN_SECONDS = 1e-3
 _TRANSFER_SLEEP_SECONDS = 2e-4
@@ -392,8 +392,17 @@ class Session:
         if not has_all_finished:
             self.failure = self.failure or RuntimeError("The program has failed.")
             if result is not None:
-                time.sleep(3 * _IDLE_SECONDS)  # The others may need this rank to complete the last roll call.
+                self._linger(is_cause=True)
             self._leave_unfinalized(code)
+
+    def _linger(self, *, is_cause: bool) -> None:
+        """Lets the others complete the last roll call, and orders the exits so that the job's code is the cause's.
+
+        `mpirun` reports the first rank that exits. `srun` reports the highest code, which can be that with which
+        Open MPI aborts a rank whose peer exits during a call, so there the rank that has failed exits last.
+        """
+        is_under_srun = slurm.is_several_tasks() and not self._is_supervised
+        time.sleep(_LINGER_SECONDS if is_cause == is_under_srun else 3 * _IDLE_SECONDS)
 
     def _leave_unfinalized(self, code: int) -> None:
         """Keeps mpi4py from calling MPI_Finalize at exit, which would wait for all ranks."""
@@ -420,7 +429,7 @@ class Session:
             self._rank,
         )
         if result.activity != Activity.FINISHED:
-            time.sleep(_LINGER_SECONDS)
+            self._linger(is_cause=False)
             if self._aborts:
                 _flush()
                 self.mpi.COMM_WORLD.Abort(result.code)
