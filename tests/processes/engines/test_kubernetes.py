@@ -128,10 +128,10 @@ def restarts(job):
 
 
 def test_a_task_knows_its_uncounted_restarts(job):
-    script = 'echo "free: $TFDIST_EXT_FREE_RESTARTS."; [ -n "$TFDIST_EXT_FREE_RESTARTS" ] || exit 84'
+    script = 'echo "free: $TFDIST_EXT_FREE_RESTARTS."; [ "$TFDIST_EXT_FREE_RESTARTS" = 1 ] || exit 84'
     job.apply("--workers", "1", "--max-restarts", "0", "--", "sh", "-c", script)
     assert job.wait() == {"train-worker": "Complete"}
-    assert job.output() == "free: .\nfree: 1.\n"
+    assert job.output() == "free: 0.\nfree: 1.\n"
 
 
 def test_plain_jobs_fail_after_one_start_timeout_without_their_chief(job, tmp_path):
