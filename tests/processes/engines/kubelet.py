@@ -88,6 +88,10 @@ class Pod:
 
     def start(self):
         self.host.run("mount", "-t", "tmpfs", "tmpfs", "/dev/shm")
+        # A cluster's DNS rejects an unknown name at once. The machine's name server is unreachable from the lab.
+        lookups = self._log.with_suffix(".nsswitch")
+        lookups.write_text("passwd: files\ngroup: files\nhosts: files\n")
+        self.host.run("mount", "--bind", str(lookups), "/etc/nsswitch.conf")
         words = [*self._container["command"], *self._container.get("args", [])]
         with self._log.open("wb") as log:
             self._process = self._run([expand(word, self.variables) for word in words], log)
