@@ -122,7 +122,10 @@ def test_a_killed_worker_returns_to_its_gpu(emulated_gpus, case):
 def test_selftest_observes_the_devices_of_steps(emulated_gpus, launch, num_gpus, expected):
     output = emulated_gpus.run(*SELFTEST, launch=launch, num_gpus=num_gpus).stdout
     assert all(text in output for text in expected), output
-    assert launch == CLUSTER or "WARNING" not in output, output
+    # On some CPUs, TensorFlow announces oneDNN before its logging is set up.
+    assert launch == CLUSTER or "WARNING" not in output.replace("WARNING: All log messages before", ""), (
+        output
+    )
 
 
 @pytest.mark.full
