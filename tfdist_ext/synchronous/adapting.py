@@ -67,7 +67,10 @@ def install() -> None:
 
 
 def _group_of(layer: keras.Layer) -> ProcessGroup | None:
-    return None if fingerprints.is_excluded(layer) else process_groups.latest_group()
+    strategy = tf.distribute.get_strategy() if tf.distribute.has_strategy() else None
+    # A group outlives its strategy, and its leader posts nothing for the models of another kind of strategy.
+    is_foreign = strategy is not None and not isinstance(strategy, tf.distribute.MultiWorkerMirroredStrategy)
+    return None if is_foreign or fingerprints.is_excluded(layer) else process_groups.latest_group()
 
 
 def _of_leader(group: ProcessGroup, key: str, state: Sequence[np.ndarray]) -> Sequence[np.ndarray]:

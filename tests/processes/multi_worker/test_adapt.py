@@ -1,6 +1,7 @@
 """Workers that adapt layers to the same examples in different orders get the leader's state."""
 
 import contextlib
+from unittest import mock
 
 import keras
 import numpy as np
@@ -100,6 +101,21 @@ def test_a_worker_can_adapt_alone_and_different_data_stays_an_error(worker_pool)
     )
     assert means == (1.0, 2.0)
     assert_identical(weights)
+
+
+def adapt_under_another_strategy():
+    group = make_strategy().process_group
+    with (
+        tfdist_ext.MirroredStrategy(["CPU:0"]).scope(),
+        mock.patch.object(type(group), "take_notice", side_effect=AssertionError("Waited for the leader.")),
+    ):
+        layer = keras.layers.Normalization(axis=None)
+        layer.adapt(np.float32([0, 2 + 2 * group.rank]))
+    return float(layer.adapt_mean.numpy())
+
+
+def test_a_worker_does_not_wait_for_the_leader_in_the_scope_of_another_strategy(worker_pool):
+    assert worker_pool.run(adapt_under_another_strategy, timeout_seconds=200) == [1.0, 2.0]
 
 
 def fit_elastic():
