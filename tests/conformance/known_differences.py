@@ -71,6 +71,8 @@ KNOWN = {
             for name in (*NOISE, *RANDOM_IMAGES, *SINGLE_IMAGES)
             if name != "RandomCrop"  # It draws one offset for the batch, which replicas share.
         },
+        # A round computes its step on one replica, which is exact.
+        "RandAugment": [Known("differs", DRAWS, REPLICAS)],
         # From 3.16 on one device knows it.
         **(
             {"RandomElasticTransform": [Known("differs", DISTORTED_ALIKE, is_alike=False)]}

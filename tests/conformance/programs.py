@@ -25,7 +25,9 @@ PROGRAMS = {
     "draws": Draws("layers", {**recipes_images.NOISE, **recipes_images.RANDOM_IMAGES}),
     "mixing": Draws("layers", recipes_images.MIXING),
     "mixing in single precision": Draws("layers", recipes_images.SINGLE_MIXING, floatx="float32"),
-    "draws in single precision": Draws("layers", recipes_images.SINGLE_IMAGES, floatx="float32"),
+    "draws in single precision": Draws(
+        "layers", recipes_images.SINGLE_IMAGES, floatx="float32", items_a_group=1
+    ),
     "losses": Losses("losses", recipes_scores.LOSSES, in_single_precision=("CTC",)),
     "metrics": Metrics("metrics", recipes_scores.METRICS, recipes_scores.OUTPUTS),
     "optimizers": Optimizers("optimizers", recipes_optimizers.OPTIMIZERS),

@@ -59,7 +59,7 @@ def run_job(pool, job, log=lambda text: None):
                 folder=folder,
             )
     except Exception as error:
-        failure = {"error": type(error).__name__, "message": str(error)[:3000], "ours": False}
+        failure = {"error": type(error).__name__, "message": str(error), "ours": False}
         results = [{item: failure for item in job.items}]
     log(f"{time.monotonic() - start:6.1f} s  {job.place}: {job.program}, {len(job.items)} items")
     return results
