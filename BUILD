@@ -454,7 +454,7 @@ unit_test(
         "tests/single_host/__init__.py",
         "tests/single_host/conftest.py",
     ]),
-    deps = [":tfdist_ext"],
+    deps = [":launch"],
 )
 
 unit_test(
@@ -536,6 +536,7 @@ unit_test(
     name = "sharding_test",
     deps = [
         ":layers",
+        ":optimizers",
         ":sharding",
     ],
 )
