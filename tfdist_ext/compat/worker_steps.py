@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import importlib
 import sys
 import threading
 import types
@@ -11,7 +12,6 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import tensorflow as tf
-from keras.src.backend.tensorflow import rnn
 from tensorflow.core.framework import attr_value_pb2
 from tensorflow.python.ops import control_flow_ops, control_flow_util_v2
 
@@ -106,6 +106,8 @@ def asks_for_xla(function: object) -> bool:
 @contextlib.contextmanager
 def avoiding_gpu_only_operations() -> Iterator[None]:
     """Makes Keras' layers use operations that CPUs have too, although some task of the cluster has a GPU."""
+    # In Keras 3.15, the package's attribute `rnn` is a function.
+    rnn = importlib.import_module("keras.src.backend.tensorflow.rnn")
     with contextlib.ExitStack() as stack:
         stack.enter_context(_in_this_thread(rnn, "_is_gpu_available", lambda: False))
         for name in ("nn", "ops.nn"):  # Releases differ.

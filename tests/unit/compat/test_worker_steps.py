@@ -2,10 +2,11 @@
 
 import concurrent.futures
 import contextlib
-
-from keras.src.backend.tensorflow import rnn
+import importlib
 
 from tfdist_ext import compat
+
+rnn = importlib.import_module("keras.src.backend.tensorflow.rnn")
 
 
 def test_overlapping_traces_affect_their_own_threads_and_restore_the_original(monkeypatch):
