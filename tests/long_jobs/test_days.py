@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import gc
 import pathlib
 
 import keras
@@ -227,3 +228,25 @@ def test_other_variables_in_the_pipeline_warn(tmp_path, warnings):
         fit(new_model(), numbers(1), tmp_path, crash_at=2)
     fit(new_model(), numbers(2), tmp_path)
     assert sum("uses other variables" in text for text in warnings) == 1
+
+
+def test_a_failed_fit_does_not_change_the_position_of_the_next_one(tmp_path):
+    model = new_model()
+    state = TrainingState(model, Dataset.from_tensor_slices((values(0)[:, None],) * 2))
+    manager, asked = TrainingCheckpointManager(state, tmp_path, asynchronous=False), []
+
+    def train(on_batch):
+        callback = keras.callbacks.LambdaCallback(on_train_batch_begin=lambda batch, logs: on_batch(batch))
+        model.fit(state.dataset, shuffle=False, verbose=0, callbacks=[manager.keras_callback(), callback])
+
+    def collect(batch):
+        kept.clear()
+        gc.collect()
+        asked.append(state.position.state()["asked"][-1] - state.position.num_batches)
+
+    with pytest.raises(ZeroDivisionError) as failure:
+        train(lambda batch: 1 / (batch - 2))
+    kept = [failure]
+    del failure
+    train(collect)
+    assert set(asked) == {0}

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import math
-import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from tfdist_ext import errors
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.epochs import Epochs, Execution, Reader
+from tfdist_ext.parameter_server.engine.driver import Driver
 from tfdist_ext.parameter_server.engine.leases_of_pass import leases_of
 from tfdist_ext.parameter_server.executions.driver import ExecutionDriver
 from tfdist_ext.parameter_server.step_functions import PredictedBatch
@@ -21,11 +21,10 @@ from tfdist_ext.update_policies import BoundedStaleness, Synchronous
 class WorkerReader(Reader):
     """Hands Keras a `WorkerIterator`, from which the step functions get the workers' results."""
 
-    _epochs: Callable[[], Epochs | None] | None = None
+    _pass: WorkerIterator | None = None
 
     def attach(self, epochs: Epochs) -> None:
         """See `Reader`."""
-        self._epochs = weakref.ref(epochs)
         if isinstance(epochs.dataset, WorkerDataset):
             epochs.dataset.skips_odd_passes = bool(
                 not epochs.steps_per_epoch and epochs.data_adapter.num_batches
@@ -33,19 +32,21 @@ class WorkerReader(Reader):
             _current().on_success.callback(epochs.dataset.open_unread_passes)
 
     def abandon(self) -> None:
-        """Ends the workers' loops after an error, without waiting for the garbage collector. No batch is dropped."""
-        epochs = None if self._epochs is None else self._epochs()
-        data = None if epochs is None else epochs.open_pass
-        if isinstance(data, WorkerIterator) and isinstance(data.source, ExecutionDriver):
+        """Ends the epoch after an error, without dropping a batch.
+
+        The garbage collector would end it at any time, even while another function is being traced.
+        """
+        data = self._pass
+        if data is not None and isinstance(data.source, (Driver, ExecutionDriver)):
             if data.source.is_open_on(data):
                 with contextlib.suppress(errors.ParameterServerLostError):
                     data.source.leave()
 
     def executions(self, epochs: Epochs) -> Iterator[Execution]:
         """See `Reader`."""
-        return (
-            _executions(epochs) if isinstance(epochs.dataset, WorkerDataset) else super().executions(epochs)
-        )
+        if isinstance(epochs.dataset, WorkerDataset):
+            return self._executions(epochs)
+        return super().executions(epochs)
 
     def num_steps(self, epochs: Epochs) -> int | None:
         """See `Reader`. In `fit`, a step is an update and not a batch."""
@@ -53,39 +54,39 @@ class WorkerReader(Reader):
             return super().num_steps(epochs)
         return _num_updates(epochs.dataset) if _current().kind == "fit" else epochs.dataset.num_batches
 
+    def _executions(self, epochs: Epochs) -> Iterator[Execution]:
+        adapter, limit, size = epochs.data_adapter, epochs.steps_per_epoch, epochs.steps_per_execution
+        adapter.on_epoch_begin()
+        data = epochs.open_pass
+        if data is None or not limit or not _has_unread(data, adapter.num_batches):
+            data = epochs.open_pass = iter(epochs.passes())
+        self._pass = data
+        step = first = epochs.first_step
+        # As on one device, the last execution is not cut short.
+        data.max_steps = None if limit is None else math.ceil((limit - first) / size) * size
+        data.next_for_keras = _next_predicted if _current().kind == "predict" else None
+        try:
+            while (limit is None or step < limit) and (step == first or data.source.has_next(data)):
+                yield step, step + size - 1, data
+                step += size
+        finally:
+            if data.source is not None:
+                data.source.close(data)
+        if limit and step < limit:
+            epochs.warn_of_early_end()
+        if not limit and adapter.num_batches:
+            # Keras opens an iterator here that it never reads, and a dataset that reshuffles counts it.
+            iter(epochs.passes())
+        elif limit and (length := adapter.num_batches) and (step >= length or not _has_unread(data, length)):
+            epochs.open_pass = iter(epochs.passes())  # As in Keras, also after the last epoch.
+        epochs.batches_per_pass = epochs.batches_per_pass or step
+        adapter.on_epoch_end()
+
 
 def _current() -> loops.Loop:
     loop = loops.current()
     assert loop is not None
     return loop
-
-
-def _executions(epochs: Epochs) -> Iterator[Execution]:
-    adapter, limit, size = epochs.data_adapter, epochs.steps_per_epoch, epochs.steps_per_execution
-    adapter.on_epoch_begin()
-    data = epochs.open_pass
-    if data is None or not limit or not _has_unread(data, adapter.num_batches):
-        data = epochs.open_pass = iter(epochs.passes())
-    step = first = epochs.first_step
-    # As on one device, the last execution is not cut short.
-    data.max_steps = None if limit is None else math.ceil((limit - first) / size) * size
-    data.next_for_keras = _next_predicted if _current().kind == "predict" else None
-    try:
-        while (limit is None or step < limit) and (step == first or data.source.has_next(data)):
-            yield step, step + size - 1, data
-            step += size
-    finally:
-        if data.source is not None:
-            data.source.close(data)
-    if limit and step < limit:
-        epochs.warn_of_early_end()
-    if not limit and adapter.num_batches:
-        # Keras opens an iterator here that it never reads, and a dataset that reshuffles counts it.
-        iter(epochs.passes())
-    elif limit and (length := adapter.num_batches) and (step >= length or not _has_unread(data, length)):
-        epochs.open_pass = iter(epochs.passes())  # As in Keras, also after the last epoch.
-    epochs.batches_per_pass = epochs.batches_per_pass or step
-    adapter.on_epoch_end()
 
 
 def _has_unread(data: WorkerIterator, length: int | None) -> bool:

@@ -1,5 +1,7 @@
 """Runs on the chief: somebody else has the workers while training has pushes on its way."""
 
+import contextlib
+import gc
 import signal
 
 import keras
@@ -251,3 +253,26 @@ def broken_connections(cluster):
         }  # fmt: skip
 
     return {"before": trained(False), "after": trained(True)}
+
+
+def collected_while_tracing(cluster):
+    """Lets a callback fail when a step is ready, and collects the remains of that `fit` within a `tf.function`."""
+    placed = models.strategy(cluster)
+    model = _counter(placed)
+
+    def fail(batch, logs):
+        if batch == 2:
+            raise InterruptedError
+
+    failing, traced = keras.callbacks.LambdaCallback(on_train_batch_begin=fail), tf.function(gc.collect)
+    gc.collect()
+    gc.disable()
+    try:
+        with contextlib.suppress(InterruptedError):
+            model.fit(models.numbered_rows(_ROWS, 1), verbose=0, callbacks=[failing])
+        is_open = model.train_function._driver._is_open
+        captures = len(traced.get_concrete_function().captured_inputs)
+    finally:
+        gc.enable()
+    model.fit(models.numbered_rows(_ROWS, 1), verbose=0)
+    return {"is_open": is_open, "captures": captures, "applied": sum(_counts(model))}

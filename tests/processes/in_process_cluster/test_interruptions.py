@@ -56,3 +56,8 @@ def test_g12_a_connection_that_breaks_with_several_ps_is_a_typed_error(chief):
     for when, run in chief(programs.broken_connections).items():
         assert run["error"].startswith("ParameterServerLostError") and "checkpoint" in run["error"], when
         assert run["steps"] == run["accounts"] == sum(run["counts"]), when
+
+
+def test_a_failed_fit_leaves_nothing_for_the_garbage_collector_to_run(chief):
+    """Two rows are applied before the failure, and 24 in the next call."""
+    assert chief(programs.collected_while_tracing) == {"is_open": False, "captures": 0, "applied": 26}

@@ -95,7 +95,8 @@ class EpochReading:
         try:
             yield from self._steps(epochs, self.step, self._executions_of(epochs, original))
         finally:
-            if self._executions.is_open:
+            # After an error, the garbage collector gets here, possibly during a later `fit`.
+            if self._executions.is_open and self.position.reading in (None, self):
                 self.position.note_end()
 
     def _executions_of(self, epochs, original):

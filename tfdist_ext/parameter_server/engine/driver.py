@@ -85,6 +85,7 @@ class Driver(Dispatcher):
         self.lock = self._changed
         self._pushes: dict[int, ComputedPush] = {}
         self._ready: Apply | None = None
+        self._attempted: Apply | None = None
         self._epoch = 0
         self._arguments: list = []
         self._data: Any = None
@@ -197,6 +198,7 @@ class Driver(Dispatcher):
                 apply = self._wait_for_step()
             if apply is None:
                 return None
+            self._attempted = apply
             try:
                 with compat.executing_on(self._executor):
                     lost = self._send_all(apply)
@@ -257,7 +259,7 @@ class Driver(Dispatcher):
             if self._ready is not apply:
                 return False
             try:
-                was_applied = self._program.was_applied_on_servers()
+                was_applied = self._attempted is apply and self._program.was_applied_on_servers()
             except tf.errors.OpError:
                 was_applied = False  # The ps are gone, and the variables with them.
             if was_applied:

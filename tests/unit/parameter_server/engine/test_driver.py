@@ -110,6 +110,16 @@ def test_a_pass_that_is_left_in_its_midst_is_read_on():
     assert run.rest() == [["x"], ["y"], ["c"], ["d"], ["e"], ["f"], ["g"]]
 
 
+def test_leaving_with_a_step_that_was_never_sent_does_not_wait_for_a_server():
+    run = Run(BoundedStaleness(0))
+    run.threads.work()
+    assert run.driver.has_next(run.data)
+    run.program.was_applied_on_servers = lambda: pytest.fail("A frozen server would never answer.")
+    run.driver.leave()
+    run.driver.begin(run.data, None)
+    assert run.rest() == [[letter] for letter in LETTERS]
+
+
 def test_with_nobody_there_the_wait_ends_with_who_is_missing():
     run = Run(BoundedStaleness(0), num_workers=1, patience_seconds=0.0)
     run.threads.lose(0)
