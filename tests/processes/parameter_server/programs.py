@@ -362,8 +362,9 @@ def train_while_a_ps_is_stopped(pids, num_rows=40):
 
 def train_and_stop_a_ps(pids, index, patience_seconds, num_rows=400):
     """Stops a ps in mid-epoch for good; returns what `fit` raised."""
-    with mock.patch.dict(os.environ, TFDIST_EXT_UNRESPONSIVE_TIMEOUT_SECONDS=str(patience_seconds)):
-        strategy = tfdist_ext.ParameterServerStrategy()
+    # `mock.patch.dict` would also undo the variables that the strategy sets for TensorFlow.
+    os.environ["TFDIST_EXT_UNRESPONSIVE_TIMEOUT_SECONDS"] = str(patience_seconds)
+    strategy = tfdist_ext.ParameterServerStrategy()
     return _fate_without_a_ps(strategy, num_rows, pids[f"ps:{index}"], signal.SIGSTOP)
 
 
