@@ -230,7 +230,8 @@ def test_other_variables_in_the_pipeline_warn(tmp_path, warnings):
     assert sum("uses other variables" in text for text in warnings) == 1
 
 
-def test_a_failed_fit_does_not_change_the_position_of_the_next_one(tmp_path):
+@pytest.mark.parametrize("collected", ["during", "after"])
+def test_a_failed_fit_does_not_change_the_position_of_the_next_one(collected, tmp_path):
     model = new_model()
     state = TrainingState(model, Dataset.from_tensor_slices((values(0)[:, None],) * 2))
     manager, asked = TrainingCheckpointManager(state, tmp_path, asynchronous=False), []
@@ -248,5 +249,6 @@ def test_a_failed_fit_does_not_change_the_position_of_the_next_one(tmp_path):
         train(lambda batch: 1 / (batch - 2))
     kept = [failure]
     del failure
-    train(collect)
+    train(collect if collected == "during" else lambda batch: None)
+    collect(None)
     assert set(asked) == {0}

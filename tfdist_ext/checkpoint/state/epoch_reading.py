@@ -37,6 +37,8 @@ class EpochReading:
 
     def __init__(self, position: InputPosition, applied: Callable[[], int | None] = lambda: None):
         self.position = position
+        position.num_readings += 1
+        self._number = position.num_readings
         self.step = 0
         self.first_step = 0
         self.on_begin: Any = None
@@ -95,8 +97,8 @@ class EpochReading:
         try:
             yield from self._steps(epochs, self.step, self._executions_of(epochs, original))
         finally:
-            # After an error, the garbage collector gets here, possibly during a later `fit`.
-            if self._executions.is_open and self.position.reading in (None, self):
+            # After an error, the garbage collector gets here, possibly once a later `fit` has begun.
+            if self._executions.is_open and self._number == self.position.num_readings:
                 self.position.note_end()
 
     def _executions_of(self, epochs, original):

@@ -56,6 +56,7 @@ class InputPosition:
         num_batches: Batches taken from the last of them.
         observers: Functions that get each batch that a custom loop takes.
         reading: Set while a `fit` with our callback runs.
+        num_readings: The number of such calls that have begun.
         distributed_by_keras: What the latest Keras loop iterates over, until a `fit` has taken it.
     """
 
@@ -81,6 +82,7 @@ class InputPosition:
         self.num_batches = 0
         self.observers: list[Any] = []
         self.reading: Any = None
+        self.num_readings = 0
         self.distributed_by_keras: Any = None
         self._current_epoch = current_epoch
         self._epoch_of_pass = 0
