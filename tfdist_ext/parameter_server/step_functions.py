@@ -21,6 +21,7 @@ from tfdist_ext.parameter_server.drivers import (
     use_driver,
 )
 from tfdist_ext.parameter_server.engine.driver import Driver
+from tfdist_ext.parameter_server.engine.first_calls import ON_FIRST_PS
 from tfdist_ext.parameter_server.engine.ordered_reader import OrderedReader
 from tfdist_ext.parameter_server.executions.driver import ExecutionDriver
 from tfdist_ext.parameter_server.executions.loops import Loops, why_job_needs_chief, why_step_needs_chief
@@ -260,7 +261,9 @@ class TestFunction:
     def _add(self, buckets):
         program, factor = self._program, tf.constant(1.0)
         with tf.device("/job:ps/replica:0/task:0/device:CPU:0"):
-            outputs = program.apply_function(1, True, False)(factor, [buckets])
+            function = program.apply_function(1, True, False)
+            with ON_FIRST_PS.calling(program):
+                outputs = function(factor, [buckets])
         return program.logs.read(outputs)
 
 

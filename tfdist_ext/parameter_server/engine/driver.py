@@ -20,6 +20,7 @@ from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
 from tfdist_ext.parameter_server.engine.crew import Crew
 from tfdist_ext.parameter_server.engine.dispatcher import POLL_SECONDS, Dispatcher
 from tfdist_ext.parameter_server.engine.evictor import Evictor
+from tfdist_ext.parameter_server.engine.first_calls import ON_FIRST_PS
 from tfdist_ext.parameter_server.engine.half_push import tell_each_other
 from tfdist_ext.parameter_server.engine.interrupts import interrupts_afterwards
 from tfdist_ext.parameter_server.engine.leases_of_pass import leases_of
@@ -350,11 +351,12 @@ class Driver(Dispatcher):
         fresh = all(admitted.staleness == 0 for admitted in apply.pushes)
         damped = apply.factor != 1.0
         tensors = self._merged(pushes) if self._merges else [[*one.buckets, *one.kept] for one in pushes]
-        run = self._program.apply_function(len(tensors), fresh, damped)
+        variant = len(tensors), fresh, damped
+        run = self._program.apply_function(*variant)
         factor = tf.constant(apply.factor, tf.float32) if damped else self._no_factor
         began = time.time()
         with interrupts_afterwards():
-            with self._naming_lost_ps(), tf.device(FIRST_PS):
+            with self._naming_lost_ps(), ON_FIRST_PS.calling(self._program, *variant), tf.device(FIRST_PS):
                 outputs = run(factor, tensors)
             ended = time.time()
             with self._changed:
@@ -375,7 +377,9 @@ class Driver(Dispatcher):
         buckets = pushes[0].buckets
         with self._naming_lost_ps(), tf.device(FIRST_PS):
             for computed in pushes[1:]:
-                buckets = list(self._program.merge(is_on_ps=True)(*buckets, *computed.buckets))
+                merge = self._program.merge(is_on_ps=True)
+                with ON_FIRST_PS.calling(merge):
+                    buckets = list(merge(*buckets, *computed.buckets))
         return [[*buckets, *pushes[0].kept]]
 
     def _note_applied(self, apply: Apply) -> None:

@@ -17,6 +17,7 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import events
+from tfdist_ext.parameter_server.engine.first_calls import ON_FIRST_PS
 from tfdist_ext.parameter_server.engine.push_times import PushTimes
 from tfdist_ext.parameter_server.engine.worker import Worker
 from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
@@ -64,8 +65,9 @@ class ComputedPush:
 
     def send(self, worker: Worker) -> None:
         """Brings it to the ps; blocks as long as the worker does not answer."""
-        with tf.device(FIRST_PS):
-            buckets = list(self.program.send(*self.buckets))
+        function, devices = self.program.send, [bucket.device for bucket in self.buckets]
+        with ON_FIRST_PS.calling(function, *devices), tf.device(FIRST_PS):
+            buckets = list(function(*self.buckets))
         self.buckets, self.is_sent = buckets, True
 
     def send_timed(self, worker: Worker, *, hidden: bool) -> None:

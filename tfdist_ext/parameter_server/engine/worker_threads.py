@@ -23,6 +23,7 @@ from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.cluster.reachability import Listening, answers, hang_up, how_it_listens, listening
 from tfdist_ext.daemon_threads import DaemonThread
 from tfdist_ext.parameter_server.engine.departures import Departures
+from tfdist_ext.parameter_server.engine.first_calls import ON_FIRST_PS
 from tfdist_ext.parameter_server.engine.lost_servers import LostServers
 from tfdist_ext.parameter_server.engine.membership import Do, Failure, Workers
 from tfdist_ext.parameter_server.engine.worker import Job, Owner, Probe, Worker
@@ -380,7 +381,8 @@ class WorkerThreads:
             absent, unaware = self.members.to_leave_out(answering, joining)
             for index in unaware:
                 self.submit(index, Probe())
-            compat.update_cluster(self._server_def, {"worker": absent})
+            with ON_FIRST_PS.forgetting():
+                compat.update_cluster(self._server_def, {"worker": absent})
             then()
 
     # --- told to the owner -------------------------------------------------------------------------------------------

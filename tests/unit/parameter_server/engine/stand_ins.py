@@ -78,6 +78,12 @@ def pass_over(elements, num_shards):
     )
 
 
+class _Text(str):
+    """Stands for a tensor."""
+
+    device = "somewhere"
+
+
 class CountingProgram:
     """Stands for a traced step: a push is the text of its batches, and applying it appends that to `applied`."""
 
@@ -97,7 +103,7 @@ class CountingProgram:
         pass
 
     def compute_batch(self, fed, cached, stream_index, arguments):
-        return [fed]
+        return [_Text(fed)]
 
     def divide(self, outputs):
         return [], outputs, []
@@ -106,10 +112,10 @@ class CountingProgram:
         """Nothing is timed on a worker that is none."""
 
     def join(self, first, second):
-        return [first + second]
+        return [_Text(first + second)]
 
     def merge(self, is_on_ps):
-        return lambda first, second: [first + second]
+        return self.join
 
     def bytes_pulled(self, counts):
         return 1
