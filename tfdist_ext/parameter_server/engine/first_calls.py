@@ -26,8 +26,8 @@ class FirstCalls:
     """Starts calls in order of arrival. A first call runs alone, and all others run concurrently.
 
     Args:
-        longest_seconds: How long a running call can delay others. A call reads the vector in its first and last
-            microseconds, but one that involves a frozen worker does not end.
+        longest_seconds: How long a running call can delay others. A call that involves a frozen worker never ends,
+            so the others start anyway after this time.
     """
 
     def __init__(self, longest_seconds: float = 1.0):
