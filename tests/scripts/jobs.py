@@ -46,7 +46,7 @@ def plain(folder, seed, script, **variables):
     return succeeded(call(folder, [sys.executable, "-c", code], PYTHONHASHSEED="0", **variables))
 
 
-def train_as_tasks(folder, num_workers, *arguments):
+def train_as_tasks(folder, num_workers, *arguments, prefixes=None):
     """Runs `tfdist-ext train` once for each worker of a TF_CONFIG, and returns their codes and output."""
     reserved = ReservedPorts(num_workers)
     cluster = {"worker": [f"127.0.0.1:{port}" for port in reserved.ports]}
@@ -59,7 +59,7 @@ def train_as_tasks(folder, num_workers, *arguments):
             with log.open("w") as output:
                 tasks.append(
                     subprocess.Popen(
-                        [*COMMAND, "train", *arguments],
+                        [*(prefixes[index] if prefixes else ()), *COMMAND, "train", *arguments],
                         cwd=folder,
                         env={**inherited, "TF_CONFIG": config},
                         stdout=output,

@@ -39,15 +39,14 @@ SOURCE = """
             result.append(call())
         except Exception as error:
             result.append(str(error))
-    with open("results", "a") as file:
-        print(json.dumps(result), file=file)
+    print("result:", json.dumps(result))
     """
 
 
 def results(folder, imports, launcher=()):
     folder.mkdir()
-    jobs.succeeded(jobs.call(folder, [*launcher, sys.executable, jobs.write(folder, SOURCE.format(imports))]))
-    return [json.loads(line) for line in (folder / "results").read_text().splitlines()]
+    done = jobs.call(folder, [*launcher, sys.executable, jobs.write(folder, SOURCE.format(imports))])
+    return [json.loads(line.partition("result:")[2]) for line in jobs.succeeded(done).stdout.splitlines()]
 
 
 def test_data_parallel_equals_one_process(tmp_path, preloaded_python):

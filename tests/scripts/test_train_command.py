@@ -11,13 +11,15 @@ from tests.scripts import jobs
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
 MODEL = """
-import json, os, random, sys
+import ctypes, json, os, random, sys
 import keras, numpy as np, tensorflow as tf
 RANK = json.loads(os.environ.get("TF_CONFIG", '{"task": {"index": 0}}'))["task"]["index"]
 x = np.linspace(0, 1, 16, dtype="float32").reshape(8, 2)
 def note(text):
-    with open("notes", "a") as file:
-        print(RANK, text, file=file)
+    # Through the C library, so that the line of every worker arrives.
+    descriptor = ctypes.CDLL(None).open(b"notes", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
+    os.write(descriptor, f"{RANK} {text}\\n".encode())
+    os.close(descriptor)
 def new_model():
     model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
     model.compile("sgd", "mse")
@@ -170,14 +172,6 @@ def test_a_strategy_that_the_script_does_not_use_is_reported(tmp_path):
         """
     done = jobs.succeeded(jobs.train(tmp_path, script(tmp_path, source)))
     assert done.stderr.count("Each task trains a separate model") == 1
-
-
-@pytest.mark.full
-def test_preparation_that_cannot_be_repeated_is_explained(tmp_path):
-    done = jobs.train(tmp_path, script(tmp_path, "from parts import *\nopen('once', 'x')\nfit(new_model())"))
-    lines = done.stderr.splitlines()
-    assert done.returncode == 1 and "failed when worker:1 repeated it" in done.stderr
-    assert "FileExistsError" in lines[-1] and len(lines) <= 30
 
 
 @pytest.mark.full

@@ -11,6 +11,7 @@ import contextlib
 import os
 import pathlib
 import re
+import time
 from collections.abc import Sequence
 
 from absl import logging
@@ -20,6 +21,7 @@ from tfdist_ext.cluster import environment
 REGROUP = "regroup"
 RESTART = "restart"
 FINISHED = "finished"
+START_FILE = "started"
 # A worker that becomes the leader writes this to standard output, so that the launcher switches at the right byte.
 LEADER_MARK = b"\x1b]tfdist-ext;leader\x07"
 _RANGE = re.compile(r"(\d+):(\d+)", re.ASCII)
@@ -55,6 +57,14 @@ def requested() -> tuple[int, int] | None:
     """
     text = (environment.variable(environment.ELASTIC) or "").strip()
     return parse_range(text, environment.ELASTIC) if text else None
+
+
+def started_at() -> float:
+    """Returns when the launcher started, in Unix seconds; without a launcher, the present time."""
+    if path := environment.variable(environment.ELASTIC_MODE_FILE):
+        with contextlib.suppress(OSError, ValueError):
+            return float(pathlib.Path(path).with_name(START_FILE).read_text())
+    return time.time()
 
 
 def announce(mode: str) -> None:

@@ -128,6 +128,7 @@ from tfdist_ext.compat.failures import (
     server_in,
     server_that_forgot,
 )
+from tfdist_ext.compat.file_functions import CheckpointSaver, file_operations, summary_operations, wrap_gfile
 from tfdist_ext.compat.functions import inlined
 from tfdist_ext.compat.graphs import (
     OPERATION_MODULES,

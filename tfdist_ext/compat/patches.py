@@ -23,12 +23,14 @@ from keras.src.random import seed_generator
 from keras.src.trainers.compile_utils import CompileLoss
 from keras.src.trainers.data_adapters import py_dataset_adapter
 from keras.src.trainers.data_adapters.array_data_adapter import ArrayDataAdapter
+from tensorflow.python.checkpoint import functional_saver
 from tensorflow.python.data.ops import interleave_op
 from tensorflow.python.eager import context as eager_context
 from tensorflow.python.eager.polymorphic_function import function_context
 from tensorflow.python.framework import auto_control_deps, constant_op, ops
 from tensorflow.python.framework import function as framework_function
-from tensorflow.python.ops import gen_math_ops
+from tensorflow.python.lib.io import file_io
+from tensorflow.python.ops import gen_io_ops, gen_math_ops, gen_summary_ops
 from tensorflow.python.ops.ragged import ragged_math_ops
 from tensorflow.python.saved_model import load as saved_model_loading
 
@@ -106,6 +108,7 @@ _CONFIGURED = (
 _DISTRIBUTED = "Keras ignores a distribution on TensorFlow. Importing this package wraps the entry points."
 _DOWNLOADED = "Several tasks may download to one path. In a cluster, importing this package wraps it."
 _ADAPTED = "Workers that adapt to the same examples in different orders get the same state."
+_ONCE = "A script that several workers run changes its files once."
 _PLACED = "The devices of operations are chosen while a function is traced."
 
 TABLE: tuple[Patch, ...] = (
@@ -269,6 +272,21 @@ TABLE: tuple[Patch, ...] = (
         distribution_lib, "global_state", NO_FUNCTION, "`set_distribution` enters the scope of a strategy.",
         uses="set_global_attribute",
     ),
+    Patch(
+        file_io, "_pywrap_file_io", NO_FUNCTION, _ONCE,
+        uses="BufferedInputStream CopyFile CreateDir DeleteFile DeleteRecursively FileExists GetChildren "
+        "GetMatchingFiles IsDirectory RecursivelyCreateDir RenameFile Stat WritableFile",
+    ),
+    *_all(gen_io_ops, "read_file write_file", "filename, ...", _ONCE),
+    Patch(tf.io, "write_file", "filename, ...", _ONCE),
+    Patch(tf.io.TFRecordWriter, "__init__", "self, path, ...", _ONCE),
+    Patch(gen_summary_ops, "create_summary_file_writer", "writer, logdir, ...", _ONCE),
+    Patch(functional_saver.MultiDeviceSaver, "save", "self, file_prefix, ...", _ONCE),
+    Patch(tf.train.Checkpoint, "read", "self, save_path, ...", _ONCE),
+    Patch(tf.data.Dataset, "save", "self, path, ...", _ONCE),
+    Patch(tf.data.Dataset, "cache", "self, filename, ...", _ONCE),
+    Patch(tf.data.TFRecordDataset, "__init__", "self, filenames, ...", _ONCE),
+    Patch(tf.data.TextLineDataset, "__init__", "self, filenames, ...", _ONCE),
     # --- Placement ---
     Patch(function_context, "make_function_context", "scope_type", _PLACED),
     Patch(ops.Graph, "_create_op_helper", "self, op, ...", _PLACED),

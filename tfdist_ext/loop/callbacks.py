@@ -84,7 +84,10 @@ class LoopCallbacks(keras.callbacks.CallbackList):
         """See `Participant.epoch_begins`."""
         for participant in self._loop.participants:
             participant.epoch_begins(epoch)
-        self._inner.on_epoch_begin(epoch, *args, **kwargs)
+        with contextlib.ExitStack() as stack:
+            for participant in self._loop.participants:
+                stack.enter_context(participant.beginning_epoch())
+            self._inner.on_epoch_begin(epoch, *args, **kwargs)
 
     def on_train_batch_begin(self, batch: int, *args: Any, **kwargs: Any) -> None:
         """See `Participant.step_begins`."""

@@ -27,6 +27,8 @@ class Stage(enum.IntEnum):
     """Sets up the strategy for the loop, and gives failures their types."""
     OUTPUT = enum.auto()
     """Controls what the callbacks write."""
+    CALLBACKS = enum.auto()
+    """Lets the workers of a script take turns in the callbacks, and in nothing else."""
 
 
 class Participant:
@@ -50,6 +52,10 @@ class Participant:
 
     def epoch_begins(self, epoch: int) -> None:
         """Runs before the callbacks' `on_epoch_begin`."""
+
+    def beginning_epoch(self) -> AbstractContextManager[object]:
+        """Returns a context for the callbacks' `on_epoch_begin`, which is entered after every `epoch_begins`."""
+        return contextlib.nullcontext()
 
     def step_begins(self, step: int) -> None:
         """Runs before the callbacks' `on_train_batch_begin`."""

@@ -115,6 +115,8 @@ def _distribute() -> bool:
 
 
 def _let_others_finish(turns: Turns) -> None:
-    if "last_value" not in vars(sys):
+    if "last_value" in vars(sys):
+        turns.explain(vars(sys)["last_value"])
+    elif not turns.files.scratch.is_child:
         with contextlib.suppress(errors.CollectiveError):
             turns.stop()

@@ -98,12 +98,8 @@ class Task:
             raise
         except BaseException as error:
             self._exit_code = 130 if isinstance(error, KeyboardInterrupt) else 1
-            if turns is not None and turns.is_repeating and isinstance(error, Exception):
-                logging.error(
-                    "The leader ran the following code without an error, and it failed when %s repeated it. "
-                    "Preparation must tolerate its own results; see docs/guides/scripts.md.",
-                    self._cluster.task,
-                )
+            if turns is not None:
+                turns.explain(error)
             raise
         whole = self._whole
         if whole is not None and whole.is_in_scope and whole.is_distributed and not whole.has_run_a_loop:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 
-def next_ranks(hosts: Sequence[str], done: Collection[int], has_settled: bool) -> list[int]:
+def next_ranks(hosts: Sequence[object], done: Collection[int], has_settled: bool) -> list[int]:
     """Returns the workers that may run at the same time; none once all are done.
 
     Workers run one at a time, the leader first, until one of them changes no file. The others then need not wait for
     each other, except that a host may have its own disk, which its first worker prepares alone.
 
     Args:
-        hosts: The host of each worker, by rank.
+        hosts: A value for each worker, by rank, which is equal for those that share all disks.
         done: The workers that have run the stretch.
         has_settled: Whether one of them changed no file.
 

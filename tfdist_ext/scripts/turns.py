@@ -1,127 +1,224 @@
-"""Lets synchronous workers take turns in the code of a script, so that its file changes do not race.
+"""Lets synchronous workers take turns in the code of a script, so that it changes its files once.
 
 A stretch is the code between two collectives outside Keras loops. The leader runs it while the others wait. Then they
 run it, in the order of `turn_order`, and all meet for the collective. Having submitted that, they wait again.
+The callbacks of an epoch are a stretch too, in which a worker waits only once it uses a file.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import functools
+import hashlib
 import json
-import socket
+import pathlib
+import sys
 import threading
+import time
+import traceback
 from collections.abc import Iterator
 from typing import Any
+
+from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.collectives.future import StreamAbandoned
 from tfdist_ext.scripts import turn_order
-from tfdist_ext.scripts.file_changes import FileChanges
+from tfdist_ext.scripts.files import call_sites, installation, transfer
+from tfdist_ext.scripts.files.disks import Disks
+from tfdist_ext.scripts.files.outcomes import Outcome
+from tfdist_ext.scripts.files.recording import Record
+from tfdist_ext.scripts.files.scratch import Scratch
+from tfdist_ext.scripts.files.view import REMEDY, View, observing
+from tfdist_ext.synchronous import leader_first
 
 # A lost worker is noticed at once; this bounds only a script that hangs.
 TIMEOUT_SECONDS = 24 * 3600.0
+NOTICE_SECONDS = 60.0
 _EXIT_SECONDS = 60.0
+_LATE_POST_SECONDS = 10.0
 _STREAM, _ORDERED_STREAM = "turns", "step"
 
 
 class Turns:
-    """One worker's part. It observes the operations of the group; see `OperationObserver`.
+    """One worker's part. It observes the operations of the group, and is the `Peers` of its files.
 
     Args:
         group: The workers.
+
+    Attributes:
+        files: This worker's files.
+        is_in_callbacks: Whether `in_callbacks` is running.
     """
 
     def __init__(self, group: ProcessGroup):
         self._group = group
         self._lock = threading.RLock()
-        self._num_loops = 0
-        self._is_apart = self._is_over = False
-        self._files = FileChanges(notices_writes=group.size > 2)
-        names = group.all_gather_bytes(socket.gethostname().encode(), name="hosts", stream=_STREAM)
-        self._hosts = [name.decode() for name in names]
+        self._is_in_loop = self.is_in_callbacks = False
+        self._is_apart = self._is_pending = self._is_over = self._has_settled = False
         self._running: list[int] = []
         self._done: set[int] = set()
-        self._has_settled = False
-        self._calls_of_leader: list[str] = []
+        self._records: dict[int, Record] = {}
+        self._began_at, self._written_bytes = time.monotonic(), _written_bytes()
+        self.files = View(Disks.discover(group.rank, self._gather), Scratch(), self)
+        installation.install(self.files)
+        atexit.register(self.files.close)
+        leader_first.contexts.append(functools.partial(self.files.within, "direct"))
         group.observers.append(self)
-
-    @property
-    def is_repeating(self) -> bool:
-        """Whether this worker is running code that the leader has run already."""
-        return self._is_apart and self._group.rank > 0
 
     def part(self) -> None:
         """Starts a stretch, and returns when it is this worker's turn. All workers call it at the same point."""
         with self._lock:
-            if self._is_over or self._is_apart or self._num_loops:
+            if self._is_over or self._is_apart or self._is_in_loop:
                 return
-            self._is_apart, self._running, self._done, self._has_settled = True, [0], set(), False
-            self._calls_of_leader = []
-            while self._is_apart and self._group.rank not in self._running:
-                self._exchange({})
-            if self._is_apart:
-                self._files.begin(self._calls_of_leader)
+            self._is_apart = self._is_pending = True
+            self._running, self._done, self._has_settled = [0], set(), False
+            # Native code finds private directories only during the turn.
+            if not (self.is_in_callbacks and self._group.rank) or self.files.overlay:
+                self.await_turn()
+
+    def await_turn(self) -> None:
+        """See `Peers`."""
+        if not self._is_pending:
+            return
+        with self._lock, observing(False):
+            try:
+                while self._is_pending and self._is_apart and self._group.rank not in self._running:
+                    self._exchange({})
+                if self._is_pending and self._is_apart:
+                    self.files.begin(self._records, is_alone=len(self._running) == 1)
+                    self._began_at = time.monotonic()
+                    self._written_bytes = _written_bytes() if self._group.size > 2 else None
+            finally:
+                self._is_pending = False
 
     def meet(self) -> None:
         """Ends this worker's turn, if it has one, and returns when all workers have had theirs."""
-        with self._lock:
+        with self._lock, observing(False):
+            self.await_turn()
             if not self._is_apart:
                 return
-            changed, calls = self._files.has_changes(), self._files.end()
-            self._exchange({"changed": changed, "calls": [] if self._group.rank else calls})
+            has_written = self._written_bytes is None or self._written_bytes != _written_bytes()
+            record, seconds = self.files.end(), time.monotonic() - self._began_at
+            report: dict[str, Any] = {"changed": bool(has_written or record or self.files.overlay)}
+            if record is not None:
+                report.update(record=record, sizes=transfer.needed_elsewhere(self.files, record))
+            self._exchange(report)
             while self._is_apart:
-                self._exchange({})
+                self._exchange({}, seconds)
+            self._records = {}
+            self.files.recorder.versions.clear()
 
-    def _exchange(self, own: dict[str, Any]) -> None:
+    def _exchange(self, own: dict[str, Any], expected_seconds: float = 0.0) -> None:
         """Waits for the reports of the workers whose turn it is."""
         self._is_apart = False  # Also if this raises.
         try:
-            reports = self._gather(own)
+            reports = self._gather(own, expected_seconds)
         except StreamAbandoned:
             self._is_over = True
             return
         if self._group.rank and "exit" in reports[0]:
             self._follow_exit(reports[0]["exit"])
-        self._calls_of_leader = reports[0].get("calls", self._calls_of_leader)
+        for rank, report in enumerate(reports):
+            if "record" in report:
+                self._records[rank] = report["record"]
+                broadcast = functools.partial(self._broadcast, rank)
+                transfer.distribute(self.files, rank, report["record"], report["sizes"], broadcast)
         self._has_settled |= any(report.get("changed") is False for report in reports)
         self._done.update(self._running)
-        self._running = turn_order.next_ranks(self._hosts, self._done, self._has_settled)
+        self._running = turn_order.next_ranks(self.files.disks.groups, self._done, self._has_settled)
         self._is_apart = bool(self._running)
 
-    def _gather(self, own: dict[str, Any]) -> list[dict[str, Any]]:
+    def _broadcast(self, rank: int, data: bytes) -> bytes:
+        return self._group.all_gather_bytes(data, name="script/files", stream=_STREAM)[rank]
+
+    def _gather(self, own: Any, expected_seconds: float = 0.0) -> list[Any]:
         future = self._group.submit_all_gather_bytes(
             json.dumps(own).encode(), name="script", stream=_STREAM, timeout_seconds=TIMEOUT_SECONDS
         )
+        began_at, seconds = time.monotonic(), NOTICE_SECONDS + expected_seconds
+        # One worker reports for all that wait.
+        while self._running and self._group.rank == int(0 in self._running) and not future.done():
+            with contextlib.suppress(errors.CollectiveError):
+                future.result(seconds)
+            if not future.done():
+                self._report_wait(time.monotonic() - began_at)
+                seconds *= 4
         return [json.loads(report) for report in future.result()]
+
+    def _report_wait(self, seconds: float) -> None:
+        names, line = self._group.task_names, call_sites.line_in(traceback.walk_stack(sys._getframe()))
+        if self._group.rank:
+            reason = f"runs the script {f'after {line} ' if line else ''}first."
+        else:
+            reason = (
+                f"repeats the script up to {line or 'here'}. That code may be blocked by something that the leader "
+                "holds, such as a lock in a database; see docs/guides/scripts.md#other-side-effects."
+            )
+        awaited = " or ".join(names[rank] for rank in self._running[:8])
+        logging.warning(
+            "%s has waited %.0f s for %s, which %s", names[self._group.rank], seconds, awaited, reason
+        )
+
+    def post(self, key: str, outcome: Outcome | None) -> None:
+        """See `Peers`."""
+        self._group.post_notice(_notice_key(key), json.dumps(outcome).encode())
+
+    def take(self, key: str) -> Outcome | None:
+        """See `Peers`. A third worker that has gone on ends a wait, although the notice may be in flight."""
+        payload = self._group.take_notice(_notice_key(key), TIMEOUT_SECONDS)
+        deadline = time.monotonic() + _LATE_POST_SECONDS
+        while payload is None and time.monotonic() < deadline:
+            time.sleep(0.01)
+            payload = self._group.take_notice(_notice_key(key), 0)
+        return None if payload is None else json.loads(payload)
 
     @contextlib.contextmanager
     def together(self) -> Iterator[None]:
         """Runs a Keras loop on all workers at once. If it raises, they stay together until their next collective."""
         with self._lock:
             self.meet()
-            self._num_loops += 1
+            was_in_loop, self._is_in_loop = self._is_in_loop, True
         try:
-            yield
+            with self.files.within("loop"):
+                yield
         finally:
-            with self._lock:
-                self._num_loops -= 1
+            self._is_in_loop = was_in_loop
         self.part()
+
+    @contextlib.contextmanager
+    def in_callbacks(self) -> Iterator[None]:
+        """Takes turns within `together`."""
+        self._is_in_loop, self.is_in_callbacks = False, True
+        try:
+            self.part()
+            yield
+        except BaseException:
+            # All workers may have raised, to stop a trial for example, and the script may continue.
+            with contextlib.suppress(errors.TfdistError):
+                self.meet()
+            raise
+        else:
+            self.meet()
+        finally:
+            self._is_in_loop, self.is_in_callbacks = True, False
 
     def submitting(self, stream: str) -> None:
         """See `OperationObserver`. Background threads use other streams, and do not end a turn."""
-        if self._is_apart and stream != _STREAM:
+        if (self._is_apart or self._is_pending) and stream != _STREAM:
             if stream == _ORDERED_STREAM or threading.current_thread() is threading.main_thread():
                 self.meet()
 
     def submitted(self, stream: str) -> None:
         """See `OperationObserver`. Only this stream has the same order on all workers."""
-        if stream == _ORDERED_STREAM and not self._num_loops:
+        if stream == _ORDERED_STREAM and not self._is_in_loop:
             self.part()
 
     def bypassing(self) -> None:
         """See `OperationObserver`."""
-        if not self._num_loops:
+        if not self._is_in_loop:
             self.stop()
 
     def stop(self) -> None:
@@ -132,17 +229,45 @@ class Turns:
                 self._is_over = True
                 self._group.abandon(_STREAM)
 
+    def explain(self, error: BaseException) -> None:
+        """Logs the line and the remedy if an uncaught error comes from code that the leader has run already."""
+        if (
+            self._is_apart
+            and self._group.rank
+            and not isinstance(error, (errors.TfdistError, KeyboardInterrupt))
+        ):
+            logging.error(
+                "The leader ran %s without an error, and it failed when %s repeated it. %s",
+                call_sites.line_in(list(traceback.walk_tb(error.__traceback__))[::-1]) or "this code",
+                self._group.task_names[self._group.rank],
+                REMEDY,
+            )
+
     def exit(self, code: int) -> None:
         """Makes the other workers exit with the leader's code, without running the last stretch."""
         with self._lock, contextlib.suppress(errors.CollectiveError):
-            if self._is_apart and not self._group.rank:
+            if self._is_apart and not self._group.rank and not self.files.scratch.is_child:
                 self._is_apart, self._is_over = False, True
                 self._gather({"exit": code})
 
     def _follow_exit(self, code: int) -> None:
-        self._is_over = True
+        self._is_over, self._is_pending = True, False
         if code:
             # A launcher may kill all tasks at the first failure. This raises once the leader has left.
             with contextlib.suppress(errors.CollectiveError):
                 self._group.barrier("exit", _STREAM, _EXIT_SECONDS)
-        compat.exit_without_unwinding(code)
+        with self.files.within("leaving"), observing(True):
+            compat.exit_without_unwinding(code)
+
+
+def _notice_key(key: str) -> str:
+    return f"script/{hashlib.blake2b(ascii(key).encode(), digest_size=16).hexdigest()}"
+
+
+def _written_bytes() -> int | None:
+    """Returns what the process has written to storage, which includes native code; None if unknown."""
+    try:
+        lines = pathlib.Path("/proc/self/io").read_text().splitlines()
+    except OSError:
+        return None
+    return next((int(line.split()[1]) for line in lines if line.startswith("write_bytes:")), None)

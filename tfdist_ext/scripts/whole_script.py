@@ -6,6 +6,7 @@ import contextlib
 import functools
 import hashlib
 import os
+import sys
 from collections.abc import Iterator, Sequence
 
 import keras
@@ -13,15 +14,18 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.cluster import environment, file_locks
+from tfdist_ext.cluster import elastic_launch, environment, file_locks
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.contracts import savable
 from tfdist_ext.keras_seams import hooks, optimizers, trainer
 from tfdist_ext.loop import loop as loops
-from tfdist_ext.loop.participant import Participant, Stage
+from tfdist_ext.loop.participant import Logs, Participant, Stage
 from tfdist_ext.scripts import leaders_arrays
+from tfdist_ext.scripts.files.elastic_guard import ElasticGuard
+from tfdist_ext.scripts.fork_guard import ForkGuard
 from tfdist_ext.scripts.seeds import SharedRandomness
 from tfdist_ext.scripts.turns import Turns
+from tfdist_ext.synchronous import leader_first
 from tfdist_ext.synchronous.gradients.routes import Occurrences
 
 PORTING_GUIDE = "docs/guides/synchronous-training.md#custom-training-loops"
@@ -59,11 +63,18 @@ class WholeScript:
         self._scope: contextlib.AbstractContextManager[object] | None = None
         self._has_handed_over = False
         self._preparing = contextlib.ExitStack()
+        self._forks = ForkGuard(strategy)
         if group is not None:
+            group.observers.insert(0, self._forks)
             strategy.extended.follows_leaders_input = True
             leaders_arrays.use_in_predictions(strategy, group)
         if hooks.is_synchronous(strategy) and self.is_distributed:
             strategy.extended.added_routes = [Occurrences(strategy.extended.gather_rows)]
+        self._guard: ElasticGuard | None = None
+        if takes_turns and _is_elastic(strategy):
+            self._guard = ElasticGuard(lambda: strategy.is_leader, elastic_launch.started_at())
+            leader_first.contexts.append(self._guard.suspended)
+            sys.addaudithook(self._guard.audit)
         current = self
         compat.around_graph_resets(self._outside_of_scope)
         compat.before_new_strategies(self._hand_over)
@@ -100,6 +111,7 @@ class WholeScript:
         """Undoes `enter_scope`."""
         scope, self._scope = self._scope, None
         if scope is not None:
+            self._forks.check()
             scope.__exit__(None, None, None)
 
     @contextlib.contextmanager
@@ -123,6 +135,7 @@ class WholeScript:
         self.randomness.close()
         if self.turns is not None:
             self.turns.stop()
+            self.turns.files.state.put("direct", True)
         if self.is_distributed:
             logging.warning(
                 "The script creates its own strategy, which is used from here on. All workers still share one random "
@@ -130,11 +143,18 @@ class WholeScript:
             )
 
     def _participants(self, loop: loops.Loop) -> Sequence[Participant]:
-        if loop.strategy is not self.strategy or any(loops.running(self.strategy)):
+        if loop.strategy is not self.strategy:
             return ()
+        self._forks.check()
+        if any(loops.running(self.strategy)):
+            is_in_callback = self.turns is not None and self.turns.is_in_callbacks
+            return [_Together(self, aligns=False)] if is_in_callback else ()
         self.has_run_a_loop = True
         self._preparing.close()
-        return [_Together(self, aligns=not loop.kind.endswith("_on_batch"))]
+        if self._guard is not None:
+            self._guard.end_preparation()
+        together = _Together(self, aligns=not loop.kind.endswith("_on_batch"))
+        return [together, _Callbacks(self.turns)] if self.turns and loop.kind == "fit" else [together]
 
     def _reject_training_loop(self, variables: Sequence[keras.Variable]) -> None:
         if not (self.is_in_scope and self.is_distributed) or next(loops.running(), None) is not None:
@@ -160,6 +180,29 @@ class _Together(Participant):
             yield
             if self._aligns:
                 self._script.randomness.align()
+
+
+class _Callbacks(Participant):
+    """Takes turns in the callbacks of `fit`, except in those of a batch."""
+
+    stage = Stage.CALLBACKS
+
+    def __init__(self, turns: Turns):
+        self._turns = turns
+
+    def beginning(self) -> contextlib.AbstractContextManager[None]:
+        return self._turns.in_callbacks()
+
+    def beginning_epoch(self) -> contextlib.AbstractContextManager[None]:
+        return self._turns.in_callbacks()
+
+    def ending_epoch(self, epoch: int, logs: Logs) -> contextlib.AbstractContextManager[None]:
+        return self._turns.in_callbacks()
+
+    @contextlib.contextmanager
+    def ending(self, logs: Logs) -> Iterator[Logs]:
+        with self._turns.in_callbacks():
+            yield logs
 
 
 def _is_elastic(strategy: tf.distribute.Strategy) -> bool:

@@ -6,7 +6,7 @@ import contextlib
 import functools
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NoReturn
 
 from tfdist_ext import compat, errors
@@ -19,6 +19,8 @@ from tfdist_ext.loop.loop import Loop
 
 _NAME = "leader_first"
 _thread: threading.Thread | None = None
+# Each returns a context for a worker's run of a block.
+contexts: list[Callable[[], contextlib.AbstractContextManager[None]]] = []
 
 
 @contextlib.contextmanager
@@ -75,7 +77,10 @@ def _alone(group: ProcessGroup | None) -> Iterator[None]:
     _thread = threading.current_thread()
     observers.insert(0, guard)
     try:
-        yield
+        with contextlib.ExitStack() as stack:
+            for context in contexts:
+                stack.enter_context(context())
+            yield
     finally:
         _thread = None
         observers.remove(guard)

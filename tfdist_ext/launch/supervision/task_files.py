@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import pathlib
+import time
 
 from tfdist_ext.cluster import completion, elastic_launch, environment
+
+_STARTED_AT = time.time()
 
 
 class TaskFiles:
@@ -17,6 +20,7 @@ class TaskFiles:
     def __init__(self, folder: pathlib.Path):
         folder.mkdir(parents=True, exist_ok=True)
         self._mode, self._finished = folder / "mode", folder / "finished"
+        (folder / elastic_launch.START_FILE).write_text(str(_STARTED_AT))
 
     def variables(self) -> dict[str, str]:
         """Returns the environment variables that name the files."""

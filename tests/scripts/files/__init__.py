@@ -1,0 +1,1 @@
+"""A script that several workers run changes its files once."""

@@ -1,0 +1,116 @@
+"""Stops an elastic worker before it repeats a destructive step.
+
+Elastic workers join at any time and any of them can be lost, so all of them work on the real files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from absl import logging
+
+from tfdist_ext.scripts.files import call_sites, paths
+from tfdist_ext.scripts.files.call_sites import Site
+from tfdist_ext.scripts.files.view import UnrepeatableError
+
+_REMOVALS = ("os.remove", "os.rename", "shutil.rmtree")
+_COMMANDS = ("os.system", "subprocess.Popen")
+_TEMPORARIES = ("tempfile.mkdtemp", "tempfile.mkstemp")
+_EVENTS = frozenset(["open", *_REMOVALS, *_COMMANDS, *_TEMPORARIES])
+_REMEDY = (
+    "Run the step only `if tf.distribute.get_strategy().is_leader`, or before the first `fit` in `leader_first()` "
+    "unless it is done already. With --max-restarts instead of --elastic, a script changes its files once."
+)
+
+
+class ElasticGuard:
+    """Judges the audit events of the script's code.
+
+    Args:
+        is_leader: Returns whether this worker leads.
+        started_at: When the job started, in Unix seconds.
+    """
+
+    def __init__(self, is_leader: Callable[[], bool], started_at: float):
+        self._is_leader, self._started_at = is_leader, started_at
+        self._has_trained = self._has_run_a_command = self._is_suspended = False
+        self._read: set[str] = set()
+        self._created: set[str] = set()
+        self._temporaries: set[str] = set()
+
+    def end_preparation(self) -> None:
+        """Marks the start of a Keras loop. From then on, there is a leader, and workers run at the same time."""
+        self._has_trained, self._created = True, set()
+
+    @contextlib.contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Allows everything."""
+        self._is_suspended = True
+        try:
+            yield
+        finally:
+            self._is_suspended = False
+
+    def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """See `sys.addaudithook`."""
+        if event not in _EVENTS or isinstance(arguments[0], int):
+            return
+        if event in _TEMPORARIES:
+            self._temporaries.add(_absolute(arguments[0]))
+        elif not (self._is_suspended or self._is_leader()):
+            caller = sys._getframe().f_back
+            is_import = caller is None or "importlib" in str(caller.f_globals.get("__name__"))
+            if not is_import and (site := call_sites.find(sys._getframe())) and not site.is_in_graph:
+                self._judge(site, event, arguments)
+
+    def _judge(self, site: Site, event: str, arguments: tuple[Any, ...]) -> None:
+        if event in _COMMANDS:
+            self._has_run_a_command |= site.is_direct
+            return _warn(site, "starts a command") if site.is_direct else None
+        path = _absolute(arguments[0])
+        is_own = any(one in self._created or one in self._temporaries for one in paths.lineage(path))
+        if event == "open":
+            return None if is_own or path.startswith("/dev/") else self._open(site, path, arguments[2])
+        # `rmtree` has been judged when it removes files relative to a descriptor.
+        if site.is_direct and not is_own and arguments[-1] in (None, -1):
+            if self._has_trained or self._was_moved(path):
+                _reject(site, f"remove or move {path}")
+        if event == "os.rename" and not self._has_trained:
+            self._created.add(_absolute(arguments[1]))
+        return None
+
+    def _open(self, site: Site, path: str, flags: int) -> None:
+        if not flags & (os.O_WRONLY | os.O_RDWR):
+            self._read.add(path)
+        elif flags & os.O_APPEND:
+            _warn(site, "appends to a file")
+        elif (path in self._read or not flags & os.O_CREAT) and os.path.isfile(path):
+            if self._has_trained or os.path.getmtime(path) > self._started_at:
+                _reject(site, f"rewrite {path}")
+            self._created.add(path)
+        else:
+            self._created.add(path)
+
+    def _was_moved(self, path: str) -> bool:
+        """Returns whether another worker has put older data at a path."""
+        if self._has_run_a_command or not os.path.exists(path):
+            return False
+        return os.path.getmtime(path) < self._started_at < os.path.getctime(path)
+
+
+def _absolute(path: Any) -> str:
+    return os.path.abspath(os.fsdecode(path))
+
+
+def _warn(site: Site, action: str) -> None:
+    logging.log_first_n(logging.WARNING, "Every elastic worker %s at %s. %s", 1, action, site, _REMEDY)
+
+
+def _reject(site: Site, action: str) -> None:
+    raise UnrepeatableError(
+        f"Every elastic worker would {action} at {site}, which can destroy data. {_REMEDY}"
+    )

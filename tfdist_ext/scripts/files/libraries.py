@@ -1,0 +1,107 @@
+"""The handlers of common libraries that open files in native code."""
+
+from __future__ import annotations
+
+import functools
+import os
+import pathlib
+from types import ModuleType
+from typing import Any
+
+from tfdist_ext import after_import
+from tfdist_ext.scripts.files import interception, operations
+from tfdist_ext.scripts.files.handlers import changes, fills, locates, opens
+from tfdist_ext.scripts.files.interception import Call, Handler
+from tfdist_ext.scripts.files.operations import Access, Change
+
+
+def _hdf5(call: Call) -> None:
+    if call.kwargs.get("backing_store") is False:
+        return call.run()
+    modes = {None: Access.READ, "r": Access.READ, "r+": Access.UPDATE, "a": Access.UPDATE}
+    access = modes.get(call.get("2 mode"), Access.WRITE)
+    return operations.open_file(call.view, call.place("1 name filename"), access, call.on("1 name filename"))
+
+
+def _arrow(handler: Handler) -> Handler:
+    """With a remote `filesystem`, a path is not a local one."""
+
+    def handle(call: Call) -> Any:
+        systems = [type(one).__name__ for one in (*call.args, *call.kwargs.values())]
+        is_remote = any(name.endswith("FileSystem") and name != "LocalFileSystem" for name in systems)
+        is_remote |= bool(call.kwargs.get("storage_options"))
+        return call.run() if is_remote else handler(call)
+
+    return handle
+
+
+def _expanding(handler: Handler) -> Handler:
+    """The library replaces `~` itself."""
+
+    def expand(value: Any) -> Any:
+        is_in_home = isinstance(value, (str, pathlib.Path)) and str(value).startswith("~/")
+        return os.path.expanduser(value) if is_in_home else value
+
+    def handle(call: Call) -> Any:
+        kwargs = {name: expand(value) for name, value in call.kwargs.items()}
+        return handler(Call(call.view, call.site, call.original, tuple(map(expand, call.args)), kwargs))
+
+    return handle
+
+
+def _table_writer(call: Call) -> Any:
+    if call.kwargs.get("lazy"):
+        return call.run()
+    is_tree = call.kwargs.get("partition_by") or call.kwargs.get("partition_cols")
+    return (changes("1 file path", Change.CREATE) if is_tree else opens("1 file path"))(call)
+
+
+_READS = opens("0 source input_file filename path", Access.READ)
+_TABLE: dict[str, dict[str, Handler]] = {
+    "h5py": {"File.__init__": _hdf5},
+    "sqlite3": {"connect": locates("0 database")},
+    "tables": {"File.__init__": _hdf5},
+    "pandas": {
+        "DataFrame.to_parquet DataFrame.to_feather DataFrame.to_orc": _arrow(_table_writer),
+        "read_parquet read_feather read_orc": _arrow(_READS),
+    },
+    "pyarrow.parquet": {
+        "ParquetWriter.__init__": _arrow(opens("1 where")),
+        "ParquetFile.__init__": _arrow(opens("1 source", Access.READ)),
+        "read_table": _arrow(_READS),
+    },
+    "pyarrow.dataset": {"write_dataset": _arrow(changes("1 base_dir", Change.CREATE))},
+    "pyarrow.feather": {"write_feather": opens("1 dest"), "read_table": _READS},
+    "pyarrow.csv": {"write_csv": opens("1 output_file"), "read_csv": _READS},
+    "polars": {
+        "DataFrame.write_csv DataFrame.write_ipc DataFrame.write_json DataFrame.write_ndjson": _table_writer,
+        "DataFrame.write_parquet LazyFrame.sink_csv LazyFrame.sink_parquet": _table_writer,
+        "read_csv read_ipc read_json read_ndjson read_parquet": _READS,
+    },
+    "cv2": {"imwrite": opens("0 filename"), "imread": _READS},
+    "safetensors.numpy": {"save_file": opens("1 filename"), "load_file": _READS},
+    "safetensors.tensorflow": {"save_file": opens("1 filename"), "load_file": _READS},
+    "huggingface_hub.file_download": {"hf_hub_download": fills("9 local_dir")},
+    "huggingface_hub._snapshot_download": {"snapshot_download": fills("9 local_dir")},
+}
+
+
+def install() -> None:
+    """Intercepts the functions of each library when it is imported."""
+    for name, handlers in _TABLE.items():
+        after_import.call(name, functools.partial(_replace, handlers))
+    after_import.call("numpy.lib._datasource", _update_openers)
+
+
+def _update_openers(module: ModuleType) -> None:
+    """`loadtxt` and `savetxt` take `open` from a table."""
+    vars(vars(module)["_file_openers"])["_file_openers"][None] = open
+
+
+def _replace(handlers: dict[str, Handler], module: ModuleType) -> None:
+    found, expands = [], module.__name__.startswith(("pandas", "polars", "pyarrow"))
+    for names, handler in handlers.items():
+        for kind, _, name in (one.rpartition(".") for one in names.split()):
+            if (owner := vars(module).get(kind) if kind else module) is not None:
+                found.append((owner, name, _expanding(handler) if expands else handler))
+    interception.replace(found)

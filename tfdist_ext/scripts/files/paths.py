@@ -1,0 +1,77 @@
+"""Operations on absolute paths and URLs."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Iterator
+
+
+def is_url(path: str) -> bool:
+    """Returns whether a path names remote storage."""
+    return not path.startswith("/") and "://" in path
+
+
+def is_within(path: str, directory: str) -> bool:
+    """Returns whether a path is a directory or is below it."""
+    return path == directory or path.startswith(directory.rstrip("/") + "/")
+
+
+def lineage(path: str) -> Iterator[str]:
+    """Yields a path and its parents, without the root.
+
+    Example:
+        >>> list(lineage("/a/b"))
+        ['/a/b', '/a']
+    """
+    while path:
+        yield path
+        path = path.rpartition("/")[0]
+
+
+def tree(path: str) -> Iterator[str]:
+    """Yields an existing path and everything below it, parents first."""
+    if os.path.lexists(path):
+        yield path
+    for parent, directories, files in os.walk(path):
+        yield from (os.path.join(parent, name) for name in directories + files)
+
+
+def stamp(path: str) -> list[int] | None:
+    """Returns the size, inode and modification time, or None if the path does not exist."""
+    try:
+        status = os.stat(path)
+    except (OSError, ValueError):
+        return None
+    return [status.st_size, status.st_ino, status.st_mtime_ns]
+
+
+def is_real_directory(path: str) -> bool:
+    """Returns whether a path is a directory, and not a link to one."""
+    return os.path.isdir(path) and not os.path.islink(path)
+
+
+def discard(path: str) -> None:
+    """Removes a file or a tree, if it exists."""
+    if is_real_directory(path):
+        shutil.rmtree(path, ignore_errors=True)
+    else:
+        with contextlib.suppress(OSError):
+            os.unlink(path)
+
+
+def of_descriptor(descriptor: int) -> str | None:
+    """Returns the path of an open file, or None if it is unknown."""
+    try:
+        path = os.readlink(f"/proc/self/fd/{descriptor}")
+    except OSError:
+        return None
+    return path if path.startswith("/") else None
+
+
+def is_open(path: str) -> bool:
+    """Returns whether this process has a file open."""
+    with contextlib.suppress(OSError):
+        return any(of_descriptor(int(name)) == path for name in os.listdir("/proc/self/fd"))
+    return True

@@ -1,0 +1,288 @@
+"""The state of one worker's files: whose turn it is, what was recorded, and who may change a path."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import os
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple, NoReturn, Protocol
+
+from absl import logging
+
+from tfdist_ext import errors
+from tfdist_ext.scripts.files import paths
+from tfdist_ext.scripts.files.call_sites import Site
+from tfdist_ext.scripts.files.disks import Disks
+from tfdist_ext.scripts.files.outcomes import Outcome
+from tfdist_ext.scripts.files.overlay import Overlay
+from tfdist_ext.scripts.files.recording import Record, Recorder, Replay
+from tfdist_ext.scripts.files.scratch import Scratch
+
+REMEDY = (
+    "Put the step into `with tf.distribute.get_strategy().leader_first():`, where each worker works on the real "
+    "files, and skip it there if it is done already. See docs/guides/scripts.md#files."
+)
+
+
+class UnrepeatableError(errors.TfdistError, RuntimeError):
+    """A worker cannot repeat a step of the script without changing files again, or seeing other data."""
+
+
+class Peers(Protocol):
+    """What a `View` needs from the other workers."""
+
+    def await_turn(self) -> None:
+        """Waits until it is this worker's turn, if one is pending."""
+
+    def post(self, key: str, outcome: Outcome | None) -> None:
+        """Sends an outcome while all workers run at the same time."""
+
+    def take(self, key: str) -> Outcome | None:
+        """Waits for a posted outcome, and returns None if the other worker has gone on without posting it."""
+
+
+class Role(enum.Enum):
+    """What a call does at a path."""
+
+    DIRECT = enum.auto()
+    """It acts, and concerns no other worker."""
+    FIRST = enum.auto()
+    """It acts, and is recorded."""
+    REPEATING = enum.auto()
+    """It does not change the real file."""
+
+
+class Place(NamedTuple):
+    """The path of one call.
+
+    Attributes:
+        role: What the call does.
+        site: Where the script makes it.
+        key: Identifies it on all workers.
+        path: The absolute path, without links where that matters.
+        present: The argument that reaches the file which this worker has there now.
+        owner: The rank of the worker that changes the real file.
+    """
+
+    role: Role
+    site: Site
+    key: str
+    path: str
+    present: Any
+    owner: int
+
+
+class _Thread(threading.local):
+    is_unobserved = False
+    # The targets of the running calls that are recorded as a whole, with their turns.
+    wholes: tuple[tuple[str, int | None], ...] = ()
+
+
+thread = _Thread()
+
+
+@contextlib.contextmanager
+def observing(is_observed: bool) -> Iterator[None]:
+    """Sets whether this thread's calls are intercepted."""
+    previous, thread.is_unobserved = thread.is_unobserved, not is_observed
+    try:
+        yield
+    finally:
+        thread.is_unobserved = previous
+
+
+class View:
+    """One process's view. Outside a turn, all workers run at the same time, and nothing is recorded.
+
+    Args:
+        disks: The workers' file systems.
+        scratch: The worker's directory.
+        peers: The other workers, or None in a child process.
+
+    Attributes:
+        state: Has "turn", "alone", "loop", "direct", "leaving" and "failure" while these apply.
+        temporaries: The paths that `tempfile` has created for this worker.
+        updated: For each file that this turn has opened for update, the last call and what it left.
+    """
+
+    def __init__(self, disks: Disks, scratch: Scratch, peers: Peers | None):
+        self.disks, self.scratch, self.peers = disks, scratch, peers
+        self.recorder, self.overlay = Recorder(scratch), Overlay(scratch)
+        self.state, self.temporaries = scratch.table("state"), scratch.table("temporaries")
+        self.updated: dict[str, tuple[str, Any]] = {}
+        self.before_end: list[Callable[[], object]] = []
+        self._records = scratch.table("records")
+        self._replays: dict[int, Replay] = {}
+        self._num_turns = 0
+
+    @property
+    def turn(self) -> int | None:
+        """The number of the current turn, or None."""
+        return self.state.get("turn")
+
+    def begin(self, records: Mapping[int, Record], *, is_alone: bool) -> None:
+        """Starts a turn, given the records of the workers that have had theirs."""
+        with observing(False):
+            self.scratch.refresh()
+            for rank, record in records.items():
+                self._records.put(str(rank), record)
+            self.overlay.yield_to(self.has_changed)
+            if is_alone:
+                self.state.put("alone", True)
+                self.overlay.expose()
+            self._num_turns += 1
+            self.state.put("turn", self._num_turns)
+
+    def end(self) -> Record | None:
+        """Ends the turn, and returns what later workers need of it.
+
+        Raises:
+            UnrepeatableError: The script or a child process has ignored this error.
+        """
+        with observing(False):
+            self.scratch.refresh()
+            if "failure" in self.state:
+                raise UnrepeatableError(self.state["failure"])
+            while self.before_end:
+                self.before_end.pop()()
+            self.state.drop("turn")
+            self.state.drop("alone")
+            self.scratch.unlink_all()
+            self.overlay.yield_to(self.has_changed)
+            self._records.reset()
+            self._replays, self.updated = {}, {}
+            paths.discard(f"{self.scratch.root}/turn")
+            return self.recorder.finish()
+
+    @contextlib.contextmanager
+    def within(self, state: str) -> Iterator[None]:
+        """Adds a key to `state`."""
+        with contextlib.ExitStack() as stack:
+            if state not in self.state:
+                self.state.put(state, True)
+                stack.callback(self.state.drop, state)
+            yield
+
+    def is_input(self, site: Site) -> bool:
+        """Returns whether a call belongs to the input or the step of a loop, which differ between workers."""
+        return site.is_in_framework and not site.is_in_callback and "loop" in self.state
+
+    def place(
+        self, site: Site, name: str, given: Any, *, follows: bool = True, is_query: bool = False
+    ) -> Place:
+        """Classifies the path of a call.
+
+        Args:
+            site: Where the script makes the call.
+            name: The name of the function.
+            given: Its argument, which need not be a path.
+            follows: Whether the call follows a link at the path itself.
+            is_query: Whether it neither opens nor changes a file.
+        """
+        rank, absolute = self.disks.rank, _absolute(given)
+        if absolute is None:
+            return Place(Role.DIRECT, site, "", "", given, rank)
+        path = named = self.overlay.public(absolute)
+        if not paths.is_url(path) and (self.overlay or self.disks.groups[rank] or not is_query):
+            # `..` after a link is not the link's parent.
+            is_plain = path != absolute or ".." not in (text := os.fsdecode(given)) or "://" in text
+            path = self._resolve(path if is_plain else os.path.join(os.getcwd(), text), follows)
+        is_private = self.overlay.covers(path)
+        is_redirected = is_private or named != absolute or self.overlay.covers(named)
+        present = self.overlay.mirror(path) if is_private else path if is_redirected else given
+        if self.is_temporary(path) or self.is_input(site) or _is_stream(path):
+            return Place(Role.DIRECT, site, "", path, present, rank)
+        key, owner = f"{site.digest} {name} {named}", self.disks.first_to_see(path)
+        if (user := self.disks.first_to_use(path, owner)) != owner:
+            replay = self.replay(owner)
+            owner = owner if replay and (key in replay.record["calls"] or path in replay.changed) else user
+        return Place(Role.FIRST if owner == rank else Role.REPEATING, site, key, path, present, owner)
+
+    def _resolve(self, path: str, follows: bool) -> str:
+        parent, name = (path, "") if follows else os.path.split(path)
+        if not self.overlay.covers(parent):
+            parent = self.overlay.public(os.path.realpath(parent))
+        if self.overlay.covers(parent):
+            parent = self.overlay.public(os.path.realpath(self.overlay.mirror(parent)))
+        return os.path.join(parent, name) if name else parent
+
+    def is_temporary(self, path: str) -> bool:
+        """Returns whether a path belongs to this worker alone."""
+        return any(one in self.temporaries or one == self.scratch.root for one in paths.lineage(path))
+
+    def is_recorded(self, place: Place) -> bool:
+        """Returns whether other workers need the outcome of a call."""
+        if place.role is not Role.FIRST or (now := self.turn) is None:
+            return False
+        return not any(turn == now and paths.is_within(place.path, target) for target, turn in thread.wholes)
+
+    def replay(self, rank: int) -> Replay | None:
+        """Returns the replay of another worker's turn, or None."""
+        if (record := self._records.get(str(rank))) is None:
+            return None
+        if (replay := self._replays.get(rank)) is None or replay.record is not record:
+            replay = self._replays[rank] = Replay(record)
+        return replay
+
+    def take(self, place: Place) -> Outcome | None:
+        """Returns the outcome that a call had on the first worker, or None."""
+        replay = self.replay(place.owner)
+        return replay.take(place.key) if replay else None
+
+    def has_changed(self, path: str) -> bool:
+        """Returns whether an earlier worker has changed a path in this stretch."""
+        return any(
+            path in replay.changed for replay in map(self.replay, map(int, list(self._records))) if replay
+        )
+
+    def content(self, site: Site, owner: int, version: str, subject: str) -> str:
+        """Returns the path of a version that another worker has read."""
+        replay = self.replay(owner)
+        return (replay and replay.path_of(version)) or self.fail(
+            site, f"it reads {subject}, and the content that the first worker read there could not be kept"
+        )
+
+    def fail(self, site: Site, reason: str) -> NoReturn:
+        """Raises an error now, and again at the end of the turn."""
+        self.state.put("failure", message := f"A worker cannot repeat {site}: {reason}. {REMEDY}")
+        raise UnrepeatableError(message)
+
+    def close(self) -> None:
+        """Discards this worker's private files."""
+        with observing(False):
+            if not self.scratch.is_child:
+                self.state.put("leaving", True)
+                self.scratch.unlink_all()
+                if lines := self.overlay.unpublished_lines():
+                    logging.warning(
+                        "Only the leader's files are kept. Another worker wrote to other paths at %s. That is "
+                        "expected if a name contains the time. To keep a file of each worker, write it in "
+                        "`strategy.leader_first()`.",
+                        "; ".join(lines[:5]),
+                    )
+                paths.discard(self.scratch.root)
+
+    def forked(self) -> None:
+        """Continues in a forked child."""
+        self.scratch.forked()
+        self.peers, self.updated, self.before_end = None, {}, []
+
+
+def _absolute(given: Any) -> str | None:
+    """Returns None for descriptors, file objects, and paths that mean something else in each process."""
+    if not isinstance(given, (str, bytes, os.PathLike)):
+        return None
+    try:
+        text = os.fsdecode(given).removeprefix("file://")
+        if not text or "\0" in text or text.startswith("ram://"):
+            return None
+        path = text.rstrip("/") if paths.is_url(text) else os.path.abspath(text)
+    except (TypeError, FileNotFoundError):
+        return None
+    return None if _is_stream(path) else path
+
+
+def _is_stream(path: str) -> bool:
+    return path.startswith(("/proc/", "/sys/", "/dev/")) and not path.startswith("/dev/shm/")
