@@ -12,6 +12,7 @@ import contextlib
 import functools
 import hashlib
 import json
+import multiprocessing
 import pathlib
 import sys
 import threading
@@ -81,18 +82,23 @@ class Turns:
 
     def await_turn(self) -> None:
         """See `Peers`."""
-        if not self._is_pending:
-            return
-        with self._lock, observing(False):
-            try:
-                while self._is_pending and self._is_apart and self._group.rank not in self._running:
-                    self._exchange({})
-                if self._is_pending and self._is_apart:
-                    self.files.begin(self._records, is_alone=len(self._running) == 1)
-                    self._began_at = time.monotonic()
-                    self._written_bytes = _written_bytes() if self._group.size > 2 else None
-            finally:
-                self._is_pending = False
+        # Another thread may hold the lock while the worker exits, and exit handlers may wait for this one.
+        while self._is_pending:
+            if self._lock.acquire(timeout=0.1):
+                try:
+                    self._begin_turn()
+                finally:
+                    self._is_pending = False
+                    self._lock.release()
+
+    def _begin_turn(self) -> None:
+        with observing(False):
+            while self._is_pending and self._is_apart and self._group.rank not in self._running:
+                self._exchange({})
+            if self._is_pending and self._is_apart:
+                self.files.begin(self._records, is_alone=len(self._running) == 1)
+                self._began_at = time.monotonic()
+                self._written_bytes = _written_bytes() if self._group.size > 2 else None
 
     def meet(self) -> None:
         """Ends this worker's turn, if it has one, and returns when all workers have had theirs."""
@@ -109,7 +115,7 @@ class Turns:
             while self._is_apart:
                 self._exchange({}, seconds)
             self._records = {}
-            self.files.recorder.versions.clear()
+            self.files.end_stretch()
 
     def _exchange(self, own: dict[str, Any], expected_seconds: float = 0.0) -> None:
         """Waits for the reports of the workers whose turn it is."""
@@ -158,19 +164,22 @@ class Turns:
                 "holds, such as a lock in a database; see docs/guides/scripts.md#other-side-effects."
             )
         awaited = " or ".join(names[rank] for rank in self._running[:8])
-        logging.warning(
-            "%s has waited %.0f s for %s, which %s", names[self._group.rank], seconds, awaited, reason
-        )
+        arguments = "%s has waited %.0f s for %s, which %s", names[self._group.rank], seconds, awaited, reason
+        # A thread of the script may hold the lock of a log handler while it waits for the turn.
+        with contextlib.suppress(RuntimeError):  # Python starts no thread while it exits.
+            threading.Thread(target=logging.warning, args=arguments, daemon=True).start()
 
     def post(self, key: str, outcome: Outcome | None) -> None:
         """See `Peers`."""
         self._group.post_notice(_notice_key(key), json.dumps(outcome).encode())
 
-    def take(self, key: str) -> Outcome | None:
+    def take(self, key: str, seconds: float | None = None) -> Outcome | None:
         """See `Peers`. A third worker that has gone on ends a wait, although the notice may be in flight."""
-        payload = self._group.take_notice(_notice_key(key), TIMEOUT_SECONDS)
-        deadline = time.monotonic() + _LATE_POST_SECONDS
+        payload = self._group.take_notice(_notice_key(key), TIMEOUT_SECONDS if seconds is None else 0)
+        deadline = time.monotonic() + (_LATE_POST_SECONDS if seconds is None else seconds)
         while payload is None and time.monotonic() < deadline:
+            if self._group.departed_tasks or isinstance(self._group.last_failure, errors.PeerLostError):
+                deadline = min(deadline, time.monotonic() + _LATE_POST_SECONDS)
             time.sleep(0.01)
             payload = self._group.take_notice(_notice_key(key), 0)
         return None if payload is None else json.loads(payload)
@@ -237,7 +246,8 @@ class Turns:
             and not isinstance(error, (errors.TfdistError, KeyboardInterrupt))
         ):
             logging.error(
-                "The leader ran %s without an error, and it failed when %s repeated it. %s",
+                "The leader ran %s without an error, and it failed when %s repeated it. Native code cannot read "
+                "files that a later step removes or replaces. %s",
                 call_sites.line_in(list(traceback.walk_tb(error.__traceback__))[::-1]) or "this code",
                 self._group.task_names[self._group.rank],
                 REMEDY,
@@ -256,6 +266,10 @@ class Turns:
             # A launcher may kill all tasks at the first failure. This raises once the leader has left.
             with contextlib.suppress(errors.CollectiveError):
                 self._group.barrier("exit", _STREAM, _EXIT_SECONDS)
+        # Exit handlers would wait for the idle processes of an executor, which only an ordinary exit shuts down.
+        for child in multiprocessing.active_children():
+            if not child.daemon:
+                child.terminate()
         with self.files.within("leaving"), observing(True):
             compat.exit_without_unwinding(code)
 

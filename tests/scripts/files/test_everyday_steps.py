@@ -229,6 +229,90 @@ STEPS = {
             tf.raw_ops.WriteFile(filename="native", contents=STAMP)
         see(read("native"))
         """,
+    "a_database_that_is_reset": """
+        for _ in range(2):
+            if os.path.exists("db"):
+                os.remove("db")
+            for _ in range(2):
+                with contextlib.closing(sqlite3.connect("db")) as database:
+                    pd.DataFrame({"a": [1]}).to_sql("t", database, if_exists="append")
+                    see(database.execute("select count(*) from t").fetchall())
+            meet()
+        """,
+    "native_writes_that_are_changed_later": """
+        for name in ("draft", "edited"):
+            tf.raw_ops.WriteFile(filename=name, contents="raw")
+        os.replace("draft", "moved")
+        see(double("edited"), read("edited"))
+        """,
+    "tests_that_guard_nothing": """
+        if os.path.exists("out"):
+            os.system("rm -r out")
+        for number in range(9):
+            if not os.path.exists(f"run-{number}"):
+                break
+        for name in ("out", f"run-{number}"):
+            os.mkdir(name)
+            tf.raw_ops.WriteFile(filename=f"{name}/native", contents="")
+        see(number, isinstance(next(os.scandir()), os.DirEntry))
+        """,
+    "several_handles_of_a_file": """
+        def fill(index):
+            np.memmap("map", "float32", "r+")[index] += 1
+        mapped = np.memmap("map", "float32", "w+", shape=(8,))
+        for kind in (multiprocessing.get_context("fork").Pool, concurrent.futures.ThreadPoolExecutor):
+            with kind(2) as pool:
+                list(pool.map(fill, range(8)))
+            see(mapped.tolist())
+            meet()
+        with h5py.File("a.h5", "w") as file:
+            file["a"] = 1
+            with h5py.File("a.h5") as again:
+                see(list(again))
+        """,
+    "products_with_other_names": """
+        os.mkdir("source"), append("source/a", "1\\n2\\n"), os.mkdir(STAMP)
+        os.system(f"cp source/a {STAMP}; cp source/a {STAMP}.txt")
+        os.rename(shutil.copytree("source", "copy"), f"{STAMP}.old")
+        append(f"{STAMP}.txt", "3")
+        see(read(f"{STAMP}/a"), read(f"{STAMP}.old/a"), len(os.listdir()))
+        with tempfile.TemporaryDirectory() as own, open(f"{own}/out", "w") as output:
+            shutil.move("source", own)
+            subprocess.run(["echo", "4"], stdout=output)
+            os.system(f"split -l1 {own}/source/a {own}/part; gzip {own}/source/a")
+            see(sorted(os.listdir(own)), os.listdir(f"{own}/source"), read(f"{own}/out"))
+        """,
+    "commands_on_threads": """
+        with concurrent.futures.ThreadPoolExecutor(2) as pool:
+            fit(epochs=2, on_epoch_end=lambda *_: pool.submit(os.system, "echo copied >> log"))
+            see(list(pool.map(os.system, [f"echo copied >> log; exit {code}" for code in range(5)])))
+            with subprocess.Popen(["cat"], stdin=-1, stdout=-1, bufsize=0) as echo:
+                output = pool.submit(echo.stdout.read)
+                fit(on_train_batch_end=lambda batch, logs: echo.stdin.write(b"step"))
+                echo.stdin.close()
+                see(output.result())
+        """,
+    "a_file_for_each_split": """
+        for split in ("train", "test"):
+            Path("lines").write_text(split)
+            see(list(tf.data.TextLineDataset(["lines"]).as_numpy_iterator()))
+        os.remove("lines")
+        """,
+    "stale_bytecode": """
+        import importlib, py_compile
+        sys.path.append(os.getcwd())
+        sys.dont_write_bytecode = False
+        with leader_first():
+            Path("edited.py").write_text("a = 1"), py_compile.compile("edited.py"), append("edited.py", "0")
+        see(importlib.import_module("edited").a)
+        meet()
+        shutil.rmtree("__pycache__")
+        """,
+    "an_executor_that_stays_open": """
+        executor = concurrent.futures.ProcessPoolExecutor(2, multiprocessing.get_context("fork"))
+        names = [f"{number}" for number in range(50) if Path(f"{number}").write_text("1")]
+        see(list(executor.map(read, sorted(2 * names))), double("0"))
+        """,
     "steps_of_the_leader": """
         if RANK == 0:
             append("log", "1")

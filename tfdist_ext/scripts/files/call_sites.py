@@ -84,6 +84,8 @@ def find(caller: FrameType, *, includes_unmanaged: bool = False) -> Site | None:
     while frame is not None:
         kind, number = _kind_of(frame.f_globals.get("__name__"), frame.f_code.co_filename)
         if kind is _Code.STANDARD:
+            if not steps and frame.f_code.co_name == "get_data":
+                return None  # An import reads bytecode, which it may replace unobserved.
             steps.append(number)  # Without the line, because hosts may have other patch releases of Python.
         elif kind is _Code.USER:
             steps += number, frame.f_lineno or 0

@@ -5,22 +5,29 @@ from __future__ import annotations
 import base64
 import collections
 import contextlib
+import fcntl
 import itertools
 import os
 import pathlib
 import re
 import shlex
 import threading
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NoReturn
 
-from tfdist_ext.scripts.files import outcomes, paths
+from tfdist_ext.scripts.files import outcomes, paths, products
 from tfdist_ext.scripts.files.call_sites import Site
 from tfdist_ext.scripts.files.outcomes import Outcome
 from tfdist_ext.scripts.files.view import Place, Role, View
 
 _MAX_INLINE_BYTES = 4096
-_num_posted: collections.Counter[str] = collections.Counter()
+_MAX_WORDS = 1000
+# How much later than this worker's thread that of the first worker may get to a command, and how long that may run.
+_LAG_SECONDS, _TIMEOUT_SECONDS = 30.0, 24 * 3600.0
+_posted: dict[str, Iterator[int]] = collections.defaultdict(itertools.count)
+_num_taken: collections.Counter[tuple[int, str]] = collections.Counter()
+_received: dict[tuple[int, str], list[Outcome]] = collections.defaultdict(list)
+_lock = threading.Lock()
 
 
 def words_of(arguments: Any) -> list[str]:
@@ -39,7 +46,7 @@ def words_of(arguments: Any) -> list[str]:
         except ValueError:
             parts = text.split()
         words += parts if parts == [text] or not isinstance(arguments, list) else [text, *parts]
-    return words
+    return words[:_MAX_WORDS]
 
 
 class Command:
@@ -50,14 +57,15 @@ class Command:
         site: Where the script starts it.
         arguments: A list, or one string.
         directory: Its working directory, or None.
-        outputs: The descriptors of files that it writes and that the script can read.
+        outputs: The descriptors of files that it writes.
 
     Attributes:
         runs_here: Whether this worker starts the process.
     """
 
     def __init__(self, view: View, site: Site, arguments: Any, directory: Any, outputs: Sequence[int] = ()):
-        self.view, self.site, self._outputs = view, site, outputs
+        self.view, self.site = view, site
+        self._outputs = [one for one in outputs if fcntl.fcntl(one, fcntl.F_GETFL) & os.O_RDWR]
         words, base = ["", *words_of(arguments)], os.fsdecode(directory or ".")
         self._places = [self._place_of(base, word) for word in words]
         # The names of temporary files differ between workers.
@@ -68,7 +76,11 @@ class Command:
         self._text = (
             os.fsdecode(arguments) if not isinstance(arguments, list) else " ".join(map(str, arguments))
         )
-        self._is_ordered = threading.current_thread() is threading.main_thread() and not view.scratch.is_child
+        for path in map(paths.of_descriptor, outputs):
+            view.recorder.growing.add(path or "")
+            is_own = path and any(one in view.temporaries for one in paths.lineage(path))
+            self._places.append(view.place(site, "", path if is_own else None))
+            self._words.append("")
         self._key, self._name = f"{site.digest} command", view.scratch.new_name()
         self._before: dict[str, Any] = {}
         self._owner, self._start = self._find_first_run()
@@ -94,28 +106,47 @@ class Command:
             return owner, {"name": ""}  # The leader has run the script's exit handlers.
         if not self.site.is_direct:
             return rank, None  # Libraries cache what they ask of the system.
-        view.fail(
-            self.site, f"it starts `{self._text[:200]}`, which the first worker on its disk did not start"
-        )
+        self.fail(f"it starts `{self._text[:200]}`, which the first worker on its disk did not start")
+
+    def fail(self, reason: str) -> NoReturn:
+        """Raises an error. How often a background thread runs depends on time, so that alone does not end the job."""
+        self.view.fail(self.site, reason, ends_job=not self._is_in_background())
+
+    def _is_in_background(self) -> bool:
+        return self.view.peers is not None and threading.current_thread() is not threading.main_thread()
+
+    def _uses_messages(self) -> bool:
+        """Background threads do not keep to the turns."""
+        return self.view.turn is None or self._is_in_background()
 
     def _take_start(self, rank: int) -> Outcome | None:
-        if self.view.turn is None:
-            return self._take(rank, self._live_key())
+        if self._is_in_background():
+            return self._take_start_in_any_order(rank)
+        if self._uses_messages():
+            return self._take(rank, self._key)
         if (replay := self.view.replay(rank)) is None:
             return None
         found = replay.take(self._key, lambda one: one["words"] == self._words)
         # Arguments can contain the time.
-        return replay.take(self._key) if found is None and self._is_ordered else found
+        return replay.take(self._key) if found is None and not self.view.scratch.is_child else found
 
-    def _live_key(self) -> str:
-        return self._key if self._is_ordered else f"{self._key} {self._words}"
+    def _take_start_in_any_order(self, rank: int) -> Outcome | None:
+        with _lock:
+            waiting = _received[rank, self._key]
+            while not (equal := [one for one in waiting if one["words"] == self._words]):
+                seconds = 0 if waiting and self.view.turn is not None else _LAG_SECONDS
+                if (found := self._take(rank, self._key, seconds)) is None:
+                    return waiting.pop(0) if waiting else None
+                waiting.append(found)
+            waiting.remove(equal[0])
+            return equal[0]
 
     def _owner_given(self, first: Outcome | None) -> int:
         """Returns the first worker on the disk that the command changes, given the leader's run."""
         places = {index: one for index, one in enumerate(self._places) if one.role is not Role.DIRECT}
         changed = {places[index].owner for index in (first or {}).get("changed", ()) if index in places}
         if len(changed) > 1:
-            self.view.fail(self.site, f"`{self._text[:200]}` changes both a shared disk and the host's own")
+            self.fail(f"`{self._text[:200]}` changes both a shared disk and the host's own")
         owners = changed or {one.owner for one in places.values() if os.path.isdir(one.path)}
         # If the leader did not need the command, it prepares what this host lacks.
         return min(owners, default=0) if first else max(owners, default=0)
@@ -130,9 +161,11 @@ class Command:
         named = [place.path for place in self._places if place.path]
         recorder.versions.protect(named)
         self._before = {path: _state_of(path) for path in (*named, *recorder.absent_paths())}
-        self._turn = self.view.turn
+        roots = {self._temporary_root(path) for path in named if self.view.is_temporary(path)}
+        self._temporaries = {root: products.stamps(root, is_bounded=True) for root in roots}
+        self._turn = None if self._uses_messages() else self.view.turn
         if self._turn is None:
-            self._publish(self._live_key(), self._description([]))
+            self._publish(self._key, self._description([]))
         else:
             self.view.before_end.append(self._observe)
         self._observe()
@@ -155,48 +188,44 @@ class Command:
 
     def finish(self) -> None:
         """Gives every worker what the ended command has written to paths that differ between workers."""
-        products = self.share("products", self._products)
-        if self.runs_here or not products:
+        found = self.share("products", self._products)
+        if self.runs_here or not found:
             return
         assert self._start is not None
-        for index, name, content in (
-            products["paths"] if len(self._start["words"]) == len(self._words) else ()
-        ):
+        words = self._start["words"]
+        for index, real, changes in found["paths"] if len(words) == len(self._words) else ():
             place = self._places[index]
-            if self.view.is_temporary(place.path):
-                path = pathlib.Path(place.path + name)
-            elif place.role is Role.REPEATING and self._words[index] != self._start["words"][index]:
-                path = pathlib.Path(self.view.overlay.claim(place.path, str(self.site)) + name)
-            else:
-                continue
-            (path if content is None else path.parent).mkdir(parents=True, exist_ok=True)
-            if content is not None:
-                path.write_bytes(self.unpack(content))
-        for descriptor, content in zip(self._outputs, products["outputs"], strict=False):
+            if changes is not None and self.view.is_temporary(place.path):
+                root = place.path if real is None else self._temporary_root(place.path)
+                products.apply(
+                    root, changes, lambda one, path: pathlib.Path(path).write_bytes(self.unpack(one))
+                )
+            elif changes is None and place.role is Role.REPEATING and real != place.path:
+                if self.view.overlay.covers(place.path) or not os.path.lexists(place.path):
+                    products.link(real, self.view.overlay.claim(place.path, str(self.site)))
+        for descriptor, content in zip(self._outputs, found["outputs"], strict=False):
             os.ftruncate(descriptor, 0)
             os.lseek(descriptor, os.pwrite(descriptor, self.unpack(content), 0), os.SEEK_SET)
 
     def _products(self) -> dict[str, list[Any]]:
         with contextlib.suppress(ValueError):
             self.view.before_end.remove(self._observe)
-        found: list[Any] = []
-        seen = set()
-        for index in self._observe():
-            if (path := self._places[index].path) in seen:
-                continue
-            seen.add(path)
-            if self.view.is_temporary(path):
-                for one in filter(lambda one: os.path.isdir(one) or os.path.isfile(one), paths.tree(path)):
-                    found.append(
-                        [index, one.removeprefix(path), None if os.path.isdir(one) else self._keep(one)]
-                    )
-            elif self._before[path] is None and os.path.isdir(path):
-                found.append([index, "", None])
+        changed, found = self._observe(), {}
+        for index, place in enumerate(self._places):
+            if not self.view.is_temporary(path := place.path):
+                found.update({path: [index, path, None]} if index in changed else {})
+            elif (before := self._temporaries[root := self._temporary_root(path)]) is not None:
+                found[root] = found.get(root) or [index, root, products.describe(root, before, self._keep)]
+            elif index in changed:
+                found[path] = [index, None, products.describe(path, {}, self._keep)]
         outputs = [self.pack(os.pread(one, os.fstat(one).st_size, 0)) for one in self._outputs]
-        return {"paths": found, "outputs": outputs}
+        return {"paths": list(found.values()), "outputs": outputs}
+
+    def _temporary_root(self, path: str) -> str:
+        return next((one for one in paths.lineage(path) if one in self.view.temporaries), path)
 
     def _keep(self, path: str) -> list[Any]:
-        if self.view.turn is None:
+        if self._uses_messages():
             return self.pack(pathlib.Path(path).read_bytes())
         return ["version", self.view.recorder.versions.read(path, is_changing=True)]
 
@@ -204,10 +233,11 @@ class Command:
         """Calls `run` where the command runs, and returns its JSON result on every worker; None at exit."""
         key = f"{self._name} {name}"
         if not self.runs_here:
-            if (found := self._take(self._owner, key)) is None and "leaving" not in self.view.state:
-                self.view.fail(
-                    self.site, f"it uses `{self._text[:200]}` in another way than the first worker did"
-                )
+            seconds = (
+                (_LAG_SECONDS if name == "poll" else _TIMEOUT_SECONDS) if self._is_in_background() else None
+            )
+            if (found := self._take(self._owner, key, seconds)) is None and "leaving" not in self.view.state:
+                self.fail(f"it uses `{self._text[:200]}` in another way than the first worker did")
             return outcomes.replay(found or {})
         outcome: Outcome | None = None
         try:
@@ -220,22 +250,25 @@ class Command:
             self._publish(key, outcome)
 
     def _publish(self, key: str, outcome: Outcome | None) -> None:
-        if self.view.turn is not None:
+        if not self._uses_messages():
             self.view.recorder.add(key, outcome)
             self.view.recorder.changed("")
         elif self.view.peers is not None and "leaving" not in self.view.state:
-            self.view.peers.post(_numbered(self.view.disks.rank, key), outcome)
+            key = f"{self.view.disks.rank} {key}"
+            self.view.peers.post(f"{key} {next(_posted[key])}", outcome)
 
-    def _take(self, rank: int, key: str) -> Outcome | None:
-        if self.view.turn is not None:
+    def _take(self, rank: int, key: str, seconds: float | None = None) -> Outcome | None:
+        if not self._uses_messages():
             return replay.take(key) if (replay := self.view.replay(rank)) else None
         if self.view.peers is None or "leaving" in self.view.state:
             return None
-        return self.view.peers.take(_numbered(rank, key))
+        found = self.view.peers.take(f"{rank} {key} {_num_taken[rank, key]}", seconds)
+        _num_taken[rank, key] += found is not None
+        return found
 
     def pack(self, data: bytes) -> list[Any]:
         """Returns JSON for some output."""
-        if len(data) <= _MAX_INLINE_BYTES or self.view.turn is None:
+        if len(data) <= _MAX_INLINE_BYTES or self._uses_messages():
             return ["data", base64.b64encode(data).decode()]
         return ["version", self.view.recorder.versions.store(data)]
 
@@ -245,11 +278,6 @@ class Command:
             return base64.b64decode(packed[1])
         subject = f"the output of `{self._text[:200]}`"
         return pathlib.Path(self.view.content(self.site, self._owner, packed[1], subject)).read_bytes()
-
-
-def _numbered(rank: int, key: str) -> str:
-    _num_posted[key := f"{rank} {key}"] += 1
-    return f"{key} {_num_posted[key]}"
 
 
 def _state_of(path: str) -> Any:

@@ -11,9 +11,10 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.scripts.files import interception, operations, paths
-from tfdist_ext.scripts.files.handlers import changes, fills, locates, moves, opens, queries
+from tfdist_ext.scripts.files.handlers import changes, fills, locates, moves, opens, queries, reads_later
 from tfdist_ext.scripts.files.interception import Call, Handler
-from tfdist_ext.scripts.files.operations import Access, Change
+from tfdist_ext.scripts.files.opening import Access, open_file
+from tfdist_ext.scripts.files.operations import Change
 from tfdist_ext.scripts.files.view import Role, observing
 
 _PATH = "0 path"
@@ -50,8 +51,8 @@ def install() -> None:
         (tf.train.Checkpoint, "read", _reentrant("1 save_path")),
         (tf.data.Dataset, "save", _eagerly("1 path", changes("1 path", Change.CREATE))),
         (tf.data.Dataset, "cache", locates("1 filename")),
-        (tf.data.TFRecordDataset, "__init__", locates("1 filenames")),
-        (tf.data.TextLineDataset, "__init__", locates("1 filenames")),
+        (tf.data.TFRecordDataset, "__init__", reads_later("1 filenames")),
+        (tf.data.TextLineDataset, "__init__", reads_later("1 filenames")),
         (compat.keras_saving, "save_model", fills("1 filepath")),
         (compat.keras_saving, "save_weights_only", fills("1 filepath")),
         (compat.keras_h5_saving, "save_model_to_hdf5", fills("1 filepath")),
@@ -102,7 +103,7 @@ def _copy(call: Call) -> None:
     def run(source: Any) -> None:
         changes("1 target", Change.CREATE)(call.with_(_PATH, source))
 
-    operations.open_file(call.view, call.place(_PATH), Access.READ, run)
+    open_file(call.view, call.place(_PATH), Access.READ, run)
 
 
 def _summaries(call: Call) -> Any:
@@ -119,7 +120,7 @@ def _save_checkpoint(call: Call) -> Any:
     """Every worker saves, because reading a variable can be a collective."""
     view, place = call.view, call.place("1 file_prefix")
     is_discarded = place.role is Role.REPEATING and not view.overlay.covers(place.path)
-    prefix = operations.sink(view, place.path, "checkpoints") if is_discarded else place.present
+    prefix = f"{view.scratch.directory(view.scratch.new_name())}/unused" if is_discarded else place.present
     try:
         with tf.device("CPU:0"):
             tensor = tf.constant(prefix)

@@ -7,7 +7,8 @@ from typing import Any
 
 from tfdist_ext.scripts.files import operations
 from tfdist_ext.scripts.files.interception import Call, Handler
-from tfdist_ext.scripts.files.operations import Access, Change
+from tfdist_ext.scripts.files.opening import Access, open_file
+from tfdist_ext.scripts.files.operations import Change
 
 
 def queries(parameter: str) -> Handler:
@@ -21,9 +22,7 @@ def opens(parameter: str, access: Access = Access.WRITE, mode: str | None = None
     def handle(call: Call) -> Any:
         appends = mode is not None and "a" in os.fsdecode(call.get(mode))
         place = call.place(parameter)
-        return operations.open_file(
-            call.view, place, Access.APPEND if appends else access, call.on(parameter)
-        )
+        return open_file(call.view, place, Access.APPEND if appends else access, call.on(parameter))
 
     return handle
 
@@ -65,14 +64,20 @@ def fills(parameter: str, default: str | None = None) -> Handler:
 
 
 def locates(parameter: str) -> Handler:
-    """The function uses one or several paths in ways that cannot be followed, and must find private files."""
+    """The function uses a path in ways that cannot be followed, and must find private files."""
+    return lambda call: call.on(parameter)(call.place(parameter).present)
+
+
+def reads_later(parameter: str) -> Handler:
+    """The function returns a lazy reader of one or several files, which is taken to read their present versions."""
 
     def handle(call: Call) -> Any:
+        def locate(path: Any) -> Any:
+            return open_file(
+                call.view, call.view.place(call.site, "lazy", path), Access.READ, lambda one: one
+            )
+
         given = call.get(parameter)
-        if not call.view.overlay:
-            return call.run()
-        if isinstance(given, list):
-            return call.on(parameter)([call.view.place(call.site, "", one).present for one in given])
-        return call.on(parameter)(call.place(parameter).present)
+        return call.on(parameter)(list(map(locate, given)) if isinstance(given, list) else locate(given))
 
     return handle

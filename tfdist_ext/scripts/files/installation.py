@@ -13,7 +13,7 @@ from typing import Any
 from tfdist_ext import after_import
 from tfdist_ext.scripts.files import call_sites, interception, libraries, processes, standard_library
 from tfdist_ext.scripts.files.disks import Disks
-from tfdist_ext.scripts.files.operations import Access
+from tfdist_ext.scripts.files.opening import Access
 from tfdist_ext.scripts.files.scratch import Scratch
 from tfdist_ext.scripts.files.view import Role, View, observing, thread
 
@@ -23,7 +23,7 @@ _CHANGES = {
     **{"os.rename": (0, 1), "os.link": (1,), "os.symlink": (1,), "shutil.rmtree": (0,)},
     **dict.fromkeys("os.exec os.posix_spawn os.system".split(), ()),
 }
-_UNSEEN = frozenset(["socket.connect", "http.client.send", "sqlite3.connect"])
+_UNSEEN = frozenset(["socket.connect", "http.client.send"])
 _EVENTS = frozenset([*_CHANGES, *_UNSEEN, "tempfile.mkdtemp"])
 # Each can import the others.
 _FRAMEWORKS = ("tensorflow", "keras", "tfdist_ext.compat")

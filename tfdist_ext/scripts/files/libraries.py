@@ -9,18 +9,39 @@ from types import ModuleType
 from typing import Any
 
 from tfdist_ext import after_import
-from tfdist_ext.scripts.files import interception, operations
-from tfdist_ext.scripts.files.handlers import changes, fills, locates, opens
+from tfdist_ext.scripts.files import interception
+from tfdist_ext.scripts.files.handlers import changes, fills, locates, opens, reads_later
 from tfdist_ext.scripts.files.interception import Call, Handler
-from tfdist_ext.scripts.files.operations import Access, Change
+from tfdist_ext.scripts.files.opening import Access, is_complete, open_file
+from tfdist_ext.scripts.files.operations import Change
+from tfdist_ext.scripts.files.view import Role
 
 
 def _hdf5(call: Call) -> None:
     if call.kwargs.get("backing_store") is False:
         return call.run()
     modes = {None: Access.READ, "r": Access.READ, "r+": Access.UPDATE, "a": Access.UPDATE}
-    access = modes.get(call.get("2 mode"), Access.WRITE)
-    return operations.open_file(call.view, call.place("1 name filename"), access, call.on("1 name filename"))
+    access = modes.get(call.get("2 mode"), Access.CREATE)
+    return open_file(call.view, call.place("1 name filename"), access, call.on("1 name filename"))
+
+
+def _sqlite(call: Call) -> Any:
+    """Every worker uses the real database, unless the turn has just created or reset it."""
+    view, given, run = call.view, call.get("0 database"), call.on("0 database")
+    if given in ("", ":memory:") or (place := call.place("0 database")).role is Role.DIRECT:
+        return locates("0 database")(call)
+    if place.role is Role.FIRST:
+        is_reset = view.recorder.time_of_change(place.path) or not os.path.exists(place.path)
+        if is_reset and not call.kwargs.get("uri"):
+            return open_file(view, place, Access.UPDATE, run)
+        view.recorder.unseen_effect()
+        return call.run()
+    own = [one["path"] for one in list(view.substitutes.values()) if one["real"] == place.path]
+    if (replay := view.replay(place.owner)) and (outcome := replay.peek(place.key)) and "series" in outcome:
+        if is_complete(view, place, outcome["series"]):
+            return open_file(view, place, Access.UPDATE, run)
+        return run(place.present)  # The first worker has filled it in a step that this one has skipped.
+    return run(own[-1] if own else place.present)
 
 
 def _arrow(handler: Handler) -> Handler:
@@ -59,7 +80,7 @@ def _table_writer(call: Call) -> Any:
 _READS = opens("0 source input_file filename path", Access.READ)
 _TABLE: dict[str, dict[str, Handler]] = {
     "h5py": {"File.__init__": _hdf5},
-    "sqlite3": {"connect": locates("0 database")},
+    "sqlite3": {"connect": _sqlite},
     "tables": {"File.__init__": _hdf5},
     "pandas": {
         "DataFrame.to_parquet DataFrame.to_feather DataFrame.to_orc": _arrow(_table_writer),
@@ -72,11 +93,13 @@ _TABLE: dict[str, dict[str, Handler]] = {
     },
     "pyarrow.dataset": {"write_dataset": _arrow(changes("1 base_dir", Change.CREATE))},
     "pyarrow.feather": {"write_feather": opens("1 dest"), "read_table": _READS},
+    "pyarrow.ipc": {"RecordBatchFileWriter.__init__ RecordBatchStreamWriter.__init__": opens("1 sink")},
     "pyarrow.csv": {"write_csv": opens("1 output_file"), "read_csv": _READS},
     "polars": {
         "DataFrame.write_csv DataFrame.write_ipc DataFrame.write_json DataFrame.write_ndjson": _table_writer,
         "DataFrame.write_parquet LazyFrame.sink_csv LazyFrame.sink_parquet": _table_writer,
         "read_csv read_ipc read_json read_ndjson read_parquet": _READS,
+        "scan_csv scan_ipc scan_ndjson scan_parquet": reads_later("0 source"),
     },
     "cv2": {"imwrite": opens("0 filename"), "imread": _READS},
     "safetensors.numpy": {"save_file": opens("1 filename"), "load_file": _READS},

@@ -13,21 +13,11 @@ import shutil
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from tfdist_ext.scripts.files import outcomes, paths
+from tfdist_ext.scripts.files import outcomes, paths, products
 from tfdist_ext.scripts.files.outcomes import Outcome
 from tfdist_ext.scripts.files.view import Place, Role, View, observing, thread
 
 Run = Callable[[Any], Any]
-
-
-class Access(enum.Enum):
-    """How a file is opened."""
-
-    READ = enum.auto()
-    WRITE = enum.auto()
-    APPEND = enum.auto()
-    UPDATE = enum.auto()
-    """Writing, with access to the old content."""
 
 
 class Change(enum.Enum):
@@ -42,7 +32,7 @@ class Change(enum.Enum):
 
 
 @contextlib.contextmanager
-def _recording(view: View, place: Place, *, may_guard: bool = False) -> Iterator[Outcome]:
+def recording(view: View, place: Place, *, may_guard: bool = False) -> Iterator[Outcome]:
     """Yields the outcome to fill in, and records it or the block's error."""
     outcome: Outcome | None
     try:
@@ -58,23 +48,26 @@ def _recording(view: View, place: Place, *, may_guard: bool = False) -> Iterator
 
 
 @contextlib.contextmanager
-def _changing(view: View, place: Place, *, is_tree: bool = False, is_open: bool = False) -> Iterator[Outcome]:
+def changing(view: View, place: Place, *, is_tree: bool = False, replaces: bool = False) -> Iterator[Outcome]:
+    """Like `recording`, for a call that changes its path. `replaces` is whether the old content leaves it."""
+    if replaces and view.is_recorded(place) and not view.recorder.time_of_change(place.path):
+        view.recorder.native_writes.before_change(place.path, str(place.site))
     try:
-        with _recording(view, place) as outcome:
+        with recording(view, place) as outcome:
             yield outcome
     except BaseException:
         if place.role is Role.FIRST:
-            view.recorder.changed("")  # Other workers must get the error.
+            view.recorder.require_calls()  # Other workers must get the error.
         raise
     if place.role is Role.FIRST:
-        view.recorder.changed(place.path, is_tree=is_tree, is_open=is_open)
+        view.recorder.changed(place.path, is_tree=is_tree)
 
 
 def query(view: View, place: Place, run: Run) -> Any:
     """Makes a call that changes nothing, and whose result is JSON."""
     if (found := view.take(place)) is not None:
         return outcomes.replay(found)
-    with _recording(view, place, may_guard=True) as outcome:
+    with recording(view, place, may_guard=True) as outcome:
         outcome["value"] = run(place.present)
     return outcome["value"]
 
@@ -85,7 +78,7 @@ def listing(view: View, place: Place, run: Run) -> list[Any]:
     def merged(path: Any) -> list[Any]:
         entries = run(path)
         if (
-            view.overlay
+            view.turn is None
             and not view.overlay.covers(place.path)
             and (own := view.overlay.claimed_in(place.path))
         ):
@@ -96,75 +89,13 @@ def listing(view: View, place: Place, run: Run) -> list[Any]:
     return query(view, place, merged)
 
 
-def open_file(view: View, place: Place, access: Access, run: Run, *, needs_name: bool = False) -> Any:
-    """Makes a call that opens a file. With `needs_name`, a substitute stays linked until the end of the turn."""
-    if place.role is Role.DIRECT:
-        return run(place.present)
-    if place.role is Role.FIRST:
-        return _open_first(view, place, access, run)
-    if (outcome := view.take(place)) is None:
-        return run(
-            place.present if access is Access.READ else _private(view, place, access is not Access.WRITE)
-        )
-    outcomes.replay(outcome)
-    version = outcome.get("version")
-    content = version and view.content(place.site, place.owner, version, place.path)
-    if access is Access.READ:
-        is_present = not content or (content == place.path and not view.overlay.covers(content))
-        return run(place.present if is_present else content)
-    view.overlay.release(place.path)
-    if "after" in outcome:
-        name, substitute = view.updated.get(place.path, ("", ""))
-        if name != outcome["after"]:
-            view.fail(
-                place.site, f"it updates {place.path}, which the first worker had updated in other ways"
-            )
-    else:
-        substitute = sink(view, place.path)
-        if content:
-            shutil.copyfile(content, substitute)
-        elif "size" in outcome:
-            with open(substitute, "wb") as file:
-                file.truncate(outcome["size"])
-    try:
-        return run(substitute)
-    finally:
-        if access is Access.UPDATE:
-            view.updated[place.path] = outcome["name"], substitute
-        elif not needs_name:
-            paths.discard(os.path.dirname(substitute))
-
-
-def _open_first(view: View, place: Place, access: Access, run: Run) -> Any:
-    recorder, path, is_recorded = view.recorder, place.path, view.is_recorded(place)
-    if access is Access.READ:
-        with _recording(view, place, may_guard=True) as outcome:
-            outcome["version"] = recorder.read(path) if is_recorded else None
-            return run(place.present)
-    with _changing(view, place, is_open=True) as outcome:
-        if access is Access.UPDATE and is_recorded:
-            outcome["name"] = view.scratch.new_name()
-            name, at = view.updated.get(path, (None, None))
-            # Other workers continue on their own copy, so that a loop does not copy the file in each iteration.
-            if at == recorder.time_of_change(path):
-                outcome["after"] = name
-            else:
-                outcome["version"] = recorder.read(path)
-        elif stamp := paths.stamp(path):
-            outcome["size"] = stamp[0]
-        recorder.versions.keep(path, is_in_place=True)
-        result = run(place.present)
-    if "name" in outcome:
-        view.updated[path] = outcome["name"], recorder.time_of_change(path)
-    return result
-
-
 def sink(view: View, path: str, parent: str = "turn") -> str:
-    """Returns an unused path with the same name, for output that is discarded."""
-    return f"{view.scratch.directory(f'{parent}/{view.scratch.new_name()}')}/{os.path.basename(path)}"
+    """Returns an unused path with the same extension, for output that is discarded."""
+    return f"{view.scratch.directory(parent)}/{view.scratch.new_name()}-{os.path.basename(path)[-50:]}"
 
 
-def _private(view: View, place: Place, keeps_content: bool) -> str:
+def private(view: View, place: Place, keeps_content: bool) -> str:
+    """Returns where a call that the first worker did not make can write."""
     is_new = not view.overlay.covers(place.path)
     mirror = view.overlay.claim(place.path, str(place.site))
     if is_new and keeps_content and os.path.isfile(place.path):
@@ -176,7 +107,8 @@ def _private(view: View, place: Place, keeps_content: bool) -> str:
 def change(view: View, place: Place, kind: Change, run: Run) -> None:
     """Makes a call that changes one path and has no result."""
     if place.role is not Role.REPEATING:
-        with _changing(view, place, is_tree=kind in (Change.CREATE, Change.REMOVE)):
+        is_tree = kind not in (Change.DIRECTORY, Change.METADATA)
+        with changing(view, place, is_tree=is_tree, replaces=kind is Change.REMOVE):
             if kind is not Change.DIRECTORY and (kind is not Change.METADATA or os.path.isfile(place.path)):
                 view.recorder.versions.keep(place.path, is_in_place=kind is not Change.REMOVE)
             run(place.present)
@@ -187,11 +119,11 @@ def change(view: View, place: Place, kind: Change, run: Run) -> None:
     elif view.overlay.covers(place.path):
         # What a command or a move would have put there is missing.
         if os.path.lexists(place.present) or kind not in (Change.REMOVE, Change.METADATA):
-            run(_private(view, place, False))
+            run(private(view, place, False))
     elif kind is Change.REMOVE:
         _hide(view, place)
     elif kind is not Change.METADATA and not paths.is_real_directory(place.path):
-        mirror = _private(view, place, kind is Change.RESIZE)
+        mirror = private(view, place, kind is Change.RESIZE)
         if not os.path.isdir(mirror):
             run(mirror)
         if "alone" in view.state:
@@ -223,14 +155,7 @@ def move(
         if os.path.lexists(source.present):
             _receive(view, target, lambda path: copy(source.present, path))
     else:
-        outcomes.replay(read or {})
-        version = (read or {}).get("version")
-        content = view.content(source.site, source.owner, version, source.path) if version else source.path
-        if os.path.isfile(content):
-            with contextlib.suppress(FileNotFoundError):  # The first worker may be running.
-                _receive(view, target, lambda path: shutil.copyfile(content, path))
-        elif target.role is Role.FIRST:
-            raise OSError(errno.EXDEV, os.strerror(errno.EXDEV), source.path)  # `shutil.move` then copies.
+        _copy_moved(view, source, target, read or {})
     if links:
         return None
     if source.role is Role.REPEATING:
@@ -240,11 +165,31 @@ def move(
     return None
 
 
+def _copy_moved(view: View, source: Place, target: Place, read: Outcome) -> None:
+    """Fills a target that differs from the first worker's, and leaves the source."""
+
+    def content(version: str | None) -> str:
+        return view.content(source.site, source.owner, version, source.path) if version else source.path
+
+    outcomes.replay(read)
+    if "tree" in read and target.role is Role.DIRECT:
+        products.apply(
+            target.path, read["tree"], lambda version, path: shutil.copyfile(content(version), path)
+        )
+    elif os.path.isfile(file := content(read.get("version"))):
+        with contextlib.suppress(FileNotFoundError):  # The first worker may be running.
+            _receive(view, target, lambda path: shutil.copyfile(file, path))
+    elif target.role is Role.FIRST:
+        raise OSError(errno.EXDEV, os.strerror(errno.EXDEV), source.path)  # `shutil.move` then copies.
+    elif "target" in read:
+        _receive(view, target, lambda path: products.link(read["target"], path))
+
+
 def _receive(view: View, target: Place, create: Run) -> None:
     if target.role is not Role.REPEATING:
         change(view, target, Change.CREATE, create)
     elif view.overlay.covers(target.path) or not paths.is_real_directory(target.path):
-        paths.discard(mirror := _private(view, target, False))
+        paths.discard(mirror := private(view, target, False))
         create(mirror)
         if "alone" in view.state:
             view.overlay.expose(target.path)
@@ -254,12 +199,18 @@ def _move_first(
     view: View, source: Place, target: Place, run: Callable[[Any, Any], Any], links: bool
 ) -> None:
     versions = view.recorder.versions
-    with _changing(view, source, is_tree=True) as read, _changing(view, target, is_tree=True):
+    with (
+        changing(view, source, is_tree=True, replaces=not links) as read,
+        changing(view, target, is_tree=True, replaces=True),
+    ):
         if view.is_recorded(source) and not os.path.islink(source.path):
             read["version"] = view.recorder.read(source.path)  # For a worker whose target has another name.
         if not os.path.isdir(target.path):
             versions.keep(target.path, is_in_place=False)
+        read["target"] = target.path
         if target.role is Role.DIRECT:
+            if view.is_recorded(source) and paths.is_real_directory(source.path):
+                read["tree"] = products.describe(source.path, {}, view.recorder.read)
             versions.keep(source.path, is_in_place=False)
         run(source.present, target.present)
         if not links:

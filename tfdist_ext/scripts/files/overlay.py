@@ -17,6 +17,7 @@ class Overlay:
         self._scratch, self._root = scratch, f"{scratch.root}/overlay"
         # The line that claimed each path, and the stamp of the real file at that time.
         self._claims = scratch.table("claims")
+        self._recent: set[str] = set()
 
     def __bool__(self) -> bool:
         return bool(self._claims)
@@ -37,12 +38,20 @@ class Overlay:
         """Makes a path private, and returns its `mirror`, whose parent exists."""
         if not self.covers(path):
             self._claims.put(path, [line, paths.stamp(path)])
+            self._recent.add(path)
         os.makedirs(os.path.dirname(mirror := self.mirror(path)), exist_ok=True)
         return mirror
 
     def claimed_in(self, directory: str) -> set[str]:
-        """Returns the claimed names in a directory."""
-        return {name for parent, name in map(os.path.split, list(self._claims)) if parent == directory}
+        """Returns the names in a directory that were claimed since the last `yield_to`.
+
+        Older ones are not listed, because the directory has the first worker's files under other names.
+        """
+        return {
+            name
+            for parent, name in map(os.path.split, self._claims.keys() & self._recent)
+            if parent == directory
+        }
 
     def release(self, path: str) -> None:
         """Discards what is private at and below a path."""
@@ -55,6 +64,7 @@ class Overlay:
 
     def yield_to(self, has_changed: Callable[[str], bool]) -> None:
         """Gives up the paths that have really changed since they were claimed."""
+        self._recent = set()
         pending = list(self._claims.items())
         while pending:
             path, (line, stamp) = pending.pop()

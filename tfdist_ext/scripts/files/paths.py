@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import multiprocessing
 import os
 import shutil
 from collections.abc import Iterator
@@ -70,8 +71,27 @@ def of_descriptor(descriptor: int) -> str | None:
     return path if path.startswith("/") else None
 
 
+def open_files() -> set[str]:
+    """Returns the files that this process, or the one that has started it in a pool, has open or mapped."""
+    found = set()
+    for process in filter(None, ["self", (parent := multiprocessing.parent_process()) and parent.pid]):
+        with contextlib.suppress(OSError):
+            for name in os.listdir(f"/proc/{process}/fd"):
+                try:
+                    found.add(os.readlink(f"/proc/{process}/fd/{name}"))
+                except OSError:
+                    continue
+    return found
+
+
 def is_open(path: str) -> bool:
-    """Returns whether this process has a file open."""
-    with contextlib.suppress(OSError):
-        return any(of_descriptor(int(name)) == path for name in os.listdir("/proc/self/fd"))
-    return True
+    """See `open_files`."""
+    return path in open_files()
+
+
+def is_mapped(path: str) -> bool:
+    """Returns whether a file is mapped into this process."""
+    if not is_open(path):
+        return False
+    with open("/proc/self/maps", "rb") as maps:
+        return os.fsencode(f" {path}\n") in maps.read()

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import functools
 import inspect
 import io
 import os
+import re
 import stat
 import subprocess
+import threading
+import traceback
+import weakref
 from collections.abc import Iterator
 from typing import Any
 
@@ -22,17 +25,30 @@ _SIGNATURE = inspect.signature(subprocess.Popen.__init__)
 _OF_THE_STAND_IN = (
     "bufsize text universal_newlines encoding errors start_new_session process_group preexec_fn"
 )
+_MONITOR = re.compile(r"(\S*/)?(df|free|nvidia-smi|ps|rocm-smi)( [\w =,.%/-]*)?")
 _BUFFER_BYTES = 1 << 16
+_threads_of_callbacks: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 
 
 def handlers() -> list[tuple[Any, str, Handler]]:
     """Returns the argument of `interception.replace`."""
-    return [(os, "system", _system), (subprocess.Popen, "__init__", _start)]
+    return [
+        (os, "system", _system),
+        (subprocess.Popen, "__init__", _start),
+        (threading.Thread, "start", _start_thread),
+    ]
 
 
 def _is_for_input(call: Call) -> bool:
     """Input pipelines decode different examples on each worker, also on their own threads and processes."""
-    return call.site.is_in_graph or ("loop" in call.view.state and not call.site.is_in_callback)
+    is_of_callback = call.site.is_in_callback or threading.current_thread() in _threads_of_callbacks
+    return call.site.is_in_graph or ("loop" in call.view.state and not is_of_callback)
+
+
+def _start_thread(call: Call) -> None:
+    if call.site.is_in_callback and call.site.is_direct:
+        _threads_of_callbacks.add(call.args[0])
+    call.run()
 
 
 def _system(call: Call) -> int:
@@ -44,18 +60,29 @@ def _system(call: Call) -> int:
     return status or 0
 
 
+def _is_monitoring(call: Call) -> bool:
+    """A thread that polls the state of the host runs at other times on each worker, and changes nothing."""
+    arguments = call.get("1 args")
+    text = " ".join(map(str, arguments)) if isinstance(arguments, (list, tuple)) else str(arguments)
+    return threading.current_thread() is not threading.main_thread() and bool(_MONITOR.fullmatch(text))
+
+
 def _start(call: Call) -> None:
-    if _is_for_input(call):
+    if _is_for_input(call) or _is_monitoring(call):
         return call.run()
     options = _SIGNATURE.bind(*call.args, **call.kwargs).arguments
     process, arguments = options["self"], options["args"]
     if not isinstance(arguments, (str, bytes, os.PathLike)):
         arguments = list(arguments)
         call = call.with_("1 args", arguments) if isinstance(options["args"], Iterator) else call
-    outputs = [one for name in ("stdout", "stderr") if (one := _readable_file(options.get(name))) is not None]
+    outputs = [one for name in ("stdout", "stderr") if (one := _file(options.get(name))) is not None]
     command = Command(call.view, call.site, arguments, options.get("cwd"), outputs)
     command.start(call.run)
     if not command.runs_here:
+        if any(
+            one.f_globals.get("__name__") == "asyncio.unix_events" for one, _ in traceback.walk_stack(None)
+        ):
+            command.fail("it starts a command through asyncio")
         # A real process has an ID that the script can signal. It consumes the input, and ends with it.
         streams = {
             name: subprocess.PIPE if options.get(name) == subprocess.PIPE else subprocess.DEVNULL
@@ -68,12 +95,12 @@ def _start(call: Call) -> None:
     return None
 
 
-def _readable_file(stream: Any) -> int | None:
-    """Returns the descriptor of an output that the script can read back, such as a `TemporaryFile`."""
+def _file(stream: Any) -> int | None:
+    """Returns the descriptor of an output that is a file."""
     with contextlib.suppress(AttributeError, OSError, ValueError):
         descriptor = stream if isinstance(stream, int) else stream.fileno()
         if descriptor > 2 and stat.S_ISREG(os.fstat(descriptor).st_mode):
-            return descriptor if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_RDWR else None
+            return descriptor
     return None
 
 
@@ -169,7 +196,7 @@ class _Pipe(io.RawIOBase):
 
     def fileno(self) -> int:
         if not (self._command.runs_here or thread.is_unobserved):
-            self._command.view.fail(self._command.site, "it reads a command's output through its descriptor")
+            self._command.fail("it reads a command's output through its descriptor")
         return self._stream.fileno()
 
     def readinto(self, buffer: Any) -> int | None:

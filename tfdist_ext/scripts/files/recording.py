@@ -5,14 +5,14 @@ from __future__ import annotations
 import bisect
 import collections
 import functools
-import linecache
 import os
 import time
 from collections.abc import Callable
 from typing import TypedDict
 
-from tfdist_ext.scripts.files import paths
+from tfdist_ext.scripts.files import guards, paths
 from tfdist_ext.scripts.files.call_sites import Site
+from tfdist_ext.scripts.files.native_writes import NativeWrites
 from tfdist_ext.scripts.files.outcomes import Outcome
 from tfdist_ext.scripts.files.scratch import Scratch
 from tfdist_ext.scripts.files.versions import Versions
@@ -42,69 +42,99 @@ class Recorder:
 
     Attributes:
         versions: What the turn has read.
+        native_writes: What it has written without a call.
+        series: The series of each path; see `opening`.
+        growing: The outputs of commands, which can change without a call.
     """
+
+    now = staticmethod(time.monotonic_ns)
 
     def __init__(self, scratch: Scratch):
         self._scratch, self.versions = scratch, Versions(scratch)
+        self.native_writes, self.series = NativeWrites(self.versions), scratch.table("series")
+        self.growing: set[str] = set()
+        self._required = scratch.table("required")
         self._calls = scratch.table("calls")
         self._absences = scratch.table("absences")
         self._changes, self._trees = scratch.table("changes"), scratch.table("changed trees")
         self._unseen = scratch.table("times of unseen effects")
-        self._maybe_open: set[str] = set()
+        # With the descriptor, if it is the only way to write the file.
+        self._maybe_open: dict[str, int | None] = {}
         self._last_changed = ""
+
+    def begin(self) -> None:
+        """Starts a turn, without the calls that other threads completed just after the previous one."""
+        self._calls.reset()
+        self.native_writes.begin()
 
     def add(self, key: str, outcome: Outcome | None, name: str | None = None) -> str:
         """Adds a call or replaces the one with a name, and returns the name."""
-        self._calls.put(name := name or self._scratch.new_name(), [time.monotonic_ns(), key, outcome])
+        self._calls.put(name := name or self._scratch.new_name(), [self.now(), key, outcome])
         return name
 
     def found_absent(self, call: str, path: str, site: Site) -> None:
         """Marks a call that may guard the code that creates a path."""
-        # A search for an unused name, or an assertion, needs the original answer.
-        is_guard = not linecache.getline(site.file, site.line).lstrip().startswith(("while ", "assert "))
-        self._absences.put(call, [path, is_guard])
+        self._absences.put(call, [path, site.file, site.line])
 
     def absent_paths(self) -> list[str]:
         """Returns the paths that were most recently found absent."""
-        return [path for path, _ in list(self._absences.values())[-_NUM_WATCHED:]]
+        return [path for path, *_ in list(self._absences.values())[-_NUM_WATCHED:]]
 
     def read(self, path: str) -> str | None:
         """See `Versions.read`. A file that is still open for writing can change without another call."""
-        if path in self._maybe_open and not paths.is_open(path):
-            self._maybe_open.discard(path)
-        return self.versions.read(path, is_changing=path in self._maybe_open)
+        if path in self._maybe_open and not self._is_open(path):
+            self._maybe_open.pop(path, None)
+        return self.versions.read(path, is_changing=path in self._maybe_open or path in self.growing)
 
-    def changed(self, path: str, *, is_tree: bool = False, is_open: bool = False) -> None:
+    def changed(self, path: str, *, is_tree: bool = False) -> None:
         """Notes a change of a path, or of anything below it. An empty path stands for unknown ones."""
-        self._changes.put(path, now := time.monotonic_ns())
+        self._changes.put(path, now := self.now())
         if is_tree:
             self._trees.put(path, now)
-        if is_open:
-            self._maybe_open.add(path)
-            self._last_changed = path
+
+    def opened(self, path: str, descriptor: int | None) -> None:
+        """Notes that a file was opened for writing."""
+        is_only = self._maybe_open.get(path, descriptor) == descriptor
+        self._maybe_open[path], self._last_changed = descriptor if is_only else None, path
+
+    def _is_open(self, path: str) -> bool:
+        descriptor = self._maybe_open.get(path)
+        return paths.is_open(path) if descriptor is None else paths.of_descriptor(descriptor) == path
+
+    def require_calls(self) -> None:
+        """Notes that other workers need the calls so far, even if no file has changed."""
+        self._required.put("until", self.now())
 
     def time_of_change(self, path: str) -> int:
-        """Returns when a path may last have changed, or 0."""
-        trees = (self._trees.get(parent, 0) for parent in paths.lineage(path))
-        return max(self._changes.get(path, 0), self._changes.get("", 0), *trees)
+        """Returns when a call last changed a path, or 0."""
+        return max([self._changes.get(path, 0), *(self._trees.get(one, 0) for one in paths.lineage(path))])
+
+    def time_of_replacement(self, path: str) -> int:
+        """Returns when a move, a removal or a command may last have changed a path, or 0."""
+        return max([self._changes.get("", 0), *(self._trees.get(one, 0) for one in paths.lineage(path))])
 
     def unseen_effect(self) -> None:
         """Notes something that a repetition would do again, such as a request to a server."""
-        self._unseen.put(str(time.monotonic_ns()), None)
-        if self._last_changed and paths.is_open(self._last_changed):
+        self._unseen.put(str(self.now()), None)
+        if self._last_changed and self._is_open(self._last_changed):
             self.changed(self._last_changed)  # The response may be written to it.
 
     def finish(self) -> Record | None:
         """Ends the turn. Returns None if the present files give every call its outcome."""
+        self.native_writes.end()
+        still_open = paths.open_files() if self.series or self._maybe_open else set()
+        self._maybe_open = {path: one for path, one in list(self._maybe_open.items()) if path in still_open}
+        for path in self.series.keys() - still_open:
+            self.series.drop(path)
         calls, versions = dict(self._calls), self.versions.locate()
         lost = [at for at, _, one in calls.values() if one and versions.get(one.get("version"), "") is None]
         should_skip = self._guard_test(sorted([*map(int, list(self._unseen)), *lost]))
         # Later calls saw the files as they are now.
-        last = max([0, *list(self._changes.values()), *lost])
+        last = max([self._required.get("until", 0), *list(self._changes.values()), *lost])
         skipped = set()
-        for name, (path, is_guard) in list(self._absences.items()):
+        for name, (path, file, line) in list(self._absences.items()):
             if name in calls and os.path.lexists(path):
-                if not is_guard:
+                if not guards.may_guard(file, line):
                     last = max(last, calls[name][0])
                 elif should_skip(path, calls[name][0]):
                     skipped.add(name)
@@ -130,9 +160,7 @@ class Recorder:
         def completed_at(path: str) -> int:
             latest = num_bytes = 0
             for file in paths.tree(path):
-                at = max(
-                    self._changes.get(file, 0), *(self._trees.get(one, 0) for one in paths.lineage(file))
-                )
+                at = self.time_of_change(file)
                 num_bytes += (paths.stamp(file) or [0])[0]
                 if num_bytes > MAX_REPEATED_BYTES or not (at or os.path.isdir(file)):
                     return 0
@@ -166,6 +194,10 @@ class Replay:
             if matches is None or ((outcome := left[index]) is not None and matches(outcome)):
                 return left.pop(index)
         return None
+
+    def peek(self, key: str) -> Outcome | None:
+        """Returns the outcome that `take` would."""
+        return (self._left.get(key) or [None])[-1]
 
     def path_of(self, version: str) -> str | None:
         """Returns where a version is stored, or None if it is lost."""

@@ -11,6 +11,7 @@ import os
 import socket
 import tempfile
 import threading
+from collections.abc import Iterator
 from typing import Any
 
 from tfdist_ext.scripts.files import paths
@@ -60,6 +61,7 @@ class Scratch:
         self.root = root
         self._journal = os.open(f"{root}/{_JOURNAL}", os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
         self._tables: dict[str, Table] = {}
+        self._is_locked = False
         self._offset, self._numbers, self._lock = 0, itertools.count(), threading.RLock()
 
     @property
@@ -79,7 +81,8 @@ class Scratch:
 
     def directory(self, name: str) -> str:
         """Returns a subdirectory, which is created if necessary."""
-        os.makedirs(path := f"{self.root}/{name}", exist_ok=True)
+        if not os.path.isdir(path := f"{self.root}/{name}"):
+            os.makedirs(path, exist_ok=True)
         return path
 
     def link(self, target: str, path: str) -> None:
@@ -118,9 +121,21 @@ class Scratch:
                     self._apply(*json.loads(line))
                     self._offset += len(line) + 1
 
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Excludes the worker's other threads and processes."""
+        with self._lock, contextlib.ExitStack() as stack:
+            if self._is_shared and not self._is_locked:
+                self._is_locked = True
+                stack.callback(setattr, self, "_is_locked", False)
+                fcntl.lockf(self._journal, fcntl.LOCK_EX)
+                stack.callback(fcntl.lockf, self._journal, fcntl.LOCK_UN)
+                self.refresh()
+            yield
+
     def forked(self) -> None:
         """Replaces the lock in a forked child, because another thread may have held it."""
-        self._lock = threading.RLock()
+        self._lock, self._is_locked = threading.RLock(), False
 
     def _append(self, changes: list[tuple[Any, ...]]) -> int:
         data = "".join(f"{json.dumps(change)}\n" for change in changes).encode()

@@ -18,7 +18,8 @@ from typing import Any
 from tfdist_ext.scripts.files import operations, paths
 from tfdist_ext.scripts.files.handlers import changes, fills, moves, queries
 from tfdist_ext.scripts.files.interception import Call, Handler
-from tfdist_ext.scripts.files.operations import Access, Change
+from tfdist_ext.scripts.files.opening import Access, open_file
+from tfdist_ext.scripts.files.operations import Change
 from tfdist_ext.scripts.files.view import Role, observing
 
 _PATH = "0 path"
@@ -59,7 +60,7 @@ def access_of(flags: int) -> Access:
     if flags & os.O_DIRECTORY or not flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC):
         return Access.READ
     if flags & (os.O_TRUNC | os.O_EXCL):
-        return Access.WRITE
+        return Access.CREATE if flags & os.O_RDWR else Access.WRITE
     return Access.APPEND if flags & os.O_WRONLY else Access.UPDATE
 
 
@@ -72,9 +73,7 @@ def _open(call: Call) -> Any:
             with observing(True):
                 return custom(path, flags)
         place = call.place("0 file")
-        return operations.open_file(
-            call.view, place, access_of(flags), lambda one: os.open(one, flags, 0o666)
-        )
+        return open_file(call.view, place, access_of(flags), lambda one: os.open(one, flags, 0o666))
 
     return call.on("7 opener")(opener)
 
@@ -82,7 +81,7 @@ def _open(call: Call) -> Any:
 def _open_descriptor(call: Call) -> int:
     # Libraries for locks check that their file is still linked.
     access = access_of(call.get("1 flags", 0))
-    return operations.open_file(call.view, call.place(_PATH), access, call.on(_PATH), needs_name=True)
+    return open_file(call.view, call.place(_PATH), access, call.on(_PATH), needs_name=True)
 
 
 def _stat(call: Call) -> os.stat_result:
@@ -131,6 +130,10 @@ class _Entry:
     def __init__(self, directory: Any, name: Any, inode: int, kind: str):
         self.name, self.path, self._inode, self._kind = name, os.path.join(directory, name), inode, kind
         self._statuses: dict[bool, os.stat_result] = {}
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return os.DirEntry
 
     def __fspath__(self) -> Any:
         return self.path

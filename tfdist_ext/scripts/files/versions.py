@@ -34,13 +34,14 @@ class Versions:
         """Returns the name of a file's present version, or None if it is no regular file."""
         if not (paths.is_url(path) or os.path.isfile(path)):
             return None
-        name, stamp = self._current.get(path), paths.stamp(path)
-        if name is None or self._stamps.get(name) != stamp:
-            self._stamps.put(name := self._scratch.new_name(), stamp)
-            self._current.put(path, name)
-            self._unprotected.put(path, None)
-        if is_changing:
-            self.keep(path, is_in_place=True)
+        with self._scratch.locked():
+            name, stamp = self._current.get(path), paths.stamp(path)
+            if name is None or self._stamps.get(name) != stamp:
+                self._stamps.put(name := self._scratch.new_name(), stamp)
+                self._current.put(path, name)
+                self._unprotected.put(path, None)
+            if is_changing:
+                self.keep(path, is_in_place=True)
         return name
 
     def store(self, data: bytes) -> str:
@@ -70,6 +71,10 @@ class Versions:
     def _same_file(self, path: str) -> list[tuple[str, str]]:
         stamp = paths.stamp(path)
         return [(file, name) for file, name in list(self._current.items()) if self._stamps.get(name) == stamp]
+
+    def lose(self, path: str) -> None:
+        """Makes the earlier reads of a file unrepeatable."""
+        self._current.drop(path)
 
     def moved(self, source: str, target: str) -> None:
         """Follows a rename."""

@@ -39,8 +39,8 @@ class Peers(Protocol):
     def post(self, key: str, outcome: Outcome | None) -> None:
         """Sends an outcome while all workers run at the same time."""
 
-    def take(self, key: str) -> Outcome | None:
-        """Waits for a posted outcome, and returns None if the other worker has gone on without posting it."""
+    def take(self, key: str, seconds: float | None = None) -> Outcome | None:
+        """Waits for a posted outcome; by default, until the other worker has gone on without posting it."""
 
 
 class Role(enum.Enum):
@@ -104,14 +104,14 @@ class View:
     Attributes:
         state: Has "turn", "alone", "loop", "direct", "leaving" and "failure" while these apply.
         temporaries: The paths that `tempfile` has created for this worker.
-        updated: For each file that this turn has opened for update, the last call and what it left.
+        substitutes: The substitute of each series; see `opening`.
     """
 
     def __init__(self, disks: Disks, scratch: Scratch, peers: Peers | None):
         self.disks, self.scratch, self.peers = disks, scratch, peers
         self.recorder, self.overlay = Recorder(scratch), Overlay(scratch)
         self.state, self.temporaries = scratch.table("state"), scratch.table("temporaries")
-        self.updated: dict[str, tuple[str, Any]] = {}
+        self.substitutes = scratch.table("substitutes")
         self.before_end: list[Callable[[], object]] = []
         self._records = scratch.table("records")
         self._replays: dict[int, Replay] = {}
@@ -132,6 +132,7 @@ class View:
             if is_alone:
                 self.state.put("alone", True)
                 self.overlay.expose()
+            self.recorder.begin()
             self._num_turns += 1
             self.state.put("turn", self._num_turns)
 
@@ -152,9 +153,25 @@ class View:
             self.scratch.unlink_all()
             self.overlay.yield_to(self.has_changed)
             self._records.reset()
-            self._replays, self.updated = {}, {}
+            self._replays = {}
+            self.discard_substitutes()
             paths.discard(f"{self.scratch.root}/turn")
             return self.recorder.finish()
+
+    def end_stretch(self) -> None:
+        """Cleans up once all workers have had their turns."""
+        self.recorder.native_writes.repair()
+        self.recorder.versions.clear()
+
+    def discard_substitutes(self, *, only_new: bool = False) -> None:
+        """Removes the closed substitutes, or those of them that this process has created empty."""
+        still_open = paths.open_files() if self.substitutes else ()
+        for name, one in list(self.substitutes.items()):
+            if one["path"] not in still_open and (
+                not only_new or (one["is_new"] and one["pid"] == os.getpid())
+            ):
+                paths.discard(one["path"])
+                self.substitutes.drop(name)
 
     @contextlib.contextmanager
     def within(self, state: str) -> Iterator[None]:
@@ -244,30 +261,34 @@ class View:
             site, f"it reads {subject}, and the content that the first worker read there could not be kept"
         )
 
-    def fail(self, site: Site, reason: str) -> NoReturn:
-        """Raises an error now, and again at the end of the turn."""
-        self.state.put("failure", message := f"A worker cannot repeat {site}: {reason}. {REMEDY}")
+    def fail(self, site: Site, reason: str, *, ends_job: bool = True) -> NoReturn:
+        """Raises an error now, and with `ends_job` again at the end of the turn."""
+        message = f"A worker cannot repeat {site}: {reason}. {REMEDY}"
+        if ends_job:
+            self.state.put("failure", message)
         raise UnrepeatableError(message)
 
     def close(self) -> None:
         """Discards this worker's private files."""
+        if self.scratch.is_child:
+            return
         with observing(False):
-            if not self.scratch.is_child:
-                self.state.put("leaving", True)
-                self.scratch.unlink_all()
-                if lines := self.overlay.unpublished_lines():
-                    logging.warning(
-                        "Only the leader's files are kept. Another worker wrote to other paths at %s. That is "
-                        "expected if a name contains the time. To keep a file of each worker, write it in "
-                        "`strategy.leader_first()`.",
-                        "; ".join(lines[:5]),
-                    )
-                paths.discard(self.scratch.root)
+            self.state.put("leaving", True)
+            self.scratch.unlink_all()
+            lines = self.overlay.unpublished_lines()
+        if lines:
+            logging.warning(
+                "Only the leader's files are kept. Another worker wrote to other paths at %s. That is expected if a "
+                "name contains the time. To keep a file of each worker, write it in `strategy.leader_first()`.",
+                "; ".join(lines[:5]),
+            )
+        with observing(False):
+            paths.discard(self.scratch.root)
 
     def forked(self) -> None:
         """Continues in a forked child."""
         self.scratch.forked()
-        self.peers, self.updated, self.before_end = None, {}, []
+        self.peers, self.before_end = None, []
 
 
 def _absolute(given: Any) -> str | None:
