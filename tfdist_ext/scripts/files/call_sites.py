@@ -79,7 +79,8 @@ class Site(NamedTuple):
 def find(caller: FrameType, *, includes_unmanaged: bool = False) -> Site | None:
     """Returns the site of a call, or None if this package or a library makes it for its own purposes."""
     frame: FrameType | None = caller
-    steps, user, kind = [], None, _Code.TOP
+    steps: list[int] = []
+    user, kind = None, _Code.TOP
     is_direct, is_for_script, is_in_framework = True, False, False
     while frame is not None:
         kind, number = _kind_of(frame.f_globals.get("__name__"), frame.f_code.co_filename)

@@ -110,14 +110,14 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
                 with observing(False):
                     view.recorder.unseen_effect()
     elif view.disks.rank and not thread.is_unobserved:
+        if event == "open" and standard_library.access_of(arguments[2]) is Access.READ:
+            return
         with observing(False):
             _reject_unseen_change(view, event, arguments)
 
 
 def _reject_unseen_change(view: View, event: str, arguments: tuple[Any, ...]) -> None:
     """Stops a change that has bypassed the handlers, as through `io.FileIO` or `os.posix_spawn`."""
-    if event == "open" and standard_library.access_of(arguments[2]) is Access.READ:
-        return
     caller = sys._getframe(1).f_back
     if caller is None or str(caller.f_globals.get("__name__")).startswith(
         ("importlib.", "_frozen", "tempfile")

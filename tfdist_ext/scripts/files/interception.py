@@ -29,10 +29,12 @@ class Call(NamedTuple):
 
     def get(self, parameter: str, default: Any = None) -> Any:
         """Returns an argument."""
-        position, *names = parameter.split()
-        if int(position) < len(self.args):
-            return self.args[int(position)]
-        return next((self.kwargs[name] for name in names if name in self.kwargs), default)
+        if (index := int(parameter[0])) < len(self.args):
+            return self.args[index]
+        for name in parameter.split()[1:] if self.kwargs else ():
+            if name in self.kwargs:
+                return self.kwargs[name]
+        return default
 
     def with_(self, parameter: str, value: Any) -> Call:
         """Returns the call with another argument."""
@@ -79,12 +81,25 @@ def site_of(view: View, caller: types.FrameType) -> call_sites.Site | None:
     return site
 
 
+def _only_reads(original: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    """Recognizes the calls that a script makes for each example."""
+    if original.__name__ == "open":
+        return (args[1] if len(args) > 1 else kwargs.get("mode", kwargs.get("flags", "r"))) in (
+            "r",
+            "rb",
+            "rt",
+        )
+    return original.__name__ == "stat"
+
+
 def intercepted(original: Function, handler: Handler) -> Function:
     """Returns a replacement for a function. The calls that the handler makes are not intercepted."""
 
     @functools.wraps(original, updated=() if isinstance(original, type) else ("__dict__",))
     def function(*args: Any, **kwargs: Any) -> Any:
         if (view := current) is None or thread.is_unobserved:
+            return original(*args, **kwargs)
+        if view.reads_present_files() and _only_reads(original, args, kwargs):
             return original(*args, **kwargs)
         thread.is_unobserved = True
         try:

@@ -5,8 +5,12 @@ from __future__ import annotations
 import contextlib
 import multiprocessing
 import os
+import posix
 import shutil
+import stat
 from collections.abc import Iterator
+
+# The frequent calls go to `posix`, whose functions are not intercepted.
 
 
 def is_url(path: str) -> bool:
@@ -39,18 +43,37 @@ def tree(path: str) -> Iterator[str]:
         yield from (os.path.join(parent, name) for name in directories + files)
 
 
-def stamp(path: str) -> list[int] | None:
-    """Returns the size, inode and modification time, or None if the path does not exist."""
+def stamp(path: str, *, of_file: bool = False) -> list[int] | None:
+    """Returns the size, inode and modification time, or None if there is no such path, or no such regular file."""
     try:
-        status = os.stat(path)
+        status = posix.stat(path)
     except (OSError, ValueError):
+        return None
+    if of_file and not stat.S_ISREG(status.st_mode):
         return None
     return [status.st_size, status.st_ino, status.st_mtime_ns]
 
 
 def is_real_directory(path: str) -> bool:
     """Returns whether a path is a directory, and not a link to one."""
-    return os.path.isdir(path) and not os.path.islink(path)
+    try:
+        return stat.S_ISDIR(posix.lstat(path).st_mode)
+    except OSError:
+        return False
+
+
+def resolve(path: str) -> str:
+    """Like `os.path.realpath` for an absolute path, but without a system call for each component."""
+    try:
+        descriptor = posix.open(path, os.O_PATH)
+    except (OSError, AttributeError):
+        parent, name = os.path.split(path)
+        if name in ("", ".", "..") or os.path.islink(path):
+            return os.path.realpath(path)
+        return os.path.join(resolve(parent), name)
+    found = of_descriptor(descriptor)
+    os.close(descriptor)
+    return found if found and not found.endswith(" (deleted)") else os.path.realpath(path)
 
 
 def discard(path: str) -> None:
@@ -65,7 +88,7 @@ def discard(path: str) -> None:
 def of_descriptor(descriptor: int) -> str | None:
     """Returns the path of an open file, or None if it is unknown."""
     try:
-        path = os.readlink(f"/proc/self/fd/{descriptor}")
+        path = posix.readlink(f"/proc/self/fd/{descriptor}")
     except OSError:
         return None
     return path if path.startswith("/") else None
@@ -78,7 +101,7 @@ def open_files() -> set[str]:
         with contextlib.suppress(OSError):
             for name in os.listdir(f"/proc/{process}/fd"):
                 try:
-                    found.add(os.readlink(f"/proc/{process}/fd/{name}"))
+                    found.add(posix.readlink(f"/proc/{process}/fd/{name}"))
                 except OSError:
                     continue
     return found

@@ -121,11 +121,14 @@ class Scratch:
                     self._apply(*json.loads(line))
                     self._offset += len(line) + 1
 
-    @contextlib.contextmanager
-    def locked(self) -> Iterator[None]:
+    def locked(self) -> contextlib.AbstractContextManager[object]:
         """Excludes the worker's other threads and processes."""
+        return self._locked_journal() if self._is_shared else self._lock
+
+    @contextlib.contextmanager
+    def _locked_journal(self) -> Iterator[None]:
         with self._lock, contextlib.ExitStack() as stack:
-            if self._is_shared and not self._is_locked:
+            if not self._is_locked:
                 self._is_locked = True
                 stack.callback(setattr, self, "_is_locked", False)
                 fcntl.lockf(self._journal, fcntl.LOCK_EX)

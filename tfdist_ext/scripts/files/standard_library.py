@@ -188,6 +188,7 @@ def _change_directory(call: Call) -> None:
     operations.query(call.view, place, lambda path: os.close(os.open(path, os.O_DIRECTORY)))
     if not os.path.isdir(path := place.present):  # The first worker has removed it since.
         os.makedirs(path := call.view.overlay.mirror(place.path), exist_ok=True)
+    call.view.has_left_real_directories |= path is not call.get(_PATH)
     return os.chdir(path)
 
 

@@ -32,10 +32,10 @@ class Versions:
 
     def read(self, path: str, *, is_changing: bool = False) -> str | None:
         """Returns the name of a file's present version, or None if it is no regular file."""
-        if not (paths.is_url(path) or os.path.isfile(path)):
+        if (stamp := paths.stamp(path, of_file=True)) is None and not paths.is_url(path):
             return None
         with self._scratch.locked():
-            name, stamp = self._current.get(path), paths.stamp(path)
+            name = self._current.get(path)
             if name is None or self._stamps.get(name) != stamp:
                 self._stamps.put(name := self._scratch.new_name(), stamp)
                 self._current.put(path, name)
@@ -64,7 +64,7 @@ class Versions:
                 self._current.drop(file)  # A linked version stays current, because the removal can fail.
 
     def _has_other_names(self, path: str) -> bool:
-        if not os.path.isfile(path):
+        if not paths.stamp(path, of_file=True) or os.stat(path).st_nlink == 1:
             return False
         return os.stat(path).st_nlink > 1 + os.path.exists(f"{self.directory}/{self._current.get(path)}.link")
 
@@ -104,9 +104,10 @@ class Versions:
             if name in places and paths.stamp(places[name]) == stamp:
                 found[name] = places[name]
                 continue
-            if stamp and paths.stamp(f"{kept}.link") == stamp:
+            found[name] = "" if paths.stamp(kept) else None
+            if found[name] is None and stamp and paths.stamp(f"{kept}.link") == stamp:
                 os.replace(f"{kept}.link", kept)
-            found[name] = "" if os.path.exists(kept) else None
+                found[name] = ""
         return found
 
     def clear(self) -> None:
@@ -132,9 +133,8 @@ class Versions:
 
     def _copy(self, path: str, name: str) -> None:
         if (stamp := paths.stamp(path)) and stamp == self._stamps.get(name) and self._reserve(stamp[0]):
-            paths.discard(f"{self.directory}/{name}.link")
             try:
-                shutil.copy2(path, f"{self.directory}/{name}")
+                shutil.copyfile(path, f"{self.directory}/{name}")
             except OSError:
                 paths.discard(f"{self.directory}/{name}")
 

@@ -104,6 +104,7 @@ class View:
     Attributes:
         state: Has "turn", "alone", "loop", "direct", "leaving" and "failure" while these apply.
         temporaries: The paths that `tempfile` has created for this worker.
+        has_left_real_directories: Whether the working directory has been in the overlay.
         substitutes: The substitute of each series; see `opening`.
     """
 
@@ -115,6 +116,7 @@ class View:
         self.before_end: list[Callable[[], object]] = []
         self._records = scratch.table("records")
         self._replays: dict[int, Replay] = {}
+        self.has_left_real_directories = False
         self._num_turns = 0
 
     @property
@@ -182,6 +184,14 @@ class View:
                 stack.callback(self.state.drop, state)
             yield
 
+    def reads_present_files(self) -> bool:
+        """Returns whether reads and queries need no handling, because no worker has changed anything in this turn."""
+        disks = self.disks
+        if not disks.rank or disks.groups[disks.rank] or self.peers is None or "turn" not in self.state:
+            return False
+        self.scratch.refresh()
+        return not (self._records or self.overlay or self.has_left_real_directories)
+
     def is_input(self, site: Site) -> bool:
         """Returns whether a call belongs to the input or the step of a loop, which differ between workers."""
         return site.is_in_framework and not site.is_in_callback and "loop" in self.state
@@ -212,7 +222,7 @@ class View:
         if self.is_temporary(path) or self.is_input(site) or _is_stream(path):
             return Place(Role.DIRECT, site, "", path, present, rank)
         key, owner = f"{site.digest} {name} {named}", self.disks.first_to_see(path)
-        if (user := self.disks.first_to_use(path, owner)) != owner:
+        if self.disks.groups[rank] and (user := self.disks.first_to_use(path, owner)) != owner:
             replay = self.replay(owner)
             owner = owner if replay and (key in replay.record["calls"] or path in replay.changed) else user
         return Place(Role.FIRST if owner == rank else Role.REPEATING, site, key, path, present, owner)
@@ -220,14 +230,16 @@ class View:
     def _resolve(self, path: str, follows: bool) -> str:
         parent, name = (path, "") if follows else os.path.split(path)
         if not self.overlay.covers(parent):
-            parent = self.overlay.public(os.path.realpath(parent))
+            parent = self.overlay.public(paths.resolve(parent))
         if self.overlay.covers(parent):
             parent = self.overlay.public(os.path.realpath(self.overlay.mirror(parent)))
         return os.path.join(parent, name) if name else parent
 
     def is_temporary(self, path: str) -> bool:
         """Returns whether a path belongs to this worker alone."""
-        return any(one in self.temporaries or one == self.scratch.root for one in paths.lineage(path))
+        return path.startswith(self.scratch.root) or not self.temporaries.keys().isdisjoint(
+            paths.lineage(path)
+        )
 
     def is_recorded(self, place: Place) -> bool:
         """Returns whether other workers need the outcome of a call."""
