@@ -149,6 +149,7 @@ TABLE: tuple[Patch, ...] = (
     # --- Saving ---
     *_all(keras.callbacks.BackupAndRestore, "_save_model on_train_end", "self, ...", "Only the chief keeps a backup."),
     *_all(keras_state.keras_saving, "save_model save_weights_only", "model, filepath, ...", _STAGED),
+    Patch(keras_state.keras_saving, "get_attr_skipset", "obj_type", "One worker can save alone, also in the scope."),
     Patch(keras_state.keras_h5_saving, "save_model_to_hdf5", "model, filepath, ...", _STAGED),
     *_all(keras_state.keras_saving.H5IOStore, "__init__ close", "self, ...", _STAGED),
     Patch(keras_state.keras_files, "urlretrieve", "url, filename, ...", _DOWNLOADED),

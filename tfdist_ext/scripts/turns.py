@@ -61,6 +61,7 @@ class Turns:
         self._is_apart = self._is_pending = self._is_over = self._has_settled = False
         self._running: list[int] = []
         self._done: set[int] = set()
+        self._leaving: set[bool] = set()
         self._records: dict[int, Record] = {}
         self._began_at, self._written_bytes = time.monotonic(), _written_bytes()
         self.files = View(Disks.discover(group.rank, self._gather), Scratch(), self)
@@ -100,7 +101,7 @@ class Turns:
                 self._began_at = time.monotonic()
                 self._written_bytes = _written_bytes() if self._group.size > 2 else None
 
-    def meet(self) -> None:
+    def meet(self, *, leaves_callbacks: bool = False) -> None:
         """Ends this worker's turn, if it has one, and returns when all workers have had theirs."""
         with self._lock, observing(False):
             self.await_turn()
@@ -109,12 +110,15 @@ class Turns:
             has_written = self._written_bytes is None or self._written_bytes != _written_bytes()
             record, seconds = self.files.end(), time.monotonic() - self._began_at
             report: dict[str, Any] = {"changed": bool(has_written or record or self.files.overlay)}
+            report["leaves"] = leaves_callbacks
             if record is not None:
                 report.update(record=record, sizes=transfer.needed_elsewhere(self.files, record))
             self._exchange(report)
             while self._is_apart:
                 self._exchange({}, seconds)
-            self._records = {}
+            # If only some workers communicate in a callback, their next collectives must meet to report that.
+            self._is_over |= len(self._leaving) > 1
+            self._records, self._leaving = {}, set()
             self.files.end_stretch()
 
     def _exchange(self, own: dict[str, Any], expected_seconds: float = 0.0) -> None:
@@ -133,6 +137,7 @@ class Turns:
                 broadcast = functools.partial(self._broadcast, rank)
                 transfer.distribute(self.files, rank, report["record"], report["sizes"], broadcast)
         self._has_settled |= any(report.get("changed") is False for report in reports)
+        self._leaving.update(report["leaves"] for report in reports if "leaves" in report)
         self._done.update(self._running)
         self._running = turn_order.next_ranks(self.files.disks.groups, self._done, self._has_settled)
         self._is_apart = bool(self._running)
@@ -207,10 +212,10 @@ class Turns:
         except BaseException:
             # All workers may have raised, to stop a trial for example, and the script may continue.
             with contextlib.suppress(errors.TfdistError):
-                self.meet()
+                self.meet(leaves_callbacks=True)
             raise
         else:
-            self.meet()
+            self.meet(leaves_callbacks=True)
         finally:
             self._is_in_loop, self.is_in_callbacks = True, False
 

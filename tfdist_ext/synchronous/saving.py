@@ -33,6 +33,7 @@ def install() -> None:
     compat.replace(compat.saved_model_saving, "save_and_return_nodes", _staging)
     compat.replace(compat.keras_saving.H5IOStore, "__init__", _opening_staged)
     compat.replace(compat.keras_saving.H5IOStore, "close", _publishing)
+    compat.replace(compat.keras_saving, "get_attr_skipset", _outside_of_scopes)
     stage_hub_savers()
     compat.replace(keras.callbacks.RemoteMonitor, "on_epoch_end", callback_writers.unless_muted)
     compat.wrap_backup_writers(callback_writers.on_chief_only)
@@ -68,6 +69,16 @@ def _staging(original: _Function) -> _Function:
                 _is_staging.reset(token)
 
     return save
+
+
+def _outside_of_scopes(original: _Function) -> _Function:
+    """Keras creates an optimizer to list its attributes. In a scope, that would need all workers."""
+
+    def call(obj_type: str) -> Any:
+        with compat.outside_of_scopes():
+            return original(obj_type)
+
+    return call
 
 
 def _needs_staging(path: object) -> bool:

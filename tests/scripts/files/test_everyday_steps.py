@@ -313,10 +313,26 @@ STEPS = {
         names = [f"{number}" for number in range(50) if Path(f"{number}").write_text("1")]
         see(list(executor.map(read, sorted(2 * names))), double("0"))
         """,
+    "saves_after_each_batch": """
+        last = keras.callbacks.ModelCheckpoint("saved/last.weights.h5", save_weights_only=True, save_freq=1)
+        fit(last, keras.callbacks.BackupAndRestore("backup"), epochs=2)
+        trained = model.get_weights()[0]
+        model.load_weights(shutil.move("saved/last.weights.h5", "."))
+        see(np.array_equal(model.get_weights()[0], trained), os.listdir("saved"))
+        """,
+    "commands_beyond_the_limit_of_precautions": """
+        versions = vars(sys.modules.get("tfdist_ext.scripts.files.versions", see))
+        usual, versions["_MAX_PRECAUTION_BYTES"] = versions.get("_MAX_PRECAUTION_BYTES"), 0
+        os.mkdir("raw"), append("raw/a", "1"), append("b", "2")
+        see(read("raw/a"), read("b"), subprocess.check_output("stat -c %h */a", shell=True))
+        see(os.system("gzip -n b; rm -r raw"))
+        versions["_MAX_PRECAUTION_BYTES"] = usual
+        """,
     "steps_of_the_leader": """
         if RANK == 0:
             append("log", "1")
             os.system("echo 2 >> log")
+            model.save("model.keras")
         see(read("log"))
         append("log", "3")
         """,

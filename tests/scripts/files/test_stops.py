@@ -91,6 +91,14 @@ def test_training_in_a_forked_child_is_an_error(launcher, tmp_path):
     assert done.stdout.count("A forked child process cannot create or run") == 2
 
 
+@pytest.mark.full
+def test_a_callback_that_communicates_on_one_worker_is_a_mismatch(tmp_path):
+    run = folders.Run(
+        tmp_path, "two workers", "fit(epochs=2, on_epoch_end=lambda *_: RANK or tf.Variable(0.0))"
+    )
+    assert run.done.returncode == 1 and "MismatchError" in run.done.stderr, run.done.stderr
+
+
 def test_a_waiting_worker_says_for_whom(tmp_path):
     body = """
         import absl.logging, time

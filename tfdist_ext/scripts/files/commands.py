@@ -159,7 +159,8 @@ class Command:
         recorder = self.view.recorder
         self._name = f"{self.view.disks.rank}/{self._name}"
         named = [place.path for place in self._places if place.path]
-        recorder.versions.protect(named)
+        removes = not {"mv", "rm"}.isdisjoint(self._words)
+        recorder.versions.protect([path for path in named[1:] if removes or os.path.isfile(path)])
         self._before = {path: _state_of(path) for path in (*named, *recorder.absent_paths())}
         roots = {self._temporary_root(path) for path in named if self.view.is_temporary(path)}
         self._temporaries = {root: products.stamps(root, is_bounded=True) for root in roots}

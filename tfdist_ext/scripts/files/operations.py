@@ -211,7 +211,7 @@ def _move_first(
         if target.role is Role.DIRECT:
             if view.is_recorded(source) and paths.is_real_directory(source.path):
                 read["tree"] = products.describe(source.path, {}, view.recorder.read)
-            versions.keep(source.path, is_in_place=False)
+            versions.keep(source.path, is_in_place=True)
         run(source.present, target.present)
         if not links:
             versions.moved(source.path, target.path)

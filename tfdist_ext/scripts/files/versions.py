@@ -11,7 +11,7 @@ from tfdist_ext.scripts.files import paths
 from tfdist_ext.scripts.files.scratch import Scratch
 
 MAX_COPIED_BYTES = 4 << 30
-# A command can change any file. Those that it does not name are copied up to this total, and then only linked.
+# A command can change any file. Those that it does not name are copied up to this total.
 _MAX_PRECAUTION_BYTES = 64 << 20
 _MIN_FILE_BYTES = 16 << 10
 
@@ -84,15 +84,16 @@ class Versions:
             self._unprotected.put(moved, None)
 
     def protect(self, named: Collection[str]) -> None:
-        """Secures what was read before a command starts, given the paths in its arguments."""
-        for path in filter(os.path.isfile, named):
+        """Copies what was read before a command starts, given the paths that it is likely to change.
+
+        A hard link would not do: `gzip`, for one, skips a file that has another name.
+        """
+        for path in named:
             self.keep(path, is_in_place=True)
         for path in list(self._unprotected):
             if (name := self._current.get(path)) and (stamp := self._stamps.get(name)):
                 if self._totals.get("bytes", 0) + stamp[0] <= _MAX_PRECAUTION_BYTES:
                     self.keep(path, is_in_place=True)
-                else:
-                    self._link(path, name)
         self._unprotected.reset()
 
     def locate(self) -> dict[str, str | None]:
@@ -133,6 +134,7 @@ class Versions:
 
     def _copy(self, path: str, name: str) -> None:
         if (stamp := paths.stamp(path)) and stamp == self._stamps.get(name) and self._reserve(stamp[0]):
+            paths.discard(f"{self.directory}/{name}.link")
             try:
                 shutil.copyfile(path, f"{self.directory}/{name}")
             except OSError:
