@@ -41,6 +41,8 @@ NOTICE_SECONDS = 60.0
 _EXIT_SECONDS = 60.0
 _LATE_POST_SECONDS = 10.0
 _STREAM, _ORDERED_STREAM = "turns", "step"
+# The cause of a meeting is this or a stream.
+_END = "end of the callbacks"
 
 
 class Turns:
@@ -61,7 +63,7 @@ class Turns:
         self._is_apart = self._is_pending = self._is_over = self._has_settled = False
         self._running: list[int] = []
         self._done: set[int] = set()
-        self._leaving: set[bool] = set()
+        self._causes: set[str] = set()
         self._records: dict[int, Record] = {}
         self._began_at, self._written_bytes = time.monotonic(), _written_bytes()
         self.files = View(Disks.discover(group.rank, self._gather), Scratch(), self)
@@ -101,7 +103,7 @@ class Turns:
                 self._began_at = time.monotonic()
                 self._written_bytes = _written_bytes() if self._group.size > 2 else None
 
-    def meet(self, *, leaves_callbacks: bool = False) -> None:
+    def meet(self, cause: str = "") -> None:
         """Ends this worker's turn, if it has one, and returns when all workers have had theirs."""
         with self._lock, observing(False):
             self.await_turn()
@@ -110,16 +112,20 @@ class Turns:
             has_written = self._written_bytes is None or self._written_bytes != _written_bytes()
             record, seconds = self.files.end(), time.monotonic() - self._began_at
             report: dict[str, Any] = {"changed": bool(has_written or record or self.files.overlay)}
-            report["leaves"] = leaves_callbacks
+            report["cause"] = cause
             if record is not None:
                 report.update(record=record, sizes=transfer.needed_elsewhere(self.files, record))
             self._exchange(report)
             while self._is_apart:
                 self._exchange({}, seconds)
-            # If only some workers communicate in a callback, their next collectives must meet to report that.
-            self._is_over |= len(self._leaving) > 1
-            self._records, self._leaving = {}, set()
+            causes, self._causes, self._records = self._causes, set(), {}
             self.files.end_stretch()
+            self._is_over |= _END in causes and len(causes) > 1  # Later stretches would not match.
+            if causes >= {_END, _ORDERED_STREAM}:
+                raise errors.ConfigurationMismatchError(
+                    "A callback communicates on some workers only, for example by creating a variable. Make the same "
+                    "calls on all workers."
+                )
 
     def _exchange(self, own: dict[str, Any], expected_seconds: float = 0.0) -> None:
         """Waits for the reports of the workers whose turn it is."""
@@ -137,7 +143,7 @@ class Turns:
                 broadcast = functools.partial(self._broadcast, rank)
                 transfer.distribute(self.files, rank, report["record"], report["sizes"], broadcast)
         self._has_settled |= any(report.get("changed") is False for report in reports)
-        self._leaving.update(report["leaves"] for report in reports if "leaves" in report)
+        self._causes.update(report["cause"] for report in reports if "cause" in report)
         self._done.update(self._running)
         self._running = turn_order.next_ranks(self.files.disks.groups, self._done, self._has_settled)
         self._is_apart = bool(self._running)
@@ -212,10 +218,10 @@ class Turns:
         except BaseException:
             # All workers may have raised, to stop a trial for example, and the script may continue.
             with contextlib.suppress(errors.TfdistError):
-                self.meet(leaves_callbacks=True)
+                self.meet(_END)
             raise
         else:
-            self.meet(leaves_callbacks=True)
+            self.meet(_END)
         finally:
             self._is_in_loop, self.is_in_callbacks = True, False
 
@@ -223,7 +229,7 @@ class Turns:
         """See `OperationObserver`. Background threads use other streams, and do not end a turn."""
         if (self._is_apart or self._is_pending) and stream != _STREAM:
             if stream == _ORDERED_STREAM or threading.current_thread() is threading.main_thread():
-                self.meet()
+                self.meet(stream)
 
     def submitted(self, stream: str) -> None:
         """See `OperationObserver`. Only this stream has the same order on all workers."""

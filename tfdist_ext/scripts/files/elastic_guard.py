@@ -74,7 +74,9 @@ class ElasticGuard:
         path = _absolute(arguments[0])
         is_own = any(one in self._created or one in self._temporaries for one in paths.lineage(path))
         if event == "open":
-            return None if is_own or path.startswith("/dev/") else self._open(site, path, arguments[2])
+            # `get_file` rewrites its record of an archive.
+            is_own |= path.startswith("/dev/") or path.endswith(".extracted")
+            return None if is_own else self._open(site, path, arguments[2])
         # `rmtree` has been judged when it removes files relative to a descriptor.
         if site.is_direct and not is_own and arguments[-1] in (None, -1):
             if self._has_trained or self._was_moved(path):
