@@ -117,7 +117,9 @@ def test_a_killed_worker_gives_at_most_30_lines_and_is_named_last(launch, comman
 def test_an_error_gives_at_most_30_lines_and_ends_with_its_message(launch, command, flags, place, who):
     code, output = launch(command, flags, place, who)
     lines = lines_of(output)
-    assert (code, len(lines) <= 30, "the cause" in lines[-1]) == (1, True, True), output
+    # How often Keras redraws its progress bar depends on the speed of the machine, so the bar counts once.
+    num_lines = len(lines) - len([line for line in lines if "/step" in line and "━" in line][1:])
+    assert (code, num_lines <= 30, "the cause" in lines[-1]) == (1, True, True), output
     assert output.count("    model.fit(") == (place != "setup") and "tfdist_ext.errors" not in output
 
 
