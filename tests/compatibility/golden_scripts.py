@@ -38,7 +38,9 @@ def script(directory=None, on_step=lambda number, batch: None):
     for number, rate in enumerate([0.1, 0.3]):
         model = build()
         model.compile(keras.optimizers.SGD(rate), "mse")
-        hook = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, _, n=number: on_step(n, batch))
+        hook = keras.callbacks.LambdaCallback(
+            on_train_batch_end=lambda batch, logs, n=number: on_step(n, batch)
+        )
         model.fit([IDS, PRICES], PRICES, batch_size=4, shuffle=False, verbose=0, callbacks=[hook])
         results.append(np.ravel(model.get_weights()).tolist())
     return results
