@@ -22,7 +22,8 @@ REPORT = ["rich>=13.0", "tensorboard>=2.18"]
 # Checkpoints at s3:// and gs:// URLs; fsspec's error names the package for any other store.
 S3 = ["fsspec>=2024.10", "s3fs>=2024.10"]
 CLOUD = [*S3, "gcsfs>=2024.10"]
-PARQUET = ["fsspec>=2024.10", "pyarrow>=14.0"]
+# pyarrow 14 cannot verify page checksums.
+PARQUET = ["fsspec>=2024.10", "pyarrow>=15.0"]
 # The MPI library is the cluster's own, or the `mpich` wheel.
 MPI = ["mpi4py>=4.1"]
 # keras-hub 0.32 imports neither with Keras 3.16 nor with tokenizers 1. The last two load `hf://` presets.

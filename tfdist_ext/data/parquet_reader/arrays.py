@@ -9,6 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import types
 
+from tfdist_ext.data import messages
 from tfdist_ext.data.parquet_reader.plan import Column
 
 
@@ -36,6 +37,14 @@ def is_list(kind: pa.DataType) -> bool:
     return str(kind).startswith(("list", "large_list", "fixed_size_list"))
 
 
+def innermost(kind: pa.DataType) -> tuple[int, pa.DataType]:
+    """Returns the number of levels of lists, and the type of their values."""
+    depth = 0
+    while is_list(kind := plain_type(kind)):
+        depth, kind = depth + 1, kind.value_type
+    return depth, kind
+
+
 def converted(array: pa.Array, column: Column, depth: int = 0) -> pa.Array:
     """Returns the values of a column from dimension `depth` on, as large lists of its dtype.
 
@@ -50,7 +59,12 @@ def converted(array: pa.Array, column: Column, depth: int = 0) -> pa.Array:
     if isinstance(array, pa.DictionaryArray):
         array = array.dictionary_decode()
     if depth == len(column.shape):
+        # Earlier releases of Arrow cannot compute with float16, so NumPy converts from and to it.
+        if types.is_float16(array.type):
+            array = pa.array(np.asarray(array).astype(np.float32), mask=_flags(array.is_null()))
         values = _cast(array, column)
+        if column.dtype == "float16":
+            return pa.array(np.asarray(_filled(values, column)).astype(np.float16))
         # A cast can leave bytes in the place of a null, whereas the decoder does not.
         return values if values is array and column.default == "" else _filled(values, column)
     if is_list(array.type):
@@ -90,23 +104,62 @@ def _cast(array: pa.Array, column: Column) -> pa.Array:
         if column.dtype == "string":
             return _as_bytes(array)
         if types.is_temporal(source):
-            array = array.cast(_in_microseconds(source)).cast(pa.int64())
+            array = _in_microseconds(array)
+        if types.is_floating(target):
+            return _as_floats(array, column, source)
         if types.is_boolean(target) and (types.is_integer(source) or types.is_floating(source)):
             if not pc.all(pc.equal(array.cast(target).cast(source), array), min_count=0).as_py():
                 raise pa.ArrowInvalid("a value is neither 0 nor 1")
-        # Only the narrow floats, which must be requested, may round.
-        return array.cast(target, safe=column.dtype not in ("float16", "float32"))
+        result = array.cast(target)
+        if _is_text(source) and types.is_integer(target) and len(result.unique()) < len(array.unique()):
+            raise pa.ArrowInvalid("different strings, such as '7' and '007', would become the same integer")
+        return result
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
+        other = "tf.int64 or tf.string" if types.is_floating(target) else "tf.string"
         raise ConversionError(
             f"column {column.name!r} cannot be converted from {source} to {column.dtype} ({error}). Correct the "
-            "values, or choose another dtype in `columns`, such as tf.string."
+            f"values, or choose another dtype in `columns`, such as {other}."
         ) from None
 
 
-def _in_microseconds(kind: pa.DataType) -> pa.DataType:
-    if types.is_time(kind):
-        return pa.time64("us")
-    return pa.duration("us") if types.is_duration(kind) else pa.timestamp("us")
+def _is_text(kind: pa.DataType) -> bool:
+    return "binary" in str(kind) or "string" in str(kind)
+
+
+def _in_microseconds(array: pa.Array) -> pa.Array:
+    kind = array.type
+    counts = array.view(pa.int32() if kind.bit_width == 32 else pa.int64()).cast(pa.int64())
+    unit = "day" if types.is_date32(kind) else "ms" if types.is_date64(kind) else kind.unit
+    if unit == "ns":
+        # Rounds down as Arrow does for INT96, whereas its cast rounds toward 1970.
+        return pa.array(counts.fill_null(0).to_numpy() // 1000, mask=_flags(array.is_null()))
+    return pc.multiply_checked(counts, {"day": 86_400 * 10**6, "s": 10**6, "ms": 1000, "us": 1}[unit])
+
+
+def _as_floats(array: pa.Array, column: Column, source: pa.DataType) -> pa.Array:
+    """Converts to float32 or, for the other float dtypes, to float64. Only narrow dtypes may round integers."""
+    if types.is_decimal(source) or _is_text(source):
+        # Arrow's direct cast of a decimal does not always give the nearest float.
+        array = array.cast(pa.large_string())
+    wide = array.cast(pa.float64(), safe=column.dtype == "float64")
+    values, bits = np.asarray(wide), np.finfo(column.dtype).nmant + 1
+    if (is_large := np.abs(values) >= 2.0**bits).any():
+        with np.errstate(over="ignore"):
+            if (np.isinf(values.astype(column.dtype)) & np.isfinite(values)).any():
+                raise pa.ArrowInvalid("a value would become infinite")
+        may_merge = types.is_decimal(source) or (types.is_integer(source) and column.dtype != "float64")
+        if _is_text(source):
+            may_merge = pc.any(
+                pc.match_substring_regex(array.filter(pa.array(is_large)), r"^[+-]?\d+\.?0*$")
+            ).as_py()
+        if may_merge and column.dtype == "float64":
+            raise pa.ArrowInvalid("integers beyond 2**53 would be rounded")
+        if may_merge:
+            messages.warn_once(
+                f"Column {column.name!r} has integers of 2**{bits} or more, which tf.{column.dtype} rounds. If they "
+                "are IDs, read them as tf.int64 or tf.string."
+            )
+    return wide.cast(pa.float32(), safe=False) if column.dtype == "float32" else wide
 
 
 def _as_bytes(array: pa.Array) -> pa.Array:
@@ -115,7 +168,7 @@ def _as_bytes(array: pa.Array) -> pa.Array:
         integers = array.cast(pa.int64(), safe=False)
         is_whole = pc.equal(integers.cast(array.type, safe=False), array)
         array = pc.if_else(is_whole, integers.cast(pa.string()), array.cast(pa.string()))
-    elif "binary" not in str(array.type) and "string" not in str(array.type):
+    elif not _is_text(array.type):
         array = array.cast(pa.string())
     return array.cast(pa.large_binary())
 

@@ -41,11 +41,13 @@ def parquet(
 
     Args:
         files: A path, a directory, a pattern or a list of them, local or as URLs. Directories are read recursively,
-            without markers such as `_SUCCESS`. A folder `name=value` adds a column.
+            without markers such as `_SUCCESS`. A folder `name=value` adds a column. For a Delta Lake, Hudi or
+            Iceberg table, pass the list of its current files.
         batch_size: The global batch size; with `shard`, that of this shard.
         columns: The names to read; by default all. A mapping gives each name None, a dtype to convert to, or the
             `tf.TensorSpec` of one example, in which None is a ragged dimension. `"__file__"` and `"__row__"` are the
-            path of an example's file and its index in that file.
+            path of an example's file and its index in that file. `"user.age"` is a field of a struct, and a map has
+            the fields `key` and `value`. A Spark ML vector is read as a list.
         defaults: The values of nulls, by column name or by dtype. A default by name also covers files that lack the
             column. Without one, a null float is NaN, a null list is empty, and any other null is an error.
         shuffle: Whether each pass reads the row groups in a new order, and shuffles their rows.

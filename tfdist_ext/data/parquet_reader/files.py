@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from tfdist_ext.data import fingerprints
-from tfdist_ext.data.parquet_reader import storage
+from tfdist_ext.data.parquet_reader import arrays, fields, storage
 from tfdist_ext.data.parquet_reader.plan import File, UnreadableError
 
 _MAGIC, _ENCRYPTED_MAGIC = b"PAR1", b"PARE"
@@ -31,14 +31,14 @@ class Footer:
         size: Of the file.
         fingerprint: See `File`.
         blocks: See `File`.
-        types: The type of each column in the order of the file; None if its name is repeated.
+        columns: See `fields.of_schema`.
         metadata: Arrow's object. Its column chunks must not be accessed: that aborts the process if they are damaged.
     """
 
     size: int
     fingerprint: str
     blocks: list[list[int]]
-    types: dict[str, pa.DataType | None]
+    columns: dict[str, fields.Field | None]
     metadata: pq.FileMetaData
 
 
@@ -69,21 +69,19 @@ def _footer(path: str, size: int, version: str) -> Footer:
     content = tail[-length:] if length <= len(tail) else source.fetch(size - length, size)
     with source.decoding(path):
         reader = pq.ParquetFile(pa.BufferReader(_MAGIC + content), coerce_int96_timestamp_unit="us")
-        types: dict[str, pa.DataType | None] = {}
-        for field in reader.schema_arrow:
-            types[field.name] = None if field.name in types else field.type
         return Footer(
             size=size,
             fingerprint=fingerprints.of_bytes(content),
             blocks=_blocks(reader.metadata),
-            types=types,
+            columns=fields.of_schema(reader.schema_arrow),
             metadata=reader.metadata,
         )
 
 
 def _blocks(metadata: pq.FileMetaData) -> list[list[int]]:
     sizes = [metadata.row_group(index).num_rows for index in range(metadata.num_row_groups)]
-    if sum(sizes) != metadata.num_rows or min(sizes, default=0) < 0:
+    # Some writers leave the total at 0.
+    if metadata.num_rows not in (0, sum(sizes)) or min(sizes, default=0) < 0:
         raise ValueError("the sizes of the row groups do not add up")
     blocks: list[list[int]] = []
     for index, size in enumerate(sizes):
@@ -104,34 +102,55 @@ def chunks(file: File, block: int, names: Set[str]) -> Iterator[pa.RecordBatch]:
     footer = _unchanged_footer(file)
     first, end, num_rows = file.blocks[block]
     before = sum(one[2] for one in file.blocks[:block])
-    present, is_remote = [name for name in footer.types if name in names], storage.is_url(file.path)
+    present = {name: field for name, field in footer.columns.items() if field and name in names}
+    leaves = sorted({leaf for field in present.values() for leaf in field.leaves})
+    is_remote = storage.is_url(file.path)
     num_bytes = sum(footer.metadata.row_group(index).total_byte_size for index in range(first, end))
     # One request replaces one for each small column, unless most of them are not needed.
-    is_compact = is_remote and num_bytes <= _CHUNK_BYTES and 4 * len(present) >= len(footer.types)
+    is_compact = is_remote and num_bytes <= _CHUNK_BYTES and 4 * len(leaves) >= footer.metadata.num_columns
     source = _Source(file.path, footer.size, num_bytes if is_compact else 0)
-    try:
-        with source.decoding(f"{file.path}, rows {before + 1} to {before + num_rows}"):
-            reader = pq.ParquetFile(
-                source,
-                metadata=footer.metadata,
-                buffer_size=_REMOTE_BUFFER_BYTES if is_remote else _LOCAL_BUFFER_BYTES,
-                pre_buffer=False,
-                coerce_int96_timestamp_unit="us",
-                page_checksum_verification=True,
-            )
-            size = max(1, min(_CHUNK_ROWS, _CHUNK_BYTES * num_rows // max(1, num_bytes)))
-            for chunk in reader.iter_batches(size, range(first, end), present, use_threads=False):
-                num_rows -= chunk.num_rows
-                if num_rows <= 0:
-                    break
-                yield chunk
-            if num_rows:
+    location = f"{file.path}, rows {before + 1} to {before + num_rows}"
+    with _reporting(file, location), source.decoding(location):
+        opened = pq.ParquetFile(
+            source,
+            metadata=footer.metadata,
+            buffer_size=_REMOTE_BUFFER_BYTES if is_remote else _LOCAL_BUFFER_BYTES,
+            pre_buffer=False,
+            coerce_int96_timestamp_unit="us",
+            page_checksum_verification=True,
+        )
+        size = max(1, min(_CHUNK_ROWS, _CHUNK_BYTES * num_rows // max(1, num_bytes)))
+        # `ParquetFile.iter_batches` selects by dotted names, which are ambiguous and depend on the writer.
+        batches = opened.reader.iter_batches(
+            size, range(first, end), column_indices=leaves, use_threads=False
+        )
+    while num_rows:
+        with _reporting(file, location), source.decoding(location):
+            if (chunk := next(batches, None)) is None or chunk.num_rows > num_rows:
                 raise ValueError("the number of rows differs from that in the footer")
+            if any(field.path[1:] or field.leaves[1:] for field in present.values()):
+                values = [
+                    fields.extracted(chunk[field.path[0]], field.path[1:], name, names)
+                    for name, field in present.items()
+                ]
+                chunk = pa.record_batch(values, list(present))
+        num_rows -= chunk.num_rows
+        if not num_rows:
+            _unchanged_footer(file)
+        # Outside any handler: a partial pass is closed at exit, when the names of exceptions may be cleared.
+        yield chunk
+
+
+@contextlib.contextmanager
+def _reporting(file: File, location: str) -> Iterator[None]:
+    """Adds the location to errors about values, and reports a replaced file instead of its apparent damage."""
+    try:
+        yield
+    except arrays.ConversionError as error:
+        raise UnreadableError(location, str(error)) from None
     except UnreadableError:
         _unchanged_footer(file)
         raise
-    _unchanged_footer(file)
-    yield chunk
 
 
 def _unchanged_footer(file: File) -> Footer:

@@ -3,31 +3,46 @@
 from __future__ import annotations
 
 import functools
+import os
 import re
 import urllib.parse
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
-from tfdist_ext.data.parquet_reader import storage
+from tfdist_ext.data.parquet_reader import storage, table_logs
 
-_TABLE_LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi"}
 # Spark, pandas and DuckDB write the first, and earlier releases of DuckDB the second.
 _NULL_PARTITIONS = ("__HIVE_DEFAULT_PARTITION__", "NULL")
 
 
-def find(pattern: str) -> list[str]:
-    """Returns the data files of a path, a directory or a pattern, in the same order on every host.
+def find(patterns: Sequence[str]) -> list[str]:
+    """Returns the data files of paths, directories and patterns, in the same order on every host.
 
     Raises:
-        FileNotFoundError: There is none.
-        ValueError: A directory is a table whose log selects among its files.
+        FileNotFoundError: One of them has none.
+        ValueError: A directory or a pattern is in a table whose log selects among its files.
     """
+    paths, named, folders = [], [], set[str]()
+    for pattern in patterns:
+        paths += (found := _find(pattern))
+        if found == [pattern]:
+            named.append(pattern)
+        elif storage.is_url(pattern) and found[0].startswith(pattern.rstrip("/") + "/"):
+            folders.add(pattern)  # Its listing has shown any log below it, which saves requests.
+        else:
+            folders.update(map(os.path.dirname, found))
+    table_logs.reject_enclosing(folders)
+    table_logs.check_named(named)
+    return paths
+
+
+def _find(pattern: str) -> list[str]:
     system = storage.of(pattern)
     matches = storage.retried(pattern, lambda: [pattern] if system.exists(pattern) else system.glob(pattern))
     # Only the names that a wildcard selects can be markers, so that `_day_*` and `.cache/*` work.
     folders = pattern.rstrip("/").split("/")
     first = next((index for index, name in enumerate(folders) if re.search(r"[*?[]", name)), len(folders))
     is_exact = matches == [pattern] or first == len(folders)
-    num_literal = first + (not is_exact and _is_marker(folders[first]))
+    num_literal = first + (not is_exact and is_marker(folders[first]))
     paths: list[str] = []
     for match in matches:
         if is_exact or _is_data(match, match.rstrip("/").split("/")[num_literal:]):
@@ -60,16 +75,12 @@ def _files_at(system: storage.Storage, path: str) -> Iterator[str]:
 
 
 def _is_data(location: str, names: list[str]) -> bool:
-    for name in names:
-        if name in _TABLE_LOGS:
-            raise ValueError(
-                f"Cannot read {location}: it belongs to a {_TABLE_LOGS[name]} table, whose files include deleted and "
-                "replaced rows. Pass the list of its current files."
-            )
-    return not any(map(_is_marker, names))
+    table_logs.reject_log(location, "/".join(names))
+    return not any(map(is_marker, names))
 
 
-def _is_marker(name: str) -> bool:
+def is_marker(name: str) -> bool:
+    """Returns whether a file or folder holds a writer's bookkeeping instead of rows."""
     is_hidden = name.startswith(".") or (name.startswith("_") and "=" not in name)
     return is_hidden or name.endswith((".crc", "_$folder$"))
 

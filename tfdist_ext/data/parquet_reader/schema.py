@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import concurrent.futures
 import numbers
 import re
 from collections.abc import Mapping, Sequence
@@ -13,35 +12,33 @@ import pyarrow as pa
 import tensorflow as tf
 from pyarrow import types
 
-from tfdist_ext.data.parquet_reader import arrays, files, listing
+from tfdist_ext.data.parquet_reader import arrays, fields, files, listing, partition_types, storage
 from tfdist_ext.data.parquet_reader.plan import FILE_COLUMN, ROW_COLUMN, Column, File, UnreadableError
 
 _DTYPES = re.compile(r"bool|string|u?int\d+|float(16|32|64)")
 _PANDAS_INDEX = re.compile(r"__index_level_\d+__")
-_NUM_THREADS = 16
 
 
 class _Table(NamedTuple):
-    """A file with the types of its columns; see `files.Footer`."""
+    """A file with the types of its columns and their fields; None for a repeated name."""
 
     file: File
     types: dict[str, pa.DataType | None]
+    vector_fields: set[str]
 
 
 def inspect(
     patterns: Sequence[str], requested: Mapping[str, object] | None, defaults: Mapping[object, object]
 ) -> tuple[list[File], list[Column]]:
     """Returns the files that have rows, and the columns. See `parquet` for the arguments and errors."""
-    paths = [path for pattern in patterns for path in listing.find(pattern)]
-    with concurrent.futures.ThreadPoolExecutor(_NUM_THREADS) as pool:
-        tables = [table for table in pool.map(_table, paths) if table.file.blocks]
+    tables = [table for table in storage.in_parallel(_table, listing.find(patterns)) if table.file.blocks]
     if not tables:
         location = ", ".join(patterns[:3]) + (", ..." if patterns[3:] else "")
         raise UnreadableError(location, "there are no rows. Check the job that wrote the files.")
-    _add_partitions(tables)
+    _add_partitions(tables, requested)
     names = sorted({name for table in tables for name in table.types})
     if requested is None:
-        requested = {name: None for name in names if not _PANDAS_INDEX.fullmatch(name)}
+        requested = dict.fromkeys(_default_names(tables))
     for table in tables:
         table.types.update({FILE_COLUMN: pa.string(), ROW_COLUMN: pa.int64()})
     if unknown := [name for name in requested if name not in (*names, FILE_COLUMN, ROW_COLUMN)]:
@@ -59,46 +56,101 @@ def inspect(
 
 def _table(path: str) -> _Table:
     footer = files.read_footer(path)
-    return _Table(File(path=path, fingerprint=footer.fingerprint, blocks=footer.blocks), dict(footer.types))
+    kinds = {name: field and field.kind for name, field in footer.columns.items()}
+    named = {name: field for name, field in footer.columns.items() if field}
+    vectors = {field.path for field in named.values() if fields.is_vector(arrays.innermost(field.kind)[1])}
+    vector_fields = {name for name, field in named.items() if field.path[:-1] in vectors}
+    return _Table(File(path=path, fingerprint=footer.fingerprint, blocks=footer.blocks), kinds, vector_fields)
 
 
-def _add_partitions(tables: Sequence[_Table]) -> None:
-    partitions = [listing.partitions(table.file.path) for table in tables]
-    for name in {name for one in partitions for name in one}:
-        values = {value for one in partitions if (value := one.get(name)) is not None}
-        # A value such as `007` remains a string.
-        is_integer = all(re.fullmatch("0|-?[1-9][0-9]{0,17}", value) for value in values)
-        is_boolean = {value.lower() for value in values} <= {"true", "false"}
-        kind = pa.int64() if is_integer else pa.bool_() if is_boolean else pa.string()
-        for table, one in zip(tables, partitions, strict=True):
-            if name in one and name not in table.types:
-                table.types[name] = pa.null() if one[name] is None else kind
+def _default_names(tables: Sequence[_Table]) -> list[str]:
+    """Returns all columns, with the fields of structs and maps in their place."""
+    parents, untyped, others = set[str](), set[str](), set[str]()
+    for name, kind in {
+        pair for one in tables for pair in one.types.items() if pair[0] not in one.vector_fields
+    }:
+        leaf = pa.null() if kind is None else _leaf(kind)[1]
+        (parents if types.is_nested(leaf) else untyped if types.is_null(leaf) else others).add(name)
+    return sorted(name for name in others | (untyped - parents) if not _PANDAS_INDEX.fullmatch(name))
+
+
+def _add_partitions(tables: Sequence[_Table], requested: Mapping[str, object] | None) -> None:
+    partitions = {table.file.path: listing.partitions(table.file.path) for table in tables}
+    for name in {name for one in partitions.values() for name in one}:
+        members = [one for one in tables if name in partitions[one.file.path] and name not in one.types]
+        paths, kind = [table.file.path for table in members], pa.string()
+        if requested is None or name in requested:
+            dtype, _ = _requested(name, (requested or {}).get(name))
+            if dtype is None:
+                kind = partition_types.inferred(name, paths)
+            elif "int" in dtype:
+                # Converting the values together shows whether two of them would merge.
+                values = pa.array([partitions[path][name] for path in paths], kind)
+                try:
+                    arrays.converted(values, Column(name=name, dtype=dtype, shape=[], default=0))
+                except arrays.ConversionError as error:
+                    raise UnreadableError(f"the folders {name}=*", str(error)) from None
+        for table in members:
+            is_null = partitions[table.file.path][name] is None and len(members) < len(tables)
+            table.types[name] = pa.null() if is_null else kind
+
+
+def _check_missing(name: str, defaults: Mapping[object, object], tables: Sequence[_Table]) -> None:
+    """Raises `UnreadableError` unless a column may be read as nulls from the files that lack it."""
+    if not (lacking := [table for table in tables if name not in table.types]):
+        return
+    # A name that occurs beside this one, or has its own default, is another column.
+    others = set[str]().union(*(table.types for table in lacking))
+    others = others.difference(defaults, *(table.types for table in tables if name in table.types))
+    variants = sorted(other for other in others if _normalized(other) == _normalized(name))
+    for table in lacking:
+        for variant in filter(table.types.__contains__, variants):
+            raise UnreadableError(
+                table.file.path,
+                f"it spells the column {name!r} as {variant!r}. Rename it, or give both names in `columns` and "
+                "`defaults` and combine them in `map`.",
+            )
+        kinds = (table.types.get(name[: dot.start()]) for dot in re.finditer(r"\.", name))
+        parents = [_leaf(kind) for kind in kinds if kind is not None]
+        if any(types.is_map(leaf) or (depth and types.is_struct(leaf)) for depth, leaf in parents):
+            raise UnreadableError(
+                table.file.path,
+                f"its lists lack the field {name!r}, which other files have, and `defaults` cannot add a field to "
+                "their items. Leave it out of `columns`, or write the file with that field.",
+            )
+        # Writers that infer types store a struct without its fields if it is null in all rows.
+        if name not in defaults and not any(types.is_null(leaf) for _, leaf in parents):
+            raise UnreadableError(
+                table.file.path,
+                f"it lacks the column {name!r}, which other files have. Leave it out of `columns`, or give it a "
+                f"value with `defaults={{{name!r}: ...}}`.",
+            )
+
+
+def _normalized(name: str) -> str:
+    return re.sub(r"[\s_-]", "", name).casefold()
 
 
 def _column(name: str, spec: object, defaults: Mapping[object, object], tables: Sequence[_Table]) -> Column:
     dtype, shape = _requested(name, spec)
+    _check_missing(name, defaults, tables)
     paths: dict[pa.DataType, str] = {}
     for table in tables:
         if name not in table.types:
-            if name not in defaults:
-                raise UnreadableError(
-                    table.file.path,
-                    f"it lacks the column {name!r}, which other files have. Leave it out of `columns`, or give it a "
-                    f"value with `defaults={{{name!r}: ...}}`.",
-                )
-        elif (kind := table.types[name]) is None:
+            continue
+        if (kind := table.types[name]) is None:
             raise UnreadableError(table.file.path, f"it has several columns named {name!r}. Rename them.")
-        else:
-            paths.setdefault(kind, table.file.path)
+        paths.setdefault(kind, table.file.path)
     leaves = {kind: _leaf(kind) for kind in paths}
     if shape is None:
         shape = [None] * max(depth for depth, _ in leaves.values())
     for kind, (depth, leaf) in leaves.items():
         if types.is_nested(leaf):
+            inner = [one for one in _default_names(tables) if one.replace("`", "").startswith(f"{name}.")]
             raise UnreadableError(
                 paths[kind],
-                f"column {name!r} has the unsupported type {kind}. Leave it out of `columns`, or write its fields "
-                "as separate columns.",
+                f"column {name!r} has the unsupported type {kind}. Leave it out of `columns`, or select its fields "
+                f"by name: {inner[:100]}.",
             )
         is_optional = not depth and shape == [None] and not isinstance(spec, tf.DType | None)
         if depth != len(shape) and not is_optional and not (types.is_null(leaf) and depth < len(shape)):
@@ -129,16 +181,18 @@ def _requested(name: str, spec: object) -> tuple[str | None, list[int | None] | 
 
 
 def _leaf(kind: pa.DataType) -> tuple[int, pa.DataType]:
-    """Returns the number of levels of lists, and the type of their values."""
-    depth = 0
-    while arrays.is_list(kind := arrays.plain_type(kind)):
-        depth, kind = depth + 1, kind.value_type
+    """Returns `arrays.innermost`, with a Spark vector as the list of its values."""
+    depth, kind = arrays.innermost(kind)
+    if fields.is_vector(kind):
+        return depth + 1, kind.field("values").type.value_type
     return depth, kind
 
 
 def _common_dtype(name: str, paths: Mapping[pa.DataType, str]) -> str:
     """Returns the dtype that holds the values of all files exactly."""
-    fix = f"Choose its dtype, as in `columns={{{name!r}: tf.float64}}` or `tf.string`."
+    has_integers = any(types.is_decimal(kind) and kind.scale <= 0 for kind in paths)
+    example = "tf.int64" if has_integers else "tf.float64"
+    fix = f"Choose its dtype, as in `columns={{{name!r}: {example}}}` or `tf.string`."
     families: dict[str, pa.DataType] = {}
     numeric = []
     for kind, path in paths.items():

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import abc
+import concurrent.futures
 import glob
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 import tensorflow as tf
 
+from tfdist_ext.data import messages
+
 RETRY_SECONDS = (0.25, 1.0, 4.0)
 # The entries of fsspec's `info` that identify the version of a file in the common stores.
 _VERSIONS = ("size", "ETag", "etag", "generation", "mtime", "created")
+_NUM_THREADS = 16
 _Result = TypeVar("_Result")
 
 
@@ -31,6 +35,10 @@ class Storage(abc.ABC):
     @abc.abstractmethod
     def files_in(self, path: str) -> list[str] | None:
         """Returns the relative names of all files below a directory, or None if `path` is a file."""
+
+    @abc.abstractmethod
+    def names_in(self, path: str) -> list[str] | None:
+        """Returns the names directly in a directory, or None if there is no such directory."""
 
     @abc.abstractmethod
     def status(self, path: str) -> tuple[int, str]:
@@ -57,6 +65,9 @@ class _Local(Storage):
         tree = os.walk(path, onerror=fail, followlinks=True)
         return [os.path.relpath(os.path.join(top, name), path) for top, _, names in tree for name in names]
 
+    def names_in(self, path: str) -> list[str] | None:
+        return os.listdir(path) if os.path.isdir(path) else None
+
     def status(self, path: str) -> tuple[int, str]:
         status = os.stat(path)
         return status.st_size, f"{status.st_ino} {status.st_mtime_ns}"
@@ -76,7 +87,15 @@ class _Fsspec(Storage):
         self._is_web = self._scheme in ("http", "https")
 
     def glob(self, pattern: str) -> list[str]:
-        return [self._system.unstrip_protocol(path) for path in self._system.glob(pattern)]
+        import fsspec
+
+        # Matches lack the scheme, user, host and port, so their start is replaced with that of the pattern.
+        start = pattern.rstrip("/").split("/")
+        stripped = fsspec.core.strip_protocol(pattern).strip("/").split("/")
+        while stripped and start[-1] == stripped[-1]:
+            del start[-1], stripped[-1]
+        matches = self._system.glob(pattern)
+        return ["/".join(start + path.lstrip("/").split("/")[len(stripped) :]) for path in matches]
 
     def exists(self, path: str) -> bool:
         # Web servers have no directories, and `?` in their URLs is no wildcard.
@@ -89,6 +108,11 @@ class _Fsspec(Storage):
         # The generic `find`, which object stores replace, would report a directory that it cannot list as empty.
         names = self._system.find(path, **({} if self._system.async_impl else {"on_error": "raise"}))
         return [name[len(top) + 1 :] for name in names if not name.endswith("/")]
+
+    def names_in(self, path: str) -> list[str] | None:
+        if self._is_web or not self._system.exists(path) or not self._system.isdir(path):
+            return None
+        return [name.rstrip("/").rpartition("/")[2] for name in self._system.ls(path, detail=False)]
 
     def status(self, path: str) -> tuple[int, str]:
         try:
@@ -125,6 +149,9 @@ class _TensorFlow(Storage):
             inner = self.files_in(f"{path.rstrip('/')}/{name}")
             found += [name] if inner is None else [f"{name}/{one}" for one in inner]
         return found
+
+    def names_in(self, path: str) -> list[str] | None:
+        return [name.rstrip("/") for name in tf.io.gfile.listdir(path)] if tf.io.gfile.isdir(path) else None
 
     def status(self, path: str) -> tuple[int, str]:
         status = tf.io.gfile.stat(path)
@@ -176,3 +203,28 @@ def retried(path: str, request: Callable[[], _Result]) -> _Result:
                     f"Cannot reach {path} ({type(error).__name__}: {error}). Restart the job once it is available."
                 ) from error
         time.sleep(seconds)
+
+
+def visible_names(path: str) -> list[str] | None:
+    """Returns the names in a directory outside the selected data, or None if it is missing or access is denied."""
+    system = of(path)
+
+    def request() -> list[str] | None:
+        try:
+            return system.names_in(path)
+        except (FileNotFoundError, NotADirectoryError, PermissionError, tf.errors.PermissionDeniedError):
+            return None
+
+    try:
+        return retried(path, request)
+    except OSError as error:  # Not all clients report denied access as `PermissionError`.
+        messages.warn_once(f"Cannot look for a table's log or other partitions in {path}: {error.__cause__}")
+        return None
+
+
+def in_parallel(request: Callable[[str], _Result], paths: Sequence[str]) -> list[_Result]:
+    """Returns the result of a request for each path."""
+    # These clients share one connection, which is not thread-safe.
+    is_serial = any(path.startswith(("ftp://", "sftp://", "ssh://")) for path in paths)
+    with concurrent.futures.ThreadPoolExecutor(1 if is_serial else _NUM_THREADS) as pool:
+        return list(pool.map(request, paths))
