@@ -81,3 +81,40 @@ jobs:
         run: .ci/full "$AREA"
         env:
           COLAB_PYTHON: ${{ steps.colab.outputs.python-path }}
+
+  versions:
+    name: ${{ matrix.name }} supported versions
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        # tests/architecture/test_workflows.py compares these with setup.py.
+        include:
+          - name: oldest
+            python: "3.11"
+            # TensorFlow 2.20 allows NumPy 2.6, but does not import with it.
+            pins: tensorflow==2.20.0 keras==3.15.0 pyarrow==15.0.0 numpy==1.26.*
+          - name: newest
+            python: "3.14"
+            pins: tensorflow==2.22.* keras==3.16.* pyarrow
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+          cache: pip
+          cache-dependency-path: setup.py
+      - name: Install the package
+        env:
+          PINS: ${{ matrix.pins }}
+        run: |
+          read -ra pins <<< "$PINS"
+          python -m venv "$RUNNER_TEMP/venv"
+          "$RUNNER_TEMP/venv/bin/pip" install -e '.[test]' "${pins[@]}"
+          echo "$RUNNER_TEMP/venv/bin" >> "$GITHUB_PATH"
+      - name: Run the quick tier
+        run: pytest -n 2 --dist loadfile
+      - name: Run the Parquet tests of all tiers
+        if: ${{ !cancelled() }}
+        run: pytest --tier all tests/unit/data/test_parquet*.py tests/processes/data/test_parquet.py
