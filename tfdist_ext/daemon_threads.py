@@ -8,13 +8,14 @@ for example when it frees the functions of an iterator. Python 3.14 blocks such 
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import ctypes
 import platform
 import threading
 import weakref
 from collections.abc import Callable, Iterator
+
+from tfdist_ext import process_exit
 
 _IS_GLIBC = platform.libc_ver()[0] == "glibc"
 # Enough for a `pthread_mutex_t` or a `_pthread_cleanup_buffer`. Zeros are an unlocked mutex.
@@ -39,23 +40,15 @@ class DaemonThread(threading.Thread):
         alive, the process ends right after Python's own shutdown, without the exit handlers of C libraries.
         """
         _abandoned.add(self)
+        process_exit.register(process_exit.Stage.LEAVE, _leave_abandoned_threads)
 
 
 _abandoned: weakref.WeakSet[DaemonThread] = weakref.WeakSet()
 
 
-class _AfterExitHandlers:
-    """Acts when `atexit` releases its arguments, which it does after the last handler."""
-
-    def __del__(self) -> None:
-        if _IS_GLIBC and any(thread.is_alive() for thread in _abandoned):
-            libc = ctypes.PyDLL(None)
-            # The last handler runs first. `on_exit` passes the exit code as the first argument.
-            libc.on_exit(libc["_exit"], None)
-            libc["__cxa_atexit"](libc.fflush, None, None)
-
-
-atexit.register(id, _AfterExitHandlers())
+def _leave_abandoned_threads() -> None:
+    if any(thread.is_alive() for thread in _abandoned):
+        process_exit.skip_native_handlers()
 
 
 @contextlib.contextmanager

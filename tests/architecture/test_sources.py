@@ -118,7 +118,21 @@ def test_private_attributes_of_other_objects_only_in_compat(violations):
         public = ("_exit", "_current_exceptions", "_getframe")
         return [found for found in foreign_private_attributes(tree) if found[0] not in public]
 
-    assert violations(rule, exempt="compat/") == []
+    # Python has no public way to run the exit handlers, or to act before it waits for threads.
+    of_python = re.compile(r"process_exit\.py:\d+: (_run_exitfuncs|_register_atexit)")
+    assert [line for line in violations(rule, exempt="compat/") if not of_python.fullmatch(line)] == []
+
+
+def test_one_module_owns_the_end_of_the_process(violations):
+    names = re.compile(r"atexit(\..*)?|(os\.)?_exit|(sys\.)?(excepthook|last_(value|exc|type|traceback))")
+
+    def rule(tree):
+        return [found for found in (*imports_and_names(tree), *texts(tree)) if names.fullmatch(found[0])]
+
+    for code in ("import atexit", "from os import _exit", "sys.excepthook = f", "'last_value' in vars(sys)"):
+        assert rule(ast.parse(code))
+    # The proxy is a program of its own that imports only the standard library.
+    assert violations(rule, exempt=("process_exit.py", "cluster/tunnel_proxy.py")) == []
 
 
 def test_attributes_of_this_package_are_not_looked_up_by_string(violations):

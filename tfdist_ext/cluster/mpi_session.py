@@ -18,14 +18,13 @@ import signal
 import sys
 import threading
 import time
-import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
 from absl import logging
 
-from tfdist_ext import errors
-from tfdist_ext.cluster import environment, mpi_exit, slurm, task_exit
+from tfdist_ext import errors, process_exit
+from tfdist_ext.cluster import environment, mpi_exit, slurm
 from tfdist_ext.cluster.mpi_exit import Activity, Answer
 
 if TYPE_CHECKING:
@@ -55,9 +54,6 @@ class Liveness(Protocol):
     @property
     def departed_tasks(self) -> list[str]:
         """The tasks whose programs have ended."""
-
-    def close(self) -> None:
-        """Announces the end of this task."""
 
 
 def lost_peer(group: Liveness) -> errors.PeerLostError | None:
@@ -189,9 +185,8 @@ class Session:
 
     def initialize(self, timeout_seconds: float) -> None:
         """Initializes MPI unless the program has, and arranges for its end."""
-        task_exit.record_code()
-        # Not `atexit`: like a process group, MPI must outlast the exit handlers that complete checkpoints.
-        weakref.finalize(self, self._finish, os.getpid())
+        process_exit.observe_system_exit()
+        process_exit.register(process_exit.Stage.NOTIFY_PEERS, self._stop_watching)
         self.set_up(self._initialize, timeout_seconds)
 
     def _initialize(self) -> None:
@@ -366,13 +361,15 @@ class Session:
             return None
         return result
 
-    def _finish(self, process_id: int) -> None:
-        if os.getpid() != process_id:
-            return
+    def _stop_watching(self) -> None:
+        """Reads the state of the groups before they close."""
         groups, self._groups = self._groups, []
-        code, has_failed = task_exit.code(), self.failure is not None or any(map(lost_peer, groups))
-        for group in groups:
-            group.close()
+        process_exit.register(
+            process_exit.Stage.LEAVE, functools.partial(self._finish, any(map(lost_peer, groups)))
+        )
+
+    def _finish(self, has_lost_peer: bool) -> None:
+        code, has_failed = process_exit.code(), self.failure is not None or has_lost_peer
         if self.mpi.Is_finalized():
             return
         result = None if has_failed else self._wait_for_others(code)
@@ -382,7 +379,7 @@ class Session:
                 "Exiting with code 1, so that the launcher ends the job.",
                 self._exit_seconds,
             )
-            _exit(1)
+            process_exit.exit_now(1)
         has_all_finished = result is not None and result.activity == Activity.FINISHED
         if result is not None and result.code and not self._is_supervised:
             # Launchers report the first or the highest code, or combine the bits of all.
@@ -407,7 +404,7 @@ class Session:
     def _leave_unfinalized(self, code: int) -> None:
         """Keeps mpi4py from calling MPI_Finalize at exit, which would wait for all ranks."""
         if not self._initializes and not self._aborts:
-            _exit(code or 1)
+            process_exit.exit_now(code or 1)
         if not self._initializes or (code and self._aborts):
             from mpi4py.run import set_abort_status
 
@@ -431,9 +428,9 @@ class Session:
         if result.activity != Activity.FINISHED:
             self._linger(is_cause=False)
             if self._aborts:
-                _flush()
+                process_exit.flush_output()
                 self.mpi.COMM_WORLD.Abort(result.code)
-        _exit(result.code)
+        process_exit.exit_now(result.code)
 
 
 def _activity() -> Activity:
@@ -454,14 +451,3 @@ def _ignore_sigterm() -> None:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
     except ValueError:  # Not on the main thread.
         ctypes.CDLL(None).signal(signal.SIGTERM, ctypes.c_void_p(int(signal.SIG_IGN)))
-
-
-def _flush() -> None:
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError, ValueError):
-            stream.flush()
-
-
-def _exit(code: int) -> NoReturn:
-    _flush()
-    os._exit(code)

@@ -6,8 +6,6 @@ with which code, is decided in `ChiefWatch`, which knows no sockets and is told 
 
 from __future__ import annotations
 
-import atexit
-import contextlib
 import dataclasses
 import enum
 import os
@@ -17,7 +15,8 @@ import threading
 import time
 from typing import Any, NoReturn
 
-from tfdist_ext.cluster import completion, environment, idle_gpus, protection, task_exit
+from tfdist_ext import process_exit
+from tfdist_ext.cluster import completion, environment, idle_gpus, protection
 from tfdist_ext.cluster.addresses import split_address, words_if_elsewhere
 from tfdist_ext.cluster.control import TOKEN, Command, Control, Release, ShutdownNotice, StopPoll
 from tfdist_ext.cluster.ports import socket_of_both_families
@@ -341,19 +340,9 @@ def exit_task(code: int) -> NoReturn:
     The chief may still call the server. A call that needs Python while the interpreter shuts down aborts the process.
     """
     if code:
-        task_exit.record_code()
-        atexit.register(id, _ExitAfterHandlers())
+        process_exit.observe_system_exit()
+        process_exit.skip_finalization()
     sys.exit(code)
-
-
-class _ExitAfterHandlers:
-    """Ends the process when `atexit` releases its arguments, which it does after the last handler."""
-
-    def __del__(self) -> None:
-        for stream in (sys.stdout, sys.stderr):
-            with contextlib.suppress(OSError, ValueError):
-                stream.flush()
-        os._exit(task_exit.code())
 
 
 class _Sigterm:

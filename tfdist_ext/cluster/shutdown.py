@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import atexit
 import dataclasses
-import os
 import queue
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from types import TracebackType
 
-from tfdist_ext.cluster import completion, outcome, task_exit
+from tfdist_ext import process_exit
+from tfdist_ext.cluster import completion, outcome
 from tfdist_ext.cluster.control import ShutdownNotice, call, shutdown_text
 from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.cluster.reachability import listening, to_standard_error
@@ -53,9 +50,8 @@ def tell_of_shutdown_at_exit(
     with _lock:
         if _teller is None:
             _teller = ShutdownTeller(_tell)
-            sys.excepthook = _teller.chained(sys.excepthook)
-            task_exit.record_code()
-            atexit.register(_teller.say)
+            process_exit.observe_system_exit()
+            process_exit.register(process_exit.Stage.NOTIFY_PEERS, _teller.say)
         _teller.add(addresses)
 
 
@@ -102,7 +98,6 @@ class ShutdownTeller:
         self._work: queue.SimpleQueue[tuple[Task, float]] = queue.SimpleQueue()
         self._done: queue.SimpleQueue[tuple[Task, bool]] = queue.SimpleQueue()
         self._num_threads = 0
-        self._pid = os.getpid()
 
     def add(self, addresses: dict[Task, str]) -> None:
         """Adds tasks to tell.
@@ -115,34 +110,15 @@ class ShutdownTeller:
             self._num_threads += 1
             DaemonThread(target=self._serve, name="tfdist_ext-shutdown").start()
 
-    def chained(self, hook: Callable) -> Callable:
-        """Makes an exception hook that takes note of an exception and goes on with another hook.
-
-        Args:
-            hook: The other hook.
-
-        Returns:
-            A function for `sys.excepthook`.
-        """
-
-        def note(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
-            # At a prompt an exception ends nothing.
-            if not hasattr(sys, "ps1"):
-                self.notice = ShutdownNotice(failed=True, reason=f"{kind.__name__}: {error}")
-            hook(kind, error, traceback)
-
-        return note
-
     def say(self, deadline_seconds: float = DEADLINE_SECONDS) -> None:
         """Tells all tasks.
 
         Args:
             deadline_seconds: How long at most.
         """
-        # A forked child that ends is not the chief that ends.
-        if os.getpid() != self._pid:
-            return
-        self.notice = notice_for_exit(self.notice, task_exit.code())
+        if (error := process_exit.uncaught_error()) is not None:
+            self.notice = ShutdownNotice(failed=True, reason=f"{type(error).__name__}: {error}")
+        self.notice = notice_for_exit(self.notice, process_exit.code())
         if not (self.notice.failed or self.notice.stopped):
             completion.mark_finished()
         deadline = time.monotonic() + deadline_seconds

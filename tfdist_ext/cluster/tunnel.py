@@ -16,6 +16,7 @@ from http import HTTPStatus
 
 from absl import logging
 
+from tfdist_ext import process_exit
 from tfdist_ext.cluster import environment, tunnel_proxy
 from tfdist_ext.cluster.addresses import is_loopback, split_address
 from tfdist_ext.cluster.ports import ReservedPorts, socket_of_both_families
@@ -177,7 +178,7 @@ class Tunnel:
                 self._task,
                 code,
             )
-            os._exit(1)
+            process_exit.exit_now(1, flushes=False)
 
 
 def _memory_file() -> int:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 import time
 import weakref
@@ -11,7 +10,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from tfdist_ext import errors
+from tfdist_ext import errors, process_exit
 from tfdist_ext.collectives import algorithms, arithmetic, flags
 from tfdist_ext.collectives.buffer_pool import BufferPool
 from tfdist_ext.collectives.exchange import AllToAll, Broadcast
@@ -87,7 +86,8 @@ class ProcessGroup:
         self._chunk_bytes: int = options["ring_chunk_bytes"]
         self._direct_threshold_bytes: int = options["direct_threshold_bytes"]
         # Also at the end of the process: peers must be able to tell a program that ended from one that died.
-        self._close = weakref.finalize(self, _close, mesh, os.getpid())
+        self._close = process_exit.register(process_exit.Stage.CLOSE, mesh.close)
+        weakref.finalize(self, self._close).atexit = False
 
     @classmethod
     def connect(
@@ -432,12 +432,6 @@ class ProcessGroup:
         for observer in self.observers:
             observer.submitted(stream)
         return operation.future
-
-
-def _close(mesh: Mesh | Alone, process_id: int) -> None:
-    # A forked child inherits this finalizer, but neither the engine thread nor the right to announce an end.
-    if os.getpid() == process_id:
-        mesh.close()
 
 
 def _describe(array: np.ndarray) -> str:

@@ -6,7 +6,6 @@ counts its collectives in two host variables, and one thread polls them.
 
 from __future__ import annotations
 
-import atexit
 import threading
 import time
 from collections.abc import Callable
@@ -14,7 +13,7 @@ from typing import Any, TypeVar
 
 import tensorflow as tf
 
-from tfdist_ext import compat, errors
+from tfdist_ext import compat, errors, process_exit
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.process_group import ProcessGroup
 
@@ -51,7 +50,7 @@ class Watchdog:
         self._thread = threading.Thread(target=self._poll, name="tfdist_ext watchdog", daemon=True)
         self._thread.start()
         # A thread that returns from TensorFlow during interpreter shutdown aborts the process.
-        atexit.register(self._stop)
+        process_exit.register(process_exit.Stage.STOP_WORK, self._stop)
 
     def watch(self, host: HostCollectives, inputs: Any, launch: Callable[[], _Result]) -> _Result:
         """Runs or traces collectives in program order. Their deadline starts when `inputs` are computed.

@@ -4,6 +4,13 @@ This is the only folder that may touch them: each is listed once, by topic, and 
 new release is checked against this one folder; `patches.py` lists what is replaced.
 """
 
+from tfdist_ext.compat.adapted_layers import (
+    accepts_adapted_state,
+    has_given_state,
+    input_names,
+    set_adapted_state,
+    trace_again,
+)
 from tfdist_ext.compat.checkpoints import (
     CONTAINER_PROXIES,
     OBJECT_GRAPH_KEY,
@@ -12,6 +19,7 @@ from tfdist_ext.compat.checkpoints import (
     IndexLookup,
     Trackable,
     TrackableObjectGraph,
+    connections,
     generated_name,
     global_generator,
     has_schedule,
@@ -249,7 +257,6 @@ from tfdist_ext.compat.lasting_scope import (
     around_graph_resets,
     before_new_strategies,
     before_setting_distribution,
-    exit_without_unwinding,
     ignore_late_configuration,
     run_as_without_scope,
 )

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import functools
-import os
-import sys
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any
 
 import tensorflow as tf
 from keras.src.backend.common import global_state
@@ -108,12 +105,3 @@ def before_setting_distribution(call: Callable[[Any], None]) -> None:
             global_state.set_global_attribute(name, value)
 
     patches.assign(distribution_lib, "global_state", _GlobalState())
-
-
-def exit_without_unwinding(code: int) -> NoReturn:
-    """Runs the exit handlers and ends the process from any thread, without running `finally` blocks."""
-    atexit._run_exitfuncs()
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError, ValueError):
-            stream.flush()
-    os._exit(code)

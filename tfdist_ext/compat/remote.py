@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import ctypes
 import functools
@@ -19,7 +18,7 @@ from tensorflow.python.framework import constant_op
 from tensorflow.python.framework import function as framework_function
 from tensorflow.python.ops import script_ops
 
-from tfdist_ext import errors
+from tfdist_ext import errors, process_exit
 from tfdist_ext.compat import c_api, patches
 
 _REMOTE = re.compile("/job:(ps|worker)/")
@@ -115,7 +114,9 @@ def _let_threads_run_while_functions_are_sent() -> None:
     context.remove_function = lambda name: call(remove, tf.compat.as_bytes(name))
     _keep_functions_named_by_content()
     # When the interpreter has ended there is no thread that could cut connections, and nobody to forget for.
-    atexit.register(setattr, context, "remove_function", lambda name: None)
+    process_exit.register(
+        process_exit.Stage.STOP_WORK, lambda: setattr(context, "remove_function", lambda name: None)
+    )
 
 
 @functools.cache

@@ -18,15 +18,11 @@ from types import TracebackType
 import keras
 import tensorflow as tf
 
-from tfdist_ext import errors
-
-_Hook = Callable[[type[BaseException], BaseException, TracebackType | None], object]
+from tfdist_ext import errors, process_exit
 
 _PACKAGE = os.path.dirname(errors.__file__) + os.sep
 _TENSORFLOW = (os.path.dirname(tf.__file__) + os.sep, contextlib.__file__)
 _KERAS = os.path.dirname(keras.__file__) + os.sep
-# Python's hook, and the one that Ubuntu puts in front of it.
-_DEFAULT_HOOKS = ("sys", "apport_python_hook")
 _FRAME = re.compile(
     r'^( +)File "(?P<path>.*)", line \d+, in .*\n(?P<source>(?:\1 +.*\n| *[~^]+\n)*)', re.MULTILINE
 )
@@ -59,25 +55,13 @@ class _Frame:
 
 def shorten_tracebacks() -> None:
     """Installs the exception hook, unless the program has set one."""
-    if getattr(sys.excepthook, "__module__", None) in _DEFAULT_HOOKS:
-        sys.excepthook = _shortening(sys.excepthook)
-
-
-def _shortening(original: _Hook) -> _Hook:
-    def hook(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
-        if keras.config.is_traceback_filtering_enabled() and sys.stderr is not None:
-            if (text := _short_text(error, traceback)) is not None:
-                # One write, so that the log records of other threads cannot end up inside it.
-                sys.stderr.write(text)
-                sys.stderr.flush()
-                return
-        original(kind, error, traceback)
-
-    return hook
+    process_exit.format_errors(_short_text)
 
 
 def _short_text(error: BaseException, traceback: TracebackType | None) -> str | None:
     """Returns what to print, or None if that is what Python prints."""
+    if not keras.config.is_traceback_filtering_enabled():
+        return None
     has_state_error = isinstance(error, errors.TfdistError)
     earlier = error.__cause__ or error.__context__
     # TensorFlow wraps an error that crosses a graph, and the strategy raises the original again.

@@ -5,7 +5,6 @@ Such a script may never import this package, so the launcher adds `site/sitecust
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import functools
 import os
@@ -16,7 +15,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from tfdist_ext import after_import
+from tfdist_ext import after_import, process_exit
 from tfdist_ext.cluster import environment, resolve
 
 _SITE = str(pathlib.Path(__file__).with_name("site"))
@@ -68,13 +67,16 @@ class _Watch:
             if not self._has_trained:
                 self._has_trained = True
                 # A script may train a baseline alone before it creates its strategy.
-                atexit.register(self._report) if _mentions_strategies() else self._report()
+                if _mentions_strategies():
+                    process_exit.register(process_exit.Stage.STOP_WORK, self._report)
+                else:
+                    self._report()
             original(history, *args, **kwargs)
 
         keras.callbacks.History.on_train_begin = on_train_begin
 
     def _report(self) -> None:
-        if not self._has_strategy and os.getpid() == self._process and "last_value" not in vars(sys):
+        if not self._has_strategy and os.getpid() == self._process and process_exit.uncaught_error() is None:
             script = shlex.join(sys.argv) if sys.argv and sys.argv[0].endswith(".py") else "SCRIPT"
             sys.stderr.write(
                 "[tfdist-ext] each worker trains a separate model, because the script creates no multi-worker "

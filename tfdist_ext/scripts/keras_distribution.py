@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import functools
 import secrets
-import sys
 
 import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat, errors
+from tfdist_ext import compat, errors, process_exit
 from tfdist_ext.cluster.resolver import from_environment
 from tfdist_ext.keras_seams import hooks
 from tfdist_ext.scripts import seeds, whole_script
@@ -94,7 +92,8 @@ def connect() -> None:
         script.randomness.close()
     script.randomness.align()
     if script.turns is not None:
-        atexit.register(_let_others_finish, script.turns)
+        # Earlier handlers belong to code that ran without turns, and may remove files that the others still need.
+        process_exit.before_existing_handlers(functools.partial(_let_others_finish, script.turns))
         script.turns.part()
 
 
@@ -115,8 +114,9 @@ def _distribute() -> bool:
 
 
 def _let_others_finish(turns: Turns) -> None:
-    if "last_value" in vars(sys):
-        turns.explain(vars(sys)["last_value"])
-    elif not turns.files.scratch.is_child:
+    if (error := process_exit.uncaught_error()) is not None:
+        turns.explain(error)
+    else:
         with contextlib.suppress(errors.CollectiveError):
             turns.stop()
+    turns.files.state.put("leaving", True)

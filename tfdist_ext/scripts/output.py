@@ -6,7 +6,6 @@ lose the last lines of a crash. What native code writes to standard error is the
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import io
 import os
@@ -16,6 +15,7 @@ import threading
 from collections.abc import Collection
 from typing import TextIO
 
+from tfdist_ext import process_exit
 from tfdist_ext.cluster import environment, gpu_hardware
 
 _HOLD_SECONDS = 30.0
@@ -72,7 +72,11 @@ class TaskErrors(io.TextIOWrapper):
     def start_comparing(self) -> None:
         """Collects warnings for `warnings`. A task other than the leader holds them until `release`, or for 30 s."""
         self._is_comparing = True
-        atexit.register(self.release)
+        process_exit.register(process_exit.Stage.STOP_WORK, self._stop_comparing)
+
+    def _stop_comparing(self) -> None:
+        self._is_comparing = False
+        self.release()
 
     def warnings(self) -> list[str]:
         """Returns the warnings since the last `release`."""

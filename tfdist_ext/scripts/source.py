@@ -10,7 +10,8 @@ import os
 import sys
 import types
 from collections.abc import Sequence
-from typing import Any
+
+from tfdist_ext import process_exit
 
 # TPUStrategy is absent: scripts usually try it and fall back to the strategy in scope.
 _OF_ONE_PROCESS = {"CentralStorageStrategy", "MirroredStrategy", "OneDeviceStrategy"}
@@ -57,12 +58,9 @@ class Script:
             exec(self.code, vars(main))
         except BaseException as error:
             assert error.__traceback__ is not None
-            show, own = sys.excepthook, error.__traceback__.tb_next
-
-            def show_own_frames(kind: type[BaseException], value: BaseException, _: Any) -> None:
-                show(kind, value.with_traceback(own), own)
-
-            sys.excepthook = show_own_frames
+            raised, own = error, error.__traceback__.tb_next
+            if not isinstance(error, SystemExit):
+                process_exit.translate_errors(lambda one: one.with_traceback(own) if one is raised else one)
             raise
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import functools
 import logging as python_logging
 import sys
@@ -11,7 +10,7 @@ import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat
+from tfdist_ext import compat, process_exit
 from tfdist_ext.cluster import ClusterSpecification, environment
 from tfdist_ext.keras_seams import trainer
 from tfdist_ext.loop.loop import Loop
@@ -36,7 +35,6 @@ class Task:
     def __init__(self, script: Script, request: Request, cluster: ClusterSpecification):
         self._script, self._request, self._cluster = script, request, cluster
         self._whole: whole_script.WholeScript | None = None
-        self._exit_code = 0
         standard_input.share()
         handlers = list(python_logging.root.handlers)
         if script.strategies:
@@ -84,21 +82,18 @@ class Task:
         """Runs the script. Its exception or `SystemExit` passes through."""
         turns = None if self._whole is None else self._whole.turns
         if turns is not None:
-            # Registered first, so that it runs after the script's threads and exit handlers. The launcher reports the
-            # leader's code, but a scheduler that restarts single tasks must see all of them fail.
-            atexit.register(lambda: turns.exit(0 if self._request.is_local else self._exit_code))
+            # The launcher reports the leader's code, but a scheduler that restarts single tasks must see all fail.
+            process_exit.register(
+                process_exit.Stage.NOTIFY_PEERS,
+                lambda: turns.exit(0 if self._request.is_local else process_exit.code()),
+            )
             turns.part()
         elif self._whole is not None and self._request.takes_turns:
             self._whole.prepare_alone(self._script.code.co_filename)
         try:
             self._script.run(self._request.arguments)
-        except SystemExit as exit_request:
-            code = exit_request.code
-            self._exit_code = code if isinstance(code, int) else int(code is not None)
-            raise
         except BaseException as error:
-            self._exit_code = 130 if isinstance(error, KeyboardInterrupt) else 1
-            if turns is not None:
+            if turns is not None and not isinstance(error, SystemExit):
                 turns.explain(error)
             raise
         whole = self._whole

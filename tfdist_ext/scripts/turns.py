@@ -7,7 +7,6 @@ The callbacks of an epoch are a stretch too, in which a worker waits only once i
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import functools
 import hashlib
@@ -23,7 +22,8 @@ from typing import Any
 
 from absl import logging
 
-from tfdist_ext import compat, errors
+from tfdist_ext import errors, process_exit
+from tfdist_ext.cluster import environment, task_exit
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.collectives.future import StreamAbandoned
 from tfdist_ext.scripts import turn_order
@@ -68,7 +68,7 @@ class Turns:
         self._began_at, self._written_bytes = time.monotonic(), _written_bytes()
         self.files = View(Disks.discover(group.rank, self._gather), Scratch(), self)
         installation.install(self.files)
-        atexit.register(self.files.close)
+        process_exit.register(process_exit.Stage.CLOSE, self.files.close)
         leader_first.contexts.append(functools.partial(self.files.within, "direct"))
         group.observers.append(self)
 
@@ -277,12 +277,14 @@ class Turns:
             # A launcher may kill all tasks at the first failure. This raises once the leader has left.
             with contextlib.suppress(errors.CollectiveError):
                 self._group.barrier("exit", _STREAM, _EXIT_SECONDS)
+            if environment.ends_together():
+                code = task_exit.report_lost_peer(self._group.task_names[0])
         # Exit handlers would wait for the idle processes of an executor, which only an ordinary exit shuts down.
         for child in multiprocessing.active_children():
             if not child.daemon:
                 child.terminate()
         with self.files.within("leaving"), observing(True):
-            compat.exit_without_unwinding(code)
+            process_exit.exit_without_unwinding(code)
 
 
 def _notice_key(key: str) -> str:

@@ -6,12 +6,10 @@ restarted peers of a worker whose program hangs would wait for it in vain.
 
 from __future__ import annotations
 
-import os
 import signal
 import threading
-import weakref
 
-from tfdist_ext import errors
+from tfdist_ext import errors, process_exit
 from tfdist_ext.cluster import environment, outcome, task_exit
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.daemon_threads import DaemonThread
@@ -29,14 +27,18 @@ def end_together(group: ProcessGroup) -> None:
     if _latest is not None:
         _latest.cancel()
     _latest = _Ending(group) if environment.ends_together() else None
+    process_exit.register(process_exit.Stage.AWAIT_PEERS, _wait_at_exit)
+
+
+def _wait_at_exit() -> None:
+    if _latest is not None:
+        _latest.wait_at_exit()
 
 
 class _Ending:
     def __init__(self, group: ProcessGroup) -> None:
-        self._group, self._process_id = group, os.getpid()
+        self._group = group
         self._is_over = threading.Event()
-        # Finalizers run after the program's exit handlers, and this one before the group closes.
-        weakref.finalize(self, self._wait_at_exit)
         DaemonThread(target=self._watch, name="tfdist_ext-ending").start()
 
     def cancel(self) -> None:
@@ -47,17 +49,16 @@ class _Ending:
             failure = self._group.last_failure
             lost = [failure.task] if isinstance(failure, errors.PeerLostError) else self._group.departed_tasks
             if lost and not self._is_over.wait(PATIENCE_SECONDS):
-                task_exit.exit_for_lost_peer(lost[0])
+                process_exit.exit_now(task_exit.report_lost_peer(lost[0]))
 
-    def _wait_at_exit(self) -> None:
-        if self._is_over.is_set() or os.getpid() != self._process_id:
-            return
+    def wait_at_exit(self) -> None:
         self.cancel()
-        if task_exit.code():
+        if process_exit.code():
             return
         try:
             self._group.barrier("exit", "exit", outcome.LONGEST_EXPORT_SECONDS)
         except errors.CollectiveError as error:
-            task_exit.exit_for_lost_peer(error.task or "A worker")
+            process_exit.set_code(task_exit.report_lost_peer(error.task or "A worker"))
+            return
         # The others are exiting with 0, so a restart of this worker could not succeed.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import json
 import os
 import select
@@ -13,6 +12,7 @@ import threading
 import time
 from collections.abc import Mapping
 
+from tfdist_ext import process_exit
 from tfdist_ext.cluster import environment
 
 # Two that hash texts differently, as processes do that are started one by one: what depends on the order of a set
@@ -148,6 +148,7 @@ class _Nurseries:
                 self._close()
                 self._environment, changed = variables, {}
                 self._running = [_start({"PYTHONHASHSEED": seed, **variables}) for seed in _HASH_SEEDS]
+                process_exit.register(process_exit.Stage.CLOSE, self.close)
             _, control = self._running[self._num_orders % len(self._running)]
             self._num_orders += 1
             order = {"num_devices": num_devices, "variables": {**changed, **own_variables}}
@@ -201,4 +202,3 @@ def _environment() -> dict[str, str]:
 
 
 _NURSERIES = _Nurseries()
-atexit.register(_NURSERIES.close)

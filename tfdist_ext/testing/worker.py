@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from tfdist_ext import process_exit
 from tfdist_ext.cluster import environment
 from tfdist_ext.testing import fork_server, messages
 from tfdist_ext.testing.outcomes import Failure
@@ -99,7 +100,7 @@ def _receive(stream: messages.Reader, jobs: queue.SimpleQueue) -> None:
     except (EOFError, OSError):
         jobs.put(None)
     threading.Event().wait(_ORPHAN_SECONDS)
-    os._exit(1)
+    process_exit.exit_now(1, flushes=False)
 
 
 def _answer(stream: messages.Writer, job: dict[str, Any]) -> None:

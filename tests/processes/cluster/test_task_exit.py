@@ -11,10 +11,10 @@ from tfdist_ext.cluster import outcome
 PROGRAM = """
 import atexit, contextlib, sys, threading
 from sys import exit as leave
-from tfdist_ext import errors
+from tfdist_ext import errors, process_exit
 from tfdist_ext.cluster import task_exit
 task_exit.watch()
-atexit.register(lambda: print(task_exit.code()))
+atexit.register(lambda: print(process_exit.code()))
 """
 
 

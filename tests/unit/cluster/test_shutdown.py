@@ -1,10 +1,7 @@
 """Every task is told notice in bounded time, and told whether the chief failed."""
 
-import sys
 import threading
 import types
-
-import pytest
 
 from tfdist_ext.cluster import Task
 from tfdist_ext.cluster.control import ShutdownNotice
@@ -46,27 +43,10 @@ def test_a_task_that_hangs_is_left_alone_and_named(capsys, monkeypatch):
     assert "no notice reached worker:7, worker:9;" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("at_a_prompt", [False, True])
-def test_an_uncaught_exception_makes_it_a_failure_except_at_a_prompt(at_a_prompt, monkeypatch):
-    if at_a_prompt:
-        monkeypatch.setattr(sys, "ps1", ">>> ", raising=False)
-    heard, shown = [], []
+def test_an_uncaught_exception_makes_it_a_failure(monkeypatch):
+    monkeypatch.setattr("tfdist_ext.process_exit.uncaught_error", lambda: ValueError("wrong"))
+    heard = []
     teller = ShutdownTeller(lambda task, address, notice, deadline: heard.append(notice) or True)
     teller.add({Task("ps", 0): "10.0.0.1:2222"})
-    error = ValueError("wrong")
-    teller.chained(lambda *values: shown.append(values))(ValueError, error, None)
     teller.say(30)
-    # The hook that was there before still shows it.
-    assert shown == [(ValueError, error, None)]
-    assert heard == [
-        ShutdownNotice() if at_a_prompt else ShutdownNotice(failed=True, reason="ValueError: wrong")
-    ]
-
-
-def test_a_forked_child_says_nothing(monkeypatch):
-    told = []
-    teller = ShutdownTeller(lambda task, *values: told.append(task) or True)
-    teller.add(WORKERS)
-    monkeypatch.setattr("os.getpid", lambda: -1)
-    teller.say(30)
-    assert not told
+    assert heard == [ShutdownNotice(failed=True, reason="ValueError: wrong")]

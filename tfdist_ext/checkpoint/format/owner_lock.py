@@ -9,7 +9,6 @@ touches are waited for.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import dataclasses
 import errno
@@ -25,6 +24,7 @@ from typing import Any
 
 from absl import logging
 
+from tfdist_ext import process_exit
 from tfdist_ext.checkpoint.format.file_system import explain
 from tfdist_ext.errors import CheckpointError
 
@@ -317,9 +317,11 @@ def hold(
             if not may_defer:
                 raise
         _held[directory] = lock, holders
+        process_exit.register(process_exit.Stage.STOP_WORK, _give_all_back)
     lock.require()
     if id(holder) not in holders:
         holders.add(id(holder))
+        # This also runs at exit, ahead of the finalizer with which an object store closes its session.
         weakref.finalize(holder, give_back, directory, id(holder))
 
 
@@ -345,7 +347,6 @@ def give_back(directory: str, holder_id: int) -> None:
         lock.release()
 
 
-@atexit.register
 def _give_all_back() -> None:
     for lock, _ in _held.values():
         lock.release()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import os
 import sys
@@ -13,10 +12,11 @@ from collections.abc import Callable, Hashable
 
 from absl import logging
 
-from tfdist_ext import errors
-from tfdist_ext.cluster import control, outcome, shutdown, task_exit
+from tfdist_ext import errors, process_exit
+from tfdist_ext.cluster import control, outcome, shutdown
 
 _SAY_WAITING_AFTER_SECONDS = 5.0
+_EXIT_SECONDS = 600.0
 # To the scheduler a thread of this niceness is worth a thirtieth of one of training: it gets what training leaves, and
 # a little more, so that a save ends in any case.
 _NICENESS = 15
@@ -26,25 +26,27 @@ _NICENESS = 15
 _last: dict[Hashable, threading.Thread] = {}
 # Errors of jobs that no call has raised yet.
 _unheard: list[BaseException] = []
+os.register_at_fork(after_in_child=_unheard.clear)
 
 
-@atexit.register
-def _end_with_unheard_errors() -> None:
-    """Ends the process with code 1; Python has waited for threads before, and sets no code for what this raises."""
+def _finish_saves() -> None:
+    """Waits for the saves that Python has not waited for, such as those that an exit handler has started."""
+    for thread in list(_last.values()):
+        try:
+            _join(thread, _EXIT_SECONDS)
+        except errors.CheckpointError as error:
+            _unheard.append(error)
+
+
+def _fail_for_unheard_errors() -> None:
     # A lost peer explains the failed save, and its exit code tells the scheduler so.
-    if _unheard and task_exit.code() != outcome.PEER_LOST:
+    if _unheard and process_exit.code() != outcome.PEER_LOST:
         for error in _unheard:
             sys.stderr.write("".join(traceback.format_exception(error)))
         sys.stderr.write(
             "The last checkpoint was not saved, and the program ended without calling `wait()`: exit code 1.\n"
         )
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os._exit(1)
-
-
-def _report_unheard_errors() -> None:
-    if _unheard:
+        process_exit.set_code(1)
         shutdown.say_at_exit(control.ShutdownNotice(failed=True, reason="its last checkpoint was not saved"))
 
 
@@ -79,6 +81,8 @@ class BackgroundWriter:
             Exception: What the job before it raised.
         """
         waited = self.wait()
+        process_exit.register(process_exit.Stage.FINISH_SAVES, _finish_saves)
+        process_exit.register(process_exit.Stage.DECIDE_CODE, _fail_for_unheard_errors)
         self._thread = threading.Thread(
             target=self._run, args=(job, gives_way), name="checkpoint writer", daemon=False
         )
@@ -104,7 +108,8 @@ class BackgroundWriter:
         """Raises what a job raised, once."""
         error, self._error = self._error, None
         if error is not None:
-            _unheard.remove(error)
+            if error in _unheard:  # Not in a forked child.
+                _unheard.remove(error)
             raise error
 
     def _run(self, job: Callable[[], None], gives_way: bool) -> None:
@@ -115,7 +120,6 @@ class BackgroundWriter:
         except BaseException as error:  # noqa: BLE001 - raised again by the next call
             self._error = error
             _unheard.append(error)
-            atexit.register(_report_unheard_errors)  # Runs before the handler that notifies the other tasks.
             logging.error("A checkpoint could not be saved: %s", error)
 
 

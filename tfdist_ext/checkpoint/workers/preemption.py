@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import signal
 import threading
 from collections.abc import Callable
@@ -10,6 +9,7 @@ from typing import Any
 
 from absl import logging
 
+from tfdist_ext import process_exit
 from tfdist_ext.contracts import StopSignal
 
 # 128 + SIGTERM, what a shell shows for a process that SIGTERM ended.
@@ -55,8 +55,8 @@ class StopRequest(StopSignal):
         if self.received:
             return
         self.received = True
-        # Runs before the exit handlers registered so far, which notify other tasks and flush reports.
-        atexit.register(signal.signal, signal.SIGTERM, signal.SIG_IGN)
+        # A forwarded copy of the signal must not interrupt the exit.
+        process_exit.before_existing_handlers(lambda: signal.signal(signal.SIGTERM, signal.SIG_IGN))
         logging.warning(
             "SIGTERM: saving a checkpoint at the next step, then ending with exit code %d.", EXIT_CODE
         )

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import os
 import pathlib
 import statistics
 import sys
 import time
 from typing import NoReturn
+
+from tfdist_ext import process_exit
 
 _NUM_WINDOWS = 8
 # Files in the folder of a trial: it is to see no checkpoints, and it has read one.
@@ -129,7 +130,7 @@ class ResultFile:
         self.write(result)
         # An exit would make the other workers fail, and their errors could be read before this result.
         time.sleep(_AWAIT_KILL_SECONDS)
-        os._exit(1)
+        process_exit.exit_now(1, flushes=False)
 
     def read(self) -> Measurement | Failure | None:
         """Returns the result, or None if there is none yet."""

@@ -11,7 +11,6 @@ a step needs workers, so with a manager there are two exceptions:
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import dataclasses
 import math
@@ -24,6 +23,7 @@ from typing import Protocol
 import tensorflow as tf
 from absl import logging
 
+from tfdist_ext import process_exit
 from tfdist_ext.cluster import ClusterSpecification, control, outcome, stopping
 from tfdist_ext.contracts import StopSignal
 from tfdist_ext.daemon_threads import DaemonThread
@@ -93,7 +93,7 @@ class Departures:
 
     def start(self) -> None:
         """Starts to poll."""
-        atexit.register(self._exiting.set)
+        process_exit.register(process_exit.Stage.STOP_WORK, self._exiting.set)
         for worker in self._threads.workers:
             DaemonThread(target=self._poll, args=(worker,), name=f"tfdist_ext-stop-{worker.task}").start()
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 import time
-from types import TracebackType
 
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat, errors
+from tfdist_ext import compat, errors, process_exit
 from tfdist_ext.cluster import Task, reachability
 from tfdist_ext.parameter_server.engine.membership import Servers
 from tfdist_ext.parameter_server.variables import device_of_task
@@ -93,16 +91,14 @@ class LostServers:
 
     def name_in_uncaught_errors(self) -> None:
         """Reports an uncaught error of TensorFlow as `ParameterServerLostError` if that is its cause."""
-        show = sys.excepthook
 
-        def hook(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+        def translate(error: BaseException) -> BaseException:
             if isinstance(error, tf.errors.OpError) and (lost := self.behind(error)) is not None:
                 lost.__cause__ = error
-                show(type(lost), lost, None)
-            else:
-                show(kind, error, traceback)
+                return lost
+            return error
 
-        sys.excepthook = hook
+        process_exit.translate_errors(translate)
 
     def are_reached(self) -> bool:
         """Returns False while the machine of one, or the way to it, gives no answer."""

@@ -8,7 +8,6 @@ one stopped process would stop everything. What follows from a failure or a sile
 
 from __future__ import annotations
 
-import atexit
 import queue
 import threading
 import time
@@ -17,7 +16,7 @@ from collections.abc import Callable
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat, errors, events
+from tfdist_ext import compat, errors, events, process_exit
 from tfdist_ext.cluster import Task, control
 from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.cluster.reachability import Listening, answers, hang_up, how_it_listens, listening
@@ -65,7 +64,9 @@ class WorkerThreads:
         # Held while TensorFlow's list of tasks changes. When the interpreter has ended nobody cuts connections: a
         # change is finished before, and no other one begun.
         self._connecting = threading.Lock()
-        atexit.register(self._connecting.acquire, timeout=_LONGEST_CHANGE_SECONDS)
+        process_exit.register(
+            process_exit.Stage.STOP_WORK, lambda: self._connecting.acquire(timeout=_LONGEST_CHANGE_SECONDS)
+        )
         self._owner: Owner | None = None
         # Held while the owner changes, and not while it is told: it may want to take over in turn.
         self._owner_lock = threading.Lock()

@@ -6,7 +6,6 @@ on to those who write them down.
 
 from __future__ import annotations
 
-import atexit
 import collections
 import json
 import threading
@@ -14,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from tfdist_ext import deprecated, events
+from tfdist_ext import deprecated, events, process_exit
 from tfdist_ext.run_records.recording.windows import Record, Windows
 
 _MOST_KEPT = 5_000
@@ -110,4 +109,4 @@ def _begin(task: str) -> None:
     directory = environment.report_directory()
     if directory and not _recorded:
         _recorded.append(RunRecord(LISTENER, directory, task))
-        atexit.register(_recorded[0].close)
+        process_exit.register(process_exit.Stage.STOP_WORK, _recorded[0].close)

@@ -33,7 +33,7 @@ _MODULES = {
         # These act for the script.
         _Code.TRANSPARENT: """tfdist_ext.scripts.files tfdist_ext.synchronous.saving tfdist_ext.checkpoint.export
             tfdist_ext.synchronous.staged_files tfdist_ext.cluster.downloads tfdist_ext.after_import
-            tfdist_ext.compat""",
+            tfdist_ext.compat tfdist_ext.process_exit""",
         _Code.CALLBACKS: "tfdist_ext.loop.callbacks tfdist_ext.synchronous.callback_writers",
         _Code.TOP: "tfdist_ext.scripts.source tfdist_ext.scripts.turns multiprocessing.process",
         _Code.FRAMEWORK: "keras tensorflow",

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import atexit
 import dataclasses
 import functools
-import os
 import signal
-import sys
 from collections.abc import Mapping
 from typing import Any
 
 from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
-from tfdist_ext import compat
+from tfdist_ext import compat, process_exit
 from tfdist_ext.cluster import completion, elastic_launch, environment, outcome, task_exit
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.elastic.generation import Generation, Limits
@@ -111,7 +108,7 @@ def join(cluster: cluster_lib.ClusterSpecification, settings: Settings) -> Job:
         _jobs[addresses] = job, settings
         process_groups.elastic_jobs.append(job)
         completion.register()
-        atexit.register(_finish, job, os.getpid())
+        process_exit.register(process_exit.Stage.AWAIT_PEERS, functools.partial(_finish, job))
     job, existing = _jobs[addresses]
     if existing != settings:
         raise ValueError(
@@ -176,16 +173,15 @@ def _connect(names: list[str], worker: int, settings: Settings, generation: Gene
     )
 
 
-def _finish(job: Job, process_id: int) -> None:
-    if os.getpid() != process_id:
-        return
-    session, code, together = job.session, task_exit.code(), environment.ends_together()
+def _finish(job: Job) -> None:
+    session, code, together = job.session, process_exit.code(), environment.ends_together()
     # A launcher reports the code of `sys.exit` itself, whereas a scheduler restarts the worker, which needs its peers.
-    is_cut_short = "last_value" in vars(sys) or code == outcome.PREEMPTED or (together and code != 0)
+    has_crashed = process_exit.uncaught_error() is not None
+    is_cut_short = has_crashed or code == outcome.PREEMPTED or (together and code != 0)
     has_succeeded = job.is_between_loops and not is_cut_short
     lost_leader = session.wait_for_leader() if together and has_succeeded else None
     session.finish(has_succeeded and lost_leader is None)
     if lost_leader is not None:
-        task_exit.exit_for_lost_peer(lost_leader)
-    if together and has_succeeded:
+        process_exit.set_code(task_exit.report_lost_peer(lost_leader))
+    elif together and has_succeeded:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
