@@ -74,6 +74,10 @@ def test_a_directory_of_parts_in_ordinary_forms_gives_the_clean_examples(tmp_pat
         *(text(missing=word) for word in columns.MISSING),
         gzip.compress(header + text(ROWS[:3])) + gzip.compress(text(ROWS[3:])),
         text(separator=","),
+        text([[None] * 40, NAMES, *ROWS[:3], ['""'] * 40, *ROWS[3:], [None] * 3], separator=","),
+        text(
+            [[None] * 41, [*NAMES, "a, b"], *([*row, '"a; b"'] for row in ROWS), [None] * 41], separator=";"
+        ),
         text([[*NAMES, "note"], *([*row, '"a, ""b"""'] for row in ROWS)], separator=","),
         text([["site", *NAMES], *(["a", *row] for row in ROWS)]),
         text([[*row[:14], *(f" {v or 'NULL'}  " for v in row[14:])] for row in ROWS]),
@@ -186,7 +190,8 @@ DAMAGED = {
 SLOW_DAMAGED = {
     "truncated.tsv": (text()[:-100], ", line 7: expected 40 columns, found 3"),
     "commas.csv": (text(separator=",") + b"0,1\n", ", line 8: expected 40 columns, found 2."),
-    "semicolons.csv": (text(separator=";"), ", line 1: expected 40 columns, found 1."),
+    "semicolons.csv": (text(separator=";") + b"0;1\n", ", line 8: expected 40 columns, found 2."),
+    "bars.csv": (text(separator="|"), ", line 1: expected 40 columns, found 1."),
     "first.tsv": (b"x" + text(), ", line 1: label is `x0`"),
     "nan.parquet": (table(label=[0, np.nan, *[1] * 5]), ", row 2: label is `nan`"),
     "infinite.parquet": (table(I4=[*[1] * 6, -np.inf]), ", row 7: I4 is `-inf`"),

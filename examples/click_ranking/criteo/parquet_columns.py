@@ -38,7 +38,7 @@ def inspect(path: str) -> File | None:
         cause = str(error).partition("\n")[0]
         problem = f"the Parquet data is truncated or corrupt ({cause}). Copy or write the file again."
         raise errors.ClickLogError(path, problem) from None
-    if not metadata.num_rows:
+    if not any(metadata.row_group(index).num_rows for index in range(metadata.num_row_groups)):
         return None
     schema = metadata.schema.to_arrow_schema()
     fields = [schema.field(position) for position in columns.positions(schema.names, path)]

@@ -16,7 +16,9 @@ from examples.click_ranking.criteo.columns import NAMES, NUM_NUMBERS
 
 _GZIP_MAGIC = b"\x1f\x8b"
 _BLOCK_LINES, _BLOCK_BYTES = 2048, 1 << 20
-_FORMATS = "tab- or comma-separated UTF-8 text, optionally compressed with gzip, or Parquet"
+# Spreadsheets export an empty row as its separators.
+_EMPTY_LINE = r'(?:[\s,;]|"")*'
+_FORMATS = "tab-, comma- or semicolon-separated UTF-8 text, optionally compressed with gzip, or Parquet"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -27,18 +29,18 @@ class File:
         path: Its path.
         is_gzip: Whether it is compressed.
         header: Its header line, or None.
-        layout: Whether commas separate the fields, their number, and the position of each column of `NAMES`.
+        layout: The separator of the fields, their number, and the position of each column of `NAMES`.
     """
 
     path: str
     is_gzip: bool
     header: bytes | None
-    layout: tuple[bool, int, tuple[int, ...]]
+    layout: tuple[str, int, tuple[int, ...]]
 
 
 def inspect(path: str) -> File | None:
     """Checks a file's header and compression. Returns None if it has no examples."""
-    header, layout = None, (False, len(NAMES), tuple(range(len(NAMES))))
+    header, layout = None, ("\t", len(NAMES), tuple(range(len(NAMES))))
     with tf.io.gfile.GFile(path, "rb") as raw:
         is_gzip = raw.read(2) == _GZIP_MAGIC
         raw.seek(0)
@@ -47,18 +49,20 @@ def inspect(path: str) -> File | None:
         # `GFile.readline` has no size limit, and a file of another format may have no line breaks.
         start = (gzip.GzipFile(fileobj=raw) if is_gzip else raw).read(_BLOCK_BYTES)
     for number, line in enumerate(start.removeprefix(codecs.BOM_UTF8).replace(b"\r", b"").split(b"\n"), 1):
-        if not line.strip() or line == header:
+        if re.fullmatch(_EMPTY_LINE.encode(), line) or line == header:
             continue
         if header is None:
-            text, is_csv = line.decode(errors="replace"), b"," in line and b"\t" not in line
-            names = next(csv.reader([text[: csv.field_size_limit()]])) if is_csv else text.split("\t")
+            text = line.decode(errors="replace")
+            separator = "\t" if "\t" in text else max("\t;,", key=re.sub('"[^"]*"', "", text).count)
+            rows = csv.reader([text[: csv.field_size_limit()]], delimiter=separator)
+            names = text.split("\t") if separator == "\t" else next(rows)
             if _is_header(names):
                 header, layout = (
                     line,
-                    (is_csv, len(names), columns.positions(names, f"{path}, line {number}")),
+                    (separator, len(names), columns.positions(names, f"{path}, line {number}")),
                 )
                 continue
-            layout = is_csv, *layout[1:]
+            layout = separator, *layout[1:]
         return File(path=path, is_gzip=is_gzip, header=header, layout=layout)
     is_whole = len(start) < _BLOCK_BYTES
     return None if is_whole else File(path=path, is_gzip=is_gzip, header=header, layout=layout)
@@ -101,7 +105,7 @@ def read(files: Sequence[File], batch_size: int, shard: tuple[int, int]) -> tf.d
         def examples_of(block_index: tf.Tensor, lines: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
             # Concatenated files have a byte order mark and a header at the start of each part.
             lines = tf.strings.regex_replace(lines, "^\ufeff", "")
-            is_skipped = tf.strings.regex_full_match(lines, r"\s*") | values.is_any_of(lines, headers)
+            is_skipped = tf.strings.regex_full_match(lines, _EMPTY_LINE) | values.is_any_of(lines, headers)
             kept = tf.where(~is_skipped)[:, 0]
             numbers = block_index * _BLOCK_LINES + kept + 1
             return tf.gather(lines, kept), tf.stack([tf.fill(tf.shape(kept), file_index), numbers], 1)
@@ -113,8 +117,8 @@ def read(files: Sequence[File], batch_size: int, shard: tuple[int, int]) -> tf.d
     @tf.autograph.experimental.do_not_convert
     def parse_share(lines: tf.Tensor, origins: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
         share = slice(shard_index, None, num_shards)
-        is_csv, *layout = files[0].layout
-        lines = _with_tabs(lines[share]) if is_csv else lines[share]
+        separator, *layout = files[0].layout
+        lines = lines[share] if separator == "\t" else _with_tabs(lines[share], separator)
         return tf.cond(
             tf.reduce_all(tf.strings.regex_full_match(lines, _plain_line_pattern(*layout))),
             lambda: _parse_plain(lines, *layout),
@@ -183,7 +187,9 @@ def _unquoted(fields: tf.Tensor) -> tf.Tensor:
     return tf.where(inner == fields, fields, tf.strings.regex_replace(inner, '""', '"'))
 
 
-def _with_tabs(lines: tf.Tensor) -> tf.Tensor:
-    """Replaces the commas that are not within a quoted field."""
-    ended = tf.strings.regex_replace(lines + ",", r'( *"(?:""|[^"])*" *|[^,]*),', "\\1\t")
+def _with_tabs(lines: tf.Tensor, separator: str) -> tf.Tensor:
+    """Replaces the separators that are not within a quoted field."""
+    ended = tf.strings.regex_replace(
+        lines + separator, rf'( *"(?:""|[^"])*" *|[^{separator}]*){separator}', "\\1\t"
+    )
     return tf.strings.substr(ended, tf.zeros_like(ended, tf.int32), tf.strings.length(ended) - 1)
