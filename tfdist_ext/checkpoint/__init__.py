@@ -11,6 +11,7 @@ from tfdist_ext import deprecated, lazy
 
 if TYPE_CHECKING:
     from tfdist_ext.checkpoint.export.exporting import export_model as export_model
+    from tfdist_ext.checkpoint.export.vocabularies import read_vocabularies as read_vocabularies
     from tfdist_ext.checkpoint.manager import TrainingCheckpointManager as TrainingCheckpointManager
     from tfdist_ext.checkpoint.policies.keep_policies import BestN as BestN
     from tfdist_ext.checkpoint.policies.keep_policies import LatestN as LatestN
@@ -36,6 +37,7 @@ _HOMES = {
     "WarmStartReport": "warm.report",
     "assert_resumes_exactly": "verify.resume_check",
     "export_model": "export.exporting",
+    "read_vocabularies": "export.vocabularies",
     "verify_resume": "verify.resume_check",
     "warm_start": "warm.loading",
 }

@@ -11,6 +11,7 @@ import keras
 from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.checkpoint import edits, restoring
 from tfdist_ext.checkpoint.format.failed_runs import weights_not_finite
 from tfdist_ext.checkpoint.resuming import FitStart
 from tfdist_ext.checkpoint.state import log_files, resumed_input
@@ -30,11 +31,13 @@ class Start:
         found: What the directory holds for this call.
         epochs: The argument of `fit`.
         continue_stopped: Whether to continue a run that a callback had stopped.
+        pending: What the script had done to the model before the call.
 
     Attributes:
         restored: The checkpoint of this call, for as long as it is needed; or None.
         record: The record of this call from before the restart, or None.
         is_complete: Whether the call had finished, so that it runs no epoch.
+        lost_edits: The paths of the weights whose edits the restore has discarded.
     """
 
     def __init__(
@@ -44,6 +47,7 @@ class Start:
         found: FitStart,
         epochs: int,
         continue_stopped: bool,
+        pending: edits.Edits,
     ):
         self._state, self._participants, self._epochs = state, participants, epochs
         self.restored, self.record, self._is_skipped = found.restored, found.record, found.is_skipped
@@ -56,6 +60,11 @@ class Start:
         self.is_complete = found.is_skipped or bool(
             self._python and (self._python["stopped"] or self._python["epoch"] >= epochs)
         )
+        self.lost_edits: list[str] = []
+        self._extends = self.record is not None and not self.is_complete
+        self._pending, self._keeps_edits = pending, found.is_explicit and pending.is_edited
+        if found.is_explicit:
+            pending.keep()
         self._held: HeldState | None = None
         self._dataset: Any = None
         self._log_files = contextlib.ExitStack()
@@ -81,7 +90,11 @@ class Start:
         """
         self._dataset = dataset
         if self.restored is not None:
-            self._held = HeldState(self._state)
+            if self._extends and not self._keeps_edits:
+                restoring.restore_edited_end(self._state, self.restored)
+                self._pending.callbacks_begin()
+            # Edits that only the chief has made are broadcast after the callbacks.
+            self._held = HeldState(self._state, with_weights=not self._keeps_edits)
         if self.restored is not None or self.is_complete:
             saved = self._python.get("log_files")
             self._log_files.enter_context(log_files.resuming(callbacks, saved, rewinds=not self.is_complete))
@@ -91,12 +104,24 @@ class Start:
         self._log_files.close()
         dataset, self._dataset = self._dataset, None
         if self.restored is not None:
+            self._pending.callbacks_end()
             for note in self._put_back():
                 logging.warning("Restored step %d, but: %s.", self.restored.step, note)
+        if not self._keeps_edits:
+            self.lost_edits = self._pending.resolve(self._python or None, extends=self._extends)
         if self.is_complete:
+            self._held = HeldState(self._state) if self._keeps_edits and "after_end" in self._python else None
             self._skip_epochs(dataset)
         elif self.restored is not None:
             self._resume(reading, dataset)
+
+    def restore_end(self) -> None:
+        """Undoes what the end of a call that had finished has done a second time."""
+        if self.is_complete and self.restored is not None:
+            restoring.restore_end(self._state, self.restored)
+            if self._held is not None:
+                self._held.put_variables_back()
+                self._held = None
 
     def release(self, reading: EpochReading) -> None:
         """Frees the files that were sent to this worker, unless the end of the call needs them."""
@@ -127,7 +152,8 @@ class Start:
             self._model.history.epoch, self._model.history.history = copy.deepcopy(record.history)
 
     def explain(self) -> None:
-        """Logs why a call trains nothing."""
+        """Logs which edits are lost, and why a call trains nothing."""
+        edits.warn_of_lost(self.lost_edits, self._state.step)
         for warning in self._warnings:
             logging.warning("%s", warning)
         if self.is_complete and not self._is_skipped:

@@ -64,10 +64,11 @@ class IncrementalSaves(FullSaves):
         self._scanner = Scanner()
         self._base: str | None = None
         self._fingerprints: dict[Place, tf.Tensor] = {}
+        self._vocabularies: set[str] = set()
 
     def forget(self) -> None:
         """See `FullSaves`."""
-        self._base, self._fingerprints = None, {}
+        self._base, self._fingerprints, self._vocabularies = None, {}, set()
 
     def restored(self, name: str, entries: Callable[[], Sequence[Entry]]) -> None:
         """See `FullSaves`."""
@@ -83,9 +84,10 @@ class IncrementalSaves(FullSaves):
             self.forget()
             return Reduced(part)
         fingerprints = {one.place: one.fingerprints for one in scanned}
+        vocabularies = set() if part.adapted is None else set(part.adapted.specs())
 
         def committed(name: str) -> None:
-            self._base, self._fingerprints = name, fingerprints
+            self._base, self._fingerprints, self._vocabularies = name, fingerprints, vocabularies
 
         bases = _bases_of(reports)
         if not bases or part.shared is None:
@@ -96,7 +98,9 @@ class IncrementalSaves(FullSaves):
             kept += [piece for one in scanned if one.place.key not in whole for piece in one.pieces()]
         except Exception as error:  # Reported to all workers when they have written.
             return Reduced(dataclasses.replace(part, problem=text_of(error)))
-        return Reduced(dataclasses.replace(part, shared=Snapshot(kept, part.shared.graph)), bases, committed)
+        adapted = None if vocabularies == self._vocabularies else part.adapted
+        part = dataclasses.replace(part, shared=Snapshot(kept, part.shared.graph), adapted=adapted)
+        return Reduced(part, bases, committed)
 
     def _scan(self, entries: Callable[[], Sequence[Entry]]) -> list[Scanned] | None:
         try:

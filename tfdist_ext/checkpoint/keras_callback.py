@@ -16,7 +16,7 @@ import keras
 from absl import logging
 
 from tfdist_ext import compat, errors
-from tfdist_ext.checkpoint import restoring
+from tfdist_ext.checkpoint import edits
 from tfdist_ext.checkpoint.fit_start import Start
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.format.failed_runs import why_failed
@@ -25,8 +25,9 @@ from tfdist_ext.checkpoint.state import epoch_reading, fit_input, fit_numbers, l
 from tfdist_ext.checkpoint.state.callback_states import CallbackStates
 from tfdist_ext.checkpoint.state.epoch_reading import EpochReading
 from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinishedFit
+from tfdist_ext.checkpoint.state.model_settings import Settings
 from tfdist_ext.checkpoint.state.training_state import TrainingState
-from tfdist_ext.checkpoint.tensors import object_graph
+from tfdist_ext.checkpoint.tensors import object_graph, weight_digests
 from tfdist_ext.loop import epochs
 from tfdist_ext.loop.callbacks import ParticipatingCallback
 from tfdist_ext.loop.participant import Logs, Participant, Stage
@@ -98,7 +99,7 @@ class CheckpointedFit(Participant):
         self._has_final_state = False
         self._num_passes_before = 0
         self._last_logs: Logs = None
-        self._save_at_end: Callable[[bool], None] | None = None
+        self._save_at_end: Callable[[], None] | None = None
 
     def exit_if_requested(self, *, may_save: bool) -> None:
         """Exits if SIGTERM has arrived; saves first if `may_save`, which requires being between two steps."""
@@ -132,12 +133,18 @@ class CheckpointedFit(Participant):
         }
         if fit_numbers.begin(state, manager.directory.path, manager.participants, **numbers):
             manager.resumer.begin_phase()
-        start = manager.resumer.begin_fit(self._params["epochs"])
+        pending, state.settings = edits.Edits(state, manager.participants), self.settings()
+        start = manager.resumer.begin_fit(self._params["epochs"], is_edited=pending.is_edited)
         self._states = state.callbacks = self.states_class(
             callbacks, [self._callback], state.callback_baselines
         )
         self._start = Start(
-            state, manager.participants, start, self._params["epochs"], self._callback._continue_stopped
+            state,
+            manager.participants,
+            start,
+            self._params["epochs"],
+            self._callback._continue_stopped,
+            pending,
         )
         self._start.before_callbacks(callbacks, dataset)
         yield
@@ -147,8 +154,14 @@ class CheckpointedFit(Participant):
         self.explain_start(self._start)
         self._start.release(self._reading)
 
+    def settings(self) -> Settings:
+        """Returns the settings with which the call starts."""
+        return self.state.current_settings()
+
     def explain_start(self, start: Start) -> None:
         """Logs what the user must know about the start of the call."""
+        if start.restored is not None and self.state.settings is not None:
+            self._manager.resumer.report_changes(self.state.settings, start.restored)
         start.explain()
 
     def saves_final_state(self) -> bool:
@@ -248,13 +261,7 @@ class CheckpointedFit(Participant):
         if not compat.changes_at_train_end(self._model, self._list.callbacks):
             return save()
         manager.ending.hold()
-
-        def save_at_end(is_final: bool) -> None:
-            if is_final:
-                manager.ending.add_final_state()
-            save()
-
-        self._save_at_end = save_at_end
+        self._save_at_end = save
 
     def _record(self, *, is_saved: bool) -> FinishedFit:
         assert self.state.position is not None
@@ -301,23 +308,27 @@ class CheckpointedFit(Participant):
                 state.fit_input.close()
             self._has_final_state = start.restored is not None
             manager.ending.held = start.restored = None
-        fit_numbers.end(state, manager.directory.path)
+        digests = weight_digests.of_model(self._model)
+        edits.settle(self._model, edits.TRAINED, digests)
+        fit_numbers.end(state, manager.directory.path, digests)
         manager.end_fit()
 
     @contextlib.contextmanager
     def _saving_the_end(self) -> Iterator[None]:
         try:
-            yield
+            with edits.at_train_end(self._model, self._list.callbacks if self._save_at_end else []) as edited:
+                yield
         except BaseException:
             # Other workers may be waiting in their own callbacks, so only a single one can still save.
             if self._save_at_end is not None and len(self._manager.participants.task_names) == 1:
                 with contextlib.suppress(errors.TfdistError):
-                    self._save_at_end(False)
+                    self._save_at_end()
             raise
         if self._save_at_end is not None:
-            self._save_at_end(True)
-        elif self._start.is_complete and self._start.restored is not None:
-            restoring.restore_end(self.state, self._start.restored)
+            self._manager.ending.add_final_state(is_edited=bool(edited))
+            self._save_at_end()
+        else:
+            self._start.restore_end()
 
 
 def _plain(logs: dict[str, Any]) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from typing import Any
 from absl import logging
 
 from tfdist_ext import errors, events
-from tfdist_ext.checkpoint import save_job
+from tfdist_ext.checkpoint import edits, save_job
 from tfdist_ext.checkpoint.format import failed_runs, layout, owner_lock
 from tfdist_ext.checkpoint.format.manifest import Piece
 from tfdist_ext.checkpoint.incremental import FullSaves, IncrementalSaves, Reduced
@@ -126,6 +126,8 @@ class TrainingCheckpointManager:
         is_tracked = incremental and not evaluator_name(state.strategy)
         self._saves = IncrementalSaves(self.directory, self.participants) if is_tracked else FullSaves()
         self.resumer = Resumer(state, self.participants, self.directory, self._saves, note_restore)
+        if not evaluator_name(state.strategy):
+            edits.watch(state.model)
         self.ending = FitEnding(state, self.participants)
 
     # --- restoring -------------------------------------------------------------------------------------------------
@@ -204,6 +206,7 @@ class TrainingCheckpointManager:
             self._stop.listen()
         now = time.monotonic()
         self.state.step = step
+        edits.training(self.state.model)
         self._pace.step_ended(step, now)
         self.leadership.update()
         self._writer.raise_error()

@@ -11,14 +11,14 @@ from typing import Any
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import events
+from tfdist_ext import compat, errors, events
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.incremental import FullSaves
 from tfdist_ext.checkpoint.selection import Selection
 from tfdist_ext.checkpoint.state import random_streams, resumed_input
 from tfdist_ext.checkpoint.state.skipped_parts import UNBUILT_METRICS, skipped_parts
 from tfdist_ext.checkpoint.state.training_state import TrainingState
-from tfdist_ext.checkpoint.tensors import object_graph, snapshot
+from tfdist_ext.checkpoint.tensors import object_graph, saved_vocabularies, snapshot, vocabularies
 from tfdist_ext.checkpoint.workers.fit_ending import BEFORE_END
 from tfdist_ext.checkpoint.workers.participants import Participants
 from tfdist_ext.checkpoint.workers.save_part import (
@@ -28,7 +28,9 @@ from tfdist_ext.checkpoint.workers.save_part import (
     iterator_restorer,
     python_file,
 )
+from tfdist_ext.cluster.evaluator import evaluator_name
 from tfdist_ext.contracts import savable
+from tfdist_ext.data import fingerprints
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -105,7 +107,10 @@ def restore(
             raise ValueError(f"it belongs to call {python['fit']} of `fit`, not to call {fit}")
         saves.forget()
         source_of = str if fit is None else _before_end(python, str)
-        notes, variables = _read_variables(state, record.path, python, source_of)
+        adapted, changes = _vocabularies_to_load(state, record.path, python)
+        with saved_vocabularies.loading(adapted, state.model, state.strategy):
+            notes, variables = _read_variables(state, record.path, python, source_of)
+        notes += changes
         saves.restored(record.name, lambda: variables.restored_entries(is_chief=index == 0))
         final = {**python, **python.get("after_end", {})} if fit is None else python
         notes += state.load_python_state(final, steps_aside=index if index >= workers else 0)
@@ -127,8 +132,9 @@ def restore(
             state.build_as_saved(prefix, python)
         state.build()
 
-    restored = selection.read(read, prepare)
+    restored = selection.read(read, prepare, holds=bool(evaluator_name(state.strategy)))
     if restored is not None:
+        restored = dataclasses.replace(restored, path=selection.path)
         for note in restored.notes:
             logging.warning("Restored step %d, but: %s.", restored.step, note)
         logging.info("Restored step %d from %s.", restored.step, restored.path)
@@ -136,9 +142,12 @@ def restore(
     return restored
 
 
-def prepare_for_fit(state: TrainingState, restored: Restored) -> None:
-    """Completes a restore that the script made before `fit`, and keeps the script's changes to everything else."""
-    if restored.python.get("before_end"):
+def prepare_for_fit(state: TrainingState, restored: Restored, *, is_edited: bool) -> None:
+    """Completes a restore that the script made before `fit`, and keeps the script's changes.
+
+    Weights that `is_edited` are trained as they are, as in a second call of `fit`.
+    """
+    if restored.python.get("before_end") and not is_edited:
         _read_variables(state, restored.path, restored.python, _before_end(restored.python, lambda key: None))
     if "after_end" in restored.python:
         _load_streams(state, restored.python)
@@ -155,6 +164,14 @@ def prepare_for_fit(state: TrainingState, restored: Restored) -> None:
             path_of=restored.python["paths"],
             allow_missing=state.allow_missing,
             skipped=others,
+        )
+
+
+def restore_edited_end(state: TrainingState, restored: Restored) -> None:
+    """Restores the variables with which a `fit` had returned, if its `on_train_end` has edited weights."""
+    if restored.python.get("is_end_edited"):
+        _read_variables(
+            state, restored.path, restored.python, {key: key for key in restored.python["before_end"]}.get
         )
 
 
@@ -175,6 +192,43 @@ def _before_end(
 ) -> Callable[[str], str | None]:
     changed = set(python.get("before_end", ()))
     return lambda key: BEFORE_END + key if key in changed else otherwise(key)
+
+
+def _vocabularies_to_load(
+    state: TrainingState, path: str, python: Mapping[str, Any]
+) -> tuple[list[saved_vocabularies.Difference], list[str]]:
+    """Returns the layers that get their saved vocabulary or boundaries, and notes on those that had other ones."""
+    layers, listing = list(state.variables().layers.values()), saved_vocabularies.listing
+    saved = saved_vocabularies.listed(path, python["paths"])
+    found = [
+        one
+        for one in saved_vocabularies.differences(layers, saved)
+        if not fingerprints.is_excluded(one.source)
+    ]
+    in_model = [] if state.model is None else compat.layers_of(state.model)
+    outside = [one for one in found if one.saved and one.layer not in in_model]
+    if outside and state.position is not None:
+        raise errors.CheckpointMismatchError(
+            f"The vocabulary or boundaries of {listing(outside)} differ from those in {path}, and a dataset that "
+            "already uses the layer cannot be changed. Create the layer from `read_vocabularies(directory)` instead of "
+            "adapting it to other data."
+        )
+    notes = []
+    if replaced := [one for one in found if one.saved and not vocabularies.is_unadapted(one.layer)]:
+        notes.append(
+            f"the saved vocabulary or boundaries replace the different ones of {listing(replaced)}, except in datasets "
+            "and custom `tf.function`s that already use them. To train with the new ones, use `warm_start`"
+        )
+    if lost := [one for one in found if one.is_recorded and not one.saved]:
+        notes.append(
+            f"the IDs of {listing(lost)} differ from those that the weights were trained with, and cannot be restored. "
+            "Create these layers as in training"
+        )
+    if unknown := saved_vocabularies.unverified(found, saved):
+        notes.append(
+            f"it has no vocabulary or boundaries for {listing(unknown)}; adapt them to the same data as before"
+        )
+    return [one for one in found if one.saved], notes
 
 
 def _read_variables(

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from absl import logging
 
 from tfdist_ext import errors
-from tfdist_ext.checkpoint import restoring
+from tfdist_ext.checkpoint import edits, restoring
 from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.incremental import FullSaves
@@ -17,8 +17,9 @@ from tfdist_ext.checkpoint.restoring import Restored
 from tfdist_ext.checkpoint.selection import Selection
 from tfdist_ext.checkpoint.state import fit_numbers, resumed_input
 from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinishedFit, Place, Record
+from tfdist_ext.checkpoint.state.model_settings import Settings
 from tfdist_ext.checkpoint.state.training_state import TrainingState
-from tfdist_ext.checkpoint.tensors import object_graph
+from tfdist_ext.checkpoint.tensors import names, object_graph
 from tfdist_ext.checkpoint.workers.participants import Participants
 
 
@@ -31,12 +32,14 @@ class FitStart:
         is_skipped: Whether the script had run beyond this call.
         record: The call's record, if it had finished.
         warnings: What a user of the checkpoint callback must know about a skipped call.
+        is_explicit: Whether the script had restored the checkpoint, so that its later edits are kept.
     """
 
     restored: Restored | None = None
     is_skipped: bool = False
     record: Record = None
     warnings: tuple[str, ...] = ()
+    is_explicit: bool = False
 
 
 class Resumer:
@@ -70,9 +73,41 @@ class Resumer:
         self._explicit: Restored | None = None
         self._step: int | None = None
         self._unusable: dict[str, str] = {}
+        self._reported: set[str] = set()
 
     def restore(self, step: int | None) -> Restored | None:
         """Restores a checkpoint at the request of the script."""
+        state = self._state
+        pending, settings = edits.Edits(state, self._participants), state.current_settings()
+        restored = self._restore(step)
+        if pending.event == edits.CREATED:
+            state.settings = settings
+        if restored is None:
+            pending.resolve(None, extends=False)
+            return None
+        lost = pending.resolve(
+            restored.python, extends=restored.python.get("ends_fit", False), is_requested=True
+        )
+        if step is None and not pending.may_have_trained:  # Otherwise it is a rollback.
+            edits.warn_of_lost(lost, restored.step)
+        edits.settle(state.model, edits.RESTORED)
+        # The script may change the settings before a later call, and an evaluator needs only some of them.
+        if pending.event == edits.CREATED and restored.python["fit"] <= 1:
+            self.report_changes(settings, restored)
+        return restored
+
+    def report_changes(self, settings: Settings, restored: Restored) -> None:
+        """Logs the settings that differ from those of a checkpoint, each once."""
+        changes = settings.changes_since(Settings.of_checkpoint(restored.python))
+        if new := [one for one in changes if one not in self._reported]:
+            self._reported.update(new)
+            logging.warning(
+                "Step %d was trained with other settings: %s. Variables, which include the learning rate, come from "
+                "the checkpoint, and all else from this program. For another model, use another directory.",
+                restored.step, names.listing(new, 8),
+            )  # fmt: skip
+
+    def _restore(self, step: int | None) -> Restored | None:
         state, calls = self._state, self._state.calls
         # Between skipped calls, the newest checkpoint is the one that was the newest at this point of the script.
         so_far = fit_numbers.calls_so_far(state, self._directory.path)
@@ -124,13 +159,16 @@ class Resumer:
         if self._explicit is None and self._state.calls.may_resume:
             return self.restore(None)
         if self._explicit is not None:
-            restoring.prepare_for_fit(self._state, self._explicit)
+            is_edited = edits.Edits(self._state, self._participants).is_edited
+            is_edited |= self._explicit.python.get("is_end_edited", False)
+            restoring.prepare_for_fit(self._state, self._explicit, is_edited=is_edited)
         return self._explicit
 
     def forget_restore(self) -> None:
         """Notes that the state has moved past all that was restored."""
         self._explicit = self._step = self._state.calls.ahead = None
         self._state.calls.may_resume = False
+        edits.training(self._state.model)
 
     def begin_phase(self) -> None:
         """Notes that a new state starts a phase: what the script has restored into it belongs to another input."""
@@ -140,8 +178,8 @@ class Resumer:
         self._explicit = self._step = None
         self._state.position.unload()
 
-    def begin_fit(self, epochs: int) -> FitStart:
-        """Restores what belongs to the call that is starting."""
+    def begin_fit(self, epochs: int, *, is_edited: bool) -> FitStart:
+        """Restores what belongs to the call that is starting, given whether the script has edited weights."""
         state, calls, number = self._state, self._state.calls, self._state.fit
         explicit, self._explicit = self._explicit, None
         place = Place.of(explicit.python) if explicit else None
@@ -162,9 +200,10 @@ class Resumer:
             calls.ahead = place if place.fit > number else None
             return self._skip(place, epochs, is_first=is_first_skip and place.fit > number)
         if explicit is not None:
-            restoring.prepare_for_fit(state, explicit)
+            restoring.prepare_for_fit(state, explicit, is_edited=is_edited)
         restored = explicit or self._restore_within(number)
-        return FitStart(restored, record=Place.of(restored.python).record_of(number) if restored else None)
+        record = Place.of(restored.python).record_of(number) if restored else None
+        return FitStart(restored, record=record, is_explicit=explicit is not None)
 
     def catch_up(self) -> FitStart:
         """Restores the end of the call that other workers have finished without this one."""

@@ -6,7 +6,9 @@ them, with a warning. A worker that cannot see the chief's directory is sent the
 
 from __future__ import annotations
 
+import contextlib
 import os
+import pathlib
 import tempfile
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
@@ -15,6 +17,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import errors, events
+from tfdist_ext.checkpoint.format import holding
 from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.workers import relay
@@ -22,6 +25,7 @@ from tfdist_ext.checkpoint.workers.participants import Participants
 from tfdist_ext.checkpoint.workers.save_part import text_of
 
 _T = TypeVar("_T")
+_MAX_SEARCHES = 10
 
 
 class Selection:
@@ -37,6 +41,7 @@ class Selection:
 
     Attributes:
         received: Holds the files that this worker downloaded or was sent; they are deleted with it.
+        path: The checkpoint that `read` has read.
     """
 
     def __init__(
@@ -49,6 +54,7 @@ class Selection:
         unusable: dict[str, str] | None = None,
     ):
         self.received: object = None if directory.is_local else directory
+        self.path = ""
         self._participants = participants
         self._directory = directory
         self._sees_directory = sees_directory
@@ -57,30 +63,44 @@ class Selection:
         self._unusable = {} if unusable is None else unusable
         self._problems: list[str] = []
         self._has_vanished = False
+        self._num_lost = 0
         self._failure: Exception | None = None
 
     def read(
         self,
         reader: Callable[[CheckpointRecord], _T],
         prepare: Callable[[CheckpointRecord], None] = lambda record: None,
+        *,
+        holds: bool = False,
+        copies: pathlib.Path | None = None,
     ) -> _T | None:
         """Calls `reader` on every worker with each candidate until it succeeds on all of them.
 
         Args:
             reader: Reads a checkpoint. An `OSError`, `ValueError`, `KeyError` or `OpError` marks it as damaged.
             prepare: Called before `reader`; its errors are raised as they are.
+            holds: Whether a job may be deleting the checkpoints. The paths that `prepare` and `reader` get are then
+                valid only in this process, and only until `reader` returns.
+            copies: Where to hold a checkpoint after one was lost in spite of `holds`.
 
         Returns:
             The result of `reader`, or None if there is no checkpoint.
 
         Raises:
+            CheckpointError: Checkpoints are deleted faster than they can be read.
             CheckpointCorruptError: There are checkpoints, and none is intact.
             CheckpointMismatchError: `reader` raised it on any worker.
         """
         for candidate in self._candidates():
             record = self._local_record(*candidate)
-            prepare(record)
-            result, problem, mismatch = self._try(reader, record)
+            with contextlib.ExitStack() as stack:
+                held = record
+                if holds and self._directory.is_local:
+                    held = stack.enter_context(holding.held(record, copies if self._num_lost else None))
+                prepare(held)
+                result, *texts = self._try(reader, held)
+            folders = os.path.dirname(held.path), os.path.dirname(record.path)
+            problem, mismatch = (text and text.replace(*folders) for text in texts)
             answers = self._gather([problem, mismatch], f"restored step {record.step}")
             named = list(zip(self._participants.task_names, answers, strict=True))
             for name, (_, mismatch) in named:
@@ -88,8 +108,11 @@ class Selection:
                     raise self._failure or errors.CheckpointMismatchError(f"{name}: {mismatch}")
             problems = [f"{name}: {problem}" for name, (problem, _) in named if problem is not None]
             if not problems:
+                self.path = record.path
                 return result
-            self._skip(record, "; ".join(problems))
+            if self._skip(record, "; ".join(problems)):
+                self._num_lost += 1
+                logging.warning("%s was deleted while it was read. Trying another checkpoint.", record.path)
         return None
 
     def read_on_chief(self, reader: Callable[[CheckpointRecord], Any]) -> Any:
@@ -122,8 +145,16 @@ class Selection:
             )
             if record is None and problem is None and self._participants.index == 0:
                 problem = self._why_none_is_left()
-            proposal, problem = self._gather([proposal, problem], "proposal")[0]
+            proposal, problem, is_outrun = self._gather([proposal, problem, self._has_vanished], "proposal")[
+                0
+            ]
             if proposal is None:
+                if is_outrun:
+                    raise errors.CheckpointError(
+                        f"{_MAX_SEARCHES} checkpoints in {self._directory.path} were deleted before they could be "
+                        "read. Let the training job save less often or keep more checkpoints.",
+                        path=self._directory.path,
+                    )
                 if problem is not None:
                     raise errors.CheckpointCorruptError(problem)
                 return
@@ -131,7 +162,7 @@ class Selection:
 
     def _intact(self) -> Iterator[CheckpointRecord]:
         tried: set[str] = set()
-        while True:
+        for _ in range(_MAX_SEARCHES):
             self._has_vanished = False
             for record in self._directory.newest_first():
                 if record.path in tried or self._step not in (None, record.step) or not self._accepts(record):
@@ -142,6 +173,8 @@ class Selection:
                     yield record
                 else:
                     self._skip(record, problem)
+                if self._has_vanished:
+                    break  # The rest of the list is older.
             if not self._has_vanished:
                 return
 
@@ -158,16 +191,18 @@ class Selection:
             return f"There is no checkpoint of step {self._step} in {path}; available steps: {steps}."
         return None
 
-    def _skip(self, record: CheckpointRecord, problem: str) -> None:
+    def _skip(self, record: CheckpointRecord, problem: str) -> bool:
+        """Notes an unusable checkpoint, and returns whether it has been deleted."""
         if self._participants.index == 0 and not self._directory.has(record):
             self._has_vanished = True  # Another process is training, and has saved a newer one.
-            return
+            return True
         self._problems.append(f"{record.path}: {problem}")
         if self._unusable.get(record.path) == problem:
-            return
+            return False
         self._unusable[record.path] = problem
         logging.warning("Skipping unusable checkpoint %s: %s", record.path, problem)
         events.emit("checkpoint_passed_over", path=record.path, reason=problem, problem=problem)
+        return False
 
     def _local_record(self, proposal: dict[str, Any], record: CheckpointRecord | None) -> CheckpointRecord:
         """Returns the chief's choice as this worker can read it, after sending it to those that cannot."""

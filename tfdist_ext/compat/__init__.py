@@ -257,6 +257,7 @@ from tfdist_ext.compat.lasting_scope import (
     around_graph_resets,
     before_new_strategies,
     before_setting_distribution,
+    describe_data_parallel,
     ignore_late_configuration,
     run_as_without_scope,
 )

@@ -127,6 +127,22 @@ def next_layers_with_weights(layer: keras.Layer) -> Iterator[keras.Layer]:
             pending += node.operation._outbound_nodes
 
 
+def connections(model: keras.Model) -> list[tuple[int, str, list[tuple[int, str]]]]:
+    """Returns the depth, the class and the sources of each call in the Functional models within a model."""
+    found = []
+    for layer in model._flatten_layers():
+        graph = getattr(layer, "_functional", None) or layer
+        levels = graph._nodes_by_depth if isinstance(graph, keras.Function) else {}
+        places = {
+            node: (depth, type(node.operation).__name__) for depth, nodes in levels.items() for node in nodes
+        }
+        found += [
+            (*place, [places[parent] for parent in node.parent_nodes if parent in places])
+            for node, place in places.items()
+        ]
+    return sorted(found)
+
+
 def has_schedule(optimizer: keras.Optimizer) -> bool:
     """Returns whether the learning rate is a function of `optimizer.iterations`."""
     return isinstance(optimizer._learning_rate, keras.optimizers.schedules.LearningRateSchedule)

@@ -58,15 +58,17 @@ def assign(table: DynamicTable, ids: tf.Tensor, vectors: Any) -> None:
     slots = _slots(table)
     for chunk in chunks:
         editing.assign(table, keys[chunk], values_of(chunk), slots)
+    table.journal.add(digest, assign, ids, vectors)
 
 
 def remove(table: DynamicTable, ids: tf.Tensor) -> None:
     """See `DynamicEmbedding.remove`."""
     _require_outside_of_steps(table, "remove")
     keys, slots = np.unique(keys_lib.keys_of(ids)), _slots(table)
-    _require_same_on_workers(table, "remove", zlib.crc32(keys.data))
+    _require_same_on_workers(table, "remove", digest := zlib.crc32(keys.data))
     for chunk in _chunks(table, keys):
         editing.remove(table, keys[chunk], slots)
+    table.journal.add(digest, remove, ids)
 
 
 def items(table: DynamicTable, batch_size: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:

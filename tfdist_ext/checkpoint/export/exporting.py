@@ -45,7 +45,8 @@ def export_model(
     Tables are copied one slice at a time. The export has no optimizer state, needs only TensorFlow, and appears at
     `destination` when it is complete. Like that of `model.export`, it has the function `serve` and the signatures
     "serve" and "serving_default". Weights are matched by name, as in `warm_start`, so the model may be a part of the
-    saved one. Its own weights are neither exported nor changed.
+    saved one. Its own weights are neither exported nor changed. Vocabularies and bucket boundaries come from the
+    checkpoint too, so the layers need no `adapt`.
 
     Runs on: any one process, without communication. Among the synchronous workers of the model's strategy, only the
     leader writes, and the others return at once.
@@ -70,7 +71,7 @@ def export_model(
         ValueError: The model is not built or has no signature, or `table_dtype` cannot represent a saved value.
         FloatingPointError: A table or a trainable weight contains NaN.
         FileExistsError: `destination` is not empty.
-        CheckpointError: The directory has no such checkpoint, or no intact one.
+        CheckpointError: The directory has no such checkpoint or no intact one, or they are deleted too fast to be read.
         CheckpointMismatchError: The checkpoint lacks a weight of the model, or has another shape or vocabulary.
 
     Example:
@@ -105,7 +106,9 @@ def export_model(
             )
         export = functools.partial(_export, model, signature, table_dtype, rename or {}, target)
         try:
-            exported = Selection(participants.Alone(), opened, [True], step).read(export)
+            exported = Selection(participants.Alone(), opened, [True], step).read(
+                export, holds=True, copies=target.parent
+            )
         except _ExportError as error:
             exported = error.args[0]
     if isinstance(exported, Exception):

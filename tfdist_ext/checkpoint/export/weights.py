@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import json
+import os
 from collections.abc import Iterator, Mapping
 
 import keras
@@ -13,7 +13,7 @@ from absl import logging
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.export.saved_tables import SavedDynamicTable, SavedTable
 from tfdist_ext.checkpoint.format.increments import stored_slices
-from tfdist_ext.checkpoint.tensors import adapters, contents, names, vocabularies
+from tfdist_ext.checkpoint.tensors import adapters, contents, names, saved_vocabularies
 from tfdist_ext.checkpoint.tensors.snapshot import VariableList
 from tfdist_ext.checkpoint.warm import renaming
 from tfdist_ext.checkpoint.warm.loading import variables_of
@@ -42,13 +42,14 @@ class SavedWeights:
         variables = variables_of(model)
         self._objects = variables.objects_by_key()
         saved, here = variables.beside(prefix, paths)
-        lookups = {tuple(name): found for name, found in json.loads(paths.get(contents.VOCABULARIES, "[]"))}
-        _check_vocabularies(variables, {renaming.renamed(name, rename): one for name, one in lookups.items()})
+        folder = os.path.dirname(prefix)
+        self._adapted = _vocabularies_to_load(variables, folder, paths, rename)
+        lookups = [one.name for one in saved_vocabularies.listed(folder, paths)]
         plan = Plan(saved, here, rename, {*lookups, *(one.name for one in variables.vocabulary_layers)})
         plan.add_weights((), {})
         plan.add_adapters(variables.paths())
         candidates = [one.maps[1:] for one in tables_among(model.weights)]
-        _check_complete(plan, here, set(variables.keys_of(tf.nest.flatten(candidates))))
+        _check_complete(plan, here, set(variables.keys_of(tf.nest.flatten(candidates))), bool(self._adapted))
 
         slices, maps = stored_slices(prefix), {one.rows: one for one in here.maps}
         self.tables: list[tuple[keras.Variable, SavedTable]] = []
@@ -88,6 +89,8 @@ class SavedWeights:
                 in_place = VariableList(tf.train.Checkpoint(others=others))
                 stack.callback(in_place.put_back, in_place.snapshot())
             variables_of(self._model).assign(self._prefix, self._sources, merges=self._merges)
+            for one in self._adapted:
+                one.load(stack)
             yield
 
 
@@ -99,18 +102,32 @@ def _is_table(value: object) -> bool:
     )
 
 
-def _check_vocabularies(variables: VariableList, saved: Mapping[names.Name, list[int]]) -> None:
+def _vocabularies_to_load(
+    variables: VariableList, folder: str, paths: Mapping[str, str], rename: Mapping[str, str]
+) -> list[saved_vocabularies.Difference]:
     """Compares the vocabularies that both sides have. A model for serving may add preprocessing."""
-    for one in variables.vocabulary_layers:
-        same = [found for name, found in saved.items() if names.identity(name) == names.identity(one.name)]
-        if same and not any(vocabularies.keeps_ids(one.layer, found) for found in same):
+    saved = saved_vocabularies.listed(folder, paths, lambda name: renaming.renamed(name, rename))
+    found = saved_vocabularies.differences(list(variables.layers.values()), saved)
+    for one in found:
+        if one.is_recorded and (one.saved is None or compat.has_given_state(one.layer)):
             raise errors.CheckpointMismatchError(
-                f"The vocabulary of `{names.text(one.name)}` differs from the one in the checkpoint, so its IDs would "
+                f"The vocabulary of `{one.source.name}` differs from the one in the checkpoint, so its IDs would "
                 "select other rows. Build the layer as in training, or give it a new name if it is another layer."
+                + " A layer without a vocabulary or boundaries gets the saved ones."
+                * bool(one.saved)
             )
+    if adapted := saved_vocabularies.unverified(found, saved):
+        logging.warning(
+            "The checkpoint has no vocabulary or boundaries for %s, so the export has those of this process. They "
+            "must be adapted to the same data as in training.",
+            saved_vocabularies.listing(adapted),
+        )
+    return [one for one in found if one.saved]
 
 
-def _check_complete(plan: Plan, here: contents.Contents, unneeded: set[str]) -> None:
+def _check_complete(
+    plan: Plan, here: contents.Contents, unneeded: set[str], lacks_vocabularies: bool
+) -> None:
     report = plan.report(0)
     ignored = set(map(here.text, unneeded))
     problems = [f"{name} ({why})" for name, why in report.initialized.items() if name not in ignored]
@@ -124,6 +141,7 @@ def _check_complete(plan: Plan, here: contents.Contents, unneeded: set[str]) -> 
         raise errors.CheckpointMismatchError(
             f"These weights cannot be exported from the checkpoint: {names.listing(problems)}. Build the layers as in "
             "training, with the same names, or pass `rename={name in the checkpoint: name in the model}`."
+            + " If a size depends on a vocabulary, get that from `read_vocabularies`." * lacks_vocabularies
             + "".join(f" {text}" for text in report.warnings)
         )
     # In an unchanged model, matching unnamed layers in order is what a restore does.

@@ -58,11 +58,9 @@ def stored_slices(prefix: str) -> dict[str, list[StoredSlice]]:
     manifest = _incremental_manifest(prefix)
     if manifest is None:
         return bundle_slices(prefix)
-    folder, bundle = os.path.split(prefix)
-    bases = (os.path.join(os.path.dirname(folder), name, bundle) for name in reversed(manifest.bases))
     found: dict[str, list[StoredSlice]] = {}
     missing, later = {tensor.name for tensor in manifest.tensors}, list[_Link]()
-    for link in map(_Link, (prefix, *bases)):
+    for link in map(_Link, chain_of(prefix)):
         for key, slices in bundle_slices(link.prefix, missing & link.whole).items():
             changes = functools.partial(_with_changes, tuple(later), key) if later else None
             found[key] = [StoredSlice(*stored[:-1], changes) for stored in slices]
@@ -71,6 +69,13 @@ def stored_slices(prefix: str) -> dict[str, list[StoredSlice]]:
             return found
         later.append(link)
     raise tf.errors.DataLossError(None, None, f"No link of {prefix} has all rows of {min(missing)}.")
+
+
+def chain_of(prefix: str) -> list[str]:
+    """Returns the prefix of a bundle in its checkpoint and in all on which that builds, newest first."""
+    manifest, (folder, bundle) = _incremental_manifest(prefix), os.path.split(prefix)
+    bases = () if manifest is None else reversed(manifest.bases)
+    return [prefix, *(os.path.join(os.path.dirname(folder), name, bundle) for name in bases)]
 
 
 def _incremental_manifest(prefix: str) -> Manifest | None:

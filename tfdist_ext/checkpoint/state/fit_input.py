@@ -46,7 +46,7 @@ class FitInput:
         fit = self._fit = compat.RunningFit.current()
         assert fit is not None
         epochs: Epochs = fit.epochs
-        self.position = InputPosition(_pipeline(epochs), REPLAY, current_epoch)
+        self.position = InputPosition(pipeline_of(epochs), REPLAY, current_epoch)
         track_from_now(epochs, self.position)
         self.is_python = isinstance(epochs.given, _PYTHON_DATA)
         self._calls: list[Call] = []
@@ -97,7 +97,7 @@ class FitInput:
         def attach(epochs: Epochs) -> ValidationPasses:
             if python is not None:
                 python.follow(epochs.data_adapter)
-            self._validation = ValidationPasses(epochs, _pipeline(epochs), self.position)
+            self._validation = ValidationPasses(epochs, pipeline_of(epochs), self.position)
             return self._validation
 
         return _ValidationReader(reader, attach)
@@ -202,7 +202,7 @@ def track_validation(reader: Reader, data: object) -> Reader:
     return reader if owner is None else owner.validation_reader(reader, data)
 
 
-def _pipeline(epochs: Epochs) -> Any:
+def pipeline_of(epochs: Epochs) -> Any:
     """Returns the user's dataset, or else the one that Keras has created."""
     if not isinstance(epochs.given, _DATASETS):
         return compat.undistributed(epochs.dataset)

@@ -15,6 +15,7 @@ from tfdist_ext.checkpoint.state.fit_calls import FitCalls
 from tfdist_ext.checkpoint.state.input_changes import InputIdentity
 from tfdist_ext.checkpoint.state.input_description import identify
 from tfdist_ext.checkpoint.state.training_state import TrainingState
+from tfdist_ext.checkpoint.tensors import weight_digests
 from tfdist_ext.checkpoint.workers.participants import Participants
 from tfdist_ext.data import fingerprints
 
@@ -33,6 +34,7 @@ class _LatestCall:
     epochs: int
     step: int
     sample: list[str] | None = None
+    digests: weight_digests.Digests | None = None
 
 
 _latest: weakref.WeakKeyDictionary[keras.Model, dict[str, _LatestCall]] = weakref.WeakKeyDictionary()
@@ -95,7 +97,9 @@ def _follows(
     model: keras.Model = state.model
     # A restore by the script has replaced the weights, so they do not show a change.
     if not state.step and on_any_worker(
-        latest.optimizer() is not model.optimizer or latest.sample != sample_of_weights(model)
+        latest.optimizer() is not model.optimizer
+        or latest.sample != sample_of_weights(model)
+        or latest.digests != weight_digests.of_model(model)
     ):
         return True
     differs = data.differs_from(latest.data)
@@ -110,10 +114,10 @@ def _follows(
     return is_new_phase
 
 
-def end(state: TrainingState, directory: str) -> None:
+def end(state: TrainingState, directory: str, digests: weight_digests.Digests) -> None:
     """Notes what a call that has finished leaves behind."""
     latest = _latest[state.model][directory]
-    latest.step, latest.sample = state.step, sample_of_weights(state.model)
+    latest.step, latest.sample, latest.digests = state.step, sample_of_weights(state.model), digests
 
 
 def calls_so_far(state: TrainingState, directory: str) -> FitCalls:

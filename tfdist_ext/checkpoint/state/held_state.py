@@ -19,18 +19,26 @@ class HeldState:
 
     Args:
         state: `TrainingState`.
+        with_weights: Whether to hold the weights of the model too.
     """
 
-    def __init__(self, state):
+    def __init__(self, state, *, with_weights: bool = True):
         self._state = state
         self._variables = state.variables()
         self._snapshot = self._variables.snapshot()
+        if not with_weights:
+            keys = set(self._variables.keys_of(state.model.weights))
+            self._snapshot.entries = [entry for entry in self._snapshot.entries if entry.key not in keys]
         self._random = random_streams.state_of_process()
         self._objects = plain_data.dumps(state.objects_state())
 
+    def put_variables_back(self) -> None:
+        """Gives the variables the values that they had."""
+        self._variables.put_back(self._snapshot)
+
     def put_back(self) -> None:
         """Gives all of it the values that it had."""
-        self._variables.put_back(self._snapshot)
+        self.put_variables_back()
         random_streams.restore_process(self._random)
         objects: dict[str, Any] = plain_data.loads(self._objects)
         self._state.load_objects_state(objects)

@@ -46,6 +46,12 @@ def describe(dataset: object) -> InputDescription:
     )
 
 
+def of_functions(pipeline: tf.data.Dataset) -> str:
+    """Returns a fingerprint of all functions of a pipeline, which includes the preprocessing."""
+    nodes = compat.dataset_nodes(pipeline, compat.reader_inputs)
+    return _digest(_of_function(one.graph) for node in nodes for one in compat.dataset_functions(node))
+
+
 def identify(dataset: object) -> InputIdentity:
     """Returns the identity of a plain or distributed dataset. One that cannot be inspected equals no other."""
     try:

@@ -140,9 +140,14 @@ def _members(value: Any) -> list[tuple[object, object]]:
     )
 
 
+def is_own(definition: type | types.FunctionType) -> bool:
+    """Returns whether a class or a function does not come from a library."""
+    return str(definition.__module__).partition(".")[0] not in _LIBRARIES
+
+
 def own_methods(kind: type) -> list[types.FunctionType]:
     """Returns the methods of a class that do not come from a library."""
-    own = [base for base in kind.__mro__ if base.__module__.partition(".")[0] not in _LIBRARIES]
+    own = filter(is_own, kind.__mro__)
     return [
         member for base in own for member in vars(base).values() if isinstance(member, types.FunctionType)
     ]

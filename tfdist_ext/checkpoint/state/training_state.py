@@ -17,7 +17,7 @@ import tensorflow as tf
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.format.manifest import Piece
-from tfdist_ext.checkpoint.state import log_files, random_streams, saved_optimizers
+from tfdist_ext.checkpoint.state import log_files, model_settings, random_streams, saved_optimizers
 from tfdist_ext.checkpoint.state.callback_states import Baselines, CallbackStates
 from tfdist_ext.checkpoint.state.fit_calls import FitCalls
 from tfdist_ext.checkpoint.state.fit_input import FitInput
@@ -94,6 +94,8 @@ class TrainingState:
         self.fit_input: FitInput | None = None
         self.calls = FitCalls()
         self.ends_fit = False
+        self.start: dict[str, Any] | None = None  # See `edits.Edits`.
+        self.settings: model_settings.Settings | None = None  # As they were when training started.
         self.stopped_within: dict[str, Any] | None = None
         self.callbacks: CallbackStates | None = None
         self.callback_baselines: Baselines = {}
@@ -271,6 +273,7 @@ class TrainingState:
     def python_state(self) -> dict[str, Any]:
         """Returns this worker's state other than variables, as plain data."""
         ledger = savable(self.strategy).saved_ledger
+        self.settings = self.settings or self.current_settings()
         return {
             "step": self.step,
             "epoch": self.epoch,
@@ -279,6 +282,8 @@ class TrainingState:
             "fit": self.fit,
             "finished_fits": self.calls.to_plain(),
             "ends_fit": self.ends_fit,
+            "start": self.start,
+            "settings": self.settings.stored,
             "stopped_within": self.stopped_within,
             "log_files": None if self.callbacks is None else log_files.positions(self.callbacks.given),
             "batches_of_pass": self._batches_of_pass(),
@@ -291,6 +296,11 @@ class TrainingState:
             "optimizers": self._keys_of_optimizers(),
             "books": None if ledger is None else ledger.state_dict(),
         }
+
+    def current_settings(self) -> model_settings.Settings:
+        """Describes what a checkpoint cannot restore, such as activations and the loss."""
+        dataset = None if self.position is None else self.position.pipeline
+        return model_settings.of_model(self.model, self.optimizer, dataset)
 
     def _keys_of_optimizers(self) -> dict[str, list[str]]:
         """Returns the checkpoint keys of the variables that each optimizer was built for, by its path."""

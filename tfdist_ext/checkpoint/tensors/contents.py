@@ -16,6 +16,7 @@ from tfdist_ext.compat import GraphEdges
 Spec = tuple[str, tuple[int, ...]]
 # Entries of a checkpoint's "paths" that are not keys. They hold JSON, and earlier releases did not write them.
 NAMES, VOCABULARIES, LORA_SCALES = ".names", ".vocabularies", ".lora_scales"
+STORED_VOCABULARIES = ".stored_vocabularies"
 
 
 @dataclasses.dataclass(frozen=True)

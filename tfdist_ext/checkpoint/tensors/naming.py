@@ -42,6 +42,11 @@ def known_classes(used: Collection[type] | None = None) -> set[str]:
     }
 
 
+def layers_of(model: keras.Model) -> list[NamedLayer]:
+    """Returns a model, whose name is empty, and all its layers."""
+    return _named_layers(model, ())
+
+
 def _named_layers(root: keras.Layer, name: Name) -> list[NamedLayer]:
     """Returns a layer and those below it, depth first.
 

@@ -103,8 +103,7 @@ class Scanner:
         """Compares the tracked ones among `entries` with their fingerprints `before`. Runs between two updates."""
         tracked = [(entry, place) for entry in entries if (place := place_of(entry)) and place.blocks]
         for value in (entry.tensor for entry, _ in tracked if isinstance(entry.tensor, tf.Variable)):
-            if (kind := (_device_of(value), value.dtype)) not in self._functions:
-                self._functions[kind] = _in_chunks(*kind)
+            self._trace(value)
 
         def scan(entry: Entry, place: Place) -> Scanned:
             with compat.own_executor(), tf.device(_device_of(entry.tensor)):
@@ -115,6 +114,16 @@ class Scanner:
         num_threads = max(shares.num_threads(), len({_device_of(entry.tensor) for entry, _ in tracked}))
         with concurrent.futures.ThreadPoolExecutor(num_threads, "checkpoint scanner") as threads:
             return list(threads.map(lambda pair: scan(*pair), tracked))
+
+    def digest(self, variable: tf.Variable) -> tf.Tensor:
+        """Returns one fingerprint of all rows of a variable, on the task that owns it."""
+        self._trace(variable)
+        with tf.device(_device_of(variable)):
+            return _of_rows(tf.expand_dims(self._fingerprints(variable), 0))
+
+    def _trace(self, variable: tf.Variable) -> None:
+        if (kind := (_device_of(variable), variable.dtype)) not in self._functions:
+            self._functions[kind] = _in_chunks(*kind)
 
     def _fingerprints(self, value: tf.Tensor | tf.Variable) -> tf.Tensor:
         if not isinstance(value, tf.Variable):

@@ -154,8 +154,7 @@ class VariableList:
 
     def paths(self) -> dict[str, str]:
         """Returns the paths of Keras variables by key, with the names of all values and the vocabularies."""
-        fingerprints = [(one.name, vocabularies.fingerprint(one.layer)) for one in self.vocabulary_layers]
-        return {**self._paths, contents.VOCABULARIES: json.dumps(fingerprints)}
+        return {**self._paths, **vocabularies.describe(list(self.layers.values()))}
 
     @functools.cached_property
     def _paths(self) -> dict[str, str]:

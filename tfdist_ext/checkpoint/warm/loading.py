@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import numbers
 import os
 import pathlib
@@ -19,7 +18,7 @@ from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.selection import Selection
 from tfdist_ext.checkpoint.state.held_variables import held_variables
 from tfdist_ext.checkpoint.stores.opening import open_directory
-from tfdist_ext.checkpoint.tensors import contents
+from tfdist_ext.checkpoint.tensors import saved_vocabularies, vocabularies
 from tfdist_ext.checkpoint.tensors.snapshot import VariableList
 from tfdist_ext.checkpoint.warm import changed_ids, renaming
 from tfdist_ext.checkpoint.warm.plan import Plan
@@ -42,7 +41,7 @@ def warm_start(
     the saved IDs that fit. Floating-point values are cast. A
     variable that is new, or has another shape, keeps its value. Metrics, random state, the input position and the
     learning rate are not loaded. LoRA adapters that the model lacks are merged into their weights. The saved model may
-    be nested in the new one, or the reverse.
+    be nested in the new one, or the reverse. A layer that was not adapted gets its saved vocabulary or boundaries.
 
     Runs on: every worker (only the chief with parameter servers), before training and before restoring the new run.
 
@@ -93,11 +92,14 @@ def warm_start(
         paths = save_part.decode_python(pathlib.Path(record.path, save_part.python_file(0)).read_bytes())[
             "paths"
         ]
-        saved = [(tuple(name), found) for name, found in json.loads(paths.get(contents.VOCABULARIES, "[]"))]
-        lookups = {name for name, _ in saved} | {one.name for one in variables.vocabulary_layers}
+        lookups = {one.name for one in saved_vocabularies.listed(record.path, paths)}
+        lookups |= {one.name for one in variables.vocabulary_layers}
         plan = Plan(*variables.beside(prefix, paths), rename, lookups)
+        saved = saved_vocabularies.listed(record.path, paths, lambda name: renaming.renamed(name, rename))
+        differences = saved_vocabularies.differences(list(variables.layers.values()), saved)
+        unadapted = [one for one in differences if one.saved and vocabularies.is_unadapted(one.layer)]
         withheld, warnings = changed_ids.check_vocabularies(
-            variables, [(renaming.renamed(name, rename), found) for name, found in saved]
+            variables, [one for one in differences if one not in unadapted], saved
         )
         plan.warnings += warnings
         plan.add_weights(exclude, withheld)
@@ -105,11 +107,13 @@ def warm_start(
         if slots:
             keys = set(variables.keys_of(model.optimizer.variables))
             plan.add_slots(keys, any(map(compat.has_schedule, optimizers)))
-        variables.assign(prefix, plan.sources, merges=plan.merges)
+        with saved_vocabularies.loading(unadapted, model, strategy):
+            variables.assign(prefix, plan.sources, merges=plan.merges)
         return plan.report(record.step)
 
     workers, opened = participants.of_strategy(strategy), open_directory(directory)
-    report = Selection(workers, opened, _who_sees(workers, opened), step).read(load)
+    servers_read = isinstance(strategy, tf.distribute.ParameterServerStrategy)
+    report = Selection(workers, opened, _who_sees(workers, opened), step).read(load, holds=not servers_read)
     if report is None:
         raise errors.CheckpointError(
             f"There is no checkpoint in {opened.path} to warm-start from. Pass the directory that the earlier run "

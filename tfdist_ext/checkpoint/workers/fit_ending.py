@@ -50,13 +50,18 @@ class FitEnding:
         """Captures the state after the last epoch."""
         self.held = self.capture(blocks=False)
 
-    def add_final_state(self) -> None:
-        """Adds the current state to the one that is held."""
+    def add_final_state(self, *, is_edited: bool) -> None:
+        """Adds the current state to the one that is held. If a callback has edited it, training continues from it."""
         assert self.held is not None
-        self.held = _with_final_state(self.held[0], self._state, self._participants), *self.held[1:]
+        self.held = (
+            _with_final_state(self.held[0], self._state, self._participants, is_edited),
+            *self.held[1:],
+        )
 
 
-def _with_final_state(before: Part, state: TrainingState, participants: Participants) -> Part:
+def _with_final_state(
+    before: Part, state: TrainingState, participants: Participants, is_edited: bool
+) -> Part:
     after = save_part.with_variables(
         dataclasses.replace(before, shared=None), state, participants, blocks=False
     )
@@ -73,6 +78,7 @@ def _with_final_state(before: Part, state: TrainingState, participants: Particip
     changed = {key for answer in answers for key in answer}
     python = plain_data.loads(before.python)
     python["before_end"] = sorted(changed)
+    python["is_end_edited"] = any(participants.gather(is_edited, "weights edited at the end of fit"))
     python["after_end"] = {"random": random_streams.state_of_process(), "objects": state.objects_state()}
     kept = [
         dataclasses.replace(entry, key=BEFORE_END + entry.key) for entry in earlier if entry.key in changed

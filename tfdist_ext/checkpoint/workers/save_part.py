@@ -9,6 +9,7 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext.checkpoint.format import plain_data
+from tfdist_ext.checkpoint.tensors import saved_vocabularies, vocabularies
 from tfdist_ext.checkpoint.tensors.snapshot import Snapshot, VariableList
 from tfdist_ext.contracts import savable
 from tfdist_ext.errors import CheckpointIncompleteError, TfdistError
@@ -44,6 +45,7 @@ class Part:
         python: Its Python state as text.
         own: Arrays that are its own, or None.
         iterator: State of its `tf.data` iterator, or None where the input is replayed.
+        adapted: On the chief, the vocabularies and bucket boundaries, or None.
         shared: Its part of the variables: its shards, and on the chief also all unsharded ones.
         spans_workers: Whether a variable is sharded over workers.
         problem: What of it could not be read, or None.
@@ -52,6 +54,7 @@ class Part:
     python: bytes
     own: Snapshot | None = None
     iterator: Snapshot | None = None
+    adapted: Snapshot | None = None
     shared: Snapshot | None = None
     spans_workers: bool = False
     problem: str | None = None
@@ -69,6 +72,7 @@ class Part:
     def bundles(self, worker: int) -> dict[str, Snapshot]:
         """Returns what is written for a worker besides text, by prefix."""
         own = {arrays_prefix(worker): self.own, iterator_prefix(worker): self.iterator}
+        own[saved_vocabularies.BUNDLE] = self.adapted
         return {prefix: snapshot for prefix, snapshot in own.items() if snapshot is not None}
 
 
@@ -83,13 +87,16 @@ def own_part(state, index: int) -> Part:
         TypeError: Something of the Python state cannot be written.
         CheckpointIncompleteError: The state of the iterator cannot be saved.
     """
-    python = {**state.python_state(), "paths": state.variables().paths(), "worker": index}
+    variables = state.variables()
+    python = {**state.python_state(), "paths": variables.paths(), "worker": index}
+    adapted = vocabularies.tensors_of(variables.vocabulary_layers) if index == 0 else {}
     own = savable(state.strategy).own_arrays
     iterator = None if state.position is None else state.position.iterator_to_save()
     return Part(
         python=plain_data.dumps(python),
         own=Snapshot.of_arrays({name: value.read_value() for name, value in own.items()}) if own else None,
         iterator=iterator_snapshot(iterator),
+        adapted=Snapshot.of_arrays(adapted) if adapted else None,
     )
 
 

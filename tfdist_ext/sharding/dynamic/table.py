@@ -15,6 +15,7 @@ from absl import logging
 from tfdist_ext.sharding.dynamic import functions
 from tfdist_ext.sharding.dynamic import keys as keys_lib
 from tfdist_ext.sharding.dynamic.frozen import FrozenTable
+from tfdist_ext.sharding.dynamic.journal import Journal
 from tfdist_ext.sharding.dynamic.maps import Total
 from tfdist_ext.sharding.variable import ShardedValue, locate
 
@@ -40,6 +41,7 @@ class DynamicTable:
         variable: The rows.
         maps: The keys that have rows, followed by those that are being counted if `min_count` is above 1.
         rules: How keys get and lose rows.
+        journal: The edits that no checkpoint is known to include.
         frozen: What serves its lookups while it is exported from a checkpoint.
     """
 
@@ -48,6 +50,7 @@ class DynamicTable:
     maps: Sequence[Map]
     rules: functions.Rules
     frozen: FrozenTable | None = None
+    journal: Journal = dataclasses.field(default_factory=Journal)
     _has_warned: bool = False
 
     def __post_init__(self) -> None:

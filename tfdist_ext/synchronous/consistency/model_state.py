@@ -12,7 +12,8 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data import fingerprints
-from tfdist_ext.synchronous.consistency import settings, values
+from tfdist_ext.data import object_settings as settings
+from tfdist_ext.synchronous.consistency import values
 from tfdist_ext.synchronous.sharded_variable import WorkerShardedVariable
 
 _OWNERS = (

@@ -45,6 +45,12 @@ def of(owner: object) -> Iterator[tuple[str, object]]:
             yield name, value
 
 
+def is_argument(owner: object, name: str) -> bool:
+    """Returns whether an attribute is named after an argument of the constructor."""
+    kind: type = type(owner)
+    return name in _setting_names(kind)[0]
+
+
 def is_array(value: object) -> bool:
     """Returns whether a value is a numeric NumPy array or an eager tensor of numbers or strings."""
     if isinstance(value, np.ndarray):

@@ -1,0 +1,198 @@
+"""Describes what determines a model's training apart from its variables, so that a restart can name what changed."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import functools
+import inspect
+import json
+import numbers
+import re
+import sys
+import types
+import zlib
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.checkpoint.state import python_objects
+from tfdist_ext.checkpoint.state.pass_order import pipelines_of
+from tfdist_ext.checkpoint.tensors import names, naming, vocabularies
+from tfdist_ext.data import fingerprints, object_settings
+
+DIGEST = "#"
+"""Starts a text, or the end of a subject, that would mean nothing in a message."""
+_PARTS = (
+    keras.Loss,
+    keras.Optimizer,
+    keras.Regularizer,
+    keras.constraints.Constraint,
+    keras.optimizers.schedules.LearningRateSchedule,
+)
+# These say where or how fast a result is computed, or are restored.
+_IGNORED = {"capacity", "num_shards", "shard_over_workers", "supports_jit", "layers", "inputs", "outputs"}
+_ADAPTED = re.compile(r"mean|variance|summary|bin_boundaries|.*(vocabulary|idf_weights).*")
+# Other methods, such as `get_config`, can be repaired after a crash without affecting training.
+_TRAINING_METHOD = re.compile(r"call|__call__|train_step|compute_loss|update_step")
+_MAX_DEPTH, _MAX_BYTES = 5, 1 << 28
+
+
+@dataclasses.dataclass
+class Settings:
+    """Texts by subject. Only subjects that two descriptions share are compared, because releases add some.
+
+    Attributes:
+        model: The layers, losses and optimizers, with their arguments.
+        other: Custom code, the numbers that it uses, and further values that may or may not matter.
+    """
+
+    model: dict[str, str] = dataclasses.field(default_factory=dict)
+    other: dict[str, str] = dataclasses.field(default_factory=dict)
+
+    @functools.cached_property
+    def stored(self) -> bytes:
+        """The form for a checkpoint."""
+        return zlib.compress(json.dumps([self.model, self.other]).encode())
+
+    @classmethod
+    def of_checkpoint(cls, python: Mapping[str, Any]) -> Settings:
+        """Returns the settings in the Python state of a checkpoint; none up to release 0.4.0."""
+        stored = python.get("settings")
+        return cls(*json.loads(zlib.decompressobj().decompress(stored, _MAX_BYTES))) if stored else cls()
+
+    def changes_since(self, saved: Settings) -> list[str]:
+        """Returns a phrase for each difference."""
+        return [*changes(self.model, saved.model).values(), *changes(self.other, saved.other).values()]
+
+    def add(self, subject: str, value: Any, *, is_model: bool, depth: int = _MAX_DEPTH) -> None:
+        """Describes a value, and the objects and functions within it."""
+        if not depth or isinstance(value, keras.Layer | keras.Variable | tf.Variable):
+            return
+        add = functools.partial(self.add, is_model=is_model, depth=depth - 1)
+        (self.model if is_model else self.other)[subject] = object_settings.describe(value)
+        if isinstance(value, list | tuple | Mapping):
+            for number, item in enumerate(value.values() if isinstance(value, Mapping) else value):
+                if callable(item) or isinstance(item, _PARTS):
+                    add(f"{subject}[{number}]", item)
+        elif isinstance(value, functools.partial):
+            add(f"{subject}.arguments", [value.func, *value.args, value.keywords])
+        elif inspect.isfunction(function := inspect.unwrap(value) if callable(value) else None):
+            self._add_code(subject, function)
+        elif isinstance(value, _PARTS) or (callable(value) and python_objects.own_methods(type(value))):
+            self.add_attributes(f"{subject}.", value, is_model=is_model, depth=depth - 1)
+
+    def add_attributes(self, prefix: str, owner: Any, *, is_model: bool, depth: int = _MAX_DEPTH) -> None:
+        """Describes the settings and the custom methods of an object."""
+        if not type(owner).__dictoffset__:
+            return
+        found = dict(object_settings.of(owner))
+        parts = {name: value for name, value in compat.attribute_values(owner) if isinstance(value, _PARTS)}
+        parts |= compat.hidden_settings(owner)
+        if isinstance(owner, keras.Optimizer):  # Once it has trained, its rate is state.
+            if (
+                isinstance(rate := found.get("_learning_rate"), keras.Variable)
+                and not owner.iterations.numpy()
+            ):
+                parts["_learning_rate"] = float(f"{rate.numpy():.6g}")
+        is_adapted = isinstance(owner, (*vocabularies.ADAPTABLE, keras.layers.Normalization))
+        for name, value in (found | parts).items():
+            if (short := name.lstrip("_")) not in _IGNORED and not (is_adapted and _ADAPTED.fullmatch(short)):
+                is_given = name in parts or object_settings.is_argument(owner, name)
+                is_given &= not object_settings.is_array(value)
+                self.add(prefix + short, value, is_model=is_model and is_given, depth=depth)
+        for method in reversed(python_objects.own_methods(type(owner))):
+            if _TRAINING_METHOD.fullmatch(method.__name__):
+                self._add_code(prefix + method.__name__, inspect.unwrap(method))
+
+    def _add_code(self, subject: str, function: types.FunctionType) -> None:
+        if not python_objects.is_own(function):
+            return
+        functions = [function]
+        defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+        for path, value in [("defaults", defaults), *python_objects.used_by([function])]:
+            if inspect.isfunction(value) and value.__module__ == function.__module__:
+                functions.append(value)
+            for name, constant in _constants(path.rpartition("/")[2], value, function.__code__):
+                self.other[f"{name} in {subject}"] = object_settings.describe(constant)
+        code = [list(_instructions(one.__code__)) for one in functions]
+        self.other[f"the code of {subject}{DIGEST}{sys.implementation.cache_tag}"] = digest(code)
+
+
+def _constants(name: str, value: Any, code: types.CodeType) -> Iterator[tuple[str, Any]]:
+    """Yields a number, or those entries of a configuration that some code names."""
+    if isinstance(value, numbers.Number | tuple) or (name == "defaults" and value):
+        yield name, value
+    elif (
+        isinstance(value, dict)
+        or dataclasses.is_dataclass(value)
+        or type(value).__name__.endswith("Namespace")
+    ):
+        for key in (one for one in (*code.co_names, *code.co_consts) if isinstance(one, str)):
+            entry = value.get(key) if isinstance(value, dict) else getattr(value, key, None)
+            if isinstance(entry, numbers.Number):
+                yield f"{name}.{key}", entry
+
+
+def _instructions(code: types.CodeType) -> Iterator[object]:
+    """Yields what a function computes, without its strings, which include docstrings and messages."""
+    yield code.co_code, code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from _instructions(constant)
+        elif isinstance(constant, numbers.Number | tuple):
+            yield constant
+
+
+def of_model(model: keras.Model | None, optimizer: Any = None, dataset: object = None) -> Settings:
+    """Describes a model, the optimizer of a custom loop, and how a dataset maps features to IDs."""
+    settings, seen = Settings(), collections.Counter[str]()
+    layers = [] if model is None else naming.layers_of(model)
+    for one in layers:
+        if isinstance(one.layer, keras.layers.InputLayer) or fingerprints.is_excluded(one.layer):
+            continue
+        label = names.text(names.identity(one.name)) or "model"
+        seen[label] += 1
+        label += f"[{seen[label] - 1}]" * (seen[label] > 1)
+        settings.model[label] = type(one.layer).__name__
+        settings.add_attributes(f"{label}." if one.name else "", one.layer, is_model=True)
+    if optimizer is not None:
+        settings.add("optimizer", optimizer, is_model=True)
+    if model is not None:  # `build` can add layers.
+        kinds = [
+            type(one.layer).__name__ for one in layers if not isinstance(one.layer, keras.layers.InputLayer)
+        ]
+        subject = "the layers" if model.built else "the layers before the first call"
+        settings.model[subject] = digest(sorted(kinds))
+        if model.built:
+            settings.model["the connections of the layers"] = digest(compat.connections(model))
+    if lookups := [one for pipeline in pipelines_of(dataset) for one in _lookups(pipeline)]:
+        settings.other["the vocabularies or bucket boundaries of the dataset"] = digest(sorted(set(lookups)))
+    return settings
+
+
+def _lookups(pipeline: tf.data.Dataset) -> Iterator[str]:
+    yield from (fingerprints.of_table(*table) for table in compat.dataset_tables(pipeline))
+    for node in compat.dataset_nodes(pipeline, compat.reader_inputs):
+        for function in compat.dataset_functions(node):
+            buckets = (op for op in function.graph.get_operations() if op.type == "Bucketize")
+            yield from (repr(op.get_attr("boundaries")) for op in buckets)
+
+
+def digest(value: object) -> str:
+    """Returns the text for a value that is too long to show."""
+    return DIGEST + fingerprints.of_bytes(repr(value).encode())
+
+
+def changes(now: Mapping[str, str], saved: Mapping[str, str]) -> dict[str, str]:
+    """Returns a phrase by subject for each one that both have, with different texts."""
+    return {
+        subject: subject.partition(DIGEST)[0]
+        if text.startswith(DIGEST)
+        else f"{subject} (from {saved[subject]} to {text})"
+        for subject, text in now.items()
+        if saved.get(subject, text) != text
+    }
