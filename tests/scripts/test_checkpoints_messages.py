@@ -90,29 +90,20 @@ def test_state_outside_a_callback_is_named(tmp_path, warned):
     assert len(warned()) == 2
 
 
-def test_a_changed_model_is_one_error_and_other_changes_are_warnings(tmp_path, warned):
+def test_a_changed_model_is_one_error_and_other_data_is_trained_on(tmp_path, warned):
     run(short, tmp_path)
     assert not warned()
     with pytest.raises(errors.CheckpointMismatchError, match="the script has changed") as raised:
         run(short, tmp_path, units=5)
     assert f"delete {tmp_path} or" in str(raised.value) and "allow_missing" not in str(raised.value)
-    assert "[3, 4] in the checkpoint" in str(raised.value)
+    assert "dense.units (from 4 to 5)" in str(raised.value)
     run(short, tmp_path)
     assert len(warned("instead of trained")) == len(warned()) == 1
-    run(short, tmp_path, x=X + 1)
-    assert warned("does not reflect changes in the data")
-
-
-@pytest.mark.full
-def test_another_learning_rate_is_reported(tmp_path, warned):
-    def program(callbacks, rate):
-        model = network()
-        model.optimizer.learning_rate = rate
-        return fitted(callbacks, X, Y, model=model, epochs=1)
-
-    run(program, tmp_path, rate=0.1)
-    run(program, tmp_path, rate=0.2)
-    assert warned("changes in the initial weights or the learning rate")
+    np.testing.assert_equal(run(short, tmp_path, x=X + 1), run(short, x=X + 1))
+    assert warned("model-1 in the data.")
+    (tmp_path / "model-1/model.json").unlink()
+    with pytest.raises(errors.CheckpointMismatchError, match=r"\[3, 4\] in the checkpoint"):
+        run(short, tmp_path, units=5)
 
 
 @pytest.mark.full

@@ -1,7 +1,7 @@
 """Makes every `fit` of a script resumable.
 
-Each model gets a checkpoint manager and a subdirectory, numbered in the order of the models' first calls of `fit`. A
-restart runs the script from the top. Calls that had finished restore their final states instead of training.
+Each model gets a checkpoint manager and a subdirectory, which `model_choice` selects. A restart runs the script from
+the top. Calls that had finished restore their final states instead of training.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ import contextlib
 import functools
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import keras
 import tensorflow as tf
@@ -20,12 +21,15 @@ from tfdist_ext.checkpoint.format import layout
 from tfdist_ext.checkpoint.keras_callback import CheckpointCallback
 from tfdist_ext.checkpoint.policies.save_policies import EverySeconds, EverySteps, SavePolicy
 from tfdist_ext.checkpoint.state.python_objects import reshuffles
+from tfdist_ext.checkpoint.tensors import names
+from tfdist_ext.checkpoint.workers import participants
 from tfdist_ext.cluster import resolve
 from tfdist_ext.keras_seams import trainer
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.callbacks import CallbackListener, nested
 from tfdist_ext.loop.participant import Participant, Stage
-from tfdist_ext.scripts.model_checkpoints import ModelCheckpoints, Warnings
+from tfdist_ext.scripts import model_choice, model_identity
+from tfdist_ext.scripts.model_checkpoints import ModelCheckpoints, Warnings, changed_script
 
 DEFAULT_SECONDS = 300.0
 _ATTRIBUTE = "_tfdist_ext_checkpoints"
@@ -72,7 +76,8 @@ class _Script:
         self.warnings = Warnings()
         self._directory, self._policy = directory, policy
         self._thread = os.getpid(), threading.get_ident()
-        self._num_models = 0
+        self._folders: dict[str, dict[int, model_choice.Folder]] = {}
+        self._taken: list[int] = []
 
     def participants(self, loop: loops.Loop) -> list[Participant]:
         """Returns what takes part in a loop that is about to start."""
@@ -100,18 +105,68 @@ class _Script:
                 "resumes."
             )
         else:
-            return [_Fit(self, loop.model)]
+            return [_Fit(self, loop)]
         return []
 
-    def checkpoints_of(self, model: keras.Model) -> ModelCheckpoints:
+    def checkpoints_of(
+        self, model: keras.Model, arguments: Mapping[str, Any], callbacks: keras.callbacks.CallbackList
+    ) -> ModelCheckpoints:
         """Returns the checkpoints of a model. The model holds them, so that both are freed together."""
         owner, checkpoints = vars(model).get(_ATTRIBUTE, (None, None))
         if owner is not self:
-            self._num_models += 1
-            name = layout.model_folder(self._num_models, _lone_task(model))
-            checkpoints = ModelCheckpoints(model, self._directory, name, self._policy, self.warnings)
+            task, identity = _lone_task(model), model_identity.describe(model, arguments, callbacks)
+            choice = self._choose(model, task, identity)
+            self._explain(model, task, choice)
+            self._taken.append(choice.number)
+            checkpoints = ModelCheckpoints(
+                model, self._directory, layout.model_folder(choice.number, task), self._policy, self.warnings,
+                None if choice.kind == "unverified" else identity,
+            )  # fmt: skip
             vars(model)[_ATTRIBUTE] = self, checkpoints
         return checkpoints
+
+    def _choose(self, model: keras.Model, task: str, identity: model_choice.Identity) -> model_choice.Choice:
+        """Returns the chief's choice on every worker."""
+        workers = participants.of_strategy(model.distribute_strategy)
+        choice, failure = None, None
+        if workers.index == 0:
+            try:
+                if task not in self._folders:
+                    self._folders[task] = model_identity.read_folders(self._directory, task)
+                choice = list(model_choice.choose(identity, self._folders[task], self._taken))
+            except errors.CheckpointError as error:
+                failure = error
+        found, problem = workers.gather([choice, str(failure)], "the checkpoints of a model", stream="join")[
+            0
+        ]
+        if found is None:
+            raise failure or errors.CheckpointError(problem, path=self._directory)
+        return model_choice.Choice(*found)
+
+    def _explain(self, model: keras.Model, task: str, choice: model_choice.Choice) -> None:
+        own, closest = (
+            f"{self._directory}/{layout.model_folder(n, task)}" for n in (choice.number, choice.closest)
+        )
+        changes, subject = names.listing(choice.changes, 5), f"The model `{model.name}`"
+        if choice.kind == "changed":
+            raise changed_script(self._directory, model, choice.changes, own)
+        if choice.kind == "unverified":
+            self.warnings.once(
+                f"{own} has no {model_identity.FILE}, so it is matched to a model by its order in the script. If the "
+                "script has changed or skips finished models, pass another directory to `--checkpoints`.",
+                "unverified",
+            )
+        elif choice.kind == "continued":
+            self.warnings.once(
+                f"{subject} continues from {own}, which does not reflect changes in {changes}. To start a new run, "
+                "pass another directory to `--checkpoints`."
+            )
+        elif choice.changes:
+            self.warnings.once(
+                f"{subject} matches no saved one, so it is trained from the start, in {own}. It differs from {closest} "
+                f"in {changes}.",
+                "new model",
+            )
 
 
 def _lone_task(model: keras.Model) -> str:
@@ -128,8 +183,8 @@ class _Fit(CallbackListener):
 
     stage = Stage.CHECKPOINTS
 
-    def __init__(self, script: _Script, model: keras.Model) -> None:
-        self._script, self._model = script, model
+    def __init__(self, script: _Script, loop: loops.Loop) -> None:
+        self._script, self._model, self._arguments = script, loop.model, loop.arguments
         self._checkpoints: ModelCheckpoints | None = None
 
     def participants(self, callbacks: keras.callbacks.CallbackList) -> list[Participant]:
@@ -140,7 +195,7 @@ class _Fit(CallbackListener):
                 "not apply to it."
             )
             return []
-        self._checkpoints = self._script.checkpoints_of(self._model)
+        self._checkpoints = self._script.checkpoints_of(self._model, self._arguments, callbacks)
         return [self._checkpoints.participant(callbacks)]
 
     @contextlib.contextmanager
@@ -153,6 +208,9 @@ class _Fit(CallbackListener):
                 with contextlib.suppress(errors.TfdistError):
                     self._checkpoints.manager.wait()
             raise
+        else:
+            if self._checkpoints is not None:
+                self._checkpoints.note_varying()
         finally:
             if self._checkpoints is not None:
                 self._checkpoints.manager.state.forget_fit()

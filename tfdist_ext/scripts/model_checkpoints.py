@@ -21,13 +21,18 @@ from tfdist_ext.checkpoint.format.manifest import CheckpointRecord, Piece, newes
 from tfdist_ext.checkpoint.keras_callback import CheckpointCallback, CheckpointedFit
 from tfdist_ext.checkpoint.manager import TrainingCheckpointManager
 from tfdist_ext.checkpoint.policies.save_policies import SavePolicy
-from tfdist_ext.checkpoint.state import fit_numbers
+from tfdist_ext.checkpoint.state import fit_numbers, model_settings
 from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS
+from tfdist_ext.checkpoint.state.model_settings import Settings
 from tfdist_ext.checkpoint.state.training_state import TrainingState
+from tfdist_ext.checkpoint.tensors import names
+from tfdist_ext.scripts import model_identity
 from tfdist_ext.scripts.callback_objects import CallbackObjects
+from tfdist_ext.scripts.model_choice import Identity
 
 # The final states of a model's first calls are kept: as many as fit into the bytes, within these bounds.
 FINAL_STATES_BYTES, MIN_FINAL_STATES, MAX_FINAL_STATES = 2 << 30, 10, 200
+_PLATFORM = "the platform"
 
 
 class Warnings:
@@ -47,6 +52,21 @@ class Warnings:
             logging.warning("%s", message)
 
 
+def changed_script(
+    directory: str, model: keras.Model, differences: Sequence[str], folder: str = ""
+) -> errors.CheckpointMismatchError:
+    """Returns the error for a changed model. Its `folder` is given if the variables may still match."""
+    return errors.CheckpointMismatchError(
+        f"The checkpoints in {directory} do not match the model `{model.name}`, so the script has changed since they "
+        "were saved:\n"
+        + "".join(f"  {line}\n" for line in differences[:5])
+        + f"Undo the change to resume. To start a new run, delete {directory} or pass another directory to "
+        "`--checkpoints`."
+        + f" To restore the saved variables in spite of it, delete {folder}/{model_identity.FILE}."
+        * bool(folder)
+    )
+
+
 class ModelCheckpoints:
     """Saves and restores all calls of `fit` on one model.
 
@@ -56,18 +76,35 @@ class ModelCheckpoints:
         name: The model's subdirectory.
         policy: When to save.
         warnings: The warnings of the script.
+        identity: What to record in the subdirectory; None if its checkpoints may be another model's.
 
     Attributes:
         manager: The manager of the subdirectory.
+        varying: The settings that training has changed. A call that is skipped does not change them.
     """
 
     def __init__(
-        self, model: keras.Model, directory: str, name: str, policy: SavePolicy, warnings: Warnings
+        self,
+        model: keras.Model,
+        directory: str,
+        name: str,
+        policy: SavePolicy,
+        warnings: Warnings,
+        identity: Identity | None,
     ) -> None:
-        self.directory, self.warnings = directory, warnings
+        self.directory, self.warnings, self.identity = directory, warnings, identity
+        self.varying: set[str] = set()
         self.keep, self.first_weights = _Keep(), _FirstWeights()
         state = _State(model, warnings, self.first_weights)
         self.manager = TrainingCheckpointManager(state, f"{directory}/{name}", save=policy, keep=self.keep)
+
+    def note_varying(self) -> None:
+        """Compares the settings at the end of a call with those at its start."""
+        before, now = (
+            self.manager.state.settings or Settings(),
+            model_settings.of_model(self.manager.state.model),
+        )
+        self.varying.update(model_settings.changes(now.model | now.other, before.model | before.other))
 
     def participant(self, callbacks: keras.callbacks.CallbackList) -> CheckpointedFit:
         """Returns the participant of the `fit` that has these callbacks."""
@@ -144,7 +181,7 @@ class _CheckpointedFit(CheckpointedFit):
         self, owner: ModelCheckpoints, callback: CheckpointCallback, callbacks: keras.callbacks.CallbackList
     ) -> None:
         super().__init__(callback, callbacks)
-        self._owner = owner
+        self._owner, self._rejected = owner, list[str]()
 
     @contextlib.contextmanager
     def beginning(self) -> Iterator[None]:
@@ -156,13 +193,39 @@ class _CheckpointedFit(CheckpointedFit):
                 yield
         except errors.CheckpointMismatchError as error:
             differences = [line for line in str(error).splitlines() if line.startswith("  ")]
-            raise errors.CheckpointMismatchError(
-                f"The checkpoints in {self._owner.directory} do not match the model `{self._model.name}`, so the "
-                "script has changed since they were saved:\n"
-                + "\n".join(differences[:5] or [f"  {error}"])
-                + f"\nUndo the change to resume. To start a new run, delete {self._owner.directory} or pass another "
-                "directory to `--checkpoints`."
-            ) from None
+            found = [line.strip() for line in differences] or [str(error)]
+            raise changed_script(self._owner.directory, self._model, found) from None
+        owner, manager = self._owner, self._manager
+        if self._rejected:
+            raise changed_script(owner.directory, self._model, self._rejected, manager.directory.path)
+        # The directory is locked by now.
+        if (
+            owner.identity
+            and self.state.fit == 1
+            and manager.participants.index == 0
+            and manager.leadership.is_writer
+        ):
+            model_identity.write(manager.directory.path, owner.identity)
+
+    def settings(self) -> Settings:
+        found = super().settings()
+        kept = [
+            {key: text for key, text in one.items() if key not in self._owner.varying}
+            for one in (found.model, found.other)
+        ]
+        return Settings(kept[0], kept[1] | {_PLATFORM: model_identity.platform(self._model)})
+
+    def _changes_of_model(self, saved: Settings) -> list[str]:
+        """Returns the layers, losses and optimizers in which a later call differs from its checkpoint."""
+        own = self.state.settings or Settings()
+        if (
+            not self._owner.identity
+            or self.state.fit == 1
+            or saved.other.get(_PLATFORM) != own.other[_PLATFORM]
+        ):
+            return []
+        found = model_settings.changes(own.model, saved.model)
+        return [f"call {self.state.fit} of `fit`: {one}" for one in found.values()]
 
     def saves_final_state(self) -> bool:
         model, keep = self._model, self._owner.keep
@@ -183,6 +246,11 @@ class _CheckpointedFit(CheckpointedFit):
         return self.state.fit <= keep.num_final_states
 
     def explain_start(self, start: Start) -> None:
+        saved = Settings.of_checkpoint(start.restored.python if start.restored else {})
+        # Settings may be computed from weights that are missing.
+        if self._owner.warnings.is_new("missing weights") and (rejected := self._changes_of_model(saved)):
+            self._rejected = rejected
+            return
         once, directory = self._owner.warnings.once, self._owner.directory
         new_run = f"To start a new run, delete {directory} or pass another directory to `--checkpoints`."
         call = f"Call {self.state.fit} of `fit` on the model `{self._model.name}`"
@@ -205,13 +273,23 @@ class _CheckpointedFit(CheckpointedFit):
                 f"effect. {new_run}"
             )
         if start.restored is not None and self._owner.warnings.is_new("missing weights"):
-            changes = [start.changes_of_input() if start.is_complete else ""]
-            changes.append(
-                "the initial weights or the learning rate" * self._owner.first_weights.have_changed
-            )
+            assert self.state.settings is not None
+            changes = [f"`{path}`" for path in start.lost_edits]
+            if (
+                self.state.fit > 1 or self._owner.identity is None
+            ):  # Otherwise `model_choice` has compared them.
+                changes[:0] = [
+                    start.changes_of_input() if start.is_complete else "",
+                    "the initial weights or the learning rate" * self._owner.first_weights.have_changed,
+                    *(
+                        one
+                        for one in self.state.settings.changes_since(saved)
+                        if not one.startswith(_PLATFORM)
+                    ),
+                ]
             if any(changes):
                 once(
                     f"{call} is restored from its checkpoint, which does not reflect changes in "
-                    f"{', '.join(filter(None, changes))}. {new_run}",
+                    f"{names.listing(filter(None, changes), 5)}. {new_run}",
                     "changes",
                 )

@@ -1,0 +1,176 @@
+"""Describes a model with its first call of `fit`, and stores that beside its checkpoints."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import json
+import os
+import secrets
+import types
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat, errors, format_versions
+from tfdist_ext.checkpoint.format import file_system, layout, strict_json
+from tfdist_ext.checkpoint.format.manifest import newest_first
+from tfdist_ext.checkpoint.state import fit_input, input_description, model_settings, python_objects
+from tfdist_ext.checkpoint.state.input_changes import InputDescription
+from tfdist_ext.checkpoint.state.model_settings import Settings, digest
+from tfdist_ext.checkpoint.stores.object_store import FsspecStore
+from tfdist_ext.checkpoint.stores.opening import open_directory
+from tfdist_ext.checkpoint.tensors import vocabularies, weight_digests
+from tfdist_ext.data import object_settings
+from tfdist_ext.loop.callbacks import nested
+from tfdist_ext.scripts.model_choice import BATCH_SIZE, Folder, Identity
+
+FILE, FORMAT = "model.json", 1
+_ARGUMENTS = ("class_weight", "shuffle", "steps_per_epoch", "validation_split")
+_STEERING = (
+    keras.callbacks.EarlyStopping,
+    keras.callbacks.LearningRateScheduler,
+    keras.callbacks.ReduceLROnPlateau,
+)
+_STEERING_NAMES = {"assign", "learning_rate", "set_weights"}
+
+
+def platform(model: keras.Model) -> str:
+    """See `Identity.platform`."""
+    strategy = model.distribute_strategy
+    return f"Keras {keras.__version__}, {type(strategy).__name__} of {strategy.num_replicas_in_sync}"
+
+
+def describe(
+    model: keras.Model, arguments: Mapping[str, Any], callbacks: keras.callbacks.CallbackList
+) -> Identity:
+    """Describes the running call of `fit`, given the arguments that the script has passed."""
+    fit = compat.RunningFit.current()
+    assert fit is not None
+    given, pipeline = fit.epochs.given, fit_input.pipeline_of(fit.epochs)
+    settings, data = model_settings.of_model(model, dataset=pipeline), input_description.describe(pipeline)
+    if model.built:
+        # A dynamic table can grow, and the others have their sizes among their arguments.
+        own = [one for one in compat.layers_of(model) if python_objects.own_methods(type(one))]
+        shapes = [tuple(weight.shape) for one in own for weight in compat.layer_parts(one).variables]
+        settings.model["the shapes of the weights"] = digest(shapes)
+    defaults = inspect.signature(keras.Model.fit).parameters
+    for name in _ARGUMENTS:
+        settings.add(name, arguments.get(name, defaults[name].default), is_model=False)
+    _add_callbacks(settings, callbacks)
+    lookups = [vocabularies.keys_of(layer) for layer in compat.layers_of(model)]
+    training = settings.other | {
+        BATCH_SIZE: str(arguments.get("batch_size") or data.batch_sizes[:1]).strip("[]"),
+        "the data": digest(list(_data(given, data))),
+        "the vocabularies": digest(list(filter(None, lookups))),
+    }
+    weights = list(weight_digests.of_model(model).values())
+    start = {"initial_epoch": str(arguments.get("initial_epoch", 0))}
+    if compat.global_seed() is not None:
+        start["the random seed"] = str(compat.global_seed())
+        # Another strategy may shard the weights differently, or create them at another time.
+        parts = digest([platform(model), [one.partition(":")[0] for one in weights]])
+        start[f"the initial weights{parts}"] = digest(weights)
+    if isinstance(given, tf.data.Dataset):
+        start["the shuffle seed"] = digest(data.seeds)
+    epochs = int(fit.callback_params()["epochs"] or 0)
+    return Identity(
+        model=settings.model, training=training, start=start, epochs=epochs, platform=platform(model)
+    )
+
+
+def _data(given: Any, data: InputDescription) -> Iterator[object]:
+    """Yields what identifies the examples. The pipeline that Keras builds for other input depends on the strategy."""
+    if isinstance(given, keras.utils.PyDataset):
+        found = [
+            value for name, value in object_settings.of(given) if object_settings.is_argument(given, name)
+        ]
+        yield from (python_objects.Contents(value).fingerprint for value in found)
+    elif isinstance(given, types.GeneratorType):
+        code, values = given.gi_code, inspect.getgeneratorlocals(given)
+        found = [values.get(name) for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]]
+        yield from (python_objects.Contents(value).fingerprint for value in found)
+    else:
+        yield data.files, data.data, data.values
+        if isinstance(given, tf.data.Dataset):
+            yield data.transformations, data.lengths, input_description.of_functions(given)
+
+
+def _add_callbacks(settings: Settings, callbacks: keras.callbacks.CallbackList) -> None:
+    """Describes the callbacks that steer training. The others often hold times and paths."""
+    kinds = []
+    for callback in nested([callbacks]):
+        used = {name for one in python_objects.own_methods(type(callback)) for name in one.__code__.co_names}
+        if isinstance(callback, _STEERING) or used & _STEERING_NAMES:
+            kinds.append(type(callback).__name__)
+            for name, value in object_settings.of(callback):
+                if object_settings.is_argument(callback, name) and not isinstance(value, str):
+                    value = abs(value) if name == "min_delta" and isinstance(value, int | float) else value
+                    settings.add(f"{kinds[-1]}.{name}", value, is_model=False)
+    settings.other["the callbacks"] = str(sorted(kinds))
+
+
+def write(folder: str, identity: Identity) -> None:
+    """Stores an identity atomically.
+
+    Raises:
+        CheckpointError: The folder is not writable.
+    """
+    content = json.dumps({format_versions.KEY: FORMAT, **dataclasses.asdict(identity)}, indent=1).encode()
+    try:
+        if "://" in folder:
+            FsspecStore(folder).put(FILE, content)
+            return
+        local, draft = file_system.LocalFileSystem(), f"{folder}/.{FILE}.{secrets.token_hex(8)}"
+        file_system.make_folders(local, folder)
+        local.write(draft, content)
+        local.fsync_file(draft)
+        local.replace(draft, f"{folder}/{FILE}")
+    except OSError as error:
+        raise file_system.explain(error, folder) from None
+
+
+def read_folders(directory: str, task: str) -> dict[int, Folder]:
+    """Returns the subdirectories of a script by number; see `layout.model_folder` for `task`.
+
+    Raises:
+        CheckpointError: The directory cannot be read, or an identity is damaged.
+    """
+    root = open_directory(directory)
+    root.records()  # Explains an unreadable location.
+    if root.is_local:
+        listed = os.listdir(root.path) if os.path.isdir(root.path) else []
+    else:
+        listed = [name.partition("/")[0] for name in FsspecStore(root.path).sizes()]
+    found = {}
+    for name in layout.model_folders(listed):
+        if name == layout.model_folder(number := int(name.split("-")[1]), task):
+            records = open_directory(f"{root.path}/{name}").records()
+            newest = next(iter(newest_first(records) or records), None)
+            fit, is_finished = (newest.fit or 1, newest.ended_fit is not None) if newest else (0, False)
+            found[number] = Folder(_read(f"{root.path}/{name}"), fit, is_finished)
+    return found
+
+
+def _read(folder: str) -> Identity | None:
+    path = f"{folder}/{FILE}"
+    try:
+        content = (
+            FsspecStore(folder).get(FILE) if "://" in folder else file_system.LocalFileSystem().read(path)
+        )
+        if content is None:
+            return None
+        fields = strict_json.read(dict[str, Any], strict_json.parse(content))
+        format_versions.check(fields, FORMAT, path)
+        return strict_json.read(
+            Identity, {key: one for key, one in fields.items() if key != format_versions.KEY}
+        )
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, strict_json.MalformedError) as error:
+        raise errors.CheckpointCorruptError(
+            f"{path} cannot be read: {error}. Delete it to identify this model by its order in the script.",
+            path=path,
+        ) from None
