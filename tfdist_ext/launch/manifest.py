@@ -156,6 +156,12 @@ def _kubernetes(request: Request, arguments: argparse.Namespace, notes: list[str
             raise ValueError(f"--pod-template {path}: {error.strerror}") from None
         except ValueError as error:
             raise ValueError(f"--pod-template {path}: {error}") from None
+    if arguments.queue is not None and (request.elastic is not None or request.shape.num_ps):
+        notes.append(
+            "This job can continue without a worker, but Kueue 0.19 by default evicts a job whose pods are not all "
+            "ready for 30 minutes. To prevent that, set `waitForPodsReady.recoveryTimeout` to 0s in Kueue's "
+            "configuration."
+        )
     secret, warning = manifest_secret.secret_of(request.name)
     if warning is not None:
         notes.append(warning)

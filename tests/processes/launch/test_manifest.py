@@ -402,6 +402,13 @@ def test_the_queue_labels_the_workload(printed, kind):
     assert text.count("queue-name") == 1
 
 
+@pytest.mark.parametrize("queue", [[], ["--queue", "team"]])
+@pytest.mark.parametrize("flags", [[], ["--ps", "1"], ["--workers", "2", "--elastic", "1:2"]])
+def test_a_job_that_kueue_would_evict_gets_a_warning(capsys, flags, queue):
+    assert manifest.main([*KUBERNETES, "--kind", "jobset", *flags, *queue, *SCRIPT]) == 0
+    assert ("waitForPodsReady.recoveryTimeout" in capsys.readouterr().err) == bool(flags and queue)
+
+
 @pytest.mark.parametrize(("flags", "policy"), [([], "AllWorkers"), (["--ps", "1"], None)])
 def test_all_synchronous_workers_of_a_tfjob_decide(printed, flags, policy):
     *_, job = yaml.safe_load_all(printed(*KUBERNETES, "--kind", "tfjob", *flags, *SCRIPT))
