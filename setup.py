@@ -13,9 +13,9 @@ VERSION = re.search(r'^__version__ = "([^"]+)"', (ROOT / "tfdist_ext/__init__.py
 # installs this package says which one, or has one.
 CPU = ["tensorflow>=2.20,<2.23"]
 CUDA = ["tensorflow[and-cuda]>=2.20,<2.23"]
-# tensorflow-tpu has no release after 2.20.
+# tensorflow-tpu has no release after 2.20, which cannot be imported with the newest NumPy.
 # libtpu 0.0.52 ends every process of this TensorFlow: "ConfigureDistributedTpuOp_DoWork not available".
-TPU = ["tensorflow-tpu>=2.20,<2.21", "libtpu>=0.0.14,<0.0.22"]
+TPU = ["tensorflow-tpu>=2.20,<2.21", "libtpu>=0.0.14,<0.0.22", "numpy<2.4"]
 PLACEMENT = ["scipy>=1.11"]
 # `tfdist-ext top`, and scalars for TensorBoard.
 REPORT = ["rich>=13.0", "tensorboard>=2.18"]
