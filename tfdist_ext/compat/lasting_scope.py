@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -93,11 +94,22 @@ def run_as_without_scope(applies: Callable[[], bool]) -> None:
 
 
 def before_setting_distribution(call: Callable[[Any], None]) -> None:
-    """Calls a function with the argument of `set_distribution`, also where the script has imported that by name."""
+    """Calls a function with the argument of `set_distribution`, also where the script has imported that by name.
+
+    Keras' data adapters no longer see a `DataParallel`, because they would shard input that the strategy divides.
+    """
 
     class _GlobalState:
         def __getattr__(self, name: str) -> Any:
             return getattr(global_state, name)
+
+        def get_global_attribute(self, *args: Any, **kwargs: Any) -> Any:
+            value = global_state.get_global_attribute(*args, **kwargs)
+            if isinstance(value, distribution_lib.DataParallel):
+                caller = sys._getframe(2).f_globals.get("__name__", "")  # Of `distribution()`.
+                if caller.startswith("keras.src.trainers.data_adapters"):
+                    return None
+            return value
 
         def set_global_attribute(self, name: str, value: Any) -> None:
             if name == distribution_lib.GLOBAL_ATTRIBUTE_NAME:
@@ -105,3 +117,21 @@ def before_setting_distribution(call: Callable[[Any], None]) -> None:
             global_state.set_global_attribute(name, value)
 
     patches.assign(distribution_lib, "global_state", _GlobalState())
+
+
+def describe_data_parallel(value_of: Callable[[str], int | None]) -> None:
+    """Makes the properties of `DataParallel` that describe the cluster return `value_of(name)`, unless it is None."""
+
+    def wrap(name: str, original: Any) -> property:
+        def get(self: Any) -> Any:
+            value = value_of(name) if isinstance(self, distribution_lib.DataParallel) else None
+            return original.fget(self) if value is None else value
+
+        return property(get, doc=original.__doc__)
+
+    for owner, name in (
+        (distribution_lib.Distribution, "num_processes"),
+        (distribution_lib.Distribution, "data_shard_id"),
+        (distribution_lib.DataParallel, "num_model_replicas"),
+    ):
+        patches.replace_property(owner, name, functools.partial(wrap, name))

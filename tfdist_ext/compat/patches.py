@@ -269,9 +269,12 @@ TABLE: tuple[Patch, ...] = (
     Patch(keras.distribution, "initialize", "job_addresses, num_processes, process_id", _DISTRIBUTED),
     Patch(keras.distribution.DataParallel, "__init__", "self, ...", _DISTRIBUTED),
     Patch(keras.distribution.ModelParallel, "__init__", "self, ...", _DISTRIBUTED),
+    *_all(distribution_lib.Distribution, "num_processes data_shard_id", NO_FUNCTION, _DISTRIBUTED),
+    Patch(keras.distribution.DataParallel, "num_model_replicas", NO_FUNCTION, _DISTRIBUTED),
     Patch(
-        distribution_lib, "global_state", NO_FUNCTION, "`set_distribution` enters the scope of a strategy.",
-        uses="set_global_attribute",
+        distribution_lib, "global_state", NO_FUNCTION,
+        "`set_distribution` enters the scope of a strategy, which divides the input instead of Keras.",
+        uses="get_global_attribute set_global_attribute",
     ),
     Patch(
         file_io, "_pywrap_file_io", NO_FUNCTION, _ONCE,

@@ -5,25 +5,83 @@ from __future__ import annotations
 import contextlib
 import functools
 import secrets
+import sys
 
 import keras
 import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors, process_exit
+from tfdist_ext.cluster import environment
 from tfdist_ext.cluster.resolver import from_environment
+from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.keras_seams import hooks
 from tfdist_ext.scripts import seeds, whole_script
+from tfdist_ext.scripts.files import call_sites
 from tfdist_ext.scripts.turns import Turns
 from tfdist_ext.strategies import strategy_from_environment
 
+_WHOLE_INPUT = (
+    "Give every worker the whole dataset, or use `distribute_datasets_from_function` of "
+    "`tfdist_ext.MultiWorkerMirroredStrategy`."
+)
+
 _is_ours = False
+_shards: _ShardGuard | None = None
+
+
+class _ShardGuard:
+    """Keeps the leader's input from replacing shards that a script selects with `data_shard_id`.
+
+    The workers of a script normally take the leader's Python input if theirs differs. Once any of them has read its
+    shard ID, differing input is left to the strategy's check, which raises an error.
+    """
+
+    def __init__(self, group: ProcessGroup):
+        self._group = group
+        self._was_read = self._follows_leader = False
+
+    def read_id(self) -> int:
+        if self._follows_leader:
+            site = call_sites.find(sys._getframe(2))  # The property.
+            if site is not None and site.is_in_graph:
+                raise NotImplementedError(
+                    f"Input cannot depend on `data_shard_id` on TensorFlow. {_WHOLE_INPUT}"
+                )
+        if not (self._was_read or self._group.rank):
+            logging.warning(
+                "Do not shard input by `data_shard_id`: the strategy divides each batch. %s", _WHOLE_INPUT
+            )
+        self._was_read = True
+        return self._group.rank
+
+    def may_have_sharded_input(self) -> bool:
+        answers = self._group.all_gather_bytes(bytes([self._was_read]), name="script/shards")
+        self._follows_leader = not any(answer[0] for answer in answers)
+        return not self._follows_leader
 
 
 @functools.cache
 def install() -> None:
     """Makes `set_distribution` take effect."""
     compat.before_setting_distribution(_set_distribution)
+    compat.describe_data_parallel(_property)
+
+
+def _property(name: str) -> int | None:
+    """Returns a property of `DataParallel`, or None if Keras' value for one process applies."""
+    script = whole_script.current
+    if script is None:
+        return None
+    group = whole_script.fixed_group(script.strategy)
+    if group is None or _shards is None:
+        if script.is_distributed and not isinstance(script.strategy, tf.distribute.MirroredStrategy):
+            message = "Without a fixed group of workers, `DataParallel` describes one process that has all the input."
+            logging.log_first_n(logging.WARNING, message, 1)
+        return None
+    if name == "data_shard_id":
+        return _shards.read_id()
+    return group.size if name == "num_processes" else script.strategy.num_replicas_in_sync
 
 
 def initialize(
@@ -32,15 +90,28 @@ def initialize(
     """Connects to the cluster of the environment, and distributes the models that are created from now on.
 
     Raises:
-        ClusterSpecError: The arguments describe another cluster.
+        ClusterSpecError: The arguments, which default to Keras' environment variables, describe another cluster.
     """
     cluster, _ = from_environment()
-    size, rank = (1, 0) if cluster is None else (cluster.world_size, cluster.rank)
-    if num_processes not in (None, size) or process_id not in (None, rank) or (job_addresses and size == 1):
-        raise errors.ClusterSpecError(
-            "On TensorFlow, `keras.distribution.initialize` takes the cluster from TF_CONFIG, Slurm or mpirun, which "
-            f"make this process task {rank} of {size}. Set TF_CONFIG, and call it without arguments."
+    size = 1 if cluster is None else cluster.world_size
+    rank = 0 if cluster is None else cluster.rank
+    is_size_given = bool(num_processes or environment.variable("KERAS_DISTRIBUTION_NUM_PROCESSES"))
+    for name, argument, fits in (
+        ("num_processes", num_processes, lambda text: text == str(size)),
+        ("process_id", process_id, lambda text: text == str(rank)),
+        # Addresses imply several processes, unless their number is given.
+        ("job_addresses", job_addresses, lambda text: size > 1 or is_size_given),
+    ):
+        variable = f"KERAS_DISTRIBUTION_{name.upper()}"
+        source, value = (
+            (variable, environment.variable(variable)) if argument is None else (name, str(argument))
         )
+        if value and not fits(value.strip()):
+            raise errors.ClusterSpecError(
+                f"`keras.distribution.initialize` got {source}={value}. On TensorFlow, it takes the cluster from "
+                f"TF_CONFIG, Slurm or mpirun, which make this process task {rank} of {size}. Set TF_CONFIG instead, "
+                "or start the script with `tfdist-ext run`."
+            )
     install()
     _distribute()
 
@@ -70,16 +141,25 @@ def _check(distribution: keras.distribution.DataParallel) -> None:
     if not distribution.auto_shard_dataset and whole_script.fixed_group(whole_script.current.strategy):
         whole_script.current.leave_scope()
         raise NotImplementedError(
-            "`DataParallel(auto_shard_dataset=False)` is unsupported on TensorFlow. Give every worker the whole "
-            "dataset, or use `distribute_datasets_from_function` of `tfdist_ext.MultiWorkerMirroredStrategy`."
+            f"`DataParallel(auto_shard_dataset=False)` is unsupported on TensorFlow. {_WHOLE_INPUT}"
         )
 
 
 def connect() -> None:
     """Creates the strategy, unless the script has one. This must precede the first use of GPUs."""
+    global _shards
+    if whole_script.current is None and not (
+        tf.distribute.has_strategy() or hooks.HookedStrategy.was_created
+    ):
+        _create_strategy()
+    script = whole_script.current
+    if _shards is None and script is not None and (group := whole_script.fixed_group(script.strategy)):
+        _shards = _ShardGuard(group)
+        script.strategy.extended.may_have_sharded_input = _shards.may_have_sharded_input
+
+
+def _create_strategy() -> None:
     global _is_ours
-    if whole_script.current is not None or tf.distribute.has_strategy() or hooks.HookedStrategy.was_created:
-        return
     strategy = strategy_from_environment()
     group = whole_script.fixed_group(strategy)
     seed = seeds.agree(group, secrets.randbelow(2**31), is_given=False, directory=None)

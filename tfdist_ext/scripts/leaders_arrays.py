@@ -23,7 +23,7 @@ def use_in_predictions(strategy: tf.distribute.Strategy, group: ProcessGroup) ->
     def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
         def predict(self: keras.Model, x: Any, *args: Any, **kwargs: Any) -> Any:
             is_ours = compat.strategy_of(self) is strategy
-            return original(self, _of_leader(group, x) if is_ours else x, *args, **kwargs)
+            return original(self, _of_leader(strategy, group, x) if is_ours else x, *args, **kwargs)
 
         return predict
 
@@ -31,7 +31,7 @@ def use_in_predictions(strategy: tf.distribute.Strategy, group: ProcessGroup) ->
         compat.replace(compat.TensorFlowTrainer, name, wrap, layer=1)
 
 
-def _of_leader(group: ProcessGroup, x: Any) -> Any:
+def _of_leader(strategy: tf.distribute.Strategy, group: ProcessGroup, x: Any) -> Any:
     """Returns the leader's values if only values differ. Any other difference is left to the check of the input."""
     leaves = tf.nest.flatten(x)
     if not leaves or not all(map(_is_float_array, leaves)):
@@ -42,7 +42,7 @@ def _of_leader(group: ProcessGroup, x: Any) -> Any:
         repr([zlib.crc32(array.reshape(-1).view(np.uint8).data) for array in arrays]).encode()
     )
     layouts, contents = np.stack(group.all_gather(np.array([layout, content]), name="script/arrays")).T
-    if (layouts != layout).any() or (contents == content).all():
+    if (layouts != layout).any() or (contents == content).all() or strategy.extended.may_have_sharded_input():
         return x
     leaders = [group.broadcast(array, name="script/array") for array in arrays]
     return tf.nest.pack_sequence_as(x, leaders) if group.rank else x

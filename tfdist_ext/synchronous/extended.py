@@ -84,6 +84,8 @@ class SynchronousExtended(_Extended):
     shards_optimizer = False
     # Whether Python input is known to be meant as the same on all workers, so that the leader's batches can be used.
     follows_leaders_input = False
+    # Returns whether a script may give each worker its own shard, which the leader's must not replace. A collective.
+    may_have_sharded_input = staticmethod(lambda: False)
     # They precede `gradient_routes`.
     added_routes: Sequence[Route] = ()
     # Whether workers can be absent, and a step that loses one is repeated.
@@ -342,7 +344,7 @@ class SynchronousExtended(_Extended):
     def _experimental_distribute_dataset(self, dataset, options):
         _refuse_per_replica_pipelines(options)
         distributed = distributed_dataset.from_global_dataset(dataset, self._container_strategy())
-        if self.follows_leaders_input:
+        if self.follows_leaders_input and not self.may_have_sharded_input():
             distributed = leaders_batches.follow(dataset, distributed, self._container_strategy())
         distributed.source_datasets = [dataset]
         distributed.fetch_to_device = options is not None and options.experimental_fetch_to_device
