@@ -141,9 +141,14 @@ def training_options(strategy) -> dict:
     always_admitted = isinstance(policy, Asynchronous) or (
         isinstance(policy, Synchronous) and policy.num_backup_workers == 0
     )
+    caches = strategy.fetch_every_steps > 1 or strategy.push_every_steps > 1
+    counts_versions = isinstance(policy, Synchronous) or (
+        isinstance(policy, BoundedStaleness) and policy.clock == "version"
+    )
     return {
+        "may_be_stale": caches or not counts_versions or policy.max_staleness > 0,
         "sends_at_once": always_admitted and strategy.push_every_steps == 1 and not strategy.local_steps,
-        "caches": strategy.fetch_every_steps > 1 or strategy.push_every_steps > 1,
+        "caches": caches,
         "steps_locally": strategy.local_steps,
         "compensation": strategy.delay_compensation,
         "round_size": strategy.max_workers - policy.num_backup_workers

@@ -179,19 +179,23 @@ class TrainFunction:
         return next((v.path for v in self._model.trainable_variables if pulled.is_sharded(v)), None)
 
     def _merges(self, program) -> bool:
-        merges = may_merge(self._strategy) and not self._is_whole
-        if merges:
-            merges = program.traced.merging is not None
-            if not merges:
-                logging.warning(
-                    'The pushes of model `%s` are applied one at a time, as with `late="wait"`, because %s. '
-                    'Workers may wait at the staleness bound. Pass `late="wait"` to remove this warning.',
-                    self._model.name,
-                    "the loss does not decompose over examples"
-                    if self._strategy.transfer_dtype is None
-                    else "merging would round them to `transfer_dtype` repeatedly",
-                )
-        return merges
+        if not may_merge(self._strategy) or self._is_whole:
+            return False
+        if self._strategy.transfer_dtype is not None:
+            reason = "merging would round them to `transfer_dtype` repeatedly"
+        elif program.traced.merging is None:
+            reason = "the loss does not decompose over examples"
+        elif not program.layout.can_merge:
+            reason = "their assignments to variables cannot be averaged"
+        else:
+            return True
+        logging.warning(
+            'The pushes of model `%s` are applied one at a time, as with `late="wait"`, because %s. '
+            'Workers may wait at the staleness bound. Pass `late="wait"` to remove this warning.',
+            self._model.name,
+            reason,
+        )
+        return False
 
 
 class TestFunction:
@@ -253,7 +257,7 @@ class TestFunction:
         def divided():
             return TrainProgram(
                 strategy, model.test_step, spec, variables, model.metrics, trains=False, sends_at_once=True,
-                target=Target.of(strategy, model),
+                target=Target.of(strategy, model), may_be_stale=True,
             )  # fmt: skip
 
         return _divided_or_whole(strategy, model, "test_step", data, divided)
@@ -261,7 +265,7 @@ class TestFunction:
     def _add(self, buckets):
         program, factor = self._program, tf.constant(1.0)
         with tf.device("/job:ps/replica:0/task:0/device:CPU:0"):
-            function = program.apply_function(1, True, False)
+            function = program.apply_function(1, False, False)
             with ON_FIRST_PS.calling(program):
                 outputs = function(factor, [buckets])
         return program.logs.read(outputs)

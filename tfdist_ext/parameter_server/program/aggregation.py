@@ -46,7 +46,8 @@ def new_values(
 ) -> list:
     """Returns `(variable, new value)` for everything that layers and metrics assigned.
 
-    See `step/rules.py`. A stale push did not see the present value, so `MEAN` and `FIRST` take its change instead.
+    See `step/rules.py`. Where pushes can be stale, `layout.updates` are counters, whose changes are added, and all
+    other assignments are replayed.
 
     Args:
         layout: The layout of the pushes.
@@ -55,7 +56,7 @@ def new_values(
         of_losses: As in `sum_gradients`, the shares of gradients.
         is_fresh: True when every push was computed on the present version. For a single push, it can be a tensor.
     """
-    results = []
+    results = [pair for one in layout.replays for pair in one.new_values([push.tensors for push in pushes])]
     for index, (variable, rule, _, change) in enumerate(layout.updates):
         with tf.device(compat.stored(variable).device):
             value = tf.convert_to_tensor(compat.stored(variable))
@@ -146,7 +147,7 @@ def _shares_by_weight(pushes: Sequence[ReceivedPush]):
 def joined(first: ReceivedPush, second: ReceivedPush) -> list[tf.Tensor]:
     """Returns the tensors of one push that says what two pushes of one worker and one base version say.
 
-    Gradients are summed (Downpour's accrued gradient), changes of variables add up, and logs are averaged by rows.
+    Gradients are summed (Downpour's accrued gradient), assignments follow each other, and logs are averaged by rows.
 
     Args:
         first: The earlier push.
@@ -154,11 +155,12 @@ def joined(first: ReceivedPush, second: ReceivedPush) -> list[tf.Tensor]:
     """
     tensors = _both(first, second, None)
     for _, _, new, change in first.layout.updates:
-        if change is None:
-            tensors[new] = second.tensors[new]
-        else:
-            tensors[new] = first.tensors[new] + second.tensors[change]
-            tensors[change] = first.tensors[change] + second.tensors[change]
+        assert change is not None  # Only counters are not replayed.
+        tensors[new] = first.tensors[new] + second.tensors[change]
+        tensors[change] = first.tensors[change] + second.tensors[change]
+    for replay in first.layout.replays:
+        for position, tensor in replay.joined(first.tensors, second.tensors).items():
+            tensors[position] = tensor
     return tensors
 
 
@@ -175,6 +177,10 @@ def merged(first: ReceivedPush, second: ReceivedPush, of_sums: bool = False) -> 
     """
     layout, shares = first.layout, _shares_by_weight([first, second])
     tensors = _both(first, second, None if of_sums else shares)
+    for position in (
+        p for replay in layout.replays for p in replay.positions if tensors[p].dtype.is_floating
+    ):
+        tensors[position] = _mean([first.tensors[position], second.tensors[position]], shares)
     for _, rule, new, change in layout.updates:
         if change is None:
             continue

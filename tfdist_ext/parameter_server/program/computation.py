@@ -22,6 +22,7 @@ from tfdist_ext.parameter_server.program.logs import TimedCompute
 from tfdist_ext.parameter_server.program.lost_gradients import check_none_lost
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import Pulled, PullPlan
+from tfdist_ext.parameter_server.program.replay import Staleness
 from tfdist_ext.parameter_server.program.worker_capture import WorkerCapture
 from tfdist_ext.parameter_server.program.worker_device import StepOperations, Target
 from tfdist_ext.step import overwritten, reach
@@ -110,6 +111,7 @@ class WorkerComputation(BatchProgram):
         whole: Large variables of which workers keep copies too, where they cache: those that the step reads as a whole.
         model: The model whose `train_step` this is, or None.
         target: Where and how workers run the step. By default, as `model` is compiled.
+        may_be_stale: Whether a batch may be computed before the assignments of an earlier one are applied.
 
     Attributes:
         traced: `Traced`, once compute is.
@@ -119,7 +121,7 @@ class WorkerComputation(BatchProgram):
     def __init__(
         self, strategy, step, batch_spec, variables, metrics=(), *, trains, sends_at_once=False, caches=False,
         compensation=None, round_size=1, merges=False, verdict=None, argument_specs=(), whole=(), model=None,
-        target: Target | None = None,
+        target: Target | None = None, may_be_stale: bool = False,
     ):  # fmt: skip
         super().__init__(batch_spec)
         self._strategy, self._step, self._metrics = strategy, step, list(metrics)
@@ -128,10 +130,14 @@ class WorkerComputation(BatchProgram):
         if compat.asks_for_xla(step):
             self._target = self._target.with_xla()
         self.sends_at_once, self._caches = sends_at_once, caches
-        self._compensation = compensation
+        self._compensation, self._may_be_stale = compensation, may_be_stale
         self._round_size, self._merges = round_size, merges
-        # Where pushes are merged it says what their losses are, and nothing else.
+        # Where pushes are merged it says what their losses are and which variables are sums, and nothing else.
         self._verdict = Verdict() if merges or verdict is None else verdict
+        if merges and verdict is not None:
+            self._verdict.updates.update(
+                {key: rule for key, rule in verdict.updates.items() if rule == "sum"}
+            )
         self._merged_verdict: Any = verdict if merges else None
         self.traced: Any = None
         self.halves: Any = None
@@ -306,7 +312,13 @@ class WorkerComputation(BatchProgram):
         rules = [update.rule for update in run.contribution.updates]
         by_rows = pushed_losses.has_own_weight(run.replica) and Rule.CHANGE_PER_EXAMPLE in rules
         rows = tf.cast(run.rows, tf.float64) if by_rows else None
-        layout = PushLayout(run.contribution, pulled.value, weight, self._strategy.transfer_dtype, rows)
+        max_batches = self._strategy.push_every_steps if self._trains else 1
+        staleness = (
+            Staleness(max_batches, self._merges, self._verdict.updates) if self._may_be_stale else None
+        )
+        layout = PushLayout(
+            run.contribution, pulled.value, weight, self._strategy.transfer_dtype, rows, staleness
+        )
         outputs = run.finish(layout.pack(run.rows))
         times = run.times.as_shape(pulled.arrivals, outputs)
         if self.sends_at_once:

@@ -52,6 +52,13 @@ class Folding:
             if log.rule in (Rule.SUM, Rule.MEAN):
                 shares = None if log.rule is Rule.SUM else "weight" if log.is_analyzed else "loss"
                 self._sums[position] = _Sum(shares)
+        self._stacked: list[int] = []
+        for replay in layout.replays:
+            if replay.is_averaged:
+                floats = [p for p in replay.positions if layout.packing.specs[p].dtype.is_floating]
+                self._sums.update(dict.fromkeys(floats, _Sum("weight", is_precise=True)))
+            else:
+                self._stacked += replay.positions
         for _, rule, new, change in layout.updates:
             if change is None or rule is Rule.FIRST:
                 continue
@@ -115,6 +122,7 @@ class Folding:
         """
         shares, count, first = self._shares(weights, rows), tf.size(weights), read(0)
         pairs = [pair for pair in self._rows if pair[0] in first]
+        stacked = [position for position in self._stacked if position in first]
         factors: dict[int, str | None] = {values: "gradient" for values, _ in pairs}
         factors.update({position: how.shares for position, how in self._sums.items()})
 
@@ -138,13 +146,14 @@ class Folding:
         totals = {p: term(p, first, 0) for p in first if p in self._sums or p in self._maxima}
         lists = {
             p: tf.TensorArray(first[p].dtype, count, element_shape=first[p].shape).write(0, term(p, first, 0))
-            for pair in pairs
-            for p in pair
+            for positions in (*pairs, stacked)
+            for p in positions
         }
         _, totals, lists = tf.while_loop(
             lambda i, *_: i < count, add, (1, totals, lists), parallel_iterations=1
         )
         result = {**first, **{p: tf.cast(total, first[p].dtype) for p, total in totals.items()}}
+        result.update({position: lists[position].stack() for position in stacked})
         for values, ids in pairs:
             distinct = summed(tf.IndexedSlices(lists[values].concat(), lists[ids].concat()))
             result[values], result[ids] = distinct.values, distinct.indices

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import keras
 import tensorflow as tf
 
+from tfdist_ext.parameter_server.program import replay
 from tfdist_ext.parameter_server.program.packing import Packing
 from tfdist_ext.parameter_server.variables import device_of_task
 from tfdist_ext.sharding.lookups.shards import ShardRouting
@@ -57,11 +58,14 @@ class PushLayout:
         weight: Scalar float64 tensor, how much the push counts beside others of its round.
         transfer_dtype: Dtype in which gradients travel, or None.
         rows: Scalar float64 tensor, rows of the batch, where a rule needs them and they are not the weight.
+        staleness: None if every push is one batch, computed on the present values.
 
     Attributes:
         tensors: The tensors to send, only while compute is traced.
         calls: The recorded `Application`s, without their tensors.
         scale_positions: For each of them the position of the scale of its loss, or None.
+        replays: The assignments that the servers repeat on the present values.
+        updates: The other assignments.
         packing: How they travel.
     """
 
@@ -72,6 +76,7 @@ class PushLayout:
         weight: tf.Tensor,
         transfer_dtype: tf.DType | None = None,
         rows: tf.Tensor | None = None,
+        staleness: replay.Staleness | None = None,
     ):
         self.tensors: list[tf.Tensor] = []
         self._devices: list[str] = []
@@ -82,9 +87,19 @@ class PushLayout:
         num_gradients = len(self.tensors)
         self.calls = [a.without_tensors() for a in calls]
         self.scale_positions = [None if a.scale is None else self._add(a.scale, FIRST_PS) for a in calls]
+        for variable, _ in contribution.updates:
+            if is_sharded(variable):
+                raise ValueError(
+                    f"A layer assigns the variable `{variable.path}`, which is sharded; only optimizers may."
+                )
+        self.replays = (
+            replay.plan(contribution, initial_value, weight, staleness, self._add) if staleness else []
+        )
+        replayed = {id(one.updates[index].variable) for one in self.replays for index in one.assigned}
         self.updates = [
             self._add_update(update, new, initial_value)
             for update, new in zip(contribution.updates, contribution.new_values, strict=True)
+            if id(update.variable) not in replayed
         ]
         self.logs = contribution.logs
         self.log_positions = [self._add(value, FIRST_PS) for value in contribution.logged]
@@ -107,6 +122,11 @@ class PushLayout:
     def num_bytes(self) -> int:
         """Bytes of what has a fixed size."""
         return self.packing.num_bytes
+
+    @property
+    def can_merge(self) -> bool:
+        """Whether one push can hold the assignments of several."""
+        return all(one.is_averaged for one in self.replays)
 
     def pack(self, num_rows: tf.Tensor) -> list[tf.Tensor]:
         """Returns the tensors to send, and forgets those of the trace.
@@ -212,10 +232,6 @@ class PushLayout:
         self, update: Update, new: tf.Tensor, initial_value: Callable[[keras.Variable], tf.Tensor]
     ) -> PushedUpdate:
         variable = update.variable
-        if is_sharded(variable):
-            raise ValueError(
-                f"A layer assigns the variable `{variable.path}`, which is sharded; only optimizers may."
-            )
         device = shards_of(variable)[0].device
         position = self._add(new, device)
         change = None if new.dtype == tf.bool else self._add(new - initial_value(variable), device)

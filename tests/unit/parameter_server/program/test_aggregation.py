@@ -72,7 +72,9 @@ def new_value(current, pushes, *, is_fresh, dtype="float64", aggregated="mean", 
     with tf.Graph().as_default():
         assigned = tf.compat.v1.placeholder(dtype) if counted else tf.zeros([], dtype)
     rule = rule or rule_of_update(variable, assigned, Verdict(), is_push=True)
-    layout = types.SimpleNamespace(updates=[PushedUpdate(variable, rule, 0, None if dtype == "bool" else 0)])
+    layout = types.SimpleNamespace(
+        updates=[PushedUpdate(variable, rule, 0, None if dtype == "bool" else 0)], replays=[]
+    )
     made = [
         Push(rows, new=tf.constant(new, dtype), change=tf.constant(change, dtype))
         for rows, new, change in pushes
