@@ -16,6 +16,7 @@ import keras
 from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.checkpoint.state import model_settings
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.tensors import names, weight_digests
 from tfdist_ext.checkpoint.tensors.weight_digests import Digests
@@ -107,7 +108,7 @@ class Edits:
         weights = [] if self._model is None else self._model.weights
         tables = tables_among(weights)
         ids = [edit.digest for table in tables for edit in table.journal.edits]
-        own = {"seed": compat.global_seed(), "weights": list(self._before.values()), "ids": ids}
+        own = {"seed": _seeds(self._model), "weights": list(self._before.values()), "ids": ids}
         saved = None if python is None else python.get("start")
         self._state.start = own if python is None else saved
         if python is None or self._model is None:
@@ -142,10 +143,19 @@ class Edits:
         if saved and (self.event == CREATED or not self._has_baseline) and self._state.position is not None:
             # Edits before the manager existed show only against the start of the saved run. Under another seed they
             # look like the initialization; a plain restart then has no reason to make new ones, but a new day has.
-            is_same_seed = saved["seed"] is not None and saved["seed"] == compat.global_seed()
+            is_same_seed = saved["seed"] is not None and saved["seed"] == _seeds(self._model)
             if is_same_seed or (is_new_day and not is_requested):
                 found = found | differing
         return found and found & weight_digests.changed(weight_digests.of_model(self._model), self._before)
+
+
+def _seeds(model: keras.Model | None) -> str | None:
+    """Returns a fingerprint of the seeds from which the initial weights follow, or None in an unseeded program."""
+    if model is None or compat.global_seed() is None:
+        return None
+    values = (value for layer in compat.layers_of(model) for value in vars(layer).values())
+    seeds = (vars(one).get("seed") for one in values if isinstance(one, keras.Initializer))
+    return model_settings.digest([compat.global_seed(), *(seed for seed in seeds if isinstance(seed, int))])
 
 
 def _repeat(table: DynamicTable, edits: Collection[journal.Edit], step: int) -> None:

@@ -82,7 +82,8 @@ def save(state, folder, step=1, *, earlier_release=False):
     paths = VariableList.paths
 
     def only_paths(self):
-        return {k: v for k, v in paths(self).items() if k not in (contents.NAMES, contents.VOCABULARIES)}
+        later = contents.NAMES, contents.VOCABULARIES, contents.STORED_VOCABULARIES
+        return {k: v for k, v in paths(self).items() if k not in later}
 
     manager = TrainingCheckpointManager(state, folder, stop_on_sigterm=False)
     with mock.patch.object(VariableList, "paths", only_paths if earlier_release else paths):
