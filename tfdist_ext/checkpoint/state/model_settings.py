@@ -9,6 +9,7 @@ import inspect
 import json
 import numbers
 import re
+import secrets
 import sys
 import types
 import zlib
@@ -16,6 +17,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import keras
+import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
@@ -37,8 +39,9 @@ _PARTS = (
 _IGNORED = {"capacity", "num_shards", "shard_over_workers", "supports_jit", "layers", "inputs", "outputs"}
 _ADAPTED = re.compile(r"mean|variance|summary|bin_boundaries|.*(vocabulary|idf_weights).*")
 # Other methods, such as `get_config`, can be repaired after a crash without affecting training.
-_TRAINING_METHOD = re.compile(r"call|__call__|train_step|compute_loss|update_step")
-_MAX_DEPTH, _MAX_BYTES = 5, 1 << 28
+_TRAINING_METHODS = ("call", "__call__", "train_step", "compute_loss", "update_step")
+_MAX_DEPTH, _MAX_ELEMENTS, _MAX_BYTES = 5, 1 << 16, 1 << 28
+_OF_THIS_PROCESS = DIGEST + secrets.token_hex(8)
 
 
 @dataclasses.dataclass
@@ -72,7 +75,17 @@ class Settings:
         """Describes a value, and the objects and functions within it."""
         if not depth or isinstance(value, keras.Layer | keras.Variable | tf.Variable):
             return
+        try:
+            self._add(subject, value, is_model, depth)
+        except Exception:  # It must not prevent a save, and counts as changed in the next process.
+            self.other[f"possibly {subject}"] = _OF_THIS_PROCESS
+
+    def _add(self, subject: str, value: Any, is_model: bool, depth: int) -> None:
         add = functools.partial(self.add, is_model=is_model, depth=depth - 1)
+        if isinstance(value, np.ndarray) and value.size > _MAX_ELEMENTS:  # It may be memory-mapped.
+            value = value.flat[:: 1 + value.size // _MAX_ELEMENTS]
+        if isinstance(value, types.FunctionType | tf.types.experimental.PolymorphicFunction):
+            value = inspect.unwrap(value)
         (self.model if is_model else self.other)[subject] = object_settings.describe(value)
         if isinstance(value, list | tuple | Mapping):
             for number, item in enumerate(value.values() if isinstance(value, Mapping) else value):
@@ -80,8 +93,8 @@ class Settings:
                     add(f"{subject}[{number}]", item)
         elif isinstance(value, functools.partial):
             add(f"{subject}.arguments", [value.func, *value.args, value.keywords])
-        elif inspect.isfunction(function := inspect.unwrap(value) if callable(value) else None):
-            self._add_code(subject, function)
+        elif inspect.isfunction(value):
+            self._add_code(subject, value)
         elif isinstance(value, _PARTS) or (callable(value) and python_objects.own_methods(type(value))):
             self.add_attributes(f"{subject}.", value, is_model=is_model, depth=depth - 1)
 
@@ -104,9 +117,10 @@ class Settings:
                 is_given = name in parts or object_settings.is_argument(owner, name)
                 is_given &= not object_settings.is_array(value)
                 self.add(prefix + short, value, is_model=is_model and is_given, depth=depth)
-        for method in reversed(python_objects.own_methods(type(owner))):
-            if _TRAINING_METHOD.fullmatch(method.__name__):
-                self._add_code(prefix + method.__name__, inspect.unwrap(method))
+        for kind in filter(python_objects.is_own, reversed(type(owner).__mro__)):
+            for name in _TRAINING_METHODS:
+                if name in vars(kind):
+                    self.add(prefix + name, vars(kind)[name], is_model=False)
 
     def _add_code(self, subject: str, function: types.FunctionType) -> None:
         if not python_objects.is_own(function):

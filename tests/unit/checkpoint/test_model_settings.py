@@ -1,0 +1,37 @@
+"""The settings of custom layers."""
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tfdist_ext.checkpoint.state import model_settings
+
+
+def describe(factor=1, table=None, note=""):
+    config = {"factor": factor, "unused": note}
+
+    class Scale(keras.Layer):
+        def __init__(self, table):
+            super().__init__()
+            self.table = table
+
+        @tf.function
+        def call(self, x):
+            return x * config["factor"]
+
+        def get_config(self):
+            return {"length": len(note)}
+
+    return model_settings.of_model(keras.Sequential([Scale(table)]))
+
+
+def test_only_what_training_uses_is_compared():
+    assert not describe(note="repaired").changes_since(describe())
+    assert describe(2).changes_since(describe()) == ["config.factor in scale.call (from 1 to 2)"]
+    assert len(describe(table=np.ones(10**6)).changes_since(describe(table=np.zeros(10**6)))) == 1
+
+
+def test_a_value_that_cannot_be_described_counts_as_changed(monkeypatch):
+    saved = describe(table=np.zeros(2, np.longdouble))
+    monkeypatch.setattr(model_settings, "_OF_THIS_PROCESS", "#another")
+    assert describe(table=np.zeros(2, np.longdouble)).changes_since(saved) == ["possibly scale.table"]
