@@ -177,7 +177,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
             Downpour does. Needs `fetch_every_steps` above 1. Tables that are looked up by rows, and variables in
             shards, are pulled for each batch, and stay as they are.
         warm_start_steps: Number of initial updates that use only one worker.
-        transfer_dtype: "bfloat16" rounds variables and gradients for transfer, which halves the traffic.
+        transfer_dtype: "bfloat16" rounds trainable variables and gradients for transfer, which halves their traffic.
         delay_compensation: `tfdist_ext.DelayCompensation`, or None.
         startup_timeout_seconds: Timeout for all tasks to start. Defaults to TFDIST_EXT_START_TIMEOUT_SECONDS, or
             600. The argument also sets the timeout for a step (600 by default), and that for a frozen or unreachable

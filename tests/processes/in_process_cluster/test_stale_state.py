@@ -78,6 +78,8 @@ def test_fit_under_every_policy(chief_of_four, policy, steps):
         (["variants"], "one backup, stale by 2", {"steps_per_execution": 5}),
         (["averages"], "asynchronous", {"push_every_steps": 5, "fetch_every_steps": 5, "local_steps": True}),
         (["averages"], "asynchronous", {"transfer_dtype": "bfloat16"}),
+        (["averages"], "bounded 0", {"transfer_dtype": "bfloat16"}),
+        (["averages"], "synchronous", {"transfer_dtype": "bfloat16"}),
         (["serial"], "asynchronous", {}),
     ],
 )

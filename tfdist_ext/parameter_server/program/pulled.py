@@ -37,7 +37,8 @@ class PullPlan:
 
     Args:
         variables: Keras variables that compute may read.
-        transfer_dtype: Dtype in which floats travel, or None.
+        transfer_dtype: Dtype in which trainable floats are transferred, or None. A step may assign to the others, and
+            rounding would swallow the small changes of a moving average.
         whole: Large variables that are pulled like small ones; what lies in shards is not.
     """
 
@@ -54,7 +55,7 @@ class PullPlan:
         self.packing = Packing(
             [tf.TensorSpec(compat.stored(v).shape, compat.stored(v).dtype) for v in self.variables],
             [compat.stored(v).device for v in self.variables],
-            [transfer_dtype] * len(self.variables),
+            [transfer_dtype if v.trainable else None for v in self.variables],
         )
 
     def read_on_ps(self, device: str | None = None) -> list[tf.Tensor]:
@@ -136,7 +137,8 @@ class Pulled:
         parts = []
         for shard in shards_of(variable):
             with tf.device(shard.device):
-                parts.append(self._shortened(shard.read_value()))
+                value = shard.read_value()
+                parts.append(self._shortened(value) if variable.trainable else value)
         parts = [tf.cast(self._here(part), compat.stored(variable).dtype) for part in parts]
         return parts[0] if len(parts) == 1 else join_shards(parts, layout_of(compat.stored(variable)))
 
