@@ -235,3 +235,23 @@ def scheduled(cluster):
         coordinator.schedule(step, (iterator,))
     coordinator.join()
     return teacher.numpy()
+
+
+def written_directly(cluster):
+    """Returns the warnings of a custom loop whose moving average and counter are plain variables."""
+    placed = models.strategy(cluster, "asynchronous")
+    with placed.scope():
+        average, total = (tf.Variable(0.0, trainable=False, name=name) for name in ("average", "total"))
+
+    def step(iterator):
+        mean = tf.reduce_mean(next(iterator)[0])
+        average.assign_sub(0.5 * (average - mean))
+        total.assign_add(mean)
+        return mean
+
+    coordinator = tfdist_ext.ClusterCoordinator(placed)
+    iterator = iter(coordinator.create_per_worker_dataset(_data(4, "float32").repeat()))
+    with mock.patch.object(logging, "warning") as warning:
+        coordinator.schedule(step, (iterator,))
+        coordinator.join()
+    return [call.args[0] % call.args[1:] for call in warning.call_args_list]

@@ -95,3 +95,8 @@ def test_evaluation_that_assigns(chief):
 @pytest.mark.full
 def test_a_teacher_in_a_custom_loop(chief):
     np.testing.assert_array_equal(chief(programs.scheduled), 1 - 0.5**12)
+
+
+def test_a_moving_average_in_a_plain_variable_is_reported(chief):
+    (warning,) = (one for one in chief(programs.written_directly) if "overshoot" in one)
+    assert "adds to average:0 a change" in warning

@@ -15,7 +15,7 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import adjustments, analyzed_steps, gathered_calls, pushed_losses
-from tfdist_ext.parameter_server.program import deferred_updates, round_exchange, undivided
+from tfdist_ext.parameter_server.program import deferred_updates, round_exchange, state_flow, undivided
 from tfdist_ext.parameter_server.program.batch_program import BatchProgram, Read
 from tfdist_ext.parameter_server.program.layout import PushLayout
 from tfdist_ext.parameter_server.program.logs import TimedCompute
@@ -157,6 +157,12 @@ class WorkerComputation(BatchProgram):
             strategy, step, batch_spec, (), trains=True, argument_specs=options.get("argument_specs", ())
         )
         scout.trace(fed_by_chief=False)
+        if corrected := state_flow.corrected_in_place(scout.traced.function.graph):
+            logging.warning(
+                "This step adds to %s a change that depends on the value it has read, so concurrent steps can "
+                "overshoot. Use `assign` with the new value, or a `keras.Variable` under the update policy.",
+                ", ".join(corrected),
+            )
         pulled = scout.traced.pulled
         found = [*pulled.large_read, *pulled.touched]
         keeps_copies = options.get("caches") or options.get("compensation") is not None

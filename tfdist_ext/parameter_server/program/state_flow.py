@@ -44,6 +44,21 @@ def influenced_by(source: tf.Tensor, through_choices: bool = True) -> set[str]:
     return set(reachable([source.name], following))
 
 
+def corrected_in_place(graph: tf.Graph) -> list[str]:
+    """Returns the non-trainable variables to which a step directly adds a function of their values."""
+    names = {id(one.handle): one.name for one in graph.variables if not one.trainable}
+    found = []
+    for outer, handle in graph.captures:
+        users = handle.consumers() if id(outer) in names else []
+        changes = {
+            op.inputs[1].name for op in users if op.type in ("AssignAddVariableOp", "AssignSubVariableOp")
+        }
+        reads = (op.outputs[0] for op in users if op.type == "ReadVariableOp")
+        if changes and any(changes & influenced_by(read) for read in reads):
+            found.append(names[id(outer)])
+    return found
+
+
 def is_counter(new: tf.Tensor, old: tf.Tensor) -> bool:
     """Returns whether `new` is `old` plus something that does not depend on `old`."""
     influenced = influenced_by(old)
