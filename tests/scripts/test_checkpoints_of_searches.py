@@ -1,6 +1,8 @@
 """A restarted script never gets the result of another model. The right values are those of plain Keras."""
 
 import functools
+import sys
+import types
 
 import keras
 import numpy as np
@@ -132,3 +134,34 @@ def test_a_later_call_is_compared_except_for_what_training_has_changed(tmp_path)
     np.testing.assert_equal(run(program, tmp_path, loss="mse"), first)
     with pytest.raises(errors.CheckpointMismatchError, match=r"call 2 of `fit`: loss \(from 'mse'"):
         run(program, tmp_path, loss="mae")
+
+
+class Trial:
+    """Stands in for an Optuna trial, its study and its stored form."""
+
+    def __init__(self):
+        self.number, self.study, self.intermediate_values = 0, self, {}
+
+    def get_trials(self, deepcopy):
+        return [self]
+
+    def report(self, value, step):
+        assert step not in self.intermediate_values
+        self.intermediate_values[step] = value
+
+
+def test_a_pruner_gets_the_reports_of_restored_epochs(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "optuna", types.SimpleNamespace(Trial=Trial))
+
+    def reports(*arguments):
+        one = Trial()
+        report = keras.callbacks.LambdaCallback(
+            on_epoch_end=lambda epoch, logs: one.report(logs["loss"], epoch)
+        )
+        results([{"epochs": 2, "more": [report]}], *arguments)
+        return one.intermediate_values
+
+    expected = reports()
+    assert list(reports(tmp_path, 5)) == [0]
+    for num_steps in (2, 0):
+        assert reports(tmp_path) == expected and Interruption.num_steps == num_steps

@@ -26,7 +26,7 @@ from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS
 from tfdist_ext.checkpoint.state.model_settings import Settings
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.tensors import names
-from tfdist_ext.scripts import model_identity
+from tfdist_ext.scripts import model_identity, trial_reports
 from tfdist_ext.scripts.callback_objects import CallbackObjects
 from tfdist_ext.scripts.model_choice import Identity
 
@@ -122,6 +122,10 @@ class _State(TrainingState):
     def __init__(self, model: keras.Model, warnings: Warnings, first_weights: _FirstWeights) -> None:
         super().__init__(model, allow_missing=[EARLIER_FITS], first_weights=first_weights)
         self._warnings = warnings
+
+    def python_state(self) -> dict[str, Any]:
+        reports = trial_reports.saved(() if self.callbacks is None else self.callbacks.given)
+        return super().python_state() | {trial_reports.KEY: reports}
 
     def require_complete(self) -> list[Piece]:
         pieces = self.pieces()
@@ -251,6 +255,8 @@ class _CheckpointedFit(CheckpointedFit):
         if self._owner.warnings.is_new("missing weights") and (rejected := self._changes_of_model(saved)):
             self._rejected = rejected
             return
+        if start.restored is not None:
+            trial_reports.restore(self._states.given, start.restored.python.get(trial_reports.KEY, []))
         once, directory = self._owner.warnings.once, self._owner.directory
         new_run = f"To start a new run, delete {directory} or pass another directory to `--checkpoints`."
         call = f"Call {self.state.fit} of `fit` on the model `{self._model.name}`"
