@@ -35,3 +35,4 @@ def test_a_value_that_cannot_be_described_counts_as_changed(monkeypatch):
     saved = describe(table=np.zeros(2, np.longdouble))
     monkeypatch.setattr(model_settings, "_OF_THIS_PROCESS", "#another")
     assert describe(table=np.zeros(2, np.longdouble)).changes_since(saved) == ["possibly scale.table"]
+    assert describe().changes_since(saved) == saved.changes_since(describe()) == ["possibly scale.table"]

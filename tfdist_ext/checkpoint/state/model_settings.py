@@ -41,6 +41,7 @@ _ADAPTED = re.compile(r"mean|variance|summary|bin_boundaries|.*(vocabulary|idf_w
 # Other methods, such as `get_config`, can be repaired after a crash without affecting training.
 _TRAINING_METHODS = ("call", "__call__", "train_step", "compute_loss", "update_step")
 _MAX_DEPTH, _MAX_ELEMENTS, _MAX_BYTES = 5, 1 << 16, 1 << 28
+_UNREADABLE = "possibly "
 _OF_THIS_PROCESS = DIGEST + secrets.token_hex(8)
 
 
@@ -78,7 +79,7 @@ class Settings:
         try:
             self._add(subject, value, is_model, depth)
         except Exception:  # It must not prevent a save, and counts as changed in the next process.
-            self.other[f"possibly {subject}"] = _OF_THIS_PROCESS
+            self.other[_UNREADABLE + subject] = _OF_THIS_PROCESS
 
     def _add(self, subject: str, value: Any, is_model: bool, depth: int) -> None:
         add = functools.partial(self.add, is_model=is_model, depth=depth - 1)
@@ -202,8 +203,9 @@ def digest(value: object) -> str:
 
 
 def changes(now: Mapping[str, str], saved: Mapping[str, str]) -> dict[str, str]:
-    """Returns a phrase by subject for each one that both have, with different texts."""
-    return {
+    """Returns a phrase by subject for each one that both have, with different texts, or that one could not read."""
+    unreadable = sorted(subject for subject in now.keys() ^ saved.keys() if subject.startswith(_UNREADABLE))
+    return {subject: subject for subject in unreadable} | {
         subject: subject.partition(DIGEST)[0]
         if text.startswith(DIGEST)
         else f"{subject} (from {saved[subject]} to {text})"
