@@ -19,7 +19,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat, errors
-from tfdist_ext.collectives import buckets, bundles
+from tfdist_ext.collectives import buckets, bundles, mixed_sums
 from tfdist_ext.collectives.buffer_pool import BufferPool
 from tfdist_ext.collectives.future import Future
 from tfdist_ext.collectives.mpi.group import MpiGroup
@@ -154,17 +154,11 @@ class HostCollectives:
         """
         tensors = [tf.convert_to_tensor(tensor) for tensor in tensors]
         plan = self.plan(tensors)
+        if not tensors:
+            return []
+        if len(plan) == len({tensor.dtype for tensor in tensors}):
+            return self.call(self._sum_at_once(plan, name, counts_step), tensors, tensors)
         results: list = [None] * len(tensors)
-        if tf.executing_eagerly() or len(plan) == 1:
-            for number, bucket in enumerate(plan):
-                outputs = self.call(
-                    self._sum_now(f"{name}/{number}", counts_step and number == 0),
-                    [tensors[i] for i in bucket],
-                    [tensors[i] for i in bucket],
-                )
-                for index, output in zip(bucket, outputs, strict=True):
-                    results[index] = output
-            return results
         handles = [
             self.begin(
                 self._submit_sum(f"{name}/{number}", counts_step and number == 0),
@@ -273,16 +267,34 @@ class HostCollectives:
         self.group.step = (self.group.step or 0) + (not self._is_step_counted)
         self._is_step_counted = False
 
-    def _sum_now(self, name, counts_step):
-        def sum_now(*arrays):
+    def _sum_at_once(self, plan: list[list[int]], name: str, counts_step: bool) -> Callable[..., Any]:
+        """Returns one host function for all buckets. It usually sends one message."""
+
+        def sum_at_once(*arrays: np.ndarray) -> list[np.ndarray]:
             if counts_step:
                 self._count_step()
+            group, given = self.group, [[arrays[index] for index in bucket] for bucket in plan]
             if len(arrays) == 1 and arrays[0].size <= 1024:
-                return (self.group.all_reduce(arrays[0], name=name),)
-            buffer, layout = self._pack(arrays)
-            return _unpack(self.group.submit_all_reduce(buffer, name=name).result(), layout)
+                return [group.all_reduce(arrays[0], name=f"{name}/0")]
+            carrier, carried = mixed_sums.carrier_of(given, group.size)
+            dtype = given[carrier][0].dtype
+            given[carrier] += [mixed_sums.encode(given[n], dtype, group.rank, group.size) for n in carried]
+            futures, sums = [], {}
+            for number in sorted(set(range(len(plan))) - set(carried)):
+                buffer, layout = self._pack(given[number])
+                futures.append(group.submit_all_reduce(buffer, name=f"{name}/{number}"))
+                sums[number] = list(_unpack(buffer, layout))
+            for future in futures:
+                future.result()
+            for number in reversed(carried):
+                sums[number] = mixed_sums.decode(sums[carrier].pop(), given[number])
+            results = list(arrays)
+            for number, bucket in enumerate(plan):
+                for index, total in zip(bucket, sums[number], strict=True):
+                    results[index] = total
+            return results
 
-        return sum_now
+        return sum_at_once
 
     def _submit_sum(self, name, counts_step):
         def submit(*arrays):

@@ -137,7 +137,7 @@ from tfdist_ext.compat.failures import (
     server_that_forgot,
 )
 from tfdist_ext.compat.file_functions import CheckpointSaver, file_operations, summary_operations, wrap_gfile
-from tfdist_ext.compat.functions import inlined
+from tfdist_ext.compat.functions import call_trace, inlined
 from tfdist_ext.compat.graphs import (
     OPERATION_MODULES,
     FuncGraph,
@@ -167,6 +167,8 @@ from tfdist_ext.compat.graphs import (
     tracing_inner_functions_anew,
 )
 from tfdist_ext.compat.keras_loops import (
+    KerasArrayDataAdapter,
+    arrays_of,
     build_by_training,
     changes_at_train_end,
     function_of_steps,

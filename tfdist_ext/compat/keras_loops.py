@@ -10,11 +10,12 @@ from collections.abc import Callable, Iterator, Mapping
 import keras
 import tensorflow as tf
 from keras.src.backend.tensorflow import trainer as keras_trainer
-from keras.src.trainers.data_adapters import array_data_adapter, py_dataset_adapter
+from keras.src.trainers.data_adapters import array_data_adapter, array_slicing, py_dataset_adapter
 from keras.src.utils import python_utils as keras_python_utils
 from tensorflow.python.autograph.impl import api as autograph
 
 from tfdist_ext.compat import patches
+from tfdist_ext.compat.functions import dispatching_once
 from tfdist_ext.compat.keras_optimizers import replaced
 from tfdist_ext.compat.strategies import global_seed
 from tfdist_ext.compat.versions import KERAS_LOGS_OUTPUTS_BY_ROWS
@@ -72,6 +73,12 @@ def _shuffling_by(draw) -> Iterator[None]:
         tf.random.shuffle = stock
 
 
+def arrays_of(adapter: KerasArrayDataAdapter) -> object:
+    """Returns the arrays of Keras' adapter, with the structure and dtypes of the batches of its dataset."""
+    arrays = array_slicing.convert_to_sliceable(adapter._inputs, target_backend="tensorflow")
+    return keras.tree.lists_to_tuples(arrays)
+
+
 def is_default_callback(method) -> bool:
     """Returns True for a method of a Keras callback that nobody has overridden."""
     return keras_python_utils.is_default(method)
@@ -104,7 +111,7 @@ def function_of_steps(model, step, fetched=lambda: [], note=lambda values: None)
     def draw_and_run(iterator):
         return run_one(iterator.get_next())
 
-    drawing = tf.function(draw_and_run, reduce_retracing=True)
+    drawing = dispatching_once(tf.function(draw_and_run, reduce_retracing=True))
 
     def function(iterator):
         if not isinstance(iterator, (tf.data.Iterator, tf.distribute.DistributedIterator)):

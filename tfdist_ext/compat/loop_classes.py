@@ -6,6 +6,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any
 
 import keras
+import tensorflow as tf
 from keras.src import callbacks as keras_callbacks
 from keras.src.backend.tensorflow import trainer as keras_trainer
 
@@ -42,10 +43,25 @@ def wrap_callback_lists(wrap: _Wrap) -> None:
 
 
 class EpochIterator(keras_trainer.TFEpochIterator):
-    """Keras' epoch iterator, with public names for its state and for the two methods that a subclass overrides."""
+    """Keras' epoch iterator, with public names for its state and for the methods that a subclass overrides."""
 
     _current_iterator: Any
     _num_batches: int | None
+
+    def __init__(self, distribute_strategy: Any = None, *args: Any, **kwargs: Any):
+        keras_trainer.EpochIterator.__init__(self, *args, **kwargs)
+        self._distribute_strategy = distribute_strategy
+        self._distributed_dataset = self.create_dataset()
+
+    def create_dataset(self) -> Any:
+        """Returns the `dataset` for the `data_adapter`."""
+        raise NotImplementedError
+
+    def distribute(self, dataset: Any) -> Any:
+        """Distributes the adapter's dataset as Keras does."""
+        if isinstance(dataset, tf.distribute.DistributedDataset):
+            return dataset
+        return self._distribute_strategy.experimental_distribute_dataset(dataset)
 
     def passes(self) -> Iterable[Any]:
         """Returns the object on which `iter` opens a pass over the data."""

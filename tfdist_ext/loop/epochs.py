@@ -22,6 +22,10 @@ class Reader:
     def prepare(self, arguments: dict[str, Any]) -> None:
         """Can change `x` and the other arguments from which Keras creates the dataset."""
 
+    def create_dataset(self, epochs: Epochs) -> Any:
+        """Returns the distributed dataset for `epochs.data_adapter`."""
+        return epochs.distribute(epochs.data_adapter.get_tf_dataset())
+
     def attach(self, epochs: Epochs) -> None:
         """Runs when the dataset has been created and distributed."""
 
@@ -48,6 +52,10 @@ class WrappingReader(Reader):
         """See `Reader`."""
         self.inner.prepare(arguments)
 
+    def create_dataset(self, epochs: Epochs) -> Any:
+        """See `Reader`."""
+        return self.inner.create_dataset(epochs)
+
     def attach(self, epochs: Epochs) -> None:
         """See `Reader`."""
         self.inner.attach(epochs)
@@ -69,6 +77,10 @@ class ReadingParticipant(Participant):
     def new_reader(self) -> Reader:
         """Returns the reader of one input: that of the loop, or the validation data of `fit`."""
         return Reader()
+
+    def merge(self, epochs: Epochs, executions: Iterator[Execution]) -> Iterator[Execution]:
+        """Returns what Keras receives for the executions of all readers. It can combine several into one."""
+        return executions
 
 
 # Each takes a reader and the loop's `x`, and returns that reader or one that wraps it.
@@ -104,13 +116,19 @@ class Epochs(compat.EpochIterator):
         """See `Reader.num_steps`."""
         return self.reader.num_steps(self)
 
+    def create_dataset(self) -> Any:
+        """See `Reader.create_dataset`."""
+        return self.reader.create_dataset(self)
+
     def passes(self) -> Iterable[Any]:
         """See `Reader.passes`."""
         return self.reader.passes(self)
 
     def executions(self) -> Iterator[Execution]:
         """See `Reader.executions`."""
-        return self.reader.executions(self)
+        loop, executions = loops.current(), self.reader.executions(self)
+        participant = loop and loop.find(ReadingParticipant)
+        return participant.merge(self, executions) if participant else executions
 
 
 @functools.cache

@@ -164,6 +164,7 @@ def check_rows(counted: tf.Tensor, expected: tf.Tensor, digest: tf.Tensor) -> li
         digest: Scalar int64, the digest of the global batch as this worker knows it.
     """
     counted = tf.cast(counted, tf.int64)
-    same_batch = tf.debugging.assert_equal(counted[1], counted[2] * digest, message=DIFFERENT_EXAMPLES)
-    all_rows = tf.debugging.assert_equal(counted[0], expected, message=DIFFERENT_SIZES)
+    # `tf.debugging.assert_equal` would add a branch, which slows the executor for the whole graph.
+    same_batch = tf.raw_ops.Assert(condition=counted[1] == counted[2] * digest, data=[DIFFERENT_EXAMPLES])
+    all_rows = tf.raw_ops.Assert(condition=counted[0] == expected, data=[DIFFERENT_SIZES])
     return [] if tf.executing_eagerly() else [same_batch, all_rows]

@@ -10,9 +10,9 @@ from typing import Any
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import events
+from tfdist_ext import compat, events
 from tfdist_ext.contracts import position_of
-from tfdist_ext.data.replicas import sharded_py_dataset
+from tfdist_ext.data.replicas import local_passes, sharded_py_dataset
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.epochs import Epochs, Execution, Reader
@@ -39,6 +39,13 @@ class ReplicaReader(Reader):
             self._sharded = arguments["x"] = sharded_py_dataset.ShardedPyDataset(
                 arguments["x"], self._strategy, arguments.get("class_weight"), arguments.get("shuffle", False)
             )
+
+    def create_dataset(self, epochs: Epochs) -> Any:
+        """See `Reader`. The length of arrays is known, so workers need not tell each other who still has data."""
+        adapter = epochs.data_adapter
+        if type(adapter) is not compat.KerasArrayDataAdapter:
+            return super().create_dataset(epochs)
+        return epochs.distribute(local_passes.with_length(adapter.get_tf_dataset(), adapter.num_batches))
 
     def attach(self, epochs: Epochs) -> None:
         """See `Reader`. Prefetches to devices if Keras distributed the input, unless the iterator is saved."""

@@ -21,6 +21,8 @@ from tfdist_ext.data.replicas.exchanging_pipeline import (
 from tfdist_ext.data.replicas.joint_padding import JointPadding
 from tfdist_ext.data.replicas.own_shard import OwnShard
 
+_LENGTH = "length"
+
 
 @dataclasses.dataclass(frozen=True)
 class OpenLocal:
@@ -50,6 +52,12 @@ class OpenLocal:
     def __call__(self, number: int) -> tf.data.Dataset:
         """Returns the local pipeline of a pass."""
         return self.open_pass(number)
+
+
+def with_length(dataset: tf.data.Dataset, length: int) -> tf.data.Dataset:
+    """Records a length that TensorFlow cannot infer. `assert_cardinality` would change what checkpoints describe."""
+    dataset_graphs.remembered(dataset, _LENGTH, lambda: length)
+    return dataset
 
 
 def of_shared_batches(
@@ -108,7 +116,8 @@ def of_shared_batches(
         rest = None if is_cached else skip(reopen(0), num_steps)
         return None if rest is None else divide(rest)
 
-    exchanges = not _all_know_the_end(int(dataset.cardinality()), extended)
+    length = dataset_graphs.remembered(dataset, _LENGTH, lambda: int(dataset.cardinality()))
+    exchanges = not _all_know_the_end(length, extended)
     opening = OpenLocal(open_pass, same_each_pass, exchanges, open_at, early is not None)
     if early is None or not pads:
         return opening
@@ -119,7 +128,7 @@ def of_shared_batches(
     complete = functools.partial(
         early_split.complete, early, replica_ids=replica_ids, num_replicas=num_replicas
     )
-    padding = JointPadding(early.join, complete, is_cached, -1 if exchanges else int(dataset.cardinality()))
+    padding = JointPadding(early.join, complete, is_cached, -1 if exchanges else length)
     alone = open_alone if same_each_pass and not exchanges else None
     return dataclasses.replace(opening, exchanges=True, padding=padding, open_alone=alone)
 
