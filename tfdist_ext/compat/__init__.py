@@ -155,6 +155,7 @@ from tfdist_ext.compat.graphs import (
     is_compiled,
     is_compiled_function,
     math_operations,
+    may_be_stateful,
     no_rows,
     owning_dataset_functions,
     ragged_math,

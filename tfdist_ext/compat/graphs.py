@@ -13,7 +13,7 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.eager import context as eager_context
 from tensorflow.python.eager.polymorphic_function import function_context
-from tensorflow.python.framework import auto_control_deps, func_graph, ops, tensor_util
+from tensorflow.python.framework import auto_control_deps, func_graph, op_def_registry, ops, tensor_util
 from tensorflow.python.ops import gen_math_ops
 from tensorflow.python.ops.ragged import ragged_math_ops
 from tensorflow.python.util import deprecation, dispatch, nest
@@ -81,6 +81,12 @@ def stateful_random_operations(graph) -> list[str]:
     for function in graph.as_graph_def(add_shapes=False).library.function:
         names += [node.name for node in function.node_def if node.op in _STATEFUL_RANDOM]
     return names
+
+
+def may_be_stateful(operation_type: str) -> bool:
+    """Returns False for a registered operation whose results depend only on its inputs."""
+    definition = op_def_registry.get(operation_type)
+    return definition is None or definition.is_stateful
 
 
 def captured_variables(graph: tf.Graph) -> list[tf.Variable]:

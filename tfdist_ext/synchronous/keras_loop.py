@@ -17,11 +17,10 @@ from tfdist_ext.contracts import batch_spec_of
 from tfdist_ext.data.replicas import sharding_policy
 from tfdist_ext.keras_seams import batching, building, fused_updates, patches, row_states, trainer
 from tfdist_ext.loop import loop as loops
-from tfdist_ext.loop.epochs import ReadingParticipant
+from tfdist_ext.loop.epochs import Epochs, Execution, ReadingParticipant
 from tfdist_ext.loop.loop import Loop
 from tfdist_ext.loop.participant import Participant
 from tfdist_ext.step.capture import Application
-from tfdist_ext.step_check import check
 from tfdist_ext.synchronous import (
     adapting,
     agreement,
@@ -36,6 +35,7 @@ from tfdist_ext.synchronous.callback_writers import CallbackWriters
 from tfdist_ext.synchronous.consistency.local_replicas import LocalReplicas
 from tfdist_ext.synchronous.consistency.participant import Consistency
 from tfdist_ext.synchronous.gradients import applying
+from tfdist_ext.synchronous.inference import function as inference
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.pipeline import support as pipeline
 from tfdist_ext.synchronous.pipeline.step import PipelineStep
@@ -103,7 +103,7 @@ class SynchronousHooks:
         """See `KerasHooks`."""
         self._synchronize_first_batch()
         step = PipelineStep(model, "test_step") if self._is_pipelined else TestStep(model)
-        return _function_of_steps(model, step)
+        return _with_rounds(step, _function_of_steps(model, step))
 
     def predict_function(self, model):
         """See `KerasHooks`."""
@@ -123,9 +123,9 @@ class SynchronousHooks:
             predict_batches if model.run_eagerly else tf.function(predict_batches, reduce_retracing=True)
         )
         function = _failing_quietly(model, function)
-        if _is_checked(model, step):
+        if _is_checked(step):
             function = first_batches.offering_first(step.planner, function)
-        return same_input.checking(self.strategy.extended.groups, function)
+        return _with_rounds(step, same_input.checking(self.strategy.extended.groups, function))
 
     # --- before the first step -------------------------------------------------------------------------------------
     def build(self, model, iterator, data_batch) -> None:
@@ -191,10 +191,13 @@ class SynchronousHooks:
         return self.strategy.extended.replica_id_of(local_replica)
 
 
-def _is_checked(model: keras.Model, step: Any) -> bool:
-    """Returns whether the traces of a step need examples. An eager step has them anyway."""
-    is_split = isinstance(step, Step) and model.distribute_strategy.num_replicas_in_sync > 1
-    return is_split and not model.run_eagerly and check.applies_to(model, step.method)
+def _is_checked(step: Any) -> bool:
+    return isinstance(step, Step) and step.planner.needs_examples
+
+
+def _with_rounds(step: Any, per_batch: Callable[..., Any]) -> Callable[..., Any]:
+    is_supported = inference.is_supported(step.model.distribute_strategy)
+    return inference.InferenceFunction(step, per_batch) if is_supported else per_batch
 
 
 def _function_of_steps(model: keras.Model, step: Any, *arguments: Any) -> Callable[..., Any]:
@@ -204,7 +207,7 @@ def _function_of_steps(model: keras.Model, step: Any, *arguments: Any) -> Callab
             function = _failing_quietly(model, compat.function_of_steps(model, step, *arguments))
         return function if communicates else xla.on_the_only_device(model, function)
 
-    return first_batches.FirstBatches(model, step.planner, create) if _is_checked(model, step) else create()
+    return first_batches.FirstBatches(model, step.planner, create) if _is_checked(step) else create()
 
 
 def _failing_quietly(model: keras.Model, function: Callable[..., Any]) -> Callable[..., Any]:
@@ -232,7 +235,16 @@ class _OnReplicas(ReadingParticipant):
         self._strategy: Any = loop.strategy
 
     def new_reader(self) -> ReplicaReader:
-        return ReplicaReader(self._strategy)
+        # `fit` sets up its callbacks after its training data, and before its validation data.
+        trains = self._loop.kind == "fit" and self._loop.callbacks is None
+        return ReplicaReader(
+            self._strategy, slices_arrays=not trains and inference.is_supported(self._strategy)
+        )
+
+    def merge(self, epochs: Epochs, executions: Iterator[Execution]) -> Iterator[Execution]:
+        if self._loop.kind in ("evaluate", "predict") and inference.is_supported(self._strategy):
+            return inference.merged(self._loop, epochs, executions)
+        return executions
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:

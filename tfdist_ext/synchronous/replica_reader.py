@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import math
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ from absl import logging
 from tfdist_ext import compat, events
 from tfdist_ext.contracts import position_of
 from tfdist_ext.data.replicas import local_passes, sharded_py_dataset
+from tfdist_ext.data.replicas.array_batches import ArrayBatches
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.epochs import Epochs, Execution, Reader
@@ -20,19 +22,22 @@ from tfdist_ext.synchronous.generator_position import GeneratorPosition
 
 # An epoch that covers the data this many times gets a warning.
 _LONG_EPOCH = 1.5
+# Larger batches are worth copying to GPUs ahead of the step, if there are more than two.
+_PREFETCHED_BYTES = 1 << 20
 
 
 class ReplicaReader(Reader):
     """Divides the loading of a `PyDataset`, chooses prefetching, and reads epochs of varying length to their end."""
 
-    def __init__(self, strategy: tf.distribute.Strategy):
-        self._strategy = strategy
+    def __init__(self, strategy: tf.distribute.Strategy, slices_arrays: bool):
+        self._strategy, self._slices_arrays = strategy, slices_arrays
         self._sharded: sharded_py_dataset.ShardedPyDataset | None = None
         self._generator: GeneratorPosition | None = None
         self._aligns_after_loop = False
 
     def prepare(self, arguments: dict[str, Any]) -> None:
         """See `Reader`."""
+        self._slices_arrays &= not arguments.get("shuffle")
         # Keras rejects these arguments for a `PyDataset`, but would ignore them for an adapter.
         is_valid = arguments.get("y") is None and arguments.get("sample_weight") is None
         if is_valid and sharded_py_dataset.is_requested(arguments.get("x"), self._strategy):
@@ -41,11 +46,26 @@ class ReplicaReader(Reader):
             )
 
     def create_dataset(self, epochs: Epochs) -> Any:
-        """See `Reader`. The length of arrays is known, so workers need not tell each other who still has data."""
-        adapter = epochs.data_adapter
+        """See `Reader`."""
+        adapter, loop = epochs.data_adapter, loops.current()
         if type(adapter) is not compat.KerasArrayDataAdapter:
             return super().create_dataset(epochs)
-        return epochs.distribute(local_passes.with_length(adapter.get_tf_dataset(), adapter.num_batches))
+        pipeline = functools.partial(_pipeline_of_arrays, self._strategy, adapter)
+        if not (self._slices_arrays and ArrayBatches.accepts(given := compat.arrays_of(adapter))):
+            return pipeline()
+        # Like Keras' dataset, validation data keeps the values that it had at first.
+        arrays = ArrayBatches(
+            given, int(adapter.batch_size), pipeline, copies=bool(loop and loop.kind == "fit")
+        )
+        is_large = arrays.bytes_per_batch > _PREFETCHED_BYTES and arrays.num_batches > 2
+        is_whole = (
+            arrays.num_batches == adapter.num_batches
+        )  # `keras.distribution` can make the adapter shard.
+        return (
+            arrays
+            if is_whole and not (is_large and self._strategy.extended.prefetches_to_devices)
+            else pipeline()
+        )
 
     def attach(self, epochs: Epochs) -> None:
         """See `Reader`. Prefetches to devices if Keras distributed the input, unless the iterator is saved."""
@@ -75,6 +95,13 @@ class ReplicaReader(Reader):
     def _align(self, generator: GeneratorPosition) -> None:
         self._aligns_after_loop = False
         generator.align()
+
+
+def _pipeline_of_arrays(strategy: tf.distribute.Strategy, adapter: Any) -> Any:
+    # With the length, workers need not tell each other for every batch who still has data.
+    dataset = local_passes.with_length(adapter.get_tf_dataset(), adapter.num_batches)
+    options = tf.distribute.InputOptions(experimental_fetch_to_device=True)
+    return strategy.experimental_distribute_dataset(dataset, options)
 
 
 def warn_of_long_epochs(epochs: Epochs) -> None:

@@ -1,4 +1,4 @@
-"""Checks that workers which compute a prediction together were given the same input."""
+"""Checks that workers which compute a batch together were given the same input."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tfdist_ext import errors
 from tfdist_ext.collectives.host_ops import HostCollectives
-from tfdist_ext.data import batches
+from tfdist_ext.data import batches, messages
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.synchronous.worker_groups import WorkerGroups
 
@@ -28,7 +28,8 @@ def checking(groups: WorkerGroups, predict: Callable[[list[Any]], Any]) -> Calla
             if groups.model is not None:  # These workers all compute the same examples.
                 _check(groups.model, [_digest(batch), 0])
             if groups.data is not None and rows is not None:
-                _check(groups.data, [replica_values.digest_of(batch), tf.reduce_sum(rows)])
+                size = rows.numpy().sum() if tf.executing_eagerly() else tf.reduce_sum(rows)
+                _check(groups.data, [replica_values.digest_of(batch), size])
             elif groups.data is not None:
                 _check(groups.data, [_digest(batch), 0])
         return predict(given)
@@ -67,15 +68,29 @@ def _check(
         ]  # Elastic workers may be absent.
         for task, found in others:
             if (np.abs(found[1:] - expected[1:]) > expected[0]).any():
-                raise errors.ConfigurationMismatchError(
-                    f"{first} and {task} passed different inputs to a prediction that they compute together. Pass "
-                    "the same input on every worker; if it is sampled, call `keras.utils.set_random_seed` first, "
-                    "or start the script with `tfdist-ext train`. "
-                    "Unless the model is split over workers, `model(x)` computes on one worker's own input.",
-                    field="predict_input",
-                    tasks=(first, task),
-                )
+                raise different_inputs(first, task)
         return [own]
 
-    own = tf.stack([tf.cast(value, tf.float64) for value in (tolerance, *summary)])
-    host.call(compare, [own], [own])
+    if tf.executing_eagerly():
+        compare(np.array([float(value) for value in (tolerance, *summary)]))
+    else:
+        own = tf.stack([tf.cast(value, tf.float64) for value in (tolerance, *summary)])
+        host.call(compare, [own], [own])
+
+
+def different_inputs(first: str, task: str) -> errors.ConfigurationMismatchError:
+    """Returns the error for two workers that predict on different inputs."""
+    return errors.ConfigurationMismatchError(
+        f"{first} and {task} passed different inputs to a prediction that they compute together. Pass the same input "
+        "on every worker; if it is sampled, call `keras.utils.set_random_seed` first, or start the script with "
+        "`tfdist-ext train`. Unless the model is split over workers, `model(x)` computes on one worker's own input.",
+        field="predict_input",
+        tasks=(first, task),
+    )
+
+
+def different_batches(cause: str) -> errors.ConfigurationMismatchError:
+    """Returns the error for workers that train or evaluate on different batches."""
+    return errors.ConfigurationMismatchError(
+        f"{cause} {messages.SAME_SEED} Sort what comes from `set` or `os.listdir`.", field="input"
+    )

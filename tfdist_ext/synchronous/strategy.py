@@ -14,12 +14,11 @@ from absl import logging
 from tfdist_ext import compat, deprecated, errors
 from tfdist_ext.cluster import environment, server
 from tfdist_ext.contracts import SavableStrategy
-from tfdist_ext.data import messages
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.keras_seams import fused_updates
 from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.step import packing, replica_state
-from tfdist_ext.synchronous import features, keras_loop, leader_first
+from tfdist_ext.synchronous import features, keras_loop, leader_first, same_input
 from tfdist_ext.synchronous.consistency import model_state
 from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
 
@@ -276,10 +275,7 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
                 raise
             for text in (packing.DIFFERENT_EXAMPLES, packing.DIFFERENT_SIZES):
                 if text in error.message:
-                    raise errors.ConfigurationMismatchError(
-                        f"{text} {messages.SAME_SEED} Sort what comes from `set` or `os.listdir`.",
-                        field="input",
-                    ) from None
+                    raise same_input.different_batches(text) from None
             if cause := self.extended.backend_failure(error):
                 raise cause from error
             for failure in self._known_failures():

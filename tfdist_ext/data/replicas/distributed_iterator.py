@@ -24,6 +24,7 @@ class DistributedIterator(tf.distribute.DistributedIterator, compat.CompositeTen
     def __init__(self, strategy, iterator, batch_size: int | None = None):
         self._strategy, self.batch_size = strategy, batch_size
         self._held = HeldIterator(iterator)
+        self._peeked: Any = None
 
     @property
     def _iterator(self):
@@ -59,7 +60,9 @@ class DistributedIterator(tf.distribute.DistributedIterator, compat.CompositeTen
     def packed(self, element):
         """Returns a distributed batch out of what the pipeline yields."""
         parts, rows_and_digest = element
-        rows, digest = rows_and_digest[:-1], rows_and_digest[-1]
+        if tf.executing_eagerly():  # Slicing a tensor takes as long as a small step.
+            rows_and_digest = rows_and_digest.numpy()
+        rows, digest = map(tf.convert_to_tensor, (rows_and_digest[:-1], rows_and_digest[-1]))
         return tf.nest.map_structure(lambda *values: PerReplicaBatch(values, rows, digest), *parts)
 
     def over(self, batch: Any) -> DistributedIterator:
@@ -89,7 +92,30 @@ class DistributedIterator(tf.distribute.DistributedIterator, compat.CompositeTen
 
     def get_next(self):
         """Returns the next distributed batch; raises `tf.errors.OutOfRangeError` at the end."""
-        return self.packed(self._iterator.get_next())
+        return self.packed(self.next_element())
+
+    def next_element(self) -> Any:
+        """Like `get_next`, but returns the element of the local pipeline."""
+        element, self._peeked = self._peeked, None
+        return self._iterator.get_next() if element is None else element
+
+    def peek(self) -> Any:
+        """Returns the next batch, or None at the end. The next read must be an eager one, which returns it again."""
+        try:
+            self._peeked = self.next_element()
+        except tf.errors.OutOfRangeError:
+            return None
+        return self.packed(self._peeked)
+
+    @property
+    def has_peeked(self) -> bool:
+        """Whether `peek` holds a batch that a traced function would miss."""
+        return self._peeked is not None
+
+    @property
+    def specs_of_parts(self) -> tuple[Any, ...]:
+        """The specs of each local replica's part of a batch."""
+        return self._iterator.element_spec[0]
 
     def get_next_as_optional(self):
         """Returns the next distributed batch as an Optional, empty at the end."""

@@ -52,7 +52,7 @@ class FirstBatches(compat.FunctionGroup):
         if key in self._by_size:
             return self._with_static_size(key, next(iterator))
         with compat.replaced(self._extended, static_batch_size=iterator.batch_size):
-            if key in self.functions:
+            if key in self.functions and not iterator.has_peeked:
                 return self.functions[key](iterator)
             batch = next(iterator)
             with contextlib.suppress(NeedsStaticBatches):
@@ -77,7 +77,7 @@ class FirstBatches(compat.FunctionGroup):
 
     def _first(self, key: Hashable, iterator: DistributedIterator, batch: Any) -> Any:
         """Runs an execution one batch at a time, through iterators for which the trace of `iterator` serves."""
-        function = self._create()
+        function = self.functions.get(key) or self._create()
         with self._offering(batch, may_ask=True):
             logs = function(iterator.over(batch))
         self.functions[key] = function

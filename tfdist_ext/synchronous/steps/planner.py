@@ -48,10 +48,32 @@ class Planner:
         self._latest: dict[str, Verdict] = {}
         self._by_path: dict[Hashable, Verdict] = {}
         self._path: set[Hashable] | None = None
+        self._previewed: dict[str, Verdict] = {}
 
     @property
     def _strategy(self) -> Any:
         return self._model.distribute_strategy
+
+    @property
+    def needs_examples(self) -> bool:
+        """Whether a trace should be `offered` a batch. An eager step has examples anyway."""
+        is_traced = self._strategy.num_replicas_in_sync > 1 and not self._model.run_eagerly
+        return is_traced and check.applies_to(self._model, self._method)
+
+    def preview(self, specs: Any, size: int) -> Verdict:
+        """Returns the unchecked verdict for batches of a size. The next trace reuses it if it has that input."""
+        verdict = self._analyze(specs, size)
+        self._previewed = {repr((specs, size)): verdict}
+        return verdict
+
+    def _analyze(self, specs: Any, size: int | None) -> Verdict:
+        previewed, self._previewed = self._previewed.get(repr((specs, size))), {}
+        may_split = (
+            self._strategy.extended.groups.layout.workers_per_copy == 1 and self._method != "predict_step"
+        )
+        return previewed or analyzed_steps.verdict_of(
+            self._strategy, self._model, self._method, specs, batch_size=size, may_split=may_split
+        )
 
     def run(self, batch: ReplicaBatches, capture: Callable[[Verdict], Any]) -> Any:
         """Returns the result of `capture` under the verdict that fits the step. That result has a `plan`."""
@@ -71,16 +93,12 @@ class Planner:
     def _verdict(self, batch: ReplicaBatches, offered: Any) -> Verdict:
         strategy, model, method, self.offered = self._strategy, self._model, self._method, None
         size = planning.STATIC_BATCH_SIZES[0] if tf.executing_eagerly() else batch.size
-        is_plain = strategy.extended.groups.layout.workers_per_copy == 1
         is_elastic = savable(strategy).elastic_job is not None
         examples, total = None, 0
         if offered is not None:
             examples, total = replica_state.outside_of_everything(lambda: _local_examples(offered, strategy))
         asks = size is None and self.may_ask_for_static_batches and compat.traces_static_batches(model)
-        may_split = is_plain and method != "predict_step"
-        verdict = analyzed_steps.verdict_of(
-            strategy, model, method, batch.specs, batch_size=total if asks else size, may_split=may_split
-        )
+        verdict = self._analyze(batch.specs, total if asks else size)
         if asks and verdict.needs_static_shapes:
             raise NeedsStaticBatches
         # The trials of the check run on each worker alone, so they need the whole model.

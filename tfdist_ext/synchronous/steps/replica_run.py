@@ -39,12 +39,14 @@ class ReplicaRun:
     Attributes:
         plan: The plan.
         path: Finishes the sums that the replicas have started.
+        contribution: That of the last local replica.
         packing: The meaning of those sums.
         values: What `path` takes to finish them.
         structure: That of the outputs.
         outputs: For each of its leaves, the rows of each local replica.
     """
 
+    contribution: Contribution
     packing: packing.Packing
     structure: Any
 
@@ -146,9 +148,10 @@ class ReplicaRun:
             for leaf in tf.nest.flatten(self.structure)
         ]
         self._output_specs = list(map(tf.type_spec_from_value, outputs))
+        self.contribution = Contribution.of(replica, logs)
         values, self.packing = packing.pack(
             replica,
-            Contribution.of(replica, logs),
+            self.contribution,
             is_first,
             self._digest,
             random_ops.generators_of(self._model),

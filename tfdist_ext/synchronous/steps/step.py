@@ -6,7 +6,7 @@ Keras passes these objects to `strategy.run`, which calls their `run_distributed
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import keras
@@ -115,22 +115,34 @@ class Step(DistributedStep):
             return self.python_step(data)
 
     def _capture(self, strategy: tf.distribute.Strategy, batch: ReplicaBatches) -> ReplicaRun:
-        """Plans the step, and runs it on the local replicas."""
         gathered = functools.cache(functools.partial(step_batches.on_all_replicas, strategy, batch))
+
+        def parts_under(plan: StepPlan) -> ReplicaBatches:
+            verdict = plan.verdict
+            if verdict.needs_whole_batch:
+                return step_batches.counted_on_the_first(strategy, gathered(verdict.needs_static_shapes))
+            if verdict.split:
+                return gathered(verdict.needs_static_shapes)
+            if batch.may_be_empty and batch.size and savable(strategy).elastic_job is None:
+                return step_batches.with_static_rows(strategy, batch)
+            return batch
+
+        return self.capture(strategy, batch, parts_under)
+
+    def capture(
+        self,
+        strategy: tf.distribute.Strategy,
+        batch: ReplicaBatches,
+        parts_under: Callable[[StepPlan], ReplicaBatches],
+    ) -> ReplicaRun:
+        """Plans the step for a batch, and runs it on the local replicas with the parts for that plan."""
 
         def step(data: Any) -> tuple[Any, Any]:
             with self.planner.watching_path():
                 return self._logs_and_outputs(data)
 
         def trace(plan: StepPlan) -> ReplicaRun:
-            verdict, parts = plan.verdict, batch
-            if verdict.needs_whole_batch:
-                parts = step_batches.counted_on_the_first(strategy, gathered(verdict.needs_static_shapes))
-            elif verdict.split:
-                parts = gathered(verdict.needs_static_shapes)
-            elif batch.may_be_empty and batch.size and savable(strategy).elastic_job is None:
-                parts = step_batches.with_static_rows(strategy, batch)
-            return ReplicaRun(self.model, step, self._optimizer, plan, parts)
+            return ReplicaRun(self.model, step, self._optimizer, plan, parts_under(plan))
 
         def capture(verdict: Verdict) -> ReplicaRun:
             self.plan, run = settle(self.plan.following(verdict), trace)

@@ -1,0 +1,87 @@
+"""Reads unshuffled arrays by slicing them. Setting up a distributed pipeline takes longer than many batches."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import numpy as np
+import tensorflow as tf
+
+from tfdist_ext.data import fingerprints
+
+_HASHED_BYTES = 4 << 20
+
+
+class ArrayBatches:
+    """The global batches of arrays that every worker has.
+
+    Args:
+        arrays: A structure of dense arrays or tensors; see `accepts`.
+        batch_size: The size of the global batch.
+        create_pipeline: Returns a distributed dataset of the same batches.
+        copies: Whether later changes of the arrays must be ignored.
+
+    Attributes:
+        leaves: The flattened arrays.
+        element_spec: The specs of a batch, with an unknown size.
+        uses_pipeline: Whether new passes read the distributed dataset. All workers must set it alike.
+    """
+
+    def __init__(
+        self, arrays: Any, batch_size: int, create_pipeline: Callable[[], Iterable[Any]], copies: bool
+    ):
+        self.leaves = [_as_array(leaf, copies) for leaf in tf.nest.flatten(arrays)]
+        self.batch_size, self.num_examples = batch_size, len(self.leaves[0])
+        self.num_batches = math.ceil(self.num_examples / batch_size)
+        self.bytes_per_batch = sum(leaf[:batch_size].nbytes for leaf in self.leaves)
+        specs = [tf.TensorSpec([None, *leaf.shape[1:]], leaf.dtype) for leaf in self.leaves]
+        self.element_spec = tf.nest.pack_sequence_as(arrays, specs)
+        self.uses_pipeline = False
+        self._dtypes = [spec.dtype for spec in specs]
+        self._pipeline = functools.cache(create_pipeline)
+
+    @staticmethod
+    def accepts(arrays: Any) -> bool:
+        """Returns whether all leaves are dense and in memory, and there is an example."""
+        return all(
+            (type(leaf) is np.ndarray or (isinstance(leaf, tf.Tensor) and not tf.is_symbolic_tensor(leaf)))
+            and math.prod(leaf.shape)
+            for leaf in tf.nest.flatten(arrays)
+        )
+
+    @functools.cached_property
+    def fingerprint(self) -> str:
+        """A fingerprint of all values, shapes and batch boundaries."""
+        parts = [repr((self.batch_size, [(leaf.shape, leaf.dtype.name) for leaf in self.leaves]))]
+        with tf.device("CPU"):
+            for leaf in self.leaves:
+                step = max(1, _HASHED_BYTES // leaf[:1].nbytes)
+                chunks = (tf.constant(leaf[start : start + step]) for start in range(0, len(leaf), step))
+                parts += map(fingerprints.of_tensor, chunks)
+        return fingerprints.of_bytes("".join(parts).encode())
+
+    def bounds(self, number: int) -> tuple[int, int]:
+        """Returns the first example of a batch, and its size."""
+        start = number * self.batch_size
+        return start, min(self.batch_size, self.num_examples - start)
+
+    def tensors(self, start: int, size: int) -> list[tf.Tensor]:
+        """Returns some examples of each leaf."""
+        pairs = zip(self.leaves, self._dtypes, strict=True)
+        return [tf.constant(leaf[start : start + size], dtype) for leaf, dtype in pairs]
+
+    def batch(self, number: int) -> Any:
+        """Returns a whole batch."""
+        return tf.nest.pack_sequence_as(self.element_spec, self.tensors(*self.bounds(number)))
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._pipeline()) if self.uses_pipeline else map(self.batch, range(self.num_batches))
+
+
+def _as_array(leaf: np.ndarray | tf.Tensor, copies: bool) -> np.ndarray:
+    if isinstance(leaf, np.ndarray) and leaf.dtype.kind in "biufc":
+        return leaf.copy() if copies else leaf
+    return tf.convert_to_tensor(leaf).numpy()

@@ -1,0 +1,1 @@
+"""Runs `evaluate` and `predict` without a meeting of the workers for every batch."""

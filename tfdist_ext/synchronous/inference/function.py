@@ -1,0 +1,149 @@
+"""Chooses between rounds and a meeting for every batch, on all workers alike."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import tensorflow as tf
+from absl import logging
+
+from tfdist_ext import compat, errors
+from tfdist_ext.data import batches, fingerprints
+from tfdist_ext.data.replicas import replica_values
+from tfdist_ext.data.replicas.array_batches import ArrayBatches
+from tfdist_ext.data.replicas.distributed_iterator import DistributedIterator
+from tfdist_ext.keras_seams import python_state
+from tfdist_ext.loop import batch_hooks
+from tfdist_ext.loop.epochs import Epochs, Execution
+from tfdist_ext.loop.loop import Loop
+from tfdist_ext.sharding.storage import storage_of
+from tfdist_ext.synchronous.inference.local_step import LocalStep
+from tfdist_ext.synchronous.inference.results import Metrics, Predictions, Results
+from tfdist_ext.synchronous.inference.rounds import Round, Rounds
+from tfdist_ext.synchronous.inference.sources import ArraySource, PipelineSource, Source
+from tfdist_ext.synchronous.steps.first_batches import FirstBatches
+from tfdist_ext.synchronous.steps.step import Step
+
+_TENSORS = (tf.TensorSpec, tf.RaggedTensorSpec, tf.SparseTensorSpec)
+
+
+def is_supported(strategy: tf.distribute.Strategy) -> bool:
+    """Returns whether a strategy has a fixed set of several replicas, each with the whole model."""
+    extended = strategy.extended
+    is_divided = extended.groups.model is not None or any(one.divides_model for one in extended.features)
+    return strategy.num_replicas_in_sync > 1 and not (extended.regroups or is_divided)
+
+
+class InferenceFunction(compat.FunctionGroup):
+    """A model's `test_function` or `predict_function`, which also accepts a finished `Round`.
+
+    Args:
+        step: The step.
+        per_batch: Runs it with a meeting for every batch.
+    """
+
+    def __init__(self, step: Step, per_batch: Callable[[Any], Any]):
+        self._step, self.functions = step, {None: per_batch}
+        self._local_steps: dict[str, LocalStep | None] = {}
+
+    def __call__(self, given: Any) -> Any:
+        """Runs an execution, given its iterator or the list of its batches."""
+        first = given[0] if isinstance(given, list) and given else given
+        if isinstance(first, Round):
+            return first.result
+        per_batch = self.functions[None]
+        if not (isinstance(given, DistributedIterator) and given.has_peeked) or isinstance(
+            per_batch, FirstBatches
+        ):
+            return per_batch(given)
+        for batch in itertools.islice(given, self._step.model.steps_per_execution):
+            logs = per_batch(given.over(batch))
+        return logs
+
+    def local_step(self, specs: Any, first: Callable[[], tuple[Any, int]]) -> LocalStep | None:
+        """Returns the trace for a kind of input, or None. `first` returns a batch and its size. A collective."""
+        key, model = repr(specs), self._step.model
+        if key not in self._local_steps:
+            batch, size = first()
+            before, local = python_state.Snapshot(model), None
+            try:
+                local = LocalStep(self._step, specs, batch, size)
+            except errors.CollectiveError:
+                raise
+            except Exception as obstacle:  # If the step itself is at fault, its next trace reports that.
+                logging.info("The replicas meet for every batch of %s: %s.", self._step.plan.name, obstacle)
+            if not _all_agree(model.distribute_strategy, local and repr(local.bytes_per_example)):
+                before.restore()
+                local = None
+            self._local_steps[key] = local
+        return self._local_steps[key]
+
+    def state(self, specs: Any) -> str:
+        """Returns what must be the same on all workers for `local_step` to take the same path."""
+        return repr((specs, repr(specs) in self._local_steps))
+
+
+def merged(loop: Loop, epochs: Epochs, executions: Iterator[Execution]) -> Iterator[Execution]:
+    """Yields the executions of `evaluate` or `predict`: rounds if that changes no result, and else the given ones."""
+    strategy: Any = loop.strategy
+    function, dataset, step = _function_of(loop), epochs.dataset, None
+    source: Source = PipelineSource()
+    if isinstance(dataset, ArrayBatches):
+        specs = dataset.element_spec
+        if _all_agree(strategy, function and function.state(specs), dataset) and function:
+            step = function.local_step(specs, lambda: (dataset.batch(0), dataset.bounds(0)[1]))
+        if step is not None:
+            source = ArraySource(dataset, strategy.extended, step.bytes_per_example)
+        # `predict` takes batches, whereas the step of `evaluate` reads them itself.
+        dataset.uses_pipeline = step is None and loop.kind != "predict"
+    elif (first := next(executions, None)) is not None:
+        step = _step_for_pipeline(strategy, function, first[2])
+        executions = itertools.chain(iter([first]), executions)
+        del first
+    if step is None:
+        yield from executions
+        return
+    length = epochs.data_adapter.num_batches and min(epochs.data_adapter.num_batches, epochs.num_batches or 0)
+    results: Results = Predictions(step, length) if loop.kind == "predict" else Metrics(step)
+
+    def finish() -> None:
+        loop.result = results.finish(loop.result)
+
+    loop.on_success.callback(finish)
+    yield from Rounds(loop.kind, step, source, results).run(executions)
+
+
+def _function_of(loop: Loop) -> InferenceFunction | None:
+    """Returns the model's function unless something needs the result of each batch, or no trace can be local."""
+    model, predicts = loop.model, loop.kind == "predict"
+    function = model.predict_function if predicts else model.test_function
+    if batch_hooks.may_intervene(model) or (model.stop_predicting if predicts else model.stop_evaluating):
+        return None
+    if model.run_eagerly or tf.config.functions_run_eagerly():
+        return None
+    has_shards = any(storage_of(variable).partition is not None for variable in model.weights)
+    return function if isinstance(function, InferenceFunction) and not has_shards else None
+
+
+def _step_for_pipeline(strategy: Any, function: InferenceFunction | None, iterator: Any) -> LocalStep | None:
+    state = specs = batch = None
+    if function is not None and isinstance(iterator, DistributedIterator):
+        specs, *others = batches.with_unknown_rows(iterator.specs_of_parts)
+        is_plain = all(isinstance(spec, _TENSORS) for spec in tf.nest.flatten(specs))
+        if is_plain and all(other == specs for other in others) and (batch := iterator.peek()) is not None:
+            state = function.state(specs)
+    if not _all_agree(strategy, state) or function is None:
+        return None
+    return function.local_step(specs, lambda: (batch, int(tf.reduce_sum(replica_values.rows_of(batch)))))
+
+
+def _all_agree(strategy: Any, text: str | None, arrays: ArrayBatches | None = None) -> bool:
+    """Returns whether all workers have a text, and the same text and arrays."""
+    if (group := strategy.extended.data_group) is None:
+        return text is not None
+    own = (
+        "" if text is None else fingerprints.of_bytes(text.encode()) + (arrays.fingerprint if arrays else "")
+    )
+    return len(set(group.all_gather_bytes(own.encode(), name="inference/plan"))) == 1 and text is not None
