@@ -13,7 +13,7 @@ from absl import logging
 
 from tfdist_ext import compat, events
 from tfdist_ext.contracts import position_of
-from tfdist_ext.data.replicas import local_passes, sharded_py_dataset
+from tfdist_ext.data.replicas import array_batches, local_passes, sharded_py_dataset
 from tfdist_ext.data.replicas.array_batches import ArrayBatches
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
 from tfdist_ext.loop import loop as loops
@@ -47,25 +47,21 @@ class ReplicaReader(Reader):
 
     def create_dataset(self, epochs: Epochs) -> Any:
         """See `Reader`."""
-        adapter, loop = epochs.data_adapter, loops.current()
-        if type(adapter) is not compat.KerasArrayDataAdapter:
+        adapter, loop, sliced = epochs.data_adapter, loops.current(), None
+        if type(adapter) is compat.KerasArrayDataAdapter:
+            sliced = (compat.arrays_of(adapter), int(adapter.batch_size)) if self._slices_arrays else None
+        elif not self._slices_arrays or (sliced := array_batches.sliced_by(epochs.given)) is None:
             return super().create_dataset(epochs)
         pipeline = functools.partial(_pipeline_of_arrays, self._strategy, adapter)
-        if not (self._slices_arrays and ArrayBatches.accepts(given := compat.arrays_of(adapter))):
+        if sliced is None or not ArrayBatches.accepts(sliced[0]):
             return pipeline()
         # Like Keras' dataset, validation data keeps the values that it had at first.
-        arrays = ArrayBatches(
-            given, int(adapter.batch_size), pipeline, copies=bool(loop and loop.kind == "fit")
-        )
+        arrays = ArrayBatches(*sliced, pipeline, copies=bool(loop and loop.kind == "fit"))
         is_large = arrays.bytes_per_batch > _PREFETCHED_BYTES and arrays.num_batches > 2
-        is_whole = (
-            arrays.num_batches == adapter.num_batches
-        )  # `keras.distribution` can make the adapter shard.
-        return (
-            arrays
-            if is_whole and not (is_large and self._strategy.extended.prefetches_to_devices)
-            else pipeline()
-        )
+        if is_large and self._strategy.extended.prefetches_to_devices:
+            return pipeline()
+        # `keras.distribution` can make the adapter shard.
+        return arrays if arrays.num_batches == adapter.num_batches else pipeline()
 
     def attach(self, epochs: Epochs) -> None:
         """See `Reader`. Prefetches to devices if Keras distributed the input, unless the iterator is saved."""
@@ -99,7 +95,9 @@ class ReplicaReader(Reader):
 
 def _pipeline_of_arrays(strategy: tf.distribute.Strategy, adapter: Any) -> Any:
     # With the length, workers need not tell each other for every batch who still has data.
-    dataset = local_passes.with_length(adapter.get_tf_dataset(), adapter.num_batches)
+    dataset = adapter.get_tf_dataset()
+    if adapter.num_batches:
+        local_passes.declare_length(dataset, adapter.num_batches)
     options = tf.distribute.InputOptions(experimental_fetch_to_device=True)
     return strategy.experimental_distribute_dataset(dataset, options)
 

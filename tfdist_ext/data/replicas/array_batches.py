@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
+from tfdist_ext import compat
 from tfdist_ext.data import fingerprints
 
 _HASHED_BYTES = 4 << 20
@@ -81,7 +82,23 @@ class ArrayBatches:
         return iter(self._pipeline()) if self.uses_pipeline else map(self.batch, range(self.num_batches))
 
 
+def sliced_by(dataset: object) -> tuple[Any, int] | None:
+    """Returns the tensors and the batch size of a dataset that only batches `from_tensor_slices`, else None."""
+    nodes = compat.dataset_nodes(dataset) if isinstance(dataset, tf.data.Dataset) else ()
+    stages = [one for one in nodes if compat.dataset_type_name(one) != "_PrefetchDataset"]
+    if list(map(compat.dataset_type_name, stages)) != ["_BatchDataset", "_TensorSliceDataset"]:
+        return None
+    batch, source = stages
+    is_dense = all(isinstance(spec, tf.TensorSpec) for spec in tf.nest.flatten(source.element_spec))
+    if not is_dense or compat.drops_remainder(batch):
+        return None
+    tensors = tf.nest.pack_sequence_as(source.element_spec, compat.source_tensors(source))
+    return tensors, compat.dataset_settings(batch)["batch_size"]
+
+
 def _as_array(leaf: np.ndarray | tf.Tensor, copies: bool) -> np.ndarray:
     if isinstance(leaf, np.ndarray) and leaf.dtype.kind in "biufc":
         return leaf.copy() if copies else leaf
-    return tf.convert_to_tensor(leaf).numpy()
+    tensor = tf.convert_to_tensor(leaf)
+    is_viewable = np.dtype(tensor.dtype.as_numpy_dtype).kind in "biuf" and "CPU" in tensor.backing_device
+    return np.asarray(memoryview(tensor)) if is_viewable else tensor.numpy()

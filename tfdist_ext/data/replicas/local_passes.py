@@ -54,10 +54,9 @@ class OpenLocal:
         return self.open_pass(number)
 
 
-def with_length(dataset: tf.data.Dataset, length: int) -> tf.data.Dataset:
+def declare_length(dataset: tf.data.Dataset, length: int) -> None:
     """Records a length that TensorFlow cannot infer. `assert_cardinality` would change what checkpoints describe."""
     dataset_graphs.remembered(dataset, _LENGTH, lambda: length)
-    return dataset
 
 
 def of_shared_batches(

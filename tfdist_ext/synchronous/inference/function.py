@@ -67,10 +67,12 @@ class InferenceFunction(compat.FunctionGroup):
         key, model = repr(specs), self._step.model
         if key not in self._local_steps:
             batch, size = first()
+            if batch is None:
+                return None
             before, local = python_state.Snapshot(model), None
             try:
                 local = LocalStep(self._step, specs, batch, size)
-            except errors.CollectiveError:
+            except errors.TfdistError:
                 raise
             except Exception as obstacle:  # If the step itself is at fault, its next trace reports that.
                 logging.info("The replicas meet for every batch of %s: %s.", self._step.plan.name, obstacle)
@@ -128,15 +130,17 @@ def _function_of(loop: Loop) -> InferenceFunction | None:
 
 
 def _step_for_pipeline(strategy: Any, function: InferenceFunction | None, iterator: Any) -> LocalStep | None:
-    state = specs = batch = None
+    def first() -> tuple[Any, int]:
+        batch = iterator.peek()
+        return batch, 0 if batch is None else int(tf.reduce_sum(replica_values.rows_of(batch)))
+
+    state = specs = None
     if function is not None and isinstance(iterator, DistributedIterator):
         specs, *others = batches.with_unknown_rows(iterator.specs_of_parts)
         is_plain = all(isinstance(spec, _TENSORS) for spec in tf.nest.flatten(specs))
-        if is_plain and all(other == specs for other in others) and (batch := iterator.peek()) is not None:
-            state = function.state(specs)
-    if not _all_agree(strategy, state) or function is None:
-        return None
-    return function.local_step(specs, lambda: (batch, int(tf.reduce_sum(replica_values.rows_of(batch)))))
+        state = function.state(specs) if is_plain and all(other == specs for other in others) else None
+    # Reading can need the other workers, so they agree first.
+    return function.local_step(specs, first) if _all_agree(strategy, state) and function else None
 
 
 def _all_agree(strategy: Any, text: str | None, arrays: ArrayBatches | None = None) -> bool:

@@ -81,7 +81,9 @@ class Rounds:
                     self._compute(element)
         except tf.errors.OutOfRangeError as error:
             early_end = error.message
-        yield self._end_round(is_last=True)
+        last = self._end_round(is_last=True)
+        if self._count:
+            yield last
         if early_end is not None:  # Keras learns the length from it, or warns.
             raise tf.errors.OutOfRangeError(None, None, early_end)
 
