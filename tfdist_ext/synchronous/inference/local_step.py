@@ -86,7 +86,7 @@ class LocalStep(DistributedStep):
             return batch
 
         # With a size, the analysis finds out whether the step uses it.
-        run = self._step.capture(strategy, batch._replace(size=self._size), parts_under)
+        run = self._step.capture(strategy, ReplicaBatches(*args, True, self._size), parts_under)
         self.packing, self.structure = run.packing, run.structure
         if len(run.packing.updates) > len(run.contribution.updates):
             raise NeedsEveryBatch("the model has a `tf.random.Generator`")
