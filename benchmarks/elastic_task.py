@@ -17,7 +17,7 @@ import tfdist_ext
 from benchmarks.scaling import keras_task
 from benchmarks.scaling.workloads import WORKLOADS
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
-from tfdist_ext.transport import links
+from tfdist_ext.transport import links, packets
 
 
 def _count_messages(totals: dict[str, int]) -> None:
@@ -25,12 +25,13 @@ def _count_messages(totals: dict[str, int]) -> None:
 
     def counted(send: Any) -> Any:
         def counting_send(*args: Any, **kwargs: Any) -> Any:
-            totals["messages"] += 1
-            return send(*args, **kwargs)
+            result = send(*args, **kwargs)
+            totals["messages"] += result is not False  # A refused packet is sent again on a link.
+            return result
 
         return counting_send
 
-    for kind in (links.Link, links.BulkLink):
+    for kind in (links.Link, links.BulkLink, packets.PacketLink):
         kind.send = counted(kind.send)
 
 

@@ -31,7 +31,7 @@ from tfdist_ext.elastic.generation import Generation, Limits
 from tfdist_ext.elastic.rendezvous import Rendezvous
 from tfdist_ext.elastic.session import Session
 from tfdist_ext.elastic.waiting import Waiting
-from tfdist_ext.transport import links
+from tfdist_ext.transport import links, packets
 
 PHASES = ("start", "broadcast", "all-reduce", "small all-reduce", "idle", "regroup")
 PAYLOAD_BYTES = 4 << 20
@@ -44,12 +44,14 @@ Record = dict[str, Any]
 def _count_sends(counts: collections.Counter[str]) -> None:
     def counting(send: Callable[..., Any]) -> Callable[..., Any]:
         def counted(link: Any, head: bytes, payload: Any, **options: Any) -> Any:
-            counts.update(messages=1, bytes=len(head) + payload.nbytes)
-            return send(link, head, payload, **options)
+            result = send(link, head, payload, **options)
+            if result is not False:  # A refused packet is sent again on a link.
+                counts.update(messages=1, bytes=len(head) + payload.nbytes)
+            return result
 
         return counted
 
-    for kind in (links.Link, links.BulkLink):
+    for kind in (links.Link, links.BulkLink, packets.PacketLink):
         kind.send = counting(kind.send)
 
 

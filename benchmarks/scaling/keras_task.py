@@ -197,15 +197,21 @@ JOBS: dict[str, Callable[[int, str], _Job]] = {
 
 def _count_traffic(totals: dict[str, float]) -> None:
     mesh: Any = tfdist_ext.transport.Mesh
-    send = mesh.send
 
-    def counted(self: object, rank: int, body: bytes, *payload: Any, **options: Any) -> object:
-        totals["messages"] += 1
-        totals["bytes"] += len(body) + sum(memoryview(part).nbytes for part in payload if part is not None)
-        return send(self, rank, body, *payload, **options)
+    def counting(send: Any) -> Any:
+        def counted(self: object, rank: int, body: bytes, *payload: Any, **options: Any) -> object:
+            result = send(self, rank, body, *payload, **options)
+            if result is not False:  # What `send_now` refuses goes through `send`.
+                totals["messages"] += 1
+                totals["bytes"] += len(body) + sum(
+                    memoryview(part).nbytes for part in payload if part is not None
+                )
+            return result
+
+        return counted
 
     totals.update(messages=0, bytes=0)
-    mesh.send = counted
+    mesh.send, mesh.send_now = counting(mesh.send), counting(mesh.send_now)
 
 
 def main(name: str, kind: str, folder: str, bytes_per_pack: str = "0") -> None:

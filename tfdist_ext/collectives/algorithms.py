@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Sequence
 from typing import Any
 
@@ -16,6 +17,7 @@ from tfdist_ext.collectives.ring import RingAllReduce, RingHalf
 from tfdist_ext.transport import topology
 
 
+@functools.lru_cache
 def for_group(rank: int, size: int, chunk_bytes: int, direct_threshold_bytes: int) -> Algorithms:
     """Returns the algorithms of one rank; see `ProcessGroup.connect` for the arguments."""
     kind = _Logarithmic if topology.is_large(size) else Algorithms

@@ -8,6 +8,8 @@ task's result is sent to (or computed in the same order by) all the others, so a
 
 from __future__ import annotations
 
+import functools
+
 import ml_dtypes
 import numpy as np
 
@@ -42,6 +44,7 @@ def quietly():
     return np.errstate(over="ignore", invalid="ignore")
 
 
+@functools.lru_cache
 def accumulator_dtype(dtype: np.dtype) -> np.dtype:
     """The type in which values of `dtype` are added."""
     return np.dtype("float32") if dtype in (BFLOAT16, np.dtype("float16")) else dtype

@@ -14,6 +14,7 @@ from __future__ import annotations
 import abc
 import collections
 import itertools
+import math
 from collections.abc import Generator, Sequence
 from typing import Any, NamedTuple
 
@@ -161,7 +162,7 @@ class LogGatherArrays(LogGather):
 
     def __init__(self, rank: int, size: int, array: np.ndarray, *, chunk_bytes: int):
         self._like = array
-        self._row_bytes = array.itemsize * int(np.prod(array.shape[1:]))
+        self._row_bytes = array.itemsize * math.prod(array.shape[1:])
         # Rows without bytes are counted by one byte each.
         data = array if self._row_bytes else np.zeros(len(array), np.uint8)
         super().__init__(rank, size, data, chunk_bytes=chunk_bytes)

@@ -35,10 +35,7 @@ class DirectAllReduce:
         if not self.missing:
             self._finish()
             return []
-        # A copy, because the sum may be complete here, and written into the buffer, before the last peer has
-        # taken it.
-        snapshot = self._buffer.copy()
-        return [Message(peer, snapshot) for peer in sorted(self.missing)]
+        return [Message(peer, self._buffer, volatile=True) for peer in sorted(self.missing)]
 
     def receive(self, message: Message) -> list[Message]:
         """Keeps the contribution of one peer; adds when all are there."""

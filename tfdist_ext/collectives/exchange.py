@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -51,7 +52,7 @@ class AllGather:
     def receive(self, message: Message) -> list[Message]:
         """Keeps one chunk of the array of one peer."""
         payload = memoryview(message.payload)
-        row_bytes = self._array.dtype.itemsize * int(np.prod(self._array.shape[1:], dtype=np.int64))
+        row_bytes = self._array.dtype.itemsize * math.prod(self._array.shape[1:])
         total_bytes = message.piece * row_bytes
         incoming = self._incoming.get(message.peer)
         if incoming is None and message.peer in self.missing and total_bytes <= MAX_PAYLOAD_BYTES:
@@ -233,7 +234,7 @@ class _Incoming:
     def __init__(self, values: np.ndarray, chunk_bytes: int):
         self.values = values
         self._chunk_bytes = chunk_bytes
-        self._missing = set(range(len(_chunks(values, chunk_bytes))))
+        self._missing = set(range(max(1, -(-values.size // chunk_bytes))))
 
     @property
     def is_complete(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -29,6 +30,7 @@ class Future:
 
     Attributes:
         finished_at: When it was finished, in Unix seconds; 0 before.
+        receive_until: Lets `result` receive in its own thread before it sleeps; see `Mesh.receive_until`.
     """
 
     def __init__(self, describe_timeout: Callable[[float], Exception]):
@@ -42,6 +44,7 @@ class Future:
         self._trackers: Sequence[Tracker] = ()
         self._finished = False
         self.finished_at = 0.0
+        self.receive_until: Callable[[Callable[[], bool], float], None] | None = None
 
     def done(self) -> bool:
         """True if `result` will not wait for another task any more."""
@@ -62,11 +65,14 @@ class Future:
         """
         begin, describe_timeout = time.monotonic(), self._describe_timeout
         if describe_timeout is not None:
-            if not self._unfinished.acquire(
-                timeout=-1 if timeout_seconds is None else max(0.0, timeout_seconds)
-            ):
-                raise describe_timeout(time.monotonic() - begin)
-            self._unfinished.release()
+            seconds = math.inf if timeout_seconds is None else timeout_seconds
+            if self.receive_until is not None and seconds > 0:
+                self.receive_until(self.done, seconds)
+            if not self._finished:
+                remaining = -1 if timeout_seconds is None else max(0.0, begin + seconds - time.monotonic())
+                if not self._unfinished.acquire(timeout=remaining):
+                    raise describe_timeout(time.monotonic() - begin)
+                self._unfinished.release()
         if self._error is not None:
             raise self._error
         # The last pieces this task sends lie in the result, which the caller may overwrite from here on.

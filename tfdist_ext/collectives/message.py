@@ -23,6 +23,8 @@ class Message(NamedTuple):
         piece: Which part of the whole this is.
         borrowed: True if `payload` is memory that the result will live in, so that the operation may not be
             reported as finished before the message has left.
+        volatile: True if `payload` is an array that the next received message may overwrite. It must be copied
+            unless it is sent at once.
     """
 
     peer: int
@@ -30,6 +32,7 @@ class Message(NamedTuple):
     hop: int = 0
     piece: int = 0
     borrowed: bool = False
+    volatile: bool = False
 
 
 class Collective(Protocol):
@@ -74,6 +77,9 @@ class Kind(enum.IntEnum):
     NOTICE = 6
 
 
+_KINDS = {kind.value: kind for kind in Kind}
+
+
 class Body(NamedTuple):
     """The checked head of a message of a stream."""
 
@@ -114,13 +120,13 @@ def unpack_body(body: bytes) -> Body:
     if not _BODY.size <= len(body) <= _BODY.size + _MAX_NAME_BYTES:
         raise ProtocolViolation(f"a body of {len(body)} bytes")
     kind, flag, stream_bytes, hop, sequence, piece = _BODY.unpack_from(body)
-    if not Kind.DATA <= kind <= Kind.NOTICE:
+    if kind not in _KINDS:
         raise ProtocolViolation(f"a body of kind {kind}")
     names = body[_BODY.size :]
     if stream_bytes > len(names):
         raise ProtocolViolation("a body with a truncated stream name")
     try:
         stream, signature = names[:stream_bytes].decode(), names[stream_bytes:].decode()
-        return Body(Kind(kind), hop, sequence, piece, stream, signature, flag)
+        return Body(_KINDS[kind], hop, sequence, piece, stream, signature, flag)
     except UnicodeDecodeError as error:
         raise ProtocolViolation("a body whose names are not UTF-8") from error

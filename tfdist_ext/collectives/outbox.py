@@ -87,7 +87,12 @@ class Outbox:
                 if self._ahead[peer] <= self._budget.limit_bytes // 2:
                     continue
             else:
-                self._held.setdefault(peer, collections.deque()).append(message)
+                kept = (
+                    message._replace(payload=message.payload.copy(), volatile=False)
+                    if message.volatile
+                    else message
+                )
+                self._held.setdefault(peer, collections.deque()).append(kept)
             if peer not in self._asked:
                 self._asked.add(peer)
                 to_ask.append(peer)

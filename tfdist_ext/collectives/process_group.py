@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import secrets
 import time
 import weakref
@@ -22,6 +23,8 @@ from tfdist_ext.transport import MAX_PAYLOAD_BYTES, Identity, Mesh
 from tfdist_ext.transport.alone import Alone
 from tfdist_ext.transport.arrivals import Arrivals
 from tfdist_ext.transport.handshake import check_members
+from tfdist_ext.transport.packets import MAX_PACKET_PAYLOAD_BYTES
+from tfdist_ext.transport.signals import uninterrupted
 
 # What a task keeps that came before it had entered the operation; more is an error of whoever sent it.
 _EARLY_LIMIT_BYTES = 4 << 30
@@ -167,6 +170,7 @@ class ProcessGroup:
             insecure=insecure,
             peer_timeout_seconds=peer_timeout_seconds,
             allocate=lambda num_bytes: received.take(num_bytes, np.dtype("uint8")).data,
+            expects_messages=table.has_pending,
         )
         table.attach(mesh)
         group = cls(mesh, table, identity, options)
@@ -251,7 +255,7 @@ class ProcessGroup:
                 f"Argument `bounds` must divide {_describe(buffer)} among {self.size} tasks; received {bounds}."
             )
         machine = self._algorithms.half(buffer, bounds, gathers=kind == "all_gather")
-        return self._submit(kind, name, "step", _describe(buffer), machine)
+        return self._submit(kind, name, "step", _describe(buffer), machine, buffer.nbytes)
 
     def submit_all_gather(self, array: Any, *, name: str, stream: str = "step") -> Future:
         """Collects the arrays of all tasks.
@@ -269,7 +273,8 @@ class ProcessGroup:
             raise ValueError(
                 f"Argument `array` must have a first dimension and no objects; received {array!r}."
             )
-        details = f"{array.dtype.name}[{','.join(['?', *map(str, array.shape[1:])])}]"
+        _check_size("all_gather", name, array.nbytes)
+        details = f"{_name_of(array.dtype)}[{','.join(['?', *map(str, array.shape[1:])])}]"
         machine = self._algorithms.all_gather(array)
         return self._submit("all_gather", name, stream, details, machine, array.nbytes)
 
@@ -298,13 +303,15 @@ class ProcessGroup:
             found = ", ".join(map(_describe, arrays))
             raise ValueError(f"Argument `arrays` must be {self.size} vectors of one dtype; received {found}.")
         machine = AllToAll(self.rank, arrays, chunk_bytes=self._chunk_bytes)
-        largest = max(array.nbytes for array in arrays)
-        return self._submit("all_to_all", name, stream, arrays[0].dtype.name, machine, largest)
+        sizes = [array.nbytes for array in arrays]
+        _check_size("all_to_all", name, max(sizes))
+        return self._submit("all_to_all", name, stream, _name_of(arrays[0].dtype), machine, sum(sizes))
 
     def submit_all_gather_bytes(
         self, payload: bytes, *, name: str, stream: str = "step", timeout_seconds: float | None = None
     ) -> Future:
         """Collects a byte string of every task; returns the future of their list, by rank."""
+        _check_size("all_gather_bytes", name, len(payload))
         machine = self._algorithms.all_gather_bytes(np.frombuffer(payload, np.uint8))
         return self._submit("all_gather_bytes", name, stream, "", machine, len(payload), timeout_seconds)
 
@@ -330,7 +337,9 @@ class ProcessGroup:
         if array.dtype.hasobject:
             raise ValueError(f"Argument `array` must hold numbers, not objects; received {array.dtype}.")
         machine = Broadcast(self.rank, self.size, array, root=root, chunk_bytes=self._chunk_bytes)
-        return self._submit("broadcast", name, stream, f"{_describe(array)} from {root}", machine)
+        return self._submit(
+            "broadcast", name, stream, f"{_describe(array)} from {root}", machine, array.nbytes
+        )
 
     def broadcast(self, array: Any, *, root: int = 0, name: str, stream: str = "step") -> np.ndarray:
         """Gives the root's array to all tasks; see `submit_broadcast`."""
@@ -394,8 +403,8 @@ class ProcessGroup:
     ) -> Future:
         arithmetic.check_reduction(buffer.dtype, reduction)
         machine = self._algorithms.all_reduce(buffer, reduction)
-        details = f"{buffer.dtype.name}{list(shape)} {reduction}"
-        return self._submit("all_reduce", name, stream, details, machine, 0)
+        details = f"{_name_of(buffer.dtype)}{list(shape)} {reduction}"
+        return self._submit("all_reduce", name, stream, details, machine, buffer.nbytes)
 
     def _submit(
         self,
@@ -404,13 +413,9 @@ class ProcessGroup:
         stream: str,
         details: str,
         machine: Collective,
-        message_bytes: int = 0,
+        num_bytes: int = 0,
         timeout_seconds: float | None = None,
     ) -> Future:
-        if message_bytes > MAX_PAYLOAD_BYTES:
-            raise ValueError(
-                f"{kind} {name!r}: {message_bytes} bytes exceed the limit of {MAX_PAYLOAD_BYTES} bytes."
-            )
         for observer in self.observers:
             observer.submitting(stream)
         operation = Operation(
@@ -425,14 +430,32 @@ class ProcessGroup:
             rank=self.rank,
             outbox=self._table.new_outbox(),
         )
-        if kind == "all_reduce" and stream == flags.STREAM:
-            self.step_flag.carry(operation)
-        table = self._table
-        self._mesh.call(lambda: table.submit(operation))
+        uninterrupted(self._enter, operation, num_bytes)
         for observer in self.observers:
             observer.submitted(stream)
         return operation.future
 
+    def _enter(self, operation: Operation, num_bytes: int) -> None:
+        if operation.kind == "all_reduce" and operation.stream == flags.STREAM:
+            self.step_flag.carry(operation)
+        submit = functools.partial(self._table.submit, operation)
+        if num_bytes <= MAX_PACKET_PAYLOAD_BYTES:
+            operation.future.receive_until = self._mesh.receive_until
+            self._mesh.call_now(submit)
+        else:  # The caller can compute while the engine thread adds what has already arrived.
+            self._mesh.call(submit)
+
+
+def _check_size(kind: str, name: str, num_bytes: int) -> None:
+    if num_bytes > MAX_PAYLOAD_BYTES:
+        raise ValueError(f"{kind} {name!r}: {num_bytes} bytes exceed the limit of {MAX_PAYLOAD_BYTES} bytes.")
+
+
+@functools.lru_cache
+def _name_of(dtype: np.dtype) -> str:
+    """Returns `dtype.name`, which NumPy computes in Python on each access."""
+    return dtype.name
+
 
 def _describe(array: np.ndarray) -> str:
-    return f"{array.dtype.name}{list(array.shape)}"
+    return f"{_name_of(array.dtype)}{list(array.shape)}"

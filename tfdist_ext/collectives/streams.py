@@ -1,12 +1,13 @@
 """Which operation here is which operation there?
 
 Operations of one stream are matched by counting them: the k-th of a stream on one task belongs to the k-th of
-that stream on the others. Different streams know nothing of each other. Everything in this file happens in
-the engine thread of the transport.
+that stream on the others. Different streams know nothing of each other. Everything in this file happens under
+the lock of the transport's engine.
 """
 
 from __future__ import annotations
 
+import operator
 import time
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -18,10 +19,11 @@ from tfdist_ext.collectives.operation import Operation
 from tfdist_ext.collectives.outbox import Budget, Outbox
 from tfdist_ext.collectives.stream import Failure, Stream
 from tfdist_ext.transport import ProtocolViolation, framing
+from tfdist_ext.transport.engine import TICK_SECONDS
 
 _ASK_AFTER_SECONDS = 1.0
-_TICK_SECONDS = 0.1
 _REASON_LENGTH = 2000
+_PENDING = operator.attrgetter("pending")
 _STREAM_ERRORS = {
     error.__name__: error
     for error in (errors.SignatureMismatchError, errors.CollectiveTimeoutError, errors.CollectiveError)
@@ -45,6 +47,7 @@ class StreamTable:
         self._task_names = task_names
         self._early_limit_bytes = early_limit_bytes
         self._early_bytes = 0
+        self._has_submitted = False
         self._budget = Budget(ahead_limit_bytes)
         self._mesh: Any = None
         self._streams: dict[str, Stream] = {}
@@ -65,6 +68,10 @@ class StreamTable:
         """The streams in which a peer has been waiting for this task to enter an operation. Any thread."""
         return [name for name, stream in list(self._streams.items()) if stream.askers]
 
+    def has_pending(self) -> bool:
+        """Returns whether any operation is unfinished."""
+        return any(map(_PENDING, self._streams.values()))
+
     def attach(self, mesh: Any) -> None:
         """Tells where to send; before the first operation."""
         self._mesh = mesh
@@ -81,7 +88,8 @@ class StreamTable:
             self._record(error)
             operation.future.set_error(error)
             return
-        stream = self._streams.setdefault(operation.stream, Stream())
+        self._has_submitted = True
+        stream = self._streams.get(operation.stream) or self._streams.setdefault(operation.stream, Stream())
         sequence = stream.next_sequence
         stream.next_sequence += 1
         stream.pending[sequence] = operation
@@ -104,7 +112,11 @@ class StreamTable:
         body = pack_body(Kind.NOTICE, 0, 0, 0, pack_names("", key))
         for rank in range(len(self._task_names)):
             if rank != self._rank and self._closed is None:
-                self._mesh.send(rank, body, memoryview(payload))
+                # It takes the route of small collectives, so that later ones do not overtake it.
+                if self._mesh.send_now(rank, body, memoryview(payload)):
+                    self._mesh.wake(rank)
+                else:
+                    self._mesh.send(rank, body, memoryview(payload))
 
     def abandon_all(self, prefix: str, reason: str) -> None:
         """Takes no more part in the streams whose names begin with `prefix`."""
@@ -152,7 +164,7 @@ class StreamTable:
         if kind is Kind.NOTICE:
             self.notices[signature] = bytes(payload)
             return
-        stream = self._streams.setdefault(name, Stream())
+        stream = self._streams.get(name) or self._streams.setdefault(name, Stream())
         if stream.failure is not None:
             return
         if kind is Kind.DATA:
@@ -203,7 +215,8 @@ class StreamTable:
 
     def tick(self) -> float:
         """Looks for operations that take long."""
-        is_waiting = False
+        # Frequent ticks spare the next submission from waking the engine thread.
+        is_waiting, self._has_submitted = self._has_submitted, False
         for stream in self._streams.values():
             for sequence, operation in list(stream.pending.items()):
                 is_waiting = True
@@ -215,7 +228,7 @@ class StreamTable:
                     for rank in operation.ranks_to_ask():
                         self._mesh.send(rank, pack_body(Kind.ASK, 0, sequence, 0, operation.names))
         self._send_for_relief()
-        return _TICK_SECONDS if is_waiting else 1.0
+        return TICK_SECONDS if is_waiting else 1.0
 
     def closed(self, error: Exception | None) -> None:
         """Fails what is pending, because nothing can be sent any more."""
@@ -233,8 +246,8 @@ class StreamTable:
 
     def _note_joined(self, stream: Stream, sequence: int, peer: int) -> None:
         operation = stream.pending[sequence]
-        if peer not in operation.outbox.joined:
-            self._send(operation, sequence, operation.outbox.peer_joined(peer))
+        if held := operation.outbox.peer_joined(peer):
+            self._send(operation, sequence, held)
 
     def _send_for_relief(self) -> None:
         """Sends what was held back from peers that have caught up, those operations first that came first."""
@@ -246,11 +259,13 @@ class StreamTable:
                     self._finish_if_done(stream, sequence)
 
     def _send(self, operation: Operation, sequence: int, messages: Iterable[Message]) -> None:
-        for peer, payload, hop, piece, borrowed in messages:
+        for peer, payload, hop, piece, borrowed, volatile in messages:
             body = pack_body(Kind.DATA, hop, sequence, piece, operation.names, operation.flag)
             # bfloat16 arrays have no buffer protocol; bytes always do.
-            data = payload if isinstance(payload, memoryview) else payload.view("uint8")
-            tracker = self._mesh.send(peer, body, data, track=borrowed)
+            data: Any = payload if isinstance(payload, memoryview) else payload.view("uint8")
+            if self._mesh.send_now(peer, body, data):
+                continue
+            tracker = self._mesh.send(peer, body, data.copy() if volatile else data, track=borrowed)
             if tracker is not None and borrowed:
                 operation.trackers.append(tracker)
 
@@ -271,7 +286,8 @@ class StreamTable:
             self._fail_stream(stream, operation.stream, failure)
             return
         self._note_joined(stream, sequence, message.peer)
-        self._post(operation, sequence, replies)
+        if replies:
+            self._post(operation, sequence, replies)
 
     def _finish_if_done(self, stream: Stream, sequence: int) -> None:
         operation = stream.pending.get(sequence)

@@ -54,11 +54,11 @@ class Subgroup(ProcessGroup):
         stream: str,
         details: str,
         machine: Collective,
-        message_bytes: int = 0,
+        num_bytes: int = 0,
         timeout_seconds: float | None = None,
     ) -> Future:
         stream, machine = stream + self._suffix, _Renumbered(machine, self._ranks)
-        return self._parent._submit(kind, name, stream, details, machine, message_bytes, timeout_seconds)
+        return self._parent._submit(kind, name, stream, details, machine, num_bytes, timeout_seconds)
 
 
 class _Renumbered:

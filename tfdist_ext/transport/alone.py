@@ -23,6 +23,11 @@ class Alone:
         with self._lock:
             function()
 
+    call_now = call
+
+    def receive_until(self, is_done: Callable[[], bool], timeout_seconds: float) -> None:
+        """Does nothing, since every operation finishes when it is submitted."""
+
     def close(self) -> None:
         """See `Mesh`."""
         self.call(lambda: self._handler.closed(None))

@@ -32,7 +32,7 @@ class LinkTimes:
 
 
 class Arrivals:
-    """Counts and times what comes. Written by the engine thread; others may look.
+    """Counts and times what comes. Written under the engine's lock; others may look.
 
     Args:
         ranks: The other tasks.

@@ -49,12 +49,17 @@ class BulkLinks:
         listener.bind(self.announcement["endpoint"])
         return listener
 
+    def is_on_this_host(self, announcement: Any) -> bool:
+        """Returns whether a peer can share Unix sockets with this task."""
+        host = self.announcement.get("host")
+        return host is not None and isinstance(announcement, dict) and announcement.get("host") == host
+
     def open(self, rank: int, announcement: Any) -> None:
         """Opens the way to a peer if it is on this host, unless it is open. Call it only while the peer lives."""
-        if rank in self.links or not isinstance(announcement, dict) or not self.announcement:
+        if rank in self.links or not self.is_on_this_host(announcement):
             return
         endpoint = str(announcement.get("endpoint"))
-        if announcement.get("host") == self.announcement["host"] and endpoint.startswith(_PREFIX):
+        if endpoint.startswith(_PREFIX):
             self.links[rank] = BulkLink(self._context, endpoint)
 
     def num_sent(self, rank: int) -> int:

@@ -29,7 +29,7 @@ def eligible_peers(addresses: Sequence[Address], rank: int) -> dict[int, Address
 
 
 class EncryptedLinks:
-    """The AES-GCM connections of one task. Methods and callbacks run in the engine thread.
+    """The AES-GCM connections of one task. Methods and callbacks run under the engine's lock.
 
     Args:
         peers: Addresses of the eligible peers by rank; empty without a cluster secret.
@@ -71,12 +71,8 @@ class EncryptedLinks:
         """Returns the connection to a peer if it is ready. The first call starts to set it up."""
         if rank in self._peers and rank not in self._offered:
             self._offered.add(rank)
-            try:
-                self._senders[rank] = Sender(self._host, self._in_engine(rank, self._on_failure))
-            except OSError as error:
-                log_fallback(error)
-            else:
-                self._send_control([(rank, Kind.OFFER_CONNECTION, self._senders[rank].offer)])
+            # The sender's thread must not inherit the CPU affinity or the namespaces of a caller.
+            self._in_engine(rank, self._offer)()
         return self.links.get(rank)
 
     def receive_offer(self, rank: int, offer: Mapping[str, Any]) -> None:
@@ -116,6 +112,14 @@ class EncryptedLinks:
         deadline = time.monotonic() + _JOIN_SECONDS
         for end in (*self._senders.values(), *self._receivers.values()):
             end.join(max(0.0, deadline - time.monotonic()))
+
+    def _offer(self, rank: int) -> None:
+        try:
+            self._senders[rank] = Sender(self._host, self._in_engine(rank, self._on_failure))
+        except OSError as error:
+            log_fallback(error)
+        else:
+            self._send_control([(rank, Kind.OFFER_CONNECTION, self._senders[rank].offer)])
 
     def _accept(self, rank: int) -> None:
         self._send_control([(rank, Kind.ACCEPT_CONNECTION, {})])

@@ -1,18 +1,30 @@
-"""Which thread touches the sockets? One engine thread a group, and nobody else.
+"""Runs the callbacks of a group's sockets, one at a time.
 
-ZeroMQ sockets are not thread safe. Other threads hand functions to the engine with `call`, which never
-blocks.
+One lock guards the sockets and the state above them. The engine thread holds it except while it polls, and only
+that thread touches the sockets given to `watch`. Waking it costs more than a short message, so a caller may take
+the lock to send (`call_now`) and to read the inbox (`receive_until`).
 """
 
 from __future__ import annotations
 
 import collections
+import os
 import socket
 import threading
+import time
 from collections.abc import Callable
+from typing import Any
 
 import zmq
 from absl import logging
+
+from tfdist_ext.transport.inbox import Inbox
+from tfdist_ext.transport.signals import uninterrupted
+
+# A tick follows the work of a caller within this time.
+TICK_SECONDS = 0.1
+# Bounds the delay of signal handlers. After a longer wait, a hand-over between threads is negligible.
+_RECEIVE_SECONDS = 0.05
 
 
 class Engine:
@@ -39,6 +51,14 @@ class Engine:
         self._calls: collections.deque[Callable[[], None]] = collections.deque()
         self._callbacks: dict[object, Callable[[], None]] = {}
         self._poller = zmq.Poller()
+        self._lock = threading.Lock()
+        self._process = os.getpid()
+        # The caller that is running callbacks, and the condition of the caller that polls the inbox.
+        self._caller: int | None = None
+        self._awaited: Callable[[], bool] | None = None
+        self._inbox: Inbox | None = None
+        self._expects_messages: Callable[[], bool] = bool
+        self._delay = 0.0
         self._stopping = False
         self._finished = False
         self._waking = False
@@ -59,17 +79,27 @@ class Engine:
         self._poller.register(source, zmq.POLLIN)
         self._callbacks[source] = callback
 
+    def share(self, inbox: Inbox, expects_messages: Callable[[], bool]) -> None:
+        """Lets callers read `inbox`. It wakes the engine thread only if a message is expected and none of them does."""
+        self._inbox, self._expects_messages = inbox, expects_messages
+        self.watch(inbox.fileno(), inbox.drain)
+
     def call(self, function: Callable[[], None]) -> None:
         """Has `function` run in the engine thread, in the order of the calls. Any thread; never blocks."""
         self._calls.append(function)
         if self._finished:
             self._run_calls()  # Sockets are closed; what is called now can only find that out.
-        elif not self._waking:
-            self._waking = True
-            try:
-                self._wake_writer.send(b"\0")
-            except OSError:  # Full, so that the engine is waking already; or closed, so that nobody listens.
-                pass
+        else:
+            self._wake()
+
+    def call_now(self, function: Callable[[], None]) -> None:
+        """Like `call`, but runs a short function in this thread if the engine is idle."""
+        uninterrupted(self._call_now, function)
+
+    def receive_until(self, is_done: Callable[[], bool], timeout_seconds: float) -> None:
+        """Reads the inbox in this thread until `is_done()`. If it returns earlier, another thread continues."""
+        if self._inbox is not None and self._awaited is None and os.getpid() == self._process:
+            uninterrupted(self._receive_until, self._inbox, is_done, min(timeout_seconds, _RECEIVE_SECONDS))
 
     def stop(self) -> None:
         """Ends the loop after the current round. In the engine thread."""
@@ -77,9 +107,73 @@ class Engine:
 
     def join(self, timeout_seconds: float) -> bool:
         """Waits for the end of the thread; returns whether it has ended."""
-        if self._thread.is_alive():
+        # A finalizer can get here while its thread holds the lock.
+        if self._thread.is_alive() and self._caller != threading.get_ident():
             self._thread.join(timeout_seconds)
         return not self._thread.is_alive()
+
+    def _call_now(self, function: Callable[[], None]) -> None:
+        if self._calls or os.getpid() != self._process or not self._lock.acquire(False):
+            self.call(function)
+            return
+        try:
+            self._run_as_caller(function)
+            if self._inbox is not None and not self._stopping:
+                self._run_as_caller(self._inbox.read)
+            self._assign_inbox()
+        finally:
+            self._lock.release()
+        if self._delay > TICK_SECONDS:
+            self._wake()
+
+    def _receive_until(self, inbox: Inbox, is_done: Callable[[], bool], seconds: float) -> None:
+        deadline, is_reader = time.monotonic() + seconds, False
+        try:
+            while self._lock.acquire(True, seconds):
+                try:
+                    if self._stopping or (self._awaited is not None and not is_reader):
+                        return
+                    if is_reader:
+                        self._run_as_caller(inbox.read)
+                    seconds = deadline - time.monotonic()
+                    is_reader = seconds > 0 and not is_done()
+                    self._awaited = is_done if is_reader else None
+                    self._assign_inbox()
+                finally:
+                    self._lock.release()
+                if not is_reader:
+                    return
+                inbox.poll(seconds)
+        finally:
+            if is_reader:
+                self._awaited = None
+                self._wake()
+
+    def _run_as_caller(self, function: Callable[[], Any]) -> None:
+        self._caller = threading.get_ident()
+        try:
+            self._guard(function)
+        except BaseException as error:  # Injected, for example by a debugger. The state may be half changed.
+            self._on_crash(RuntimeError(f"Communication was interrupted by {error!r}."))
+            raise
+        finally:
+            self._caller = None
+
+    def _assign_inbox(self) -> None:
+        """Ensures that a thread reads expected messages, and wakes a caller that is done. Precedes each unlock."""
+        if self._inbox is not None and not self._stopping:
+            awaited = self._awaited
+            self._inbox.set_wakes_engine(awaited is None and self._expects_messages())
+            if awaited is not None and awaited():
+                self._inbox.interrupt()
+
+    def _wake(self) -> None:
+        if not self._waking:
+            self._waking = True
+            try:
+                self._wake_writer.send(b"\0")
+            except OSError:  # Full, so that the engine is waking already; or closed, so that nobody listens.
+                pass
 
     def _drain_wake_ups(self) -> None:
         try:
@@ -88,19 +182,24 @@ class Engine:
             pass
 
     def _run(self) -> None:
-        while not self._stopping:
-            self._waking = (
-                False  # Before looking at the calls: one appended from here on sends its own wake-up.
-            )
+        with self._lock:
+            while not self._stopping:
+                # Before looking at the calls: one appended from here on sends its own wake-up.
+                self._waking = False
+                self._run_calls()
+                delay = self._guard(self._tick)
+                self._delay = 0.0 if self._stopping else TICK_SECONDS if delay is None else delay
+                self._assign_inbox()
+                self._lock.release()
+                try:
+                    ready = self._poller.poll(round(1000 * self._delay))
+                finally:
+                    self._lock.acquire()
+                for source, _ in ready:
+                    self._guard(self._callbacks[source])
+            self._guard(self._on_stop)
+            self._finished = True
             self._run_calls()
-            delay = self._guard(self._tick)
-            if self._stopping:
-                delay = 0.0
-            for source, _ in self._poller.poll(round(1000 * (0.1 if delay is None else delay))):
-                self._guard(self._callbacks[source])
-        self._guard(self._on_stop)
-        self._finished = True
-        self._run_calls()
         self._wake_reader.close()
         self._wake_writer.close()
 

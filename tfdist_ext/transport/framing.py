@@ -49,6 +49,7 @@ class Kind(enum.IntEnum):
     ROSTER = 10
     ANNOUNCE = 11
     NEWS = 12
+    # Carries only the time. Like any message, it makes the receiver read its packets.
     PROBE = 13
 
 

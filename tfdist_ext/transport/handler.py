@@ -10,7 +10,7 @@ from tfdist_ext import deprecated
 
 @deprecated.with_aliases
 class Handler(Protocol):
-    """What a mesh calls, always in its engine thread."""
+    """What a mesh calls, always under its engine's lock."""
 
     def receive(self, source: int, body: bytes, payload: memoryview) -> None:
         """A message came. `payload` stays valid for as long as it is referenced."""

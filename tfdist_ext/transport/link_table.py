@@ -19,7 +19,7 @@ _DEFAULT_SOCKETS = 1023
 
 
 class LinkTable:
-    """Owns the ZeroMQ context of a task. Used before the engine starts, and then only in its thread.
+    """Owns the ZeroMQ context of a task. Used before the engine starts, and then only under its lock.
 
     Args:
         engine: Runs the callbacks.

@@ -6,7 +6,7 @@ import dataclasses
 import enum
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from absl import logging
@@ -48,6 +48,8 @@ class Mesh:
         insecure: Allows links beyond this machine without a secret.
         peer_timeout_seconds: Silence after which a peer counts as lost; a closed connection counts at once.
         allocate: Provides the memory of decrypted payloads; called from several threads.
+        expects_messages: Returns whether the handler needs messages of `send_now` at once. Otherwise they may wait
+            until the next tick.
 
     Attributes:
         arrivals: What has come from the others.
@@ -67,6 +69,7 @@ class Mesh:
         insecure: bool = False,
         peer_timeout_seconds: float = 5.0,
         allocate: records.Allocator = records.allocate_new,
+        expects_messages: Callable[[], bool] = lambda: True,
     ):
         self._addresses = [Address.parse(address) for address in addresses]
         self._rank = identity.rank
@@ -106,7 +109,10 @@ class Mesh:
             peer_timeout_seconds=peer_timeout_seconds,
             allocate=allocate,
         )
-        identity = dataclasses.replace(identity, bulk=self._routes.bulk.announcement)
+        self._receives_packets = False
+        if self._routes.packets is not None:
+            self._engine.share(self._routes.packets.inbox, expects_messages)
+        identity = dataclasses.replace(identity, bulk=self._routes.announcement)
         self._formation = Formation(identity, self._addresses, self._routes)
         self._handshake, self._formed = self._formation.handshake, self._formation.is_over
         self._engine.start()
@@ -130,18 +136,35 @@ class Mesh:
         """Has `function` run in the engine thread; never blocks."""
         self._engine.call(function)
 
+    def call_now(self, function: Callable[[], None]) -> None:
+        """Like `call`, but runs a short function in this thread if the engine is idle."""
+        self._engine.call_now(function)
+
+    def receive_until(self, is_done: Callable[[], bool], timeout_seconds: float) -> None:
+        """Receives from peers on this host in this thread, until `is_done()` at the latest."""
+        if self._receives_packets:
+            self._engine.receive_until(is_done, timeout_seconds)
+
     def close(self, linger_seconds: float = 5.0) -> None:
         """Announces its end and waits until every peer has taken what was sent to it, for a bounded time."""
         self._engine.call(lambda: self._begin_close(linger_seconds))
         self._engine.join(max(linger_seconds, _BULK_LINGER_SECONDS) + 5.0)
 
-    # Engine thread only.
+    # Under the engine's lock only.
 
     def send(self, rank: int, body: bytes, payload=EMPTY, *, track: bool = False) -> Tracker | None:
         """Queues a message for a peer, or drops it if the peer is gone; see `Link.send`."""
         if self._states[rank] is not _State.ALIVE:
             return None
         return self._routes.send(rank, Kind.DATA, body, payload, track)
+
+    def send_now(self, rank: int, body: bytes, payload: Any) -> bool:
+        """Copies a short message to a peer on this host, ahead of queued ones. Returns False if it needs `send`."""
+        return self._states[rank] is _State.ALIVE and self._routes.send_packet(rank, body, payload)
+
+    def wake(self, rank: int) -> None:
+        """Makes a peer read the messages of `send_now`, even if it expects none."""
+        self._routes.send(rank, Kind.PROBE)
 
     def announce(self, body: bytes, payload: memoryview = EMPTY) -> None:
         """Sends a short message to all peers. In a large group it may overtake other messages, or be overtaken.
@@ -167,6 +190,23 @@ class Mesh:
 
     def _bulk_of(self, rank: int) -> Any:
         return self._handshake.bulk(rank)
+
+    def _incarnation_of(self, rank: int) -> int | None:
+        return self._handshake.incarnation(rank)
+
+    def _on_packet(self, source: int, sequence: int, body: bytes, payload: memoryview) -> None:
+        if self._states[source] is _State.LOST:
+            return
+        self._handler.receive(source, body, payload)
+        if not sequence:
+            self._receives_packets = True
+            # Both tasks read one clock, and a packet arrives as it is sent, however late it is read.
+            self.arrivals.came(source, 0, 0.0, 0.0)
+        if self._is_large and not sequence % _MESSAGES_PER_PROBE:
+            self._routes.send(source, Kind.PROBE)
+
+    def _on_packet_failure(self, rank: int, error: Exception) -> None:
+        self._lose(rank, f"its connection delivered {error}", tells_peer=True)
 
     def _on_new_link(self, rank: int) -> None:
         if self._own_last_words is not None:
@@ -364,11 +404,15 @@ class Mesh:
         if not self._formed.is_set():
             if not self._formation.advance(now):
                 return 0.1
+            if self._routes.packets is not None and self._formation.error is None:
+                self._routes.packets.start()
+                self._routes.drain_packets()
             held, self._held = self._held, []
             for frames, is_bulk in held:
                 self._on_frames(frames, is_bulk)
         while self._offers:
             self._routes.encrypted.receive_offer(*self._offers.popitem())
+        self._routes.drain_packets()
         self._check_deadlines(now)
         return min(self._handler.tick(), self._send_news(now))
 

@@ -12,9 +12,9 @@ from tfdist_ext.transport import topology
 
 # A connection in each direction, and the descriptors that ZeroMQ uses for a socket and its monitor.
 _PER_PEER = 5
-# With the second connection for large messages.
-_PER_BUSY_PEER = 8
-_RESERVE = 32
+# With the connections for large messages and for packets.
+_PER_BUSY_PEER = 10
+_RESERVE = 40
 
 
 def reserve(task_name: str, rank: int, size: int) -> None:

@@ -26,19 +26,26 @@ from tfdist_ext.transport.links import (
     listening_host,
     receive,
 )
+from tfdist_ext.transport.packets import MAX_PACKET_PAYLOAD_BYTES, PacketLink, Packets
 
 EMPTY = memoryview(b"")
 _MESSAGES_PER_ROUND = 64
 
 
 class Callbacks(Protocol):
-    """What `Routes` calls, always in the engine thread."""
+    """What `Routes` calls, always under the engine's lock."""
 
     def _on_frames(self, frames: Sequence[memoryview], is_bulk: bool) -> None: ...
 
     def _on_decrypted(self, rank: int, head: memoryview, payload: memoryview) -> None: ...
 
     def _on_encrypted_failure(self, rank: int, error: Exception) -> None: ...
+
+    def _on_packet(self, source: int, sequence: int, body: bytes, payload: memoryview) -> None: ...
+
+    def _on_packet_failure(self, rank: int, error: Exception) -> None: ...
+
+    def _incarnation_of(self, rank: int) -> int | None: ...
 
     def _on_link_event(self, rank: int, event: LinkEvent) -> None: ...
 
@@ -53,6 +60,8 @@ class Routes:
     Attributes:
         links: The ZeroMQ links, which carry small messages and heartbeats.
         bulk: The Unix sockets for large messages within this host.
+        packets: Receives short messages within this host; None where there are no Unix sockets.
+        announcement: What peers on this host need to use `bulk` and `packets`.
         encrypted: The connections for large messages to other hosts.
         connecting_since: By rank, when each link that was opened on demand and is not up yet was opened.
     """
@@ -73,6 +82,9 @@ class Routes:
         self._closed: set[int] = set()
         self.connecting_since: dict[int, float] = {}
         self.bulk = BulkLinks()
+        self.announcement = dict(self.bulk.announcement)
+        self.packets: Packets | None = None
+        self._packet_links: dict[int, PacketLink | None] = {}
         self.links = LinkTable(
             engine,
             addresses,
@@ -86,6 +98,15 @@ class Routes:
             self.bulk_listener = self.bulk.listen(self.links.context)
             for peer in topology.first_peers(rank, len(addresses)):
                 self.links.open(peer)
+            if self.bulk_listener is not None:
+                self.packets = Packets(
+                    identity,
+                    allocate=allocate,
+                    incarnation_of=callbacks._incarnation_of,
+                    on_message=callbacks._on_packet,
+                    on_failure=callbacks._on_packet_failure,
+                )
+                self.announcement |= self.packets.announcement
         except BaseException:
             self.links.close_all(linger_seconds=0)
             raise
@@ -123,6 +144,14 @@ class Routes:
         head = framing.pack_head(kind, self._identity.rank, self._identity.incarnation, link.num_sent, body)
         return link.send(head, payload, track=track)
 
+    def send_packet(self, rank: int, body: bytes, payload: Any) -> bool:
+        """See `Mesh.send_now`."""
+        if rank not in self._packet_links and self.packets is not None and rank in self.links.up:
+            peer = self._callbacks._bulk_of(rank)
+            self._packet_links[rank] = self.packets.connect(peer) if self.bulk.is_on_this_host(peer) else None
+        link = self._packet_links.get(rank)
+        return link is not None and payload.nbytes <= MAX_PACKET_PAYLOAD_BYTES and link.send(body, payload)
+
     def send_fields(self, messages: Outgoing) -> None:
         """Queues messages with a JSON payload."""
         for rank, kind, fields in messages:
@@ -136,8 +165,14 @@ class Routes:
 
     def drain(self) -> None:
         """Receives everything that is waiting."""
+        self.drain_packets()
         for listener in self._listeners:
             self._receive(listener, limit=1 << 30)
+
+    def drain_packets(self) -> None:
+        """Receives all packets that peers have sent so far."""
+        if self.packets is not None:
+            self.packets.inbox.drain()
 
     def close(self, rank: int, linger_seconds: float = 0.0) -> None:
         """Closes the connections to a peer permanently."""
@@ -145,17 +180,25 @@ class Routes:
         self.connecting_since.pop(rank, None)
         self.links.close(rank, linger_seconds)
         self.bulk.close(rank)
+        if link := self._packet_links.pop(rank, None):
+            link.close()
         self.encrypted.close(rank)
 
     def close_all(self, linger_seconds: float) -> None:
         """Closes all sockets."""
         self._closed.update(range(len(self._identity.task_names)))
+        for link in filter(None, self._packet_links.values()):
+            link.close()
+        if self.packets is not None:
+            self.packets.close()
         self.bulk.close_all(linger_seconds)
         self.links.close_all(linger_seconds)
         self.encrypted.close_all()
 
     def _receive(self, listener: zmq.Socket, limit: int) -> None:
         for frames in receive(listener, limit):
+            # The notice of a failure or a departure must not overtake the data before it.
+            self.drain_packets()
             self._callbacks._on_frames(frames, listener is self.bulk_listener)
 
     def _watch(self, rank: int, event: LinkEvent) -> None:

@@ -247,7 +247,7 @@ def test_g9_large_messages_between_processes_of_a_host_are_not_encrypted(monkeyp
     monkeypatch.setattr(
         BulkLink, "send", lambda self, head, p, **k: sent.append(p.nbytes) or original(self, head, p, **k)
     )
-    with connected(2, secret="correct horse battery", ring_chunk_bytes=1 << 17) as groups:
+    with connected(2, secret="correct horse battery") as groups:
         for result in each(groups, lambda group: group.all_reduce(np.full(400_000, 1.0), name="sum")):
             np.testing.assert_array_equal(result, np.full(400_000, 2.0))
         for group in groups:
