@@ -63,11 +63,16 @@ def table(model: str, rounds: Mapping[str, Sequence[Mapping[str, float]]]) -> st
         text = f"{seconds * 1e3:.1f} ms" if call == "step" else f"{seconds:.2f} s"
         return f"{text} ({seconds / plain[call]:.2f})" if plain and run != "keras" else text
 
-    rows = [[model.upper(), *calls], *([LABELS[run], *(cell(run, call) for call in calls)] for run in medians)]
+    rows = [
+        [model.upper(), *calls],
+        *([LABELS[run], *(cell(run, call) for call in calls)] for run in medians),
+    ]
     lines = [f"| {' | '.join(row)} |" for row in rows]
     lines.insert(1, "|---" * len(rows[0]) + "|")
     if "workers" in medians and "ddp" in medians:
-        lines.append(f"\nThe workers' step takes {medians['workers']['step'] / medians['ddp']['step']:.2f} times DDP's.")
+        lines.append(
+            f"\nThe workers' step takes {medians['workers']['step'] / medians['ddp']['step']:.2f} times DDP's."
+        )
     return "\n".join(lines)
 
 
@@ -75,13 +80,17 @@ def main() -> None:
     """Prints a table for each model."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--models", nargs="+", choices=STEPS_PER_EPOCH, default=list(STEPS_PER_EPOCH))
-    parser.add_argument("--runs", nargs="+", choices=LABELS, help="default: all, but ddp only with --torch-python")
+    parser.add_argument(
+        "--runs", nargs="+", choices=LABELS, help="default: all, but ddp only with --torch-python"
+    )
     parser.add_argument("--torch-python", help="a Python interpreter that has PyTorch")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--scale", type=int, default=1, help="multiplies the number of examples")
     options = parser.parse_args()
     runs = options.runs or [run for run in LABELS if run != "ddp" or options.torch_python]
-    torch_python = os.path.abspath(shutil.which(options.torch_python or sys.executable) or options.torch_python)
+    torch_python = os.path.abspath(
+        shutil.which(options.torch_python or sys.executable) or options.torch_python
+    )
     for model in options.models:
         rounds: dict[str, list[dict[str, float]]] = {run: [] for run in runs}
         for _, run in itertools.product(range(options.rounds), runs):

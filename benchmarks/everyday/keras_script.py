@@ -39,7 +39,9 @@ def main(name: str, batch_size: int, num_steps: int) -> None:
     y = random.integers(10, size=len(x))
     pipeline = tf.data.Dataset.from_tensor_slices((x, y)).map(lambda x, y: (x - 0.5, y)).batch(32)
     ticks = [time.perf_counter()]
-    timer = keras.callbacks.LambdaCallback(on_train_batch_end=lambda *_, **__: ticks.append(time.perf_counter()))
+    timer = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda *_, **__: ticks.append(time.perf_counter())
+    )
     model.fit(x, y, batch_size, epochs=2, callbacks=[timer])
     times = {"first step": ticks[1] - ticks[0], "step": float(np.median(np.diff(ticks[1:])))}
     calls = {

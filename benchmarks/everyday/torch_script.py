@@ -19,7 +19,14 @@ def train(rank: int, folder: str, name: str, batch_size: int, num_steps: int) ->
     if name == "mlp":
         layers = [nn.Flatten(), nn.Linear(784, 128), nn.ReLU(), nn.Dropout(0.2), nn.Linear(128, 10)]
     else:
-        layers = [nn.Conv2d(1, 32, 3), nn.ReLU(), nn.MaxPool2d(2), nn.Conv2d(32, 64, 3), nn.ReLU(), nn.MaxPool2d(2)]
+        layers = [
+            nn.Conv2d(1, 32, 3),
+            nn.ReLU(),
+            nn.MaxPool2d(2),
+            nn.Conv2d(32, 64, 3),
+            nn.ReLU(),
+            nn.MaxPool2d(2),
+        ]
         layers += [nn.Flatten(), nn.Dropout(0.5), nn.Linear(1600, 10)]
     model = nn.parallel.DistributedDataParallel(nn.Sequential(*layers))
     optimizer, count, times = torch.optim.Adam(model.parameters()), batch_size * num_steps, []

@@ -13,6 +13,8 @@ from tfdist_ext.daemon_threads import DaemonThread
 
 # What a pipeline itself needs in order to end, its last element included: the next pass may share its Python objects.
 _SECONDS = 0.5
+# Without such objects, the wait only lets the pipeline free its buffers.
+_BRIEF_SECONDS = 0.02
 
 
 class HeldIterator:
@@ -21,11 +23,13 @@ class HeldIterator:
     Attributes:
         iterator: The iterator; None once it is being closed.
         is_closed: Whether nothing of it runs any more.
+        shares_state: Whether its last elements can affect another pass.
     """
 
     def __init__(self, iterator):
         self.iterator = iterator
         self.is_closed = False
+        self.shares_state = True
 
     def close_with(self, owner) -> None:
         """Closes it once `owner` is garbage, who must not hold the iterator itself."""
@@ -41,7 +45,7 @@ class HeldIterator:
             self._close()
         else:
             thread.abandon()
-            thread.join(_SECONDS)
+            thread.join(_SECONDS if self.shares_state else _BRIEF_SECONDS)
 
     def _close(self) -> None:
         self.iterator = None  # It is destroyed here, before the next line.

@@ -11,6 +11,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.contracts import position_of
 from tfdist_ext.data import fingerprints
 
 _HASHED_BYTES = 4 << 20
@@ -84,13 +85,13 @@ class ArrayBatches:
 
 def sliced_by(dataset: object) -> tuple[Any, int] | None:
     """Returns the tensors and the batch size of a dataset that only batches `from_tensor_slices`, else None."""
-    nodes = compat.dataset_nodes(dataset) if isinstance(dataset, tf.data.Dataset) else ()
+    nodes = list(compat.dataset_nodes(dataset)) if isinstance(dataset, tf.data.Dataset) else []
     stages = [one for one in nodes if compat.dataset_type_name(one) != "_PrefetchDataset"]
     if list(map(compat.dataset_type_name, stages)) != ["_BatchDataset", "_TensorSliceDataset"]:
         return None
     batch, source = stages
     is_dense = all(isinstance(spec, tf.TensorSpec) for spec in tf.nest.flatten(source.element_spec))
-    if not is_dense or compat.drops_remainder(batch):
+    if not is_dense or compat.drops_remainder(batch) or any(map(position_of, nodes)):
         return None
     tensors = tf.nest.pack_sequence_as(source.element_spec, compat.source_tensors(source))
     return tensors, compat.dataset_settings(batch)["batch_size"]

@@ -7,6 +7,7 @@ that has run out goes on with empty sub-batches until the last one ends.
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Mapping
 from typing import Any
@@ -14,9 +15,9 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.contracts import BatchedDataset
+from tfdist_ext.contracts import BatchedDataset, position_of
 from tfdist_ext.data import batches, dataset_graphs
-from tfdist_ext.data.preprocessing import skipping
+from tfdist_ext.data.preprocessing import costs, skipping
 from tfdist_ext.data.replicas import early_split, local_passes, sharding_policy
 from tfdist_ext.data.replicas.device_prefetch import open_iterator
 from tfdist_ext.data.replicas.distributed_iterator import DistributedIterator
@@ -27,6 +28,34 @@ from tfdist_ext.data.replicas.exchanging_pipeline import (
     prefetched,
 )
 from tfdist_ext.data.replicas.replica_values import PerReplicaBatchSpec
+
+_SHARED = (
+    "Assign",
+    "Cache",
+    "Generator",
+    "Insert",
+    "Iterator",
+    "PyFunc",
+    "Rng",
+    "Scatter",
+    "Snapshot",
+    "Variant",
+)
+_ORDERLESS = frozenset(
+    f"_{name}Dataset"
+    for name in (
+        "Batch",
+        "Map",
+        "Options",
+        "ParallelMap",
+        "Prefetch",
+        "Range",
+        "Skip",
+        "Take",
+        "TensorSlice",
+        "Zip",
+    )
+)
 
 
 class DistributedDataset(compat.DistributedDataset, BatchedDataset):
@@ -87,6 +116,26 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
     def length_varies(self) -> bool:
         """Whether the number of steps depends on how the input is divided, which can change with each pass."""
         return self._strategy.num_replicas_in_sync > 1 and not self.sharding.by_rows
+
+    @functools.cached_property
+    def _shares_state(self) -> bool:
+        """Whether passes may share Python objects, variables or a cache."""
+        stages = [stage for source in self.source_datasets for stage in compat.dataset_nodes(source)]
+        kinds = {
+            kind for one in stages for kind in (compat.dataset_type_name(one), *costs.operation_types(one))
+        }
+        return not stages or any(part in kind for kind in kinds for part in _SHARED)
+
+    @functools.cached_property
+    def counts_passes(self) -> bool:
+        """Whether opening a pass can have an effect, such as another order for the next one."""
+        stages = [stage for source in self.source_datasets for stage in compat.dataset_nodes(source)]
+        has_orders = any(
+            compat.dataset_type_name(one) not in _ORDERLESS or position_of(one) for one in stages
+        )
+        return (
+            has_orders or self._shares_state or self._plain is not None or not self._open_local.same_each_pass
+        )
 
     @property
     def input_layout(self) -> dict[str, Any]:
@@ -168,7 +217,7 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
             return iter(self._plain)
         if not self._open_local.exchanges:
             iterator = self._open(self._local_pipeline())
-            iterator.close_when_garbage()
+            iterator.close_when_garbage().shares_state = self._shares_state
             return iterator
         return self._pipeline().open(self._strategy.next_input_number(), self._open)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -10,9 +11,11 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors
+from tfdist_ext.contracts import position_of
 from tfdist_ext.data import batches, fingerprints
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.data.replicas.array_batches import ArrayBatches
+from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
 from tfdist_ext.data.replicas.distributed_iterator import DistributedIterator
 from tfdist_ext.keras_seams import python_state
 from tfdist_ext.loop import batch_hooks
@@ -114,6 +117,10 @@ def merged(loop: Loop, epochs: Epochs, executions: Iterator[Execution]) -> Itera
         loop.result = results.finish(loop.result)
 
     loop.on_success.callback(finish)
+    is_whole_pass = length and not epochs.steps_per_epoch and position_of(epochs.given) is None
+    if is_whole_pass and isinstance(dataset, DistributedDataset) and not dataset.counts_passes:
+        # Asked for more, Keras would open another pass, which it never reads.
+        executions = itertools.islice(executions, math.ceil(length / epochs.steps_per_execution))
     yield from Rounds(loop.kind, step, source, results).run(executions)
 
 
