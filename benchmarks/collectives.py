@@ -1,24 +1,33 @@
 """How long does an all-reduce take between processes of this machine?
 
 python -m benchmarks.collectives --json results.json
+python -m benchmarks.collectives --small    # Small collectives of two workers, relative to plain sockets.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import multiprocessing
 import os
 import platform
+import secrets
 import socket
 import statistics
 import time
+from collections.abc import Callable
+from typing import Any
+from unittest import mock
 
 import numpy as np
 
 from tfdist_ext.collectives import ProcessGroup
 
 _MEBIBYTE = 1 << 20
+_PLAIN = "plain sockets"
+_CALLS_PER_ROUND = 50
+_SMALL_TIMEOUT_SECONDS = 600.0
 
 
 def free_addresses(count: int) -> list[str]:
@@ -85,6 +94,75 @@ def measure(num_workers: int, sizes_bytes: list[int], repetitions: int, options:
     return rows
 
 
+def _small_calls(group: ProcessGroup, link: socket.socket, num_bytes: int) -> dict[str, Callable[[], object]]:
+    own, other = np.zeros((2, num_bytes // 4), np.float32)
+    data = own.tobytes()
+
+    def plain() -> np.ndarray:
+        for turn in range(2):
+            if turn == group.rank:
+                link.sendall(own)
+            else:
+                link.recv_into(other, num_bytes, socket.MSG_WAITALL)
+        return own + other
+
+    return {
+        _PLAIN: plain,
+        "all_reduce": lambda: group.all_reduce(own, name="values"),
+        "submit_all_reduce": lambda: group.submit_all_reduce(own, name="values").result(),
+        "all_gather": lambda: group.all_gather(own, name="values"),
+        "all_gather_bytes": lambda: group.all_gather_bytes(data, name="values"),
+        "broadcast": lambda: group.broadcast(own, name="values"),
+        **({"barrier": lambda: group.barrier("values")} if num_bytes < 1024 else {}),
+    }
+
+
+def time_small(
+    addresses: list[str], rank: int, link: socket.socket, secret: str, rounds: int, uses_tcp: bool
+) -> list[dict[str, Any]]:
+    """Runs as one of two workers, on one core. The calls take turns, so that noise affects all alike."""
+    if hasattr(os, "sched_setaffinity"):
+        cores = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, {cores[rank % len(cores)]})
+    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    with (
+        mock.patch("tfdist_ext.transport.bulk._this_host", lambda: None)
+        if uses_tcp
+        else contextlib.nullcontext()
+    ):
+        group = ProcessGroup.connect(addresses, rank, task_names=["worker:0", "worker:1"], secret=secret)
+    rows = []
+    # Between real hosts, the larger size would use a second connection, which loopback addresses do not get.
+    for num_bytes in (512,) if uses_tcp else (512, 400_000):
+        calls = _small_calls(group, link, num_bytes)
+        seconds: dict[str, list[float]] = {name: [] for name in calls}
+        for name, call in list(calls.items()) * rounds:
+            for _ in range(_CALLS_PER_ROUND):
+                begin = time.perf_counter()
+                call()
+                seconds[name].append(time.perf_counter() - begin)
+        medians = {name: statistics.median(times) for name, times in seconds.items()}
+        rows += [
+            {"bytes": num_bytes, "call": name, "seconds": median, "ratio": median / medians[_PLAIN]}
+            for name, median in medians.items()
+        ]
+    group.close()
+    return rows
+
+
+def measure_small(rounds: int, uses_tcp: bool) -> list[dict[str, Any]]:
+    """Returns the median time of each small collective, and its ratio to a blocking exchange over TCP."""
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as near,
+        server.accept()[0] as far,
+        multiprocessing.get_context("spawn").Pool(2) as pool,
+    ):
+        addresses, secret = free_addresses(2), secrets.token_hex(16)
+        tasks = [(addresses, rank, link, secret, rounds, uses_tcp) for rank, link in enumerate((near, far))]
+        return pool.starmap_async(time_small, tasks).get(_SMALL_TIMEOUT_SECONDS)[0]
+
+
 def main() -> None:
     """Measures, shows a table, and writes it as JSON if asked to."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -94,6 +172,8 @@ def main() -> None:
     parser.add_argument("--repetitions", type=int, default=30)
     parser.add_argument("--ring_chunk_bytes", type=int)
     parser.add_argument("--direct_threshold_bytes", type=int)
+    parser.add_argument("--small", action="store_true", help="Compare 512 B and 400 kB with plain sockets.")
+    parser.add_argument("--tcp", action="store_true", help="With --small, use TCP, as between hosts.")
     arguments = parser.parse_args()
     options = {
         name: getattr(arguments, name)
@@ -102,13 +182,20 @@ def main() -> None:
     }
     sizes_bytes = [round(megabytes * _MEBIBYTE) // 4 * 4 for megabytes in arguments.megabytes]
     results = []
-    for num_workers in arguments.workers:
-        results += measure(num_workers, sizes_bytes, arguments.repetitions, options)
-    for row in results:
-        print(
-            f"{row['workers']} workers  {row['megabytes']:12.6f} MiB  {1000 * row['seconds']:9.3f} ms  "
-            f"(fastest {1000 * row['fastest_seconds']:.3f})"
-        )
+    if arguments.small:
+        results = measure_small(arguments.repetitions, arguments.tcp)
+        for row in results:
+            print(
+                f"{row['bytes']:7} B  {row['call']:18} {1000 * row['seconds']:6.3f} ms  {row['ratio']:5.1f} x"
+            )
+    else:
+        for num_workers in arguments.workers:
+            results += measure(num_workers, sizes_bytes, arguments.repetitions, options)
+        for row in results:
+            print(
+                f"{row['workers']} workers  {row['megabytes']:12.6f} MiB  {1000 * row['seconds']:9.3f} ms  "
+                f"(fastest {1000 * row['fastest_seconds']:.3f})"
+            )
     if arguments.json:
         machine = {"system": platform.platform(), "cores": os.cpu_count(), "numpy": np.__version__}
         with open(arguments.json, "w", encoding="utf-8") as file:

@@ -41,7 +41,7 @@ def check_reduction(dtype: np.dtype, reduction: str) -> None:
 
 def quietly():
     """Returns a context without NumPy's warnings: infinities and NaN are for loss scaling to judge, not for us."""
-    return np.errstate(over="ignore", invalid="ignore")
+    return np.errstate(all="ignore")
 
 
 @functools.lru_cache

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import time
 from collections.abc import Callable
 from typing import Any
@@ -16,6 +17,12 @@ from tfdist_ext.transport.links import Tracker
 
 # How long a task waits beyond the deadline of the task that knows who is absent, for the error of that task.
 _REPORT_SECONDS = 2.0
+
+
+@functools.lru_cache(maxsize=1024, typed=True)
+def _signature_and_names(kind: str, name: str, details: str, stream: str) -> tuple[str, tuple[int, bytes]]:
+    signature = f"{kind} {name!r} {details}".rstrip()
+    return signature, pack_names(stream, signature)
 
 
 @dataclasses.dataclass
@@ -51,8 +58,7 @@ class Operation:
     on_result: Callable[[Operation], None] | None = None
 
     def __post_init__(self):
-        self.signature = f"{self.kind} {self.name!r} {self.details}".rstrip()
-        self.names = pack_names(self.stream, self.signature)
+        self.signature, self.names = _signature_and_names(self.kind, self.name, self.details, self.stream)
         self.begin = time.monotonic()
         self.future = Future(self.timeout_error)
         self.asked = False

@@ -28,7 +28,7 @@ class Budget:
     def __init__(self, limit_bytes: int):
         self.limit_bytes = limit_bytes
         self.relieved: set[int] = set()
-        self._spent: collections.Counter[int] = collections.Counter()
+        self._spent: dict[int, int] = collections.defaultdict(int)
         self._refused: set[int] = set()
 
     def spend(self, peer: int, num_bytes: int) -> bool:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextvars
 import functools
 import secrets
 import time
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 import numpy as np
@@ -31,6 +32,8 @@ _EARLY_LIMIT_BYTES = 4 << 30
 # What a task sends to each peer at most before it knows that the peer has entered; see outbox.py.
 _AHEAD_LIMIT_BYTES = 64 << 20
 _POLL_SECONDS = 0.01
+# Set while a blocking method submits its operation, through methods that subclasses override.
+_IS_BLOCKING = contextvars.ContextVar("is_blocking", default=False)
 
 
 class OperationObserver(Protocol):
@@ -225,10 +228,8 @@ class ProcessGroup:
         """Sums an array of any shape over all tasks; the argument is left as it is."""
         array = np.asarray(array)
         buffer = np.array(array, order="C").reshape(-1)
-        return (
-            self._submit_all_reduce(buffer, array.shape, name, stream, reduction)
-            .result()
-            .reshape(array.shape)
+        return _run(self._submit_all_reduce, buffer, array.shape, name, stream, reduction).reshape(
+            array.shape
         )
 
     def submit_reduce_scatter(self, buffer: np.ndarray, bounds: Sequence[int], *, name: str) -> Future:
@@ -280,7 +281,7 @@ class ProcessGroup:
 
     def all_gather(self, array: Any, *, name: str, stream: str = "step") -> list[np.ndarray]:
         """Collects the arrays of all tasks; see `submit_all_gather`."""
-        return self.submit_all_gather(array, name=name, stream=stream).result()
+        return _run(self.submit_all_gather, array, name=name, stream=stream)
 
     def all_to_all(
         self, arrays: Sequence[np.ndarray], *, name: str, stream: str = "step"
@@ -295,7 +296,7 @@ class ProcessGroup:
         Returns:
             The vector that each rank sent to this task.
         """
-        return self.submit_all_to_all(arrays, name=name, stream=stream).result()
+        return _run(self.submit_all_to_all, arrays, name=name, stream=stream)
 
     def submit_all_to_all(self, arrays: Sequence[np.ndarray], *, name: str, stream: str = "step") -> Future:
         """Starts `all_to_all`, and returns the future of its result."""
@@ -317,7 +318,7 @@ class ProcessGroup:
 
     def all_gather_bytes(self, payload: bytes, *, name: str, stream: str = "step") -> list[bytes]:
         """Collects a byte string of every task; see `submit_all_gather_bytes`."""
-        return self.submit_all_gather_bytes(payload, name=name, stream=stream).result()
+        return _run(self.submit_all_gather_bytes, payload, name=name, stream=stream)
 
     def submit_broadcast(self, array: Any, *, root: int = 0, name: str, stream: str = "step") -> Future:
         """Gives the root's array to all tasks.
@@ -343,7 +344,7 @@ class ProcessGroup:
 
     def broadcast(self, array: Any, *, root: int = 0, name: str, stream: str = "step") -> np.ndarray:
         """Gives the root's array to all tasks; see `submit_broadcast`."""
-        return self.submit_broadcast(array, root=root, name=name, stream=stream).result()
+        return _run(self.submit_broadcast, array, root=root, name=name, stream=stream)
 
     def submit_barrier(self, name: str, stream: str = "step", timeout_seconds: float | None = None) -> Future:
         """Finishes once all tasks have entered it, or fails at its deadline."""
@@ -351,7 +352,7 @@ class ProcessGroup:
 
     def barrier(self, name: str, stream: str = "step", timeout_seconds: float | None = None) -> None:
         """Waits until all tasks have entered it; see `submit_barrier`."""
-        self.submit_barrier(name, stream, timeout_seconds).result()
+        _run(self.submit_barrier, name, stream, timeout_seconds)
 
     def post_notice(self, key: str, payload: bytes) -> None:
         """Sends a value to all other tasks, which need not take it. It is no collective, and never blocks."""
@@ -401,9 +402,8 @@ class ProcessGroup:
     def _submit_all_reduce(
         self, buffer: np.ndarray, shape: tuple[int, ...], name: str, stream: str, reduction: str
     ) -> Future:
-        arithmetic.check_reduction(buffer.dtype, reduction)
+        details = _reduction_details(buffer.dtype, shape, reduction)
         machine = self._algorithms.all_reduce(buffer, reduction)
-        details = f"{_name_of(buffer.dtype)}{list(shape)} {reduction}"
         return self._submit("all_reduce", name, stream, details, machine, buffer.nbytes)
 
     def _submit(
@@ -441,9 +441,18 @@ class ProcessGroup:
         submit = functools.partial(self._table.submit, operation)
         if num_bytes <= MAX_PACKET_PAYLOAD_BYTES:
             operation.future.receive_until = self._mesh.receive_until
-            self._mesh.call_now(submit)
+            # Peers may be waiting for what an observer does after the submission.
+            waits = _IS_BLOCKING.get() and not self.observers
+            self._mesh.call_now(submit, operation.future.done if waits else None)
         else:  # The caller can compute while the engine thread adds what has already arrived.
             self._mesh.call(submit)
+
+
+def _run(submit: Callable[..., Future], *arguments: Any, **options: Any) -> Any:
+    """Submits an operation and waits for its result."""
+    context = contextvars.copy_context()
+    context.run(_IS_BLOCKING.set, True)
+    return context.run(submit, *arguments, **options).result()
 
 
 def _check_size(kind: str, name: str, num_bytes: int) -> None:
@@ -455,6 +464,13 @@ def _check_size(kind: str, name: str, num_bytes: int) -> None:
 def _name_of(dtype: np.dtype) -> str:
     """Returns `dtype.name`, which NumPy computes in Python on each access."""
     return dtype.name
+
+
+@functools.lru_cache(maxsize=1024)
+def _reduction_details(dtype: np.dtype, shape: tuple[int, ...], reduction: str) -> str:
+    """Checks and describes a reduction."""
+    arithmetic.check_reduction(dtype, reduction)
+    return f"{dtype.name}{list(shape)} {reduction}"
 
 
 def _describe(array: np.ndarray) -> str:

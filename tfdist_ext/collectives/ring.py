@@ -99,9 +99,11 @@ class RingAllReduce:
                 total = np.add(own, received, dtype=self._accumulator)
         if is_final:
             if self._divisor is not None:
-                np.divide(total, self._divisor, out=total)
+                with quietly():
+                    np.divide(total, self._divisor, out=total)
             if total is not own:
-                own[:] = total
+                with quietly():
+                    own[:] = total
                 total = own
         return [Message(self._next, total, message.hop + 1, message.piece, borrowed=is_final)]
 

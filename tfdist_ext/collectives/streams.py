@@ -93,9 +93,11 @@ class StreamTable:
         sequence = stream.next_sequence
         stream.next_sequence += 1
         stream.pending[sequence] = operation
-        early, askers = stream.early.pop(sequence, []), stream.askers.pop(sequence, set())
-        for rank in askers | {message.peer for message, _ in early}:
-            operation.outbox.peer_joined(rank)  # Before the start, which may then send everything at once.
+        early, askers = stream.early.pop(sequence, ()), stream.askers.pop(sequence, ())
+        if early or askers:
+            # Before the start, which may then send everything at once.
+            for rank in (*askers, *(message.peer for message, _ in early)):
+                operation.outbox.peer_joined(rank)
         self._post(operation, sequence, operation.machine.start())
         for message, head in early:
             self._early_bytes -= memoryview(message.payload).nbytes

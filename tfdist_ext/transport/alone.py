@@ -23,7 +23,9 @@ class Alone:
         with self._lock:
             function()
 
-    call_now = call
+    def call_now(self, function: Callable[[], None], is_done: Callable[[], bool] | None = None) -> None:
+        """See `call`."""
+        self.call(function)
 
     def receive_until(self, is_done: Callable[[], bool], timeout_seconds: float) -> None:
         """Does nothing, since every operation finishes when it is submitted."""

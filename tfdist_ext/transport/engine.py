@@ -92,9 +92,12 @@ class Engine:
         else:
             self._wake()
 
-    def call_now(self, function: Callable[[], None]) -> None:
-        """Like `call`, but runs a short function in this thread if the engine is idle."""
-        uninterrupted(self._call_now, function)
+    def call_now(self, function: Callable[[], None], is_done: Callable[[], bool] | None = None) -> None:
+        """Like `call`, but runs a short function in this thread if the engine is idle.
+
+        With `is_done`, it then continues as `receive_until`, so that an early reply cannot wake the engine thread.
+        """
+        uninterrupted(self._call_now, function, is_done)
 
     def receive_until(self, is_done: Callable[[], bool], timeout_seconds: float) -> None:
         """Reads the inbox in this thread until `is_done()`. If it returns earlier, another thread continues."""
@@ -112,19 +115,24 @@ class Engine:
             self._thread.join(timeout_seconds)
         return not self._thread.is_alive()
 
-    def _call_now(self, function: Callable[[], None]) -> None:
+    def _call_now(self, function: Callable[[], None], is_done: Callable[[], bool] | None) -> None:
         if self._calls or os.getpid() != self._process or not self._lock.acquire(False):
             self.call(function)
             return
         try:
             self._run_as_caller(function)
-            if self._inbox is not None and not self._stopping:
-                self._run_as_caller(self._inbox.read)
-            self._assign_inbox()
+            inbox = None if self._stopping else self._inbox
+            if inbox is not None:
+                self._run_as_caller(inbox.read)
+            if is_done is None or is_done() or self._awaited is not None:
+                is_done = None
+                self._assign_inbox()
         finally:
             self._lock.release()
         if self._delay > TICK_SECONDS:
             self._wake()
+        if inbox is not None and is_done is not None:
+            self._receive_until(inbox, is_done, _RECEIVE_SECONDS)
 
     def _receive_until(self, inbox: Inbox, is_done: Callable[[], bool], seconds: float) -> None:
         deadline, is_reader = time.monotonic() + seconds, False
@@ -160,7 +168,7 @@ class Engine:
             self._caller = None
 
     def _assign_inbox(self) -> None:
-        """Ensures that a thread reads expected messages, and wakes a caller that is done. Precedes each unlock."""
+        """Ensures that a thread reads expected messages, and wakes a caller that is done."""
         if self._inbox is not None and not self._stopping:
             awaited = self._awaited
             self._inbox.set_wakes_engine(awaited is None and self._expects_messages())

@@ -22,6 +22,7 @@ ZERO_COPY_BYTES = 64 * 1024
 _MAX_CONNECT_MILLISECONDS = 5000
 # All tasks of a group may connect at once.
 BACKLOG = 4096
+_HEAD_FLAGS = int(zmq.NOBLOCK | zmq.SNDMORE)
 
 # Its `wait` returns once the payload of a message may be changed again.
 Tracker = zmq.MessageTracker | threading.Event
@@ -104,7 +105,7 @@ class Link:
             track: Whether to return a tracker, which is done as soon as `payload` may be changed again.
         """
         self.num_sent += 1
-        self._socket.send(head, zmq.NOBLOCK | zmq.SNDMORE)
+        self._socket.send(head, _HEAD_FLAGS)
         if payload.nbytes < ZERO_COPY_BYTES:
             self._socket.send(payload, zmq.NOBLOCK)
             return None
@@ -169,7 +170,7 @@ class BulkLink:
         """Queues one message without copying it; see `Link.send`."""
         self.num_sent += 1
         try:
-            self._socket.send(head, zmq.NOBLOCK | zmq.SNDMORE)
+            self._socket.send(head, _HEAD_FLAGS)
             return self._socket.send(payload, zmq.NOBLOCK, copy=False, track=track)
         except zmq.Again:
             return None  # The process at the other end is gone, which its `Link` is about to tell.

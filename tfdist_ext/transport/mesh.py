@@ -74,7 +74,7 @@ class Mesh:
         self._addresses = [Address.parse(address) for address in addresses]
         self._rank = identity.rank
         self._names = identity.task_names
-        self._handler = handler
+        self._handler, self._expects_messages = handler, expects_messages
         self._get_last_words = deprecated.last_words_of(handler)
         self._peer_timeout_seconds, self._connect_seconds = peer_timeout_seconds, math.inf
         self._states = {rank: _State.ALIVE for rank in range(len(addresses)) if rank != self._rank}
@@ -109,9 +109,6 @@ class Mesh:
             peer_timeout_seconds=peer_timeout_seconds,
             allocate=allocate,
         )
-        self._receives_packets = False
-        if self._routes.packets is not None:
-            self._engine.share(self._routes.packets.inbox, expects_messages)
         identity = dataclasses.replace(identity, bulk=self._routes.announcement)
         self._formation = Formation(identity, self._addresses, self._routes)
         self._handshake, self._formed = self._formation.handshake, self._formation.is_over
@@ -136,14 +133,13 @@ class Mesh:
         """Has `function` run in the engine thread; never blocks."""
         self._engine.call(function)
 
-    def call_now(self, function: Callable[[], None]) -> None:
-        """Like `call`, but runs a short function in this thread if the engine is idle."""
-        self._engine.call_now(function)
+    def call_now(self, function: Callable[[], None], is_done: Callable[[], bool] | None = None) -> None:
+        """Like `call`, but runs a short function in this thread if the engine is idle; see `Engine.call_now`."""
+        self._engine.call_now(function, is_done)
 
     def receive_until(self, is_done: Callable[[], bool], timeout_seconds: float) -> None:
         """Receives from peers on this host in this thread, until `is_done()` at the latest."""
-        if self._receives_packets:
-            self._engine.receive_until(is_done, timeout_seconds)
+        self._engine.receive_until(is_done, timeout_seconds)
 
     def close(self, linger_seconds: float = 5.0) -> None:
         """Announces its end and waits until every peer has taken what was sent to it, for a bounded time."""
@@ -199,7 +195,6 @@ class Mesh:
             return
         self._handler.receive(source, body, payload)
         if not sequence:
-            self._receives_packets = True
             # Both tasks read one clock, and a packet arrives as it is sent, however late it is read.
             self.arrivals.came(source, 0, 0.0, 0.0)
         if self._is_large and not sequence % _MESSAGES_PER_PROBE:
@@ -404,15 +399,16 @@ class Mesh:
         if not self._formed.is_set():
             if not self._formation.advance(now):
                 return 0.1
-            if self._routes.packets is not None and self._formation.error is None:
-                self._routes.packets.start()
-                self._routes.drain_packets()
+            if self._formation.error is None and (inbox := self._routes.start_packets(self._states)):
+                self._engine.share(inbox, self._expects_messages)
+                inbox.drain()
             held, self._held = self._held, []
             for frames, is_bulk in held:
                 self._on_frames(frames, is_bulk)
         while self._offers:
             self._routes.encrypted.receive_offer(*self._offers.popitem())
-        self._routes.drain_packets()
+        if not self._expects_messages():  # Otherwise a thread polls for them.
+            self._routes.drain_packets()
         self._check_deadlines(now)
         return min(self._handler.tick(), self._send_news(now))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Protocol
 
 import zmq
@@ -16,6 +16,7 @@ from tfdist_ext.transport.encrypted_connection import Sender
 from tfdist_ext.transport.engine import Engine
 from tfdist_ext.transport.framing import Kind
 from tfdist_ext.transport.handshake import Identity, Outgoing
+from tfdist_ext.transport.inbox import Inbox
 from tfdist_ext.transport.link_table import LinkTable
 from tfdist_ext.transport.links import (
     ZERO_COPY_BYTES,
@@ -60,7 +61,7 @@ class Routes:
     Attributes:
         links: The ZeroMQ links, which carry small messages and heartbeats.
         bulk: The Unix sockets for large messages within this host.
-        packets: Receives short messages within this host; None where there are no Unix sockets.
+        packets: Receives short messages within this host; None if no peer can send any.
         announcement: What peers on this host need to use `bulk` and `packets`.
         encrypted: The connections for large messages to other hosts.
         connecting_since: By rank, when each link that was opened on demand and is not up yet was opened.
@@ -144,6 +145,16 @@ class Routes:
         head = framing.pack_head(kind, self._identity.rank, self._identity.incarnation, link.num_sent, body)
         return link.send(head, payload, track=track)
 
+    def start_packets(self, peers: Iterable[int]) -> Inbox | None:
+        """Starts to receive packets and returns their inbox, or closes it if no peer is on this host."""
+        if self.packets is not None:
+            if any(self.bulk.is_on_this_host(self._callbacks._bulk_of(rank)) for rank in peers):
+                self.packets.start()
+                return self.packets.inbox
+            self.packets.close()
+            self.packets = None
+        return None
+
     def send_packet(self, rank: int, body: bytes, payload: Any) -> bool:
         """See `Mesh.send_now`."""
         if rank not in self._packet_links and self.packets is not None and rank in self.links.up:
@@ -198,7 +209,8 @@ class Routes:
     def _receive(self, listener: zmq.Socket, limit: int) -> None:
         for frames in receive(listener, limit):
             # The notice of a failure or a departure must not overtake the data before it.
-            self.drain_packets()
+            if listener is not self.bulk_listener:
+                self.drain_packets()
             self._callbacks._on_frames(frames, listener is self.bulk_listener)
 
     def _watch(self, rank: int, event: LinkEvent) -> None:
