@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 from typing import Any
 
 import keras
@@ -21,18 +22,19 @@ from tfdist_ext.parameter_server.drivers import (
     use_driver,
 )
 from tfdist_ext.parameter_server.engine.driver import Driver
-from tfdist_ext.parameter_server.engine.first_calls import ON_FIRST_PS
-from tfdist_ext.parameter_server.engine.ordered_reader import OrderedReader
 from tfdist_ext.parameter_server.executions.driver import ExecutionDriver
 from tfdist_ext.parameter_server.executions.loops import Loops, why_job_needs_chief, why_step_needs_chief
+from tfdist_ext.parameter_server.inference import Evaluation, Inference, Prediction
 from tfdist_ext.parameter_server.program import pulled
-from tfdist_ext.parameter_server.program.predict_program import PredictProgram
-from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.program.undivided import check_assigns_nothing, why_whole
-from tfdist_ext.parameter_server.program.worker_device import Target
-from tfdist_ext.parameter_server.whole_step import WholeStepProgram
+from tfdist_ext.parameter_server.whole_step import (
+    EAGER,
+    WholeStepProgram,
+    report_serial,
+    unused_by_whole_step,
+)
 
-_EAGER = "the model is compiled with `run_eagerly=True`"
+_MOST_BATCH_TYPES = 4
 
 
 class TrainFunction:
@@ -146,14 +148,14 @@ class TrainFunction:
                 if reason is None or self._sharded() is not None:
                     raise
                 self._is_whole = True
-                _report_serial(self._model, "train_step", str(reason))
+                report_serial(self._model, "train_step", str(reason))
                 logging.warning(
                     "`train_step` of model `%s` is not data-parallel: it runs serially on ps:0%s, and workers only "
                     "read the data. Results are exact, but more workers do not make training faster. %s Steps with "
                     "alternating updates, as in most GANs, are data-parallel without changes under "
                     "`tfdist_ext.MultiWorkerMirroredStrategy()`.",
                     self._model.name,
-                    _unused_by_whole_step(self._strategy, self._model),
+                    unused_by_whole_step(self._strategy, self._model),
                     reason,
                 )
         if for_loops:
@@ -165,7 +167,7 @@ class TrainFunction:
                     f"`run_eagerly=True` cannot train `{name}`, which is sharded over parameter servers. To "
                     "debug a step, create the strategy without `variable_partitioner`, or run it without the strategy."
                 )
-            _report_serial(self._model, "train_step", _EAGER)
+            report_serial(self._model, "train_step", EAGER)
             logging.warning(
                 "`run_eagerly=True`: this process runs the steps of model `%s` serially, and workers only "
                 "read the data, so more workers do not make training faster. Remove it after debugging.",
@@ -198,169 +200,72 @@ class TrainFunction:
         return False
 
 
-class TestFunction:
+class _InferenceFunction:
+    """Starts passes of `evaluate` or `predict`, and keeps the traces for the most recent types of batches."""
+
+    def __init__(self, model: keras.Model, strategy: Any):
+        self._model, self._strategy = model, strategy
+        self._known: collections.deque[Inference] = collections.deque(maxlen=_MOST_BATCH_TYPES)
+
+    def next_result(self, data: WorkerIterator) -> Any:
+        """Returns the result of the next batch of a pass, or raises StopIteration."""
+        if data.source is None:
+            inference = next((one for one in self._known if _same_spec(data.element_spec, one.spec)), None)
+            if inference is None:
+                self._known.append(inference := self._new(data.element_spec))
+            data.source = inference.start(data)
+        return data.source.next_result()
+
+    def _result_of(self, batch: Any) -> Any:
+        data = _single_batch(batch, self._strategy)
+        try:
+            return self.next_result(data)
+        finally:
+            if data.source is not None:
+                data.source.close()
+
+    def _new(self, spec: Any) -> Inference:
+        raise NotImplementedError
+
+
+class TestFunction(_InferenceFunction):
     """Adds the next batch to the metrics, in the order of the data."""
 
     __test__ = False  # Not a test class, whatever pytest thinks of its name.
 
-    def __init__(self, model, strategy):
-        self._model, self._strategy = model, strategy
-        self._program: Any = None
-        self._spec: Any = None
-
     def __call__(self, iterator):
         """Returns the logs after the next batches, or raises StopIteration."""
         if not isinstance(iterator, WorkerIterator):
-            data = _single_batch(next(iter(iterator)), self._strategy)
-            reader = self._reader(data)
-            try:
-                return self._add(reader.next_result())
-            finally:
-                reader.close()
-        if iterator.source is None:
-            iterator.source = self._reader(iterator)
-        logs = self._add(iterator.source.next_result())
+            return self._result_of(next(iter(iterator)))
+        logs = self.next_result(iterator)
         for _ in range(self._model.steps_per_execution - 1):
             if not iterator.source.has_next():
                 break
-            logs = self._add(iterator.source.next_result())
+            logs = self.next_result(iterator)
         return logs
 
-    def _reader(self, data) -> OrderedReader:
-        if self._program is None or not _same_spec(data.element_spec, self._spec):
-            self._spec = data.element_spec
-            # A custom step may take batches that `predict_step` cannot unpack.
-            if not (
-                known_code.is_custom_step(self._model, "test_step") and building.parts_are_built(self._model)
-            ):
-                building.build_layers(self._model, self._strategy, self._spec)
-            self._program = self._new_program(data)
-        program = self._program
-
-        def compute(worker, data_or_iterator):
-            from_iterator = isinstance(data_or_iterator, tf.data.Iterator)
-            function = program.compute_next if from_iterator else program.compute_batch
-            _, buckets, _ = program.divide(function(data_or_iterator, [], worker.constant(0), []))
-            return buckets
-
-        program.trace(data.feed is not None)
-        strategy = self._strategy
-        return OrderedReader(
-            strategy.worker_threads, data, compute, strategy.worker_timeout_seconds, strategy.patience_seconds,
-            active=strategy.active_workers,
-        )  # fmt: skip
-
-    def _new_program(self, data) -> Any:
-        strategy, model, spec = self._strategy, self._model, self._spec
-        variables = [*model.variables, *model.metrics_variables]
-
-        def divided():
-            return TrainProgram(
-                strategy, model.test_step, spec, variables, model.metrics, trains=False, sends_at_once=True,
-                target=Target.of(strategy, model), may_be_stale=True,
-            )  # fmt: skip
-
-        return _divided_or_whole(strategy, model, "test_step", data, divided)
-
-    def _add(self, buckets):
-        program, factor = self._program, tf.constant(1.0)
-        with tf.device("/job:ps/replica:0/task:0/device:CPU:0"):
-            function = program.apply_function(1, False, False)
-            with ON_FIRST_PS.calling(program):
-                outputs = function(factor, [buckets])
-        return program.logs.read(outputs)
+    def _new(self, spec: Any) -> Inference:
+        # A custom step may take batches that `predict_step` cannot unpack.
+        if not (
+            known_code.is_custom_step(self._model, "test_step") and building.parts_are_built(self._model)
+        ):
+            building.build_layers(self._model, self._strategy, spec)
+        return Evaluation(self._model, self._strategy, spec)
 
 
-class PredictFunction:
+class PredictFunction(_InferenceFunction):
     """Returns the outputs for the next batches, in the order of the data."""
-
-    def __init__(self, model, strategy):
-        self._model, self._strategy = model, strategy
-        self._program: Any = None
-        self._spec: Any = None
 
     def __call__(self, data):
         """Returns the outputs for a list of batches, joined."""
-        parts = [self._outputs(one) for one in data]
+        parts = [one.outputs if isinstance(one, PredictedBatch) else self._result_of(one) for one in data]
         if len(parts) == 1:
             return parts[0]
         return keras.tree.map_structure(lambda *some: tf.concat(some, axis=0), *parts)
 
-    def _outputs(self, batch):
-        if isinstance(batch, PredictedBatch):
-            return batch.outputs
-        data = _single_batch(batch, self._strategy)
-        reader = self.reader(data)
-        try:
-            return self.packed(reader.next_result())
-        finally:
-            reader.close()
-
-    def packed(self, flat):
-        """Returns flat arrays as the structure that `predict_step` returned."""
-        if isinstance(self._program, WholeStepProgram):
-            return self._program.outputs_for(flat)
-        tensors = [tf.constant(array) for array in flat]
-        return tf.nest.pack_sequence_as(self._program.structure, tensors, expand_composites=True)
-
-    def reader(self, data) -> OrderedReader:
-        """Starts predicting a pass over the data."""
-        if self._program is None or not _same_spec(data.element_spec, self._spec):
-            self._spec = data.element_spec
-            building.build_layers(self._model, self._strategy, self._spec)
-            self._program = _divided_or_whole(
-                self._strategy, self._model, "predict_step", data,
-                lambda: PredictProgram(
-                    self._model, self._spec, Target.of(self._strategy, self._model), self._strategy.transfer_dtype
-                ),
-            )  # fmt: skip
-        program, is_whole = self._program, isinstance(self._program, WholeStepProgram)
-
-        def compute(worker, data_or_iterator):
-            from_iterator = isinstance(data_or_iterator, tf.data.Iterator)
-            function = program.compute_next if from_iterator else program.compute_batch
-            outputs = function(data_or_iterator)
-            return list(outputs) if is_whole else [tensor.numpy() for tensor in outputs]
-
-        program.trace(data.feed is not None)
-        strategy = self._strategy
-        return OrderedReader(
-            strategy.worker_threads, data, compute, strategy.worker_timeout_seconds, strategy.patience_seconds,
-            active=strategy.active_workers,
-        )  # fmt: skip
-
-
-def _report_serial(model: keras.Model, method: str, reason: str) -> None:
-    events.emit("step_planned", model=model.name, method=method, data_parallel=False, reason=reason)
-
-
-def _unused_by_whole_step(strategy: Any, model: keras.Model) -> str:
-    target = Target.of(strategy, model)
-    unused = ["the workers' GPUs"] * target.has_gpus + ["XLA"] * target.compiles
-    return f" without {' or '.join(unused)}" if unused else ""
-
-
-def _divided_or_whole(strategy, model, method, data, divided) -> Any:
-    """Returns what evaluates or predicts on workers, or has them read the data only where that cannot be."""
-    reason = _EAGER
-    if not model.run_eagerly:
-        try:
-            program = divided()
-            program.trace(data.feed is not None)
-            return program
-        except Exception as error:
-            if why_whole(error) is None:
-                raise
-            reason = str(why_whole(error))
-            if unused := _unused_by_whole_step(strategy, model):
-                logging.warning(
-                    "`%s` of model `%s` runs serially%s. Only speed is affected. %s",
-                    *(method, model.name, unused, reason),
-                )
-    _report_serial(model, method, reason)
-    return WholeStepProgram(
-        strategy, model, getattr(model, method), data.element_spec, is_eager=model.run_eagerly, trains=False
-    )
+    def _new(self, spec: Any) -> Inference:
+        building.build_layers(self._model, self._strategy, spec)
+        return Prediction(self._model, self._strategy, spec)
 
 
 class PredictedBatch:

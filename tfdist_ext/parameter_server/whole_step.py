@@ -13,11 +13,14 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tfdist_ext import compat
+from tfdist_ext import compat, events
 from tfdist_ext.data import batches
 from tfdist_ext.parameter_server.program.batch_program import BatchProgram, Read
 from tfdist_ext.parameter_server.program.layout import FIRST_PS
 from tfdist_ext.parameter_server.program.logs import LogReading
+from tfdist_ext.parameter_server.program.worker_device import Target
+
+EAGER = "the model is compiled with `run_eagerly=True`"
 
 
 class WholeStepProgram(BatchProgram):
@@ -143,6 +146,18 @@ class WholeStepProgram(BatchProgram):
     def was_applied_on_servers(self) -> bool:
         """See `TrainProgram`."""
         return int(self._strategy.version_variable().read_value()) > self._strategy.num_steps_applied
+
+
+def report_serial(model: keras.Model, method: str, reason: str) -> None:
+    """Emits `step_planned` for a step that runs as a whole."""
+    events.emit("step_planned", model=model.name, method=method, data_parallel=False, reason=reason)
+
+
+def unused_by_whole_step(strategy: Any, model: keras.Model) -> str:
+    """Returns a phrase such as " without XLA" for what such a step cannot use, or an empty string."""
+    target = Target.of(strategy, model)
+    unused = ["the workers' GPUs"] * target.has_gpus + ["XLA"] * target.compiles
+    return f" without {' or '.join(unused)}" if unused else ""
 
 
 def _without_tensor(leaf):

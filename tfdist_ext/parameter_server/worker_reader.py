@@ -7,6 +7,7 @@ import math
 from collections.abc import Iterator
 
 from tfdist_ext import errors
+from tfdist_ext.data.input_kinds import input_kind
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 from tfdist_ext.loop import loop as loops
@@ -64,6 +65,7 @@ class WorkerReader(Reader):
         step = first = epochs.first_step
         # As on one device, the last execution is not cut short.
         data.max_steps = None if limit is None else math.ceil((limit - first) / size) * size
+        data.expected_batches = adapter.num_batches
         data.next_for_keras = _next_predicted if _current().kind == "predict" else None
         try:
             while (limit is None or step < limit) and (step == first or data.source.has_next(data)):
@@ -81,6 +83,13 @@ class WorkerReader(Reader):
             epochs.open_pass = iter(epochs.passes())  # As in Keras, also after the last epoch.
         epochs.batches_per_pass = epochs.batches_per_pass or step
         adapter.on_epoch_end()
+
+
+def reads_arrays_once(loop: loops.Loop | None) -> bool:
+    """Returns whether `evaluate` or `predict` is creating its dataset from arrays, which no worker needs in full."""
+    if loop is None or loop.kind not in ("evaluate", "predict") or loop.callbacks is not None:
+        return False
+    return input_kind(loop.arguments.get("x")) == "arrays"
 
 
 def _current() -> loops.Loop:
@@ -112,7 +121,4 @@ def _num_updates(data: WorkerDataset) -> int | None:
 
 def _next_predicted(data: WorkerIterator) -> PredictedBatch:
     """Returns what Keras' `predict` receives for `next(iterator)`; raises `StopIteration` at the end."""
-    function = _current().model.predict_function
-    if data.source is None:
-        data.source = function.reader(data)
-    return PredictedBatch(function.packed(data.source.next_result()))
+    return PredictedBatch(_current().model.predict_function.next_result(data))

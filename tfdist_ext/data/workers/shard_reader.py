@@ -24,16 +24,16 @@ class ShardReader:
         self._datasets: Any = weakref.WeakKeyDictionary()
         self._kept: Any = weakref.WeakKeyDictionary()
 
-    def at(self, data: WorkerIterator, shard: int, position: int):
-        """Returns an iterator of the worker that stands at a batch, and counts it as taken."""
+    def at(self, data: WorkerIterator, shard: int, position: int, count: int = 1):
+        """Returns an iterator of the worker that stands at a batch, and counts `count` batches as taken."""
         of_pass = self._open.setdefault(data, {})
         running = of_pass.get(shard)
         if running is not None and running[1] == position:
-            running[1] += 1
+            running[1] += count
             return running[0]
         iterator = self._new(data, shard, position)
         if running is None or running[1] < position:
-            of_pass[shard] = [iterator, position + 1]
+            of_pass[shard] = [iterator, position + count]
         return iterator
 
     def lend(self, data: WorkerIterator, shard: int, position: int) -> list[tuple[int, int, Any]]:

@@ -194,6 +194,13 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         )
 
     @classmethod
+    def read_by_chief(cls, dataset: tf.data.Dataset, num_workers: int, reason: str) -> WorkerDataset:
+        """Divides a finite dataset by batches that the chief sends, without inspecting or serializing it."""
+        number = int(dataset.cardinality())
+        lengths = [len(range(i, number, num_workers)) if number >= 0 else None for i in range(num_workers)]
+        return cls([dataset], dataset.element_spec, num_workers, lengths, False, reason, True)
+
+    @classmethod
     def _from_example_shards(cls, dataset: tf.data.Dataset, num_workers: int) -> WorkerDataset:
         shards = example_shards.ExampleShards(dataset, has_rounds=False)
         if any("PyFunc" in kind or kind.startswith("Mutable") for kind in shards.operation_types):

@@ -30,6 +30,7 @@ class WorkerIterator(ResumablePass):
         was_used: Set by whoever reads: function of shard and position of batches that a checkpoint has; or None.
         source: Who computes on it: has `has_next()` and `close()`.
         max_steps: Steps of the epoch, or None for as many as there are.
+        expected_batches: The length according to Keras, which also knows that of arrays and a `PyDataset`; or None.
         next_for_keras: What `next` does, set where Keras asks for batches one by one.
     """
 
@@ -42,6 +43,7 @@ class WorkerIterator(ResumablePass):
         self.was_used: Callable[[int, int], bool] | None = None
         self.source: Any = None
         self.max_steps: int | None = None
+        self.expected_batches: int | None = None
         self.next_for_keras: Callable | None = None
         self._feed: ChiefFeed | PerShardFeed | None = None
 

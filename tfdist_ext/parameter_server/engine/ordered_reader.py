@@ -6,6 +6,8 @@ is asked. A batch of a worker that died is computed by another.
 
 from __future__ import annotations
 
+import itertools
+import sys
 import time
 from typing import Any
 
@@ -13,6 +15,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
+from tfdist_ext.parameter_server.engine.call_sizes import CallSizes
 from tfdist_ext.parameter_server.engine.dispatcher import POLL_SECONDS, Dispatcher
 from tfdist_ext.parameter_server.engine.lateness import Lateness
 from tfdist_ext.parameter_server.engine.worker import Worker
@@ -23,10 +26,10 @@ _AHEAD = 4
 
 
 class _BatchJob:
-    """Computes one batch on a worker."""
+    """Computes consecutive batches of one shard on a worker; `batch` is the first."""
 
-    def __init__(self, reader: OrderedReader, batch: Batch):
-        self._reader, self.batch = reader, batch
+    def __init__(self, reader: OrderedReader, batches: tuple[Batch, ...]):
+        self._reader, self.batches, self.batch = reader, batches, batches[0]
         self.began = time.monotonic()
 
     def run(self, worker: Worker) -> None:
@@ -53,11 +56,13 @@ class OrderedReader(Dispatcher):
             and `compute` gets a batch in any case. Who is free takes batches of those that are slow, and computes again
             what one of them is late with: whichever comes first counts.
         active: The selection of an elastic job, or None to use all workers.
+        sizes: If given, a call takes several batches. `compute` then receives the worker, an iterator or a list of
+            batches, and their number. It returns a result for each batch that exists, and the bytes transferred.
     """
 
     def __init__(
         self, threads: WorkerThreads, data, compute, timeout_seconds: float, patience_seconds: float,
-        is_repeated: bool = False, active: ActiveWorkers | None = None,
+        is_repeated: bool = False, active: ActiveWorkers | None = None, sizes: CallSizes | None = None,
     ):  # fmt: skip
         super().__init__(threads, timeout_seconds, patience_seconds, active)
         self._selected: list[int] = []
@@ -67,7 +72,8 @@ class OrderedReader(Dispatcher):
         self._leases = Leases(data.dataset.num_shards, data.dataset.lengths, most_ahead)
         self._results: dict[int, Any] = {}
         self._jobs: dict[int, _BatchJob] = {}
-        self._next = 0
+        self._sizes = sizes
+        self._next = self._num_returned = 0
         self._is_open = True
         self._take_over()
         with self._changed:
@@ -85,15 +91,32 @@ class OrderedReader(Dispatcher):
         Raises:
             StopIteration: The data have ended.
         """
+        return self._take_results(1)[0]
+
+    def next_results(self) -> list[Any]:
+        """Like `next_result`, as a list. With `sizes`, it includes the following results that are ready."""
+        return self._take_results(1 if self._sizes is None else self._num_wanted())
+
+    def _num_wanted(self) -> int:
+        """Returns the number of batches up to the loop's last step, but at least 1."""
+        return max(1, (self._data.max_steps or sys.maxsize) - self._num_returned)
+
+    def _take_results(self, most: int) -> list[Any]:
         self._resume()
+        results: list[Any] = []
         with self._changed:
             if not self._wait():
                 raise StopIteration
-            result = self._results.pop(self._next)
-            self._leases_apply(self._next)
-            self._next += 1
+            while len(results) < most and self._results:
+                if self._next in self._results:
+                    results.append(self._results.pop(self._next))
+                    self._leases_apply(self._next)
+                    self._next += 1
+                elif not self._skips_missing():
+                    break
+            self._num_returned += len(results)
             self._start()
-        return result
+        return results
 
     @property
     def lengths(self) -> list[int | None]:
@@ -159,30 +182,40 @@ class OrderedReader(Dispatcher):
         self._changed.notify_all()
         if not self._is_open or self._is_suspended or self._error is not None:
             return
-        limit = self._next + _AHEAD * len(self._threads.workers)
+        ahead = _AHEAD * len(self._threads.workers)
+        if self._sizes is not None:
+            ahead = max(ahead, min(2 * self._sizes.largest * len(self._threads.workers), self._num_wanted()))
+        limit = self._next + ahead
         present = self._threads.members.present()
         for index in present if self._active is None else [one for one in self._selected if one in present]:
-            batch = self._batch_for(index, limit) if index not in self._jobs else None
-            if batch is None:
+            batches = self._batches_for(index, limit) if index not in self._jobs else ()
+            if not batches:
                 continue
-            self._jobs[index] = _BatchJob(self, batch)
+            self._jobs[index] = _BatchJob(self, batches)
             self._threads.submit(index, self._jobs[index])
 
-    def _batch_for(self, worker: int, limit: int) -> Batch | None:
+    def _batches_for(self, worker: int, limit: int) -> tuple[Batch, ...]:
         """Returns what a free worker computes next, if anything."""
         candidates = [self._leases.peek(worker)]
         if self._lateness is not None:
             candidates.append(self._leases.lowest())
         for batch in candidates:
-            if batch is not None and self._leases.index(batch) < limit:
-                self._leases.take(batch)
-                return batch
+            # The batches of a lost call can be beyond the limit, and the leases offer no other before them.
+            if batch is not None and (self._leases.index(batch) < limit or batch in self._leases.pending()):
+                return self._leases.take(batch, self._size_of_call(worker, batch))
         if self._lateness is None:
-            return None
+            return ()
         outstanding = [
             (job.batch, job.began) for job in self._jobs.values() if self._is_outstanding(job.batch)
         ]
-        return self._lateness.late(outstanding, time.monotonic())
+        late = self._lateness.late(outstanding, time.monotonic())
+        return () if late is None else (late,)
+
+    def _size_of_call(self, worker: int, first: Batch) -> int:
+        if self._sizes is None:
+            return 1
+        remaining = self._next + self._num_wanted() - self._leases.index(first)
+        return max(1, min(self._sizes.of(worker), -(-remaining // self._leases.num_shards)))
 
     def _is_outstanding(self, batch: Batch) -> bool:
         return batch in self._leases.in_flight and self._leases.index(batch) not in self._results
@@ -191,38 +224,47 @@ class OrderedReader(Dispatcher):
     def _compute(self, worker: Worker, job: _BatchJob) -> None:
         if not self._is_open:
             return
-        batch, began = job.batch, time.monotonic()
-        result, exists = self._result_of(worker, batch)
+        began = time.monotonic()
+        results, num_bytes = self._results_of(worker, job.batches)
         with self._changed:
             if self._jobs.get(worker.index) is not job:
                 return  # Nobody waits for it any more: another worker has computed the batch, or will.
             del self._jobs[worker.index]
             if self._lateness is not None:
                 self._lateness.note(time.monotonic() - began)
-            if not self._is_outstanding(batch):
-                pass  # Another worker came first.
-            elif exists:
-                self._leases.confirm(batch)
-                self._results[self._leases.index(batch)] = result
-            else:
-                self._leases.exhausted(batch.shard, batch.position)
-                self._leases.discard(batch)
+            if self._sizes is not None:
+                self._sizes.finished(worker.index, len(results), time.monotonic() - began, num_bytes)
+            if self._is_outstanding(job.batch):  # Otherwise another worker came first.
+                for batch, result in zip(job.batches, results, strict=False):
+                    self._leases.confirm(batch)
+                    self._results[self._leases.index(batch)] = result
+                for batch in job.batches[len(results) :]:
+                    self._leases.exhausted(batch.shard, batch.position)
+                    self._leases.discard(batch)
             self._start()
 
-    def _result_of(self, worker: Worker, batch: Batch) -> tuple[Any, bool]:
-        """Returns what was computed, and whether there is such a batch."""
-        if self._data.feed is not None:
+    def _results_of(self, worker: Worker, batches: tuple[Batch, ...]) -> tuple[list[Any], int]:
+        """Returns a result for each of the batches that exists, and with `sizes` the bytes transferred."""
+        data, (shard, position) = self._data, batches[0]
+        if data.feed is not None:
+            read = (data.feed.get(*batch) for batch in batches)
             try:
-                element = self._data.feed.get(batch.shard, batch.position)
+                elements = list(itertools.takewhile(lambda element: element is not None, read))
             except LookupError:
-                return None, True  # It was released, since another worker has computed it.
-            return (None, False) if element is None else (self._on_worker(worker, element), True)
-        read = worker.reader.at if self._lateness is None else worker.reader.kept_batch
+                return [None] * len(batches), 0  # It was released, since another worker has computed it.
+            if elements and self._sizes is not None:
+                return self._on_worker(worker, elements, len(elements))
+            return [self._on_worker(worker, element) for element in elements], 0
+        if self._sizes is not None:
+            return self._on_worker(
+                worker, worker.reader.at(data, shard, position, len(batches)), len(batches)
+            )
+        source_at = worker.reader.at if self._lateness is None else worker.reader.kept_batch
         try:
-            return self._on_worker(worker, read(self._data, batch.shard, batch.position)), True
+            return [self._on_worker(worker, source_at(data, shard, position))], 0
         except tf.errors.OutOfRangeError:
             compat.forget_error()
-            return None, False
+            return [], 0
 
     def _job_failed(self, index: int, job: _BatchJob, error: Exception) -> None:
         with self._changed:
@@ -236,7 +278,10 @@ class OrderedReader(Dispatcher):
             job = self._jobs.pop(index, None)
             others = [other.batch for other in self._jobs.values()]
             if job is not None and self._is_outstanding(job.batch) and job.batch not in others:
-                self._leases.give_back(job.batch)
+                for batch in job.batches:
+                    self._leases.give_back(batch)
+                if self._sizes is not None:
+                    self._sizes.lost(index, time.monotonic() - job.began)
             self._restart()
 
     def worker_joined(self, index: int) -> None:

@@ -6,7 +6,8 @@ chief knows shapes without fetching anything.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import keras
 import tensorflow as tf
@@ -107,7 +108,11 @@ class LogReading:
 
     def read(self, outputs):
         """Returns the fetched logs as a structure of NumPy values."""
-        numbers = iter(zip(outputs[0].numpy(), self._dtypes, strict=True))
+        return self.of_arrays([output.numpy() for output in outputs])
+
+    def of_arrays(self, outputs: Sequence[Any]) -> Any:
+        """Like `read`, for outputs that are NumPy values already."""
+        numbers = iter(zip(outputs[0], self._dtypes, strict=True))
         others = iter(outputs[1:])
         flat = []
         for kind, constant in self._leaves:
@@ -115,7 +120,7 @@ class LogReading:
                 value, dtype = next(numbers)
                 flat.append(dtype(value))
             else:
-                flat.append(next(others).numpy() if kind == "other" else constant)
+                flat.append(next(others) if kind == "other" else constant)
         return tf.nest.pack_sequence_as(self._structure, flat)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import keras
@@ -31,6 +32,12 @@ class PredictProgram(BatchProgram):
         self._model, self._target = model, target
         self.plan = PullPlan(model.variables, transfer_dtype)
         self.structure = None
+
+    def outputs_for(self, arrays: Sequence[Any]) -> Any:
+        """Returns the fetched outputs of one batch in the structure that `predict_step` returned."""
+        return tf.nest.pack_sequence_as(
+            self.structure, list(map(tf.constant, arrays)), expand_composites=True
+        )
 
     def _trace(self, read: Read, source_spec: Any) -> Any:
         """Returns `(source,) -> flat outputs`."""

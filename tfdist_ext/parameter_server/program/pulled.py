@@ -7,6 +7,8 @@ gradient tapes are told that what was pulled is the variable.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import keras
 import tensorflow as tf
 
@@ -40,6 +42,9 @@ class PullPlan:
         transfer_dtype: Dtype in which trainable floats are transferred, or None. A step may assign to the others, and
             rounding would swallow the small changes of a moving average.
         whole: Large variables that are pulled like small ones; what lies in shards is not.
+
+    Attributes:
+        outer_graph: The graph that calls the step in a loop and pulls for all its batches, or None.
     """
 
     def __init__(self, variables, transfer_dtype: tf.DType | None = None, whole=()):
@@ -52,6 +57,7 @@ class PullPlan:
         ]
         self.large = [v for v in unique.values() if is_large(v) and id(v) not in also]
         self.transfer_dtype = transfer_dtype
+        self.outer_graph: tf.Graph | None = None
         self.packing = Packing(
             [tf.TensorSpec(compat.stored(v).shape, compat.stored(v).dtype) for v in self.variables],
             [compat.stored(v).device for v in self.variables],
@@ -60,6 +66,16 @@ class PullPlan:
 
     def read_on_ps(self, device: str | None = None) -> list[tf.Tensor]:
         """Reads and packs the small variables of one ps or of all, each group on its ps."""
+        return self.once_per_call(lambda: self._read_groups(device))
+
+    def once_per_call(self, read: Callable[[], list[tf.Tensor]]) -> list[tf.Tensor]:
+        """Returns `read()`. For a step in a loop, the values are transferred to the worker before the loop."""
+        if self.outer_graph is None:
+            return read()
+        with self.outer_graph.as_default(), tf.device(HOST):
+            return [tf.identity(value) for value in read()]
+
+    def _read_groups(self, device: str | None) -> list[tf.Tensor]:
         values: list = [None] * len(self.variables)
         buckets = []
         for group in self.packing.groups:
@@ -133,12 +149,16 @@ class Pulled:
             compat.record_read(compat.stored(variable), value)
         return value
 
-    def _read_alone(self, variable) -> tf.Tensor:
+    def _read_shards(self, variable: keras.Variable) -> list[tf.Tensor]:
         parts = []
         for shard in shards_of(variable):
             with tf.device(shard.device):
                 value = shard.read_value()
                 parts.append(self._shortened(value) if variable.trainable else value)
+        return parts
+
+    def _read_alone(self, variable) -> tf.Tensor:
+        parts = self._plan.once_per_call(lambda: self._read_shards(variable))
         parts = [tf.cast(self._here(part), compat.stored(variable).dtype) for part in parts]
         return parts[0] if len(parts) == 1 else join_shards(parts, layout_of(compat.stored(variable)))
 

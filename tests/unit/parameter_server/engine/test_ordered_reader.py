@@ -1,9 +1,13 @@
 """Batches are handed out in the order of the data, whoever computes them and whoever dies; no process, no thread."""
 
+import math
+import random
+
 import pytest
 
 from tests.unit.parameter_server.engine.stand_ins import Threads, pass_over
 from tfdist_ext import errors
+from tfdist_ext.parameter_server.engine import call_sizes
 from tfdist_ext.parameter_server.engine.ordered_reader import OrderedReader
 
 
@@ -100,3 +104,68 @@ def test_a_late_batch_whose_second_copy_dies_is_still_waited_for():
     threads.lose(1)
     assert all_of(reader, threads, lambda jobs: 0) == "ABC"
     assert [letter for _, letter in seen].count("a") == 1
+
+
+@pytest.fixture
+def reader_of_calls(monkeypatch):
+    """Creates a reader whose calls take several numbers, whatever their duration, and the list of these calls."""
+    monkeypatch.setattr(call_sizes, "_LONGEST_SECONDS", math.inf)
+
+    def create(length, threads, batch_bytes=1, max_steps=None):
+        data, calls = pass_over(range(length), len(threads.workers)), []
+        data.max_steps = max_steps
+
+        def compute(worker, numbers, count):
+            calls.append(numbers)
+            return numbers, count * batch_bytes
+
+        return OrderedReader(threads, data, compute, 60.0, 0.0, sizes=call_sizes.CallSizes(math.inf)), calls
+
+    return create
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_calls_of_several_batches_return_each_once_although_workers_die(reader_of_calls, seed):
+    chance, threads, results = random.Random(seed), Threads(3), []
+    reader, _ = reader_of_calls(length := chance.randrange(1500), threads)
+    while True:
+        while threads.jobs:
+            if len(threads.incarnations) > 1 and chance.random() < 0.15:
+                threads.lose(chance.choice(threads.jobs)[0])
+            else:
+                threads.do(chance.randrange(len(threads.jobs)))
+        if not reader.has_next():
+            break
+        results += reader.next_results()
+        threads.incarnations[back := chance.randrange(3)] = 0
+        reader.worker_joined(back)
+    assert results == list(range(length))
+
+
+@pytest.mark.parametrize(("batch_bytes", "size"), [(1, 64), (1 << 20, 4), (1 << 30, 1)])
+def test_calls_and_unread_results_are_bounded(reader_of_calls, batch_bytes, size):
+    threads = Threads(2)
+    _, calls = reader_of_calls(10_000, threads, batch_bytes)
+    threads.work()
+    assert max(map(len, calls)) == size
+    assert sum(map(len, calls)) <= 2 * max(4, 3 * size)
+
+
+def test_nothing_after_the_last_step_is_returned_and_little_is_read(reader_of_calls):
+    threads = Threads(2)
+    reader, calls = reader_of_calls(1000, threads, max_steps=41)
+    threads.work()
+    assert reader.next_results() == list(range(41))
+    threads.work()
+    assert sum(map(len, calls)) <= 41 + 8
+
+
+def test_calls_stay_well_below_the_timeout():
+    sizes = call_sizes.CallSizes(timeout_seconds=5.0)
+    sizes.finished(0, count=8, seconds=2.0, num_bytes=0)
+    sizes.finished(1, count=8, seconds=0.01, num_bytes=0)
+    assert [sizes.of(worker) for worker in range(3)] == [2, 64, 1]
+    sizes.lost(0, seconds=0.1)
+    assert sizes.of(1) == 64
+    sizes.lost(0, seconds=5.0)
+    assert sizes.of(1) == 8
