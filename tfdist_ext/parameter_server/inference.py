@@ -81,6 +81,7 @@ class Inference(abc.ABC):
         spec: The structure of specs of one batch.
     """
 
+    _kind: str
     _method: str
 
     def __init__(self, model: keras.Model, strategy: Any, spec: Any):
@@ -106,7 +107,7 @@ class Inference(abc.ABC):
     def _loop_for(self, data: WorkerIterator) -> tuple[BatchLoop, _Finish] | None:
         """Returns the loop for a pass, or None if each batch needs its own call."""
         is_fed, lengths = data.feed is not None, (data.expected_batches, data.max_steps)
-        if self._model.run_eagerly or batch_hooks.may_intervene(self._model):
+        if self._model.run_eagerly or batch_hooks.may_intervene(self._model, self._kind):
             return None
         is_long = all(length is None or length >= _FEWEST_BATCHES_IN_LOOPS for length in lengths)
         if is_fed not in self._loops and is_long and (not is_fed or is_dense(self.spec)):
@@ -181,7 +182,7 @@ def _compute_several(loop: BatchLoop, worker: Worker, source: Any, count: int) -
 class Evaluation(Inference):
     """Adds each batch to the metrics on the servers, and returns the logs after it."""
 
-    _method = "test_step"
+    _kind, _method = "evaluate", "test_step"
 
     def _new_program(self, for_loop: bool) -> TrainProgram:
         model = self._model
@@ -232,7 +233,7 @@ class Evaluation(Inference):
 class Prediction(Inference):
     """Returns the outputs of `predict_step` for each batch."""
 
-    _method = "predict_step"
+    _kind, _method = "predict", "predict_step"
 
     def _new_program(self, for_loop: bool) -> PredictProgram:
         target = Target.of(self._strategy, self._model)

@@ -17,10 +17,12 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import batching, building, patches
+from tfdist_ext.cluster.in_process import runs_in_this_process
+from tfdist_ext.keras_seams import batching, building, fit_events, patches
 from tfdist_ext.loop.epochs import ReadingParticipant
 from tfdist_ext.loop.loop import Loop
 from tfdist_ext.loop.participant import Participant
+from tfdist_ext.parameter_server import batch_hooks
 from tfdist_ext.parameter_server.applying import apply_on_servers
 from tfdist_ext.parameter_server.old_log_keys import OldLogKeys
 from tfdist_ext.parameter_server.program import embedding, pulled
@@ -70,7 +72,7 @@ class ParameterServerHooks:
 
     def participants(self, loop: Loop) -> list[Participant]:
         """See `KerasHooks`."""
-        return [_OnServers(self.strategy), OldLogKeys(loop)]
+        return [_OnServers(self.strategy, loop), OldLogKeys(loop)]
 
     def timers(self, model: keras.Model) -> list[Participant]:
         """See `KerasHooks`."""
@@ -96,9 +98,32 @@ class ParameterServerHooks:
 class _OnServers(ReadingParticipant):
     """Lets the workers read a loop's input, and reports a lost parameter server as such."""
 
-    def __init__(self, strategy: tf.distribute.Strategy):
-        self._strategy = strategy
+    def __init__(self, strategy: tf.distribute.Strategy, loop: Loop):
+        self._strategy, self._loop, self._is_described = strategy, loop, False
         self._readers: list[WorkerReader] = []
+
+    def epoch_begins(self, epoch: int) -> None:
+        if not self._is_described:
+            self._is_described, strategy = True, self._strategy
+            fit_events.describe(
+                self._loop,
+                num_workers=strategy.max_workers,
+                traffic_options=["transfer_dtype"] if strategy.transfer_dtype is None else [],
+                overhead_phases=self._overhead_phases(),
+            )
+
+    def _overhead_phases(self) -> list[str]:
+        strategy, model = self._strategy, self._loop.model
+        if runs_in_this_process(strategy.worker_threads.specification) or not fit_events.is_undivided(model):
+            return []
+        # One process would take longer for its updates than the phase "apply" shows.
+        if (
+            strategy.push_every_steps > 1
+            or len({compat.stored(v).device for v in model.trainable_variables}) > 1
+        ):
+            return []
+        # Workers also wait while callbacks run, as one process would.
+        return ["pull", "push"] if batch_hooks.may_intervene(model, "fit") else ["pull", "push", "wait"]
 
     def new_reader(self) -> WorkerReader:
         self._readers.append(WorkerReader())
@@ -107,7 +132,7 @@ class _OnServers(ReadingParticipant):
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         try:
-            with blaming_lost_servers(self._strategy):
+            with fit_events.reporting_end(), blaming_lost_servers(self._strategy):
                 yield
         except BaseException:
             for reader in self._readers:

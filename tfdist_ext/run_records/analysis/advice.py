@@ -10,6 +10,7 @@ import re
 import statistics
 import time
 
+from tfdist_ext.run_records.analysis import remedies
 from tfdist_ext.run_records.analysis.bottleneck import bottleneck
 from tfdist_ext.run_records.analysis.run import Run
 from tfdist_ext.run_records.analysis.split import TimeSplit
@@ -47,6 +48,8 @@ def advice(run: Run, split: TimeSplit, slow: list[Straggler]) -> list[Advice]:
         slow: Its stragglers.
     """
     found = [_for_straggler(run, one) for one in slow]
+    if not slow:  # The leader alone cannot tell a straggler from the cost of communication.
+        found += [Advice(one["text"], one["share"]) for one in run.of_kind("slowdown_found")[:1]]
     if split.tasks:
         found += _for_all(run, split, {one.phase for one in slow})
         if run.kind == "pushes" and _waits_at_bound(run):
@@ -82,19 +85,23 @@ def _clock(seconds: float) -> str:
 
 def _remedy(run: Run, one: Straggler) -> str:
     if one.phase == "input":
-        return "Move its input files to faster storage, and use `Dataset.cache` and `prefetch`."
+        return remedies.for_input_of_straggler(run)
     if one.phase == "between":
         return "Move its logging and other work from batch callbacks to the end of the epoch."
     if one.phase == "network":
+        if remedies.is_on_one_host(run):
+            return remedies.for_slow_worker(run)
         return "Check for other traffic on its network link, or replace the machine."
     if run.kind == "steps":
         helps = (
             "ParameterServerStrategy with `Synchronous(num_backup_workers=1)` continues without the slowest"
         )
-        return f"Replace the machine. {helps}." if one.is_persistent else f"{helps} each time."
+        return f"{remedies.for_slow_worker(run)} {helps}." if one.is_persistent else f"{helps} each time."
     policy = str(run.about.get("policy", ""))
     if policy.startswith("Asynchronous"):
         return "It blocks no other worker, but its gradients are staler. Replace the machine."
+    if re.search(r"num_backup_workers=[1-9]", policy):
+        return "Raise `num_backup_workers` if steps still wait for it, or replace the machine."
     if policy.startswith("Synchronous"):
         return "A backup worker (`Synchronous(num_backup_workers=1)`) lets steps continue without it."
     if _waits_at_bound(run):
@@ -139,11 +146,7 @@ def _for_all(run: Run, split: TimeSplit, named: set[str]) -> list[Advice]:
 
     found = []
     if (waits := share("input")) >= _WORTH_A_WORD and "input" not in named:
-        text = (
-            f"Workers wait for data {waits:.0%} of the time. Read several files at a time "
-            "(`interleave(num_parallel_calls=tf.data.AUTOTUNE)`), `cache` what fits into "
-            "memory, and end with `prefetch`."
-        )
+        text = f"Workers wait for data {waits:.0%} of the time. {remedies.for_input(run)}"
         found.append(Advice(text, waits))
     network = share("communication") if run.kind == "steps" else share("pull", "push")
     if network >= _WORTH_A_WORD and run.of_kind("pipeline_timed"):
@@ -153,23 +156,21 @@ def _for_all(run: Run, split: TimeSplit, named: set[str]) -> list[Advice]:
         )
         found.append(Advice(text, network))
     elif network >= _WORTH_A_WORD and not named:
-        text = (
-            f"Steps wait for the network {network:.0%} of the time. Larger batches need less communication per "
-            "example; "
-            + (
-                "`compression=tfdist_ext.TopK(fraction=0.01)` "
-                if run.kind == "steps"
-                else '`transfer_dtype="bfloat16"` '
-            )
-            + "sends less."
-        )
-        found.append(Advice(text, network))
+        lossy = remedies.for_traffic(run)
+        text = f"Steps wait for communication {network:.0%} of the time. Larger batches need less of it per example."
+        if lossy or not run.of_kind("slowdown_found"):
+            found.append(Advice(f"{text} {lossy}".rstrip(), network))
     if run.kind == "pushes" and share("wait") >= _WORTH_A_WORD and (limit := bottleneck(run)) is not None:
         found.append(Advice(limit[0], min(share("wait"), limit[1])))
     elif run.kind == "pushes" and (waits := min(share("wait"), _share_of_updates(run))) >= _WORTH_A_WORD:
         text = (
             f"Updates are applied {_share_of_updates(run):.0%} of the time, and workers wait for that. Larger batches "
-            "need fewer updates; more servers speed up updates of large variables."
+            "need fewer updates"
+        )
+        text += (
+            "."
+            if remedies.has_small_variables(run)
+            else "; more servers speed up updates of large variables."
         )
         found.append(Advice(text, waits))
     between = statistics.median(
@@ -179,8 +180,8 @@ def _for_all(run: Run, split: TimeSplit, named: set[str]) -> list[Advice]:
     if between >= _WORTH_A_WORD and "between" not in named:
         found.append(
             Advice(
-                f"{between:.0%} of the time is spent between steps, in callbacks. "
-                "`compile(steps_per_execution=16)` calls them less often.",
+                f"{between:.0%} of the time is spent between steps, in the training loop and its callbacks. "
+                + remedies.for_callbacks(run),
                 between,
             )
         )

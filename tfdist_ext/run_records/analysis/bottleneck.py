@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tfdist_ext.run_records.analysis.remedies import has_small_variables
 from tfdist_ext.run_records.analysis.run import Run
 
 # A queue in front of a resource grows well before the resource is busy all the time.
@@ -30,9 +31,10 @@ def bottleneck(run: Run) -> tuple[str, float] | None:
         text = f"The chief is the bottleneck: it uses {cpu:.0%} of a core for {rate:.0f} updates per second."
         return f"{text} {remedy}", min(1.0, cpu)
     if servers >= _BUSY_SHARE:
+        more = "" if has_small_variables(run) else ", or add servers and set `variable_partitioner`"
         return (
             f"The parameter servers are the bottleneck: they schedule and apply {rate:.0f} updates per second in "
-            f"{servers:.0%} of the time. Increase the batch size, or add servers and set `variable_partitioner`."
+            f"{servers:.0%} of the time. Increase the batch size{more}."
         ), servers
     if paused >= _PAUSED_SHARE:
         return (

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from tfdist_ext import deprecated, events, process_exit
+from tfdist_ext.run_records.analysis.slowdown import Slowdown, SlowdownWatch
 from tfdist_ext.run_records.recording.windows import Record, Windows
 
 _MOST_KEPT = 5_000
@@ -25,7 +26,7 @@ TOLD = (
     "checkpoint_begun checkpoint_committed checkpoint_failed checkpoint_not_stored checkpoint_passed_over "
     "checkpoint_restored epoch_covers_more epoch_ended link_timed rows_overlap strategy_made worker_lost "
     "step_planned worker_overdue worker_returned pipeline_timed membership_changed worker_evicted "
-    "updates_planned updates_timed table_counted"
+    "updates_planned updates_timed table_counted fit_described fit_ended"
 ).split()
 
 
@@ -40,6 +41,7 @@ class Listener:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._windows = Windows()
+        self._watch = SlowdownWatch()
         self._receivers: list[Callable[[Record], None]] = []
         self.recent: collections.deque[str] = collections.deque(maxlen=_MOST_KEPT)
         self.about: dict[str, Any] | None = None
@@ -89,6 +91,16 @@ class Listener:
         for record in records:
             for receive in self._receivers:
                 receive(record)
+            if (slowdown := self._watch.add(record)) is not None:
+                self._report(slowdown)
+
+    def _report(self, slowdown: Slowdown) -> None:
+        from absl import logging  # Importing the package must not need it.
+
+        logging.warning("%s", slowdown.text)
+        self._hand_on(
+            [{"kind": "slowdown_found", "at": time.time(), "text": slowdown.text, "share": slowdown.share}]
+        )
 
 
 LISTENER = Listener()

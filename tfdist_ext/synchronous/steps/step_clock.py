@@ -20,6 +20,8 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import events, graph_times
+from tfdist_ext.keras_seams import fit_events
+from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.participant import Logs, Participant, Stage
 from tfdist_ext.synchronous.steps import step_times
 
@@ -50,6 +52,7 @@ class StepClock:
         # For each call that traced its step: when it was called, and when tracing ended.
         self._traces: list[step_times.Interval] = []
         self._steps_of: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        self._described: weakref.WeakSet[loops.Loop] = weakref.WeakSet()
         self._read_at = self._traced_at = self._links_told_at = 0.0
 
     # --- in the graph --------------------------------------------------------------------------------------------
@@ -123,6 +126,10 @@ class StepClock:
         if not calls:
             return
         self._meet(model)
+        loop = loops.current()
+        if loop is not None and loop.kind == "fit" and loop.model is model and loop not in self._described:
+            self._described.add(loop)
+            _describe(loop)
         if self._rows is None and not calls[-1][2]:
             began, ended, marks = self._told_apart(calls, model, ends_epoch)
         else:
@@ -195,11 +202,32 @@ class StepTimes(Participant):
     def __init__(self, clock: StepClock, model: keras.Model):
         self._clock, self._model = clock, model
 
+    def running(self) -> contextlib.AbstractContextManager[object]:
+        """See `Participant`."""
+        return fit_events.reporting_end()
+
     @contextlib.contextmanager
     def ending_epoch(self, epoch: int, logs: Logs) -> Iterator[None]:
         """See `Participant`."""
         self._clock.tell(self._model, ends_epoch=True)
         yield
+
+
+def _describe(loop: loops.Loop) -> None:
+    """Describes a `fit` whose step has been traced."""
+    strategy: Any = loop.strategy
+    extended, options = strategy.extended, []
+    # On GPUs, computation is not timed, and the options for less traffic would replace NCCL.
+    is_timed = extended.num_workers > 1 and all("CPU" in device.upper() for device in extended.worker_devices)
+    is_replicated = (
+        is_timed and extended.groups.layout.workers_per_copy == 1 and fit_events.is_undivided(loop.model)
+    )
+    if is_replicated and strategy.transfer_dtype is None and not extended.compression_residuals:
+        options = ["transfer_dtype", "compression"] if strategy.elastic_job is None else []
+    phases = ["communication"] if is_replicated and strategy.is_leader else []
+    fit_events.describe(
+        loop, num_workers=extended.num_workers, traffic_options=options, overhead_phases=phases
+    )
 
 
 def _num_taken(model) -> int:

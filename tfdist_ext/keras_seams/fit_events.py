@@ -1,0 +1,66 @@
+"""Emits the events `fit_described` and `fit_ended`, which give step times the context that advice needs."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+
+import keras
+import tensorflow as tf
+
+from tfdist_ext import compat, events
+from tfdist_ext.data.input_kinds import input_kind
+from tfdist_ext.loop import loop as loops
+from tfdist_ext.sharding.storage import Storage, storage_of, storages_of
+
+
+def describe(
+    loop: loops.Loop, *, num_workers: int, traffic_options: Sequence[str], overhead_phases: Sequence[str]
+) -> None:
+    """Emits `fit_described` for a built model.
+
+    Args:
+        loop: The `fit`.
+        num_workers: The number of workers that train.
+        traffic_options: The arguments with which the strategy could reduce its traffic further.
+        overhead_phases: The timed phases that one process would not have. Empty if this task's times cannot be
+            compared with one process, or if another task compares them.
+    """
+    model = loop.model
+    tables = {
+        id(variable)
+        for layer in compat.layers_of(model)
+        if isinstance(layer, keras.layers.Embedding)
+        for variable in layer.weights
+    }
+    dense = [v for v in model.trainable_variables if id(v) not in tables and not storage_of(v).has_keys]
+    events.emit(
+        "fit_described",
+        input=input_kind(loop.arguments.get("x")),
+        variable_bytes=sum(map(_num_bytes, model.trainable_variables)),
+        dense_bytes=sum(map(_num_bytes, dense)),
+        steps_per_execution=int(model.steps_per_execution),
+        num_workers=num_workers,
+        traffic_options=list(traffic_options),
+        overhead_phases=list(overhead_phases),
+    )
+
+
+def is_undivided(model: keras.Model) -> bool:
+    """Returns whether no variable or slot of a model is sharded. Otherwise it may not fit in one process."""
+    return all(type(storage) is Storage for storage in storages_of(model.weights, model.optimizer))
+
+
+@contextlib.contextmanager
+def reporting_end() -> Iterator[None]:
+    """Emits `fit_ended` on exit if the current loop is a `fit`."""
+    loop = loops.current()
+    try:
+        yield
+    finally:
+        if loop is not None and loop.kind == "fit":
+            events.emit("fit_ended", model=loop.model.name)
+
+
+def _num_bytes(variable: keras.Variable) -> int:
+    return (tf.TensorShape(variable.shape).num_elements() or 0) * tf.as_dtype(variable.dtype).size

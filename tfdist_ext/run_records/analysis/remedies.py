@@ -1,0 +1,83 @@
+"""Selects the remedies that apply to a job. Those that need a fact are omitted unless it holds for every `fit`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from tfdist_ext.run_records.analysis.run import Run
+from tfdist_ext.run_records.recording.windows import Record
+
+# Below this size, the time of a transfer or an update is mostly latency.
+_LARGE_BYTES = 1 << 20
+_STEPS_PER_EXECUTION = 16
+_FOR_INPUT = {
+    "arrays": "The arrays are in memory, so this is mostly a fixed cost per batch. Increase the batch size.",
+    "dataset": (
+        "Pass `num_parallel_calls=tf.data.AUTOTUNE` to any `map` or `interleave`, `cache` costly results that fit "
+        "in memory, and end with `prefetch`. If the pipeline does little work, increase the batch size."
+    ),
+    "py_dataset": "Increase `workers` of the `PyDataset`, or make its `__getitem__` faster.",
+    "generator": "A generator runs on one thread. Replace it with `tf.data`, or a `PyDataset` with `workers`.",
+}
+_TRAFFIC_OPTIONS = {
+    "transfer_dtype": '`transfer_dtype="bfloat16"`',
+    "compression": "`compression=tfdist_ext.TopK(fraction=0.01)`",
+}
+
+
+def _holds(run: Run, condition: Callable[[Record], bool]) -> bool:
+    fits = run.of_kind("fit_described")
+    return bool(fits) and all(map(condition, fits))
+
+
+def is_on_one_host(run: Run) -> bool:
+    """Returns whether all workers have written records, and on the same host."""
+    hosts = {one["task"]: one.get("host") for one in run.processes if one["task"] in run.windows}
+    num_workers = run.about.get("tasks", {}).get("worker", 0)
+    return len(hosts) >= max(2, num_workers) and len(set(hosts.values())) == 1
+
+
+def has_small_variables(run: Run) -> bool:
+    """Returns whether the variables are known to be too small for more servers to help."""
+    return _holds(run, lambda fit: fit["variable_bytes"] < _LARGE_BYTES)
+
+
+def for_input(run: Run) -> str:
+    """Returns the remedy for slow input."""
+    kinds = {fit["input"] for fit in run.of_kind("fit_described")}
+    general = "Prepare batches in parallel and ahead of the step, or increase the batch size if they need little work."
+    return _FOR_INPUT.get(kinds.pop(), general) if len(kinds) == 1 else general
+
+
+def for_input_of_straggler(run: Run) -> str:
+    """Returns the remedy for input that is slow on one worker."""
+    if _holds(run, lambda fit: fit["input"] == "arrays"):
+        return for_slow_worker(run)
+    return "Check whether its data source is slower, or its examples take longer to prepare."
+
+
+def for_traffic(run: Run) -> str:
+    """Returns a sentence about lossy transfer if bandwidth may limit the job, or else an empty string."""
+    if is_on_one_host(run) or not _holds(run, lambda fit: fit["dense_bytes"] >= _LARGE_BYTES):
+        return ""
+    fits = run.of_kind("fit_described")
+    options = [
+        text for name, text in _TRAFFIC_OPTIONS.items() if all(name in f["traffic_options"] for f in fits)
+    ]
+    if not options:
+        return ""
+    return (
+        f"If bandwidth is the limit, the strategy's {' or '.join(options)} sends less, but changes results."
+    )
+
+
+def for_callbacks(run: Run) -> str:
+    """Returns the remedy for time between steps."""
+    if _holds(run, lambda fit: fit["steps_per_execution"] < _STEPS_PER_EXECUTION):
+        return f"`compile(steps_per_execution={_STEPS_PER_EXECUTION})` runs them less often."
+    return "Move work from batch callbacks to the end of the epoch."
+
+
+def for_slow_worker(run: Run) -> str:
+    """Returns the remedy for a worker that is always slow."""
+    return "Check what else uses its cores or GPU." if is_on_one_host(run) else "Replace the machine."
