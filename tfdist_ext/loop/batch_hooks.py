@@ -1,4 +1,4 @@
-"""Finds out whether user code runs between the batches of `evaluate` or `predict`."""
+"""Finds out whether user code runs between the batches of a Keras loop."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import keras
 from tfdist_ext.loop import loop as loops
 
 _HOOKS = {
+    "fit": ("on_train_batch_begin", "on_train_batch_end", "on_batch_begin", "on_batch_end"),
     "evaluate": ("on_test_batch_begin", "on_test_batch_end"),
     "predict": ("on_predict_batch_begin", "on_predict_batch_end"),
 }
@@ -16,10 +17,13 @@ _HOOKS = {
 _PASSIVE = (keras.callbacks.Callback, keras.callbacks.ProgbarLogger, keras.callbacks.TensorBoard)
 
 
-def may_intervene(model: keras.Model) -> bool:
-    """Returns whether anything could stop the current loop of a model, or access its variables, between batches."""
+def may_intervene(model: keras.Model, *kinds: str) -> bool:
+    """Returns whether anything could stop the current loop of a model, or access its variables, between batches.
+
+    That is assumed unless the loop is of one of the given kinds.
+    """
     loop = loops.current()
-    if loop is None or loop.model is not model or loop.kind not in _HOOKS:
+    if loop is None or loop.model is not model or loop.kind not in kinds:
         return True
     if loop.callbacks is None or type(loop.callbacks) is not keras.callbacks.CallbackList:
         return True

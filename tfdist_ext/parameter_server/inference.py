@@ -13,7 +13,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
-from tfdist_ext.parameter_server import batch_hooks
+from tfdist_ext.loop import batch_hooks
 from tfdist_ext.parameter_server.engine.call_sizes import CallSizes
 from tfdist_ext.parameter_server.engine.first_calls import ON_FIRST_PS
 from tfdist_ext.parameter_server.engine.ordered_reader import OrderedReader

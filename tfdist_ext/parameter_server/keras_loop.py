@@ -19,10 +19,10 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.keras_seams import batching, building, fit_events, patches
+from tfdist_ext.loop import batch_hooks
 from tfdist_ext.loop.epochs import ReadingParticipant
 from tfdist_ext.loop.loop import Loop
 from tfdist_ext.loop.participant import Participant
-from tfdist_ext.parameter_server import batch_hooks
 from tfdist_ext.parameter_server.applying import apply_on_servers
 from tfdist_ext.parameter_server.old_log_keys import OldLogKeys
 from tfdist_ext.parameter_server.program import embedding, pulled

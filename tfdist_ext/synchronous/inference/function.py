@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import keras
 import tensorflow as tf
 from absl import logging
 
@@ -128,7 +129,15 @@ def _function_of(loop: Loop) -> InferenceFunction | None:
     """Returns the model's function unless something needs the result of each batch, or no trace can be local."""
     model, predicts = loop.model, loop.kind == "predict"
     function = model.predict_function if predicts else model.test_function
-    if batch_hooks.may_intervene(model) or (model.stop_predicting if predicts else model.stop_evaluating):
+    if batch_hooks.may_intervene(model, loop.kind) or (
+        model.stop_predicting if predicts else model.stop_evaluating
+    ):
+        return None
+    assert loop.callbacks is not None
+    boards = [one for one in loop.callbacks.callbacks if isinstance(one, keras.callbacks.TensorBoard)]
+    if any(
+        board.update_freq != "epoch" for board in boards
+    ):  # It numbers summaries by the calls of its hooks.
         return None
     if model.run_eagerly or tf.config.functions_run_eagerly():
         return None
