@@ -73,7 +73,7 @@ def _shuffling_by(draw) -> Iterator[None]:
         tf.random.shuffle = stock
 
 
-def arrays_of(adapter: KerasArrayDataAdapter) -> object:
+def arrays_of(adapter: array_data_adapter.ArrayDataAdapter) -> object:
     """Returns the arrays of Keras' adapter, with the structure and dtypes of the batches of its dataset."""
     arrays = array_slicing.convert_to_sliceable(adapter._inputs, target_backend="tensorflow")
     return keras.tree.lists_to_tuples(arrays)

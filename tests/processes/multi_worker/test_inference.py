@@ -243,6 +243,26 @@ def test_one_different_example_is_an_error(worker_pool):
     assert_identical(worker_pool.run(late_differences, timeout_seconds=300))
 
 
+def unusual_predictions():
+    class ByWidth(keras.Model):
+        def call(self, x):
+            return keras.ops.sum(x, axis=1) / (x.shape[1] or 1)
+
+    strategy, x = make_strategy(), np.ones((8, 4), "float32")
+    with strategy.scope():
+        model = ByWidth()
+    ragged = tf.data.Dataset.range(8).map(lambda i: tf.ones([4 + i // 9])).batch(4)
+    means = model.predict(ragged, verbose=0)
+    model.predict_function = lambda data: strategy.gather(strategy.run(model, (data[0],)), axis=0)
+    return means, model.predict(x, verbose=0)
+
+
+def test_custom_code_gets_static_shapes_and_distributed_batches(worker_pool):
+    np.testing.assert_array_equal(
+        worker_pool.run(unusual_predictions, timeout_seconds=300), np.ones((2, 2, 8))
+    )
+
+
 def peak_over_output():
     with make_strategy().scope():
         inputs = keras.Input((1,))

@@ -80,7 +80,7 @@ class InferenceFunction(compat.FunctionGroup):
                 raise
             except Exception as obstacle:  # If the step itself is at fault, its next trace reports that.
                 logging.info("The replicas meet for every batch of %s: %s.", self._step.plan.name, obstacle)
-            if not _all_agree(model.distribute_strategy, local and repr(local.bytes_per_example)):
+            if not _all_agree(model.distribute_strategy, repr(local.bytes_per_example) if local else None):
                 before.restore()
                 local = None
             self._local_steps[key] = local
@@ -98,12 +98,14 @@ def merged(loop: Loop, epochs: Epochs, executions: Iterator[Execution]) -> Itera
     source: Source = PipelineSource()
     if isinstance(dataset, ArrayBatches):
         specs = dataset.element_spec
-        if _all_agree(strategy, function and function.state(specs), dataset) and function:
+        if _all_agree(strategy, function.state(specs) if function else None, dataset) and function:
             step = function.local_step(specs, lambda: (dataset.batch(0), dataset.bounds(0)[1]))
         if step is not None:
             source = ArraySource(dataset, strategy.extended, step.bytes_per_example)
-        # `predict` takes batches, whereas the step of `evaluate` reads them itself.
-        dataset.uses_pipeline = step is None and loop.kind != "predict"
+        divides_batches = loop.kind == "predict" and isinstance(
+            loop.model.predict_function, InferenceFunction
+        )
+        dataset.uses_pipeline = step is None and not divides_batches
     elif (first := next(executions, None)) is not None:
         step = _step_for_pipeline(strategy, function, first[2])
         executions = itertools.chain(iter([first]), executions)

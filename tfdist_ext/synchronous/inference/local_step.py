@@ -53,6 +53,11 @@ class LocalStep(DistributedStep):
         self.model, self._step, self._size = step.model, step, size
         strategy = step.model.distribute_strategy
         if step.method == "predict_step":
+            # One device predicts with the shapes of the batch itself, which custom code and `build` may use.
+            is_built = all(layer.built for layer in compat.layers_of(step.model))
+            is_known = all(spec.shape[1:].is_fully_defined() for spec in tf.nest.flatten(specs))
+            if not is_known and (step.planner.needs_examples or not is_built):
+                raise NeedsEveryBatch("the dataset does not declare the shape of an example")
             building.build_layers(step.model, strategy, specs)
         _reject(independence.obstacle_in_verdict(step.planner.preview(specs, size)))
         summary = tf.TensorSpec([strategy.num_replicas_in_sync + 1], tf.int64)
