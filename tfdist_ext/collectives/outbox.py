@@ -87,11 +87,7 @@ class Outbox:
                 if self._ahead[peer] <= self._budget.limit_bytes // 2:
                     continue
             else:
-                kept = (
-                    message._replace(payload=message.payload.copy(), volatile=False)
-                    if message.volatile
-                    else message
-                )
+                kept = Message(peer, message.payload.copy(), *message[2:]) if message.volatile else message
                 self._held.setdefault(peer, collections.deque()).append(kept)
             if peer not in self._asked:
                 self._asked.add(peer)

@@ -13,6 +13,8 @@ import pytest
 
 from tests.unit.collectives.groups import DEADLINE_SECONDS, connected, each, wait_until
 from tfdist_ext import errors
+from tfdist_ext.collectives.message import Message
+from tfdist_ext.collectives.outbox import Budget, Outbox
 from tfdist_ext.transport import engine, links, packets
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Packets need abstract Unix sockets.")
@@ -138,6 +140,13 @@ def test_messages_that_overflow_the_socket_are_copied_and_queued(pair):
         assert pair[0]._mesh._routes.num_bulk_sent(1)
     for own in futures:
         assert all((future.result(DEADLINE_SECONDS) == 2 * i).all() for i, future in enumerate(own))
+
+
+def test_a_message_that_is_held_back_keeps_its_values():
+    outbox, values = Outbox(Budget(0)), np.ones(1)
+    outbox.offer([Message(1, values, volatile=True)])
+    values += 1
+    assert outbox.peer_joined(1)[0].payload == [1]
 
 
 @pytest.mark.parametrize("threshold", [0, 1024])
