@@ -101,9 +101,9 @@ def _small_calls(group: ProcessGroup, link: socket.socket, num_bytes: int) -> di
     def plain() -> np.ndarray:
         for turn in range(2):
             if turn == group.rank:
-                link.sendall(own)
+                link.sendall(own.data)
             else:
-                link.recv_into(other, num_bytes, socket.MSG_WAITALL)
+                link.recv_into(other.data, num_bytes, socket.MSG_WAITALL)
         return own + other
 
     return {
