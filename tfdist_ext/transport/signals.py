@@ -8,6 +8,7 @@ from __future__ import annotations
 
 # The wrappers in `signal` convert each result to an enum, which takes longer than a small collective.
 import _signal  # type: ignore[import-not-found]
+import ctypes
 import itertools
 import os
 import signal
@@ -18,6 +19,9 @@ from typing import Any
 
 _NUMBERS = tuple(map(int, signal.valid_signals()))
 _handlers: dict[int, Callable[[int, FrameType | None], Any]] = {}
+# `signal` also replaces the native handler and its flags, which `faulthandler`, `asyncio` or a C library may have set.
+_sigaction = ctypes.PyDLL(None).sigaction if os.name == "posix" else lambda *_: 0
+_actions = {number: (ctypes.c_uint64 * 32)() for number in _NUMBERS}  # Enough for a `struct sigaction`.
 # None while handlers may run.
 _postponed: dict[int, FrameType | None] | None = None
 
@@ -34,7 +38,9 @@ def uninterrupted(function: Callable[..., None], *arguments: Any) -> None:
         for number in itertools.compress(_NUMBERS, map(callable, map(_signal.getsignal, _NUMBERS))):
             if (handler := _signal.getsignal(number)) is not _postpone:
                 _handlers[number] = handler
+                _sigaction(number, None, _actions[number])
                 _signal.signal(number, _postpone)
+                _sigaction(number, _actions[number], None)
         function(*arguments)
     finally:
         _postponed = None
@@ -59,6 +65,7 @@ def _restore() -> None:
     for number in tuple(_handlers):
         if _signal.getsignal(number) is _postpone:
             _signal.signal(number, _handlers[number])
+            _sigaction(number, _actions[number], None)
 
 
 def _deliver(first: tuple[int, FrameType | None], *others: tuple[int, FrameType | None]) -> None:
