@@ -154,7 +154,7 @@ def transfers(cluster, num_tables, optimizer):
     model.predict(IDS, verbose=0)
     program = model.train_function._driver._program
     functions = program.traced.function, program.send, program.apply_function(1, True, False)
-    return list(map(_num_messages, (*functions, model.predict_function._program.compute_next)))
+    return list(map(_num_messages, (*functions, model.predict_function._known[0]._program.compute_next)))
 
 
 def bytes_per_step(cluster, num_lookups, transfer_dtype=None):
