@@ -41,6 +41,7 @@ def describe(
         dense_bytes=sum(map(_num_bytes, dense)),
         steps_per_execution=int(model.steps_per_execution),
         num_workers=num_workers,
+        num_hosts=_num_hosts(loop.strategy),
         traffic_options=list(traffic_options),
         overhead_phases=list(overhead_phases),
     )
@@ -60,6 +61,14 @@ def reporting_end() -> Iterator[None]:
     finally:
         if loop is not None and loop.kind == "fit":
             events.emit("fit_ended", model=loop.model.name)
+
+
+def _num_hosts(strategy: tf.distribute.Strategy) -> int:
+    """Returns the number of different host names in the cluster, or 0 if it has no addresses."""
+    resolver = strategy.cluster_resolver
+    jobs = {} if resolver is None else resolver.cluster_spec().as_dict()
+    addresses = tf.nest.flatten([tasks for job, tasks in jobs.items() if job != "evaluator"])
+    return len({address.rpartition(":")[0] for address in addresses})
 
 
 def _num_bytes(variable: keras.Variable) -> int:

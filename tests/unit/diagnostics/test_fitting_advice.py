@@ -35,6 +35,8 @@ CASES = {
     "large model": (False, {}, windows(compute=80, communication=40)),
     "within the margin": (False, {}, windows(compute=3.5)),
     "many workers": (False, {"num_workers": 8}, windows()),
+    "many workers on one host": (True, {"num_workers": 8, "num_hosts": 1}, windows()),
+    "large model on one host": (False, {"num_hosts": 1}, windows(compute=80, communication=20)),
     "divided input": (False, {"input": "dataset"}, windows()),
     "negligible": (False, {}, windows(apply=100)),
     "not comparable": (False, {"overhead_phases": []}, windows()),

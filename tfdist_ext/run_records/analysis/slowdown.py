@@ -1,7 +1,8 @@
 """Decides from the phases of steps whether one process would train faster.
 
 No single process is timed. Its time is estimated generously, as the computation of all workers in sequence on the
-resources of one, so a job can be slower than one process without being reported.
+resources of one, so a job can be slower than one process without being reported. Workers on one host add no cores, so
+there a large share of communication is reported as a possible slowdown.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ _FEWEST_STEPS, _FEWEST_SECONDS = 200, 10.0
 # A cost must exceed what it is compared with by this factor.
 _MARGIN = 1.2
 _SMALLEST_OVERHEAD = 0.1
+_OVERHEAD_ON_ONE_HOST = 0.25
 
 
 class Slowdown(NamedTuple):
@@ -98,10 +100,14 @@ def _slowdown(kind: str, fit: Mapping[str, Any], workers: Sequence[Mapping[str, 
         alone = step["input"] + step["compute"] + min(step["pull"], step["compute"] / 2) + step["apply"]
         is_slower = len(workers) >= fit["num_workers"] and 1 / rate > _MARGIN * alone
         unit, cause = "batch", "communicating with or waiting for the chief and the servers"
-    if not is_slower:
+    if is_slower:
+        verdict = "would probably train faster in one process"
+    elif kind == "steps" and fit.get("num_hosts") == 1 and overhead > _OVERHEAD_ON_ONE_HOST * total:
+        verdict = "may train faster in one process, which would have the same cores"
+    else:
         return None
     text = (
-        f"This job would probably train faster in one process. Of the {1e3 * total:.1f} ms per {unit}, a worker "
+        f"This job {verdict}. Of the {1e3 * total:.1f} ms per {unit}, a worker "
         f"spends {step['compute'] / total:.0%} computing gradients and {overhead / total:.0%} {cause}. "
         "Increase the batch size, or train this model without distribution."
     )
