@@ -55,7 +55,7 @@ class EpochIterator(keras_trainer.TFEpochIterator):
 
     def create_dataset(self) -> Any:
         """Returns the `dataset` for the `data_adapter`."""
-        raise NotImplementedError
+        return self.distribute(self.data_adapter.get_tf_dataset())
 
     def distribute(self, dataset: Any) -> Any:
         """Distributes the adapter's dataset as Keras does."""

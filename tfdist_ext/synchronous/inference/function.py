@@ -84,6 +84,8 @@ class InferenceFunction(compat.FunctionGroup):
                 before.restore()
                 local = None
             self._local_steps[key] = local
+            if local is not None:
+                self.functions[key] = local.function
         return self._local_steps[key]
 
     def state(self, specs: Any) -> str:

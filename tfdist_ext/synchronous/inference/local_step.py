@@ -39,6 +39,7 @@ class LocalStep(DistributedStep):
         size: Its number of examples.
 
     Attributes:
+        function: The `tf.function` that holds the trace.
         packing: The metric variables and the logs.
         structure: That of the predictions.
         result_specs: The spec of each prediction, or of the change of each metric variable.
@@ -74,7 +75,8 @@ class LocalStep(DistributedStep):
             tf.TensorSpec(one.shape, one.dtype) for one in tf.nest.flatten(element, expand_composites=True)
         ]
         with compat.replaced(step.planner, offered=first if step.planner.needs_examples else None):
-            self._trace = tf.function(local_step).get_concrete_function(*inputs)
+            self.function = tf.function(local_step)
+            self._trace = self.function.get_concrete_function(*inputs)
         _reject(independence.obstacle_in_graph(self._trace.graph))
         self.bytes_per_example = independence.bytes_per_example(self._trace.graph)
 
