@@ -10,6 +10,7 @@ from __future__ import annotations
 import _signal  # type: ignore[import-not-found]
 import ctypes
 import itertools
+import operator
 import os
 import signal
 import threading
@@ -22,6 +23,9 @@ _handlers: dict[int, Callable[[int, FrameType | None], Any]] = {}
 # `signal` also replaces the native handler and its flags, which `faulthandler`, `asyncio` or a C library may have set.
 _sigaction = ctypes.PyDLL(None).sigaction if os.name == "posix" else lambda *_: 0
 _actions = {number: (ctypes.c_uint64 * 32)() for number in _NUMBERS}  # Enough for a `struct sigaction`.
+# The words that hold the handler, the mask and the flags, and their values after a plain `signal`.
+_fields = operator.itemgetter(0, 1, 17)
+_plain_fields: dict[int, tuple[int, ...]] = {}
 # None while handlers may run.
 _postponed: dict[int, FrameType | None] | None = None
 
@@ -39,8 +43,7 @@ def uninterrupted(function: Callable[..., None], *arguments: Any) -> None:
             if (handler := _signal.getsignal(number)) is not _postpone:
                 _handlers[number] = handler
                 _sigaction(number, None, _actions[number])
-                _signal.signal(number, _postpone)
-                _sigaction(number, _actions[number], None)
+                _set_handler(number, _postpone)
         function(*arguments)
     finally:
         _postponed = None
@@ -49,6 +52,15 @@ def uninterrupted(function: Callable[..., None], *arguments: Any) -> None:
         finally:
             if arrived:
                 _deliver(*arrived.items())
+
+
+def _set_handler(number: int, handler: Callable[[int, FrameType | None], Any]) -> None:
+    _signal.signal(number, handler)
+    if number not in _plain_fields:
+        _sigaction(number, None, plain := (ctypes.c_uint64 * 32)())
+        _plain_fields[number] = _fields(plain)
+    if _fields(_actions[number]) != _plain_fields[number]:
+        _sigaction(number, _actions[number], None)
 
 
 def _postpone(number: int, frame: FrameType | None) -> None:
@@ -64,8 +76,7 @@ def _restore() -> None:
     _postponed = None
     for number in tuple(_handlers):
         if _signal.getsignal(number) is _postpone:
-            _signal.signal(number, _handlers[number])
-            _sigaction(number, _actions[number], None)
+            _set_handler(number, _handlers[number])
 
 
 def _deliver(first: tuple[int, FrameType | None], *others: tuple[int, FrameType | None]) -> None:
