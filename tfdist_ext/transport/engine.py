@@ -180,7 +180,7 @@ class Engine:
             self._waking = True
             try:
                 self._wake_writer.send(b"\0")
-            except OSError:  # Full, so that the engine is waking already; or closed, so that nobody listens.
+            except OSError:  # The socket is full, which wakes the engine, or the engine has stopped.
                 pass
 
     def _drain_wake_ups(self) -> None:
