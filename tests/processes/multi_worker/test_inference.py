@@ -2,6 +2,8 @@
 
 import contextlib
 import math
+import os
+import signal
 import sys
 import tracemalloc
 import types
@@ -16,8 +18,9 @@ from tests.processes.multi_worker.agreement import assert_identical, logged, mak
 from tests.single_host.oracle import scope_of
 from tests.tiers import short
 from tfdist_ext import compat
-from tfdist_ext.errors import ConfigurationMismatchError
+from tfdist_ext.errors import ConfigurationMismatchError, PeerLostError
 from tfdist_ext.synchronous.inference import rounds, sources
+from tfdist_ext.testing import start_processes
 
 RANDOM = np.random.default_rng(0)
 X, Y, WEIGHTS = RANDOM.normal(size=(203, 3)), RANDOM.integers(2, size=(203, 1)) * 1.0, RANDOM.random(203)
@@ -39,6 +42,15 @@ def build(strategy, *body, metrics=list, **compile_arguments):
 
 def pipeline(*arrays, size=8):
     return tf.data.Dataset.from_tensor_slices(arrays).batch(size).take(1000)
+
+
+def preprocessed(function, *arrays):
+    """Workers divide each batch before `tf.sin`, and read whole batches with `halve`."""
+    return tf.data.Dataset.from_tensor_slices(arrays).map(lambda x, *rest: (function(x), *rest)).batch(8)
+
+
+def halve(x):
+    return x / 2
 
 
 @contextlib.contextmanager
@@ -81,6 +93,9 @@ def results_of(model):
         model.predict(X[::-2], 8, steps=5, verbose=0),
         model.predict(tf.constant(X[:1]), verbose=0),
         model.predict(unknown.map(lambda x, *_: x), verbose=0),
+        model.evaluate(preprocessed(tf.sin, X, Y, WEIGHTS), verbose=0),
+        model.predict(preprocessed(tf.sin, X), verbose=0),
+        model.predict(preprocessed(halve, X), steps=7, verbose=0),
     ]
 
 
@@ -113,7 +128,11 @@ def test_results_equal_one_device(worker_pool, layout):
 def counts_of_calls():
     strategy = make_strategy()
     model, x, y = build(strategy), np.ones((1600, 3)), np.ones((1600, 1))
+    datasets = {size: preprocessed(halve, x[:size], y[:size]) for size in (16, 800, 1600)}
+    unknown = {size: dataset.filter(lambda *_: True) for size, dataset in datasets.items()}
     calls = {
+        "dataset": lambda size: model.evaluate(datasets[size], verbose=0),
+        "unknown length": lambda size: model.evaluate(unknown[size], verbose=0),
         "fit": lambda size: model.fit(x[:size], y[:size], 8, verbose=0),
         "evaluate": lambda size: model.evaluate(x[:size], y[:size], 8, verbose=0),
         "predict": lambda size: model.predict(x[:size], 8, verbose=0),
@@ -136,9 +155,10 @@ def test_messages_and_python_calls_per_batch_and_traces_per_call(worker_pool):
         messages, calls, _ = found.pop("fit")
         assert messages == 1  # With the seed of the dropout and the moving statistics.
         assert calls < 250
-        for messages, calls, traces in found.values():
-            assert (messages, traces, traces_of_one_example) == (0, 0, 0)
-            assert calls < 150
+        for name, (messages, calls, traces) in found.items():
+            assert (messages, traces_of_one_example) == (0, 0)
+            assert traces == (1 if name == "dataset" else 0)  # The analysis of its `map`.
+            assert calls < (150 if name in ("evaluate", "predict") else 250)
 
 
 class Counter(keras.Layer):
@@ -229,18 +249,74 @@ def late_differences():
     strategy = make_strategy()
     model, own = build(strategy), X.copy()
     own[150] += strategy.process_group.rank
-    for data in ((own, Y), (pipeline(own, Y),)):
+    for data in ((own, Y), (pipeline(own, Y),), (preprocessed(tf.sin, own, Y),)):
         with pytest.raises(ConfigurationMismatchError, match="different examples"):
             model.evaluate(*data, verbose=0)
     with pytest.raises(ConfigurationMismatchError, match="different inputs"):
         model.predict(pipeline(own), verbose=0)
     with pytest.raises(ConfigurationMismatchError, match="different sizes"):
         model.evaluate(X, Y, 8, steps=4 + strategy.process_group.rank, verbose=0)
+    with pytest.raises(ConfigurationMismatchError, match="different sizes"):
+        model.evaluate(
+            pipeline(X, Y).take(4 + strategy.process_group.rank).filter(lambda *_: True), verbose=0
+        )
     return model.evaluate(X, Y, verbose=0)
 
 
 def test_one_different_example_is_an_error(worker_pool):
     assert_identical(worker_pool.run(late_differences, timeout_seconds=300))
+
+
+def passes_over_datasets():
+    def run(strategy):
+        model, examples = build(strategy), tf.data.Dataset.from_tensor_slices((X, Y))
+        datasets = [
+            examples.shuffle(50, seed=1).map(lambda x, y: (x / 2, y)).batch(8),
+            examples.map(lambda x, y: (tf.sin(x), y)).shuffle(50, seed=1).batch(8).cache().prefetch(1),
+            examples.shuffle(50, seed=1).filter(lambda x, y: x[0] > 0).batch(8, drop_remainder=True),
+            examples.batch(2).map(lambda x, y: (x[y[:, 0] > 0], y[y[:, 0] > 0])),  # Some batches are empty.
+        ]
+        results = [model.predict(dataset, verbose=0) for dataset in datasets * 2]
+        results += [model.evaluate(dataset, steps=3, verbose=0) for dataset in datasets[:3]]
+        with scope_of(strategy):
+            words = keras.Input((1,), dtype="string")
+            hashing = keras.Model({"words": words}, keras.layers.Hashing(1000)(words))
+        texts = tf.data.Dataset.from_tensor_slices({"words": X[:, :1].astype(str)}).batch(9).take(100)
+        return [*results, hashing.predict(texts, verbose=0), next(iter(datasets[0]))[0].numpy()]
+
+    for found, expected in zip(run(make_strategy()), run(None), strict=True):
+        np.testing.assert_allclose(found, expected, strict=True, **TOLERANCE)
+
+
+@pytest.mark.parametrize("devices", short([1], [1, 2]))
+def test_repeated_passes_have_the_orders_of_one_device(worker_pool, devices):
+    worker_pool.run(passes_over_datasets, devices=devices, timeout_seconds=300)
+
+
+def killed_within_a_round():
+    strategy = make_strategy(peer_timeout_seconds=3600)
+    model, read = build(strategy), sources.WholeBatchSource.read
+    before = model.get_weights()
+
+    def read_or_die(source, iterator, number):
+        if number == 9 and not strategy.is_leader:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return read(source, iterator, number)
+
+    with (
+        mock.patch.object(sources.WholeBatchSource, "read", read_or_die),
+        pytest.raises(PeerLostError) as error,
+    ):
+        model.evaluate(pipeline(X, Y).repeat(), steps=10**9, verbose=0)
+    assert_identical([before, model.get_weights()])
+    return str(error.value)
+
+
+def test_a_worker_that_is_killed_within_a_round_is_named():
+    with start_processes(killed_within_a_round, num_workers=2) as group:
+        survivor, victim = group.outcomes()
+    assert victim.exit_code == -signal.SIGKILL
+    assert "worker:1" in survivor.result
 
 
 def unusual_predictions():

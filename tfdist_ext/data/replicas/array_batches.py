@@ -35,7 +35,7 @@ class ArrayBatches:
     def __init__(
         self, arrays: Any, batch_size: int, create_pipeline: Callable[[], Iterable[Any]], copies: bool
     ):
-        self.leaves = [_as_array(leaf, copies) for leaf in tf.nest.flatten(arrays)]
+        self.leaves = [as_array(leaf, copies) for leaf in tf.nest.flatten(arrays)]
         self.batch_size, self.num_examples = batch_size, len(self.leaves[0])
         self.num_batches = math.ceil(self.num_examples / batch_size)
         self.bytes_per_batch = sum(leaf[:batch_size].nbytes for leaf in self.leaves)
@@ -97,7 +97,8 @@ def sliced_by(dataset: object) -> tuple[Any, int] | None:
     return tensors, compat.dataset_settings(batch)["batch_size"]
 
 
-def _as_array(leaf: np.ndarray | tf.Tensor, copies: bool) -> np.ndarray:
+def as_array(leaf: np.ndarray | tf.Tensor, copies: bool) -> np.ndarray:
+    """Returns an array, without copying a tensor if possible. With `copies`, an array is copied."""
     if isinstance(leaf, np.ndarray) and leaf.dtype.kind in "biufc":
         return leaf.copy() if copies else leaf
     tensor = tf.convert_to_tensor(leaf)

@@ -28,6 +28,7 @@ from tfdist_ext.data.replicas.exchanging_pipeline import (
     prefetched,
 )
 from tfdist_ext.data.replicas.replica_values import PerReplicaBatchSpec
+from tfdist_ext.data.replicas.whole_batches import WholeBatches, WholePass
 
 _SHARED = (
     "Assign",
@@ -69,6 +70,7 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         batch_size: See `DistributedIterator`.
         batches_a_pass: How many batches hold all rows once, where the dataset repeats them and that is known; else
             None.
+        undivided: What new passes read instead of the local pipeline, or None. All workers must set it alike.
     """
 
     def __init__(
@@ -87,6 +89,7 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         self.is_one_sequence = sharding.policy in ("NONE", "DATA")
         self.fetch_to_device = False
         self.batch_size: int | None = None
+        self.undivided: WholeBatches | None = None
         self._is_legacy = False
         self.batches_a_pass: float | None = batches_a_pass
 
@@ -136,6 +139,10 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         return (
             has_orders or self._shares_state or self._plain is not None or not self._open_local.same_each_pass
         )
+
+    def find_whole_batches(self) -> WholeBatches | None:
+        """Returns a value for `undivided`."""
+        return None if self._plain is not None else self._open_local.find_whole()
 
     @property
     def input_layout(self) -> dict[str, Any]:
@@ -215,6 +222,8 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
             )
         if self._plain is not None:
             return iter(self._plain)
+        if self.undivided is not None:
+            return WholePass(self.undivided.dataset, self._shares_state)
         if not self._open_local.exchanges:
             iterator = self._open(self._local_pipeline())
             iterator.close_when_garbage().shares_state = self._shares_state

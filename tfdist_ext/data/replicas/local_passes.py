@@ -13,7 +13,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.data import augmentation, batches, dataset_graphs, messages, seeding
 from tfdist_ext.data.preprocessing import batch_maps, deferral, skipping
-from tfdist_ext.data.replicas import early_split, file_lists, sharding_policy
+from tfdist_ext.data.replicas import early_split, file_lists, sharding_policy, whole_batches
 from tfdist_ext.data.replicas.exchanging_pipeline import (
     allows_read_ahead,
     plain,
@@ -38,6 +38,7 @@ class OpenLocal:
         padding: Set if the local pipelines yield batches that the exchange must pad.
         open_alone: With `padding`, returns a complete local pipeline that needs no exchange, if there is one.
         num_rounds: See `ExchangingPipeline`.
+        find_whole: See `whole_batches.find`.
     """
 
     open_pass: Callable[[int], tf.data.Dataset]
@@ -48,6 +49,7 @@ class OpenLocal:
     padding: JointPadding | None = None
     open_alone: Callable[[], tf.data.Dataset] | None = None
     num_rounds: int = 1
+    find_whole: Callable[[], whole_batches.WholeBatches | None] = lambda: None
 
     def __call__(self, number: int) -> tf.data.Dataset:
         """Returns the local pipeline of a pass."""
@@ -115,9 +117,16 @@ def of_shared_batches(
         rest = None if is_cached else skip(reopen(0), num_steps)
         return None if rest is None else divide(rest)
 
+    def find_whole() -> whole_batches.WholeBatches | None:
+        if not same_each_pass or compared.positions:
+            return None
+        return whole_batches.find(dataset, reopen(0), early, extended.num_workers)
+
     length = dataset_graphs.remembered(dataset, _LENGTH, lambda: int(dataset.cardinality()))
     exchanges = not _all_know_the_end(length, extended)
-    opening = OpenLocal(open_pass, same_each_pass, exchanges, open_at, early is not None)
+    opening = OpenLocal(
+        open_pass, same_each_pass, exchanges, open_at, early is not None, find_whole=find_whole
+    )
     if early is None or not pads:
         return opening
 

@@ -18,6 +18,7 @@ from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.data.replicas.array_batches import ArrayBatches
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
 from tfdist_ext.data.replicas.distributed_iterator import DistributedIterator
+from tfdist_ext.data.replicas.whole_batches import WholePass
 from tfdist_ext.keras_seams import python_state
 from tfdist_ext.loop import batch_hooks
 from tfdist_ext.loop.epochs import Epochs, Execution
@@ -26,7 +27,13 @@ from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.synchronous.inference.local_step import LocalStep
 from tfdist_ext.synchronous.inference.results import Metrics, Predictions, Results
 from tfdist_ext.synchronous.inference.rounds import Round, Rounds
-from tfdist_ext.synchronous.inference.sources import ArraySource, PipelineSource, Source
+from tfdist_ext.synchronous.inference.sources import (
+    ArraySource,
+    PipelineSource,
+    Source,
+    WholeBatchSource,
+    is_small,
+)
 from tfdist_ext.synchronous.steps.first_batches import FirstBatches
 from tfdist_ext.synchronous.steps.step import Step
 
@@ -66,12 +73,17 @@ class InferenceFunction(compat.FunctionGroup):
             logs = per_batch(given.over(batch))
         return logs
 
+    @property
+    def needs_examples(self) -> bool:
+        """Whether `local_step` needs the first batch, and not only its size."""
+        return self._step.planner.needs_examples
+
     def local_step(self, specs: Any, first: Callable[[], tuple[Any, int]]) -> LocalStep | None:
         """Returns the trace for a kind of input, or None. `first` returns a batch and its size. A collective."""
         key, model = repr(specs), self._step.model
         if key not in self._local_steps:
             batch, size = first()
-            if batch is None:
+            if batch is None and not size:
                 return None
             before, local = python_state.Snapshot(model), None
             try:
@@ -108,6 +120,8 @@ def merged(loop: Loop, epochs: Epochs, executions: Iterator[Execution]) -> Itera
             loop.model.predict_function, InferenceFunction
         )
         dataset.uses_pipeline = step is None and not divides_batches
+    elif undivided := _read_undivided(strategy, function, epochs):
+        step, source = undivided
     elif (first := next(executions, None)) is not None:
         step = _step_for_pipeline(strategy, function, first[2])
         executions = itertools.chain(iter([first]), executions)
@@ -147,6 +161,38 @@ def _function_of(loop: Loop) -> InferenceFunction | None:
         return None
     has_shards = any(storage_of(variable).partition is not None for variable in model.weights)
     return function if isinstance(function, InferenceFunction) and not has_shards else None
+
+
+def _read_undivided(
+    strategy: Any, function: InferenceFunction | None, epochs: Epochs
+) -> tuple[LocalStep, Source] | None:
+    """Makes a dataset yield whole batches if they are small or few, and returns how to compute them."""
+    dataset = epochs.dataset
+    if not isinstance(dataset, DistributedDataset) or not isinstance(epochs.given, tf.data.Dataset):
+        return None
+    dataset.undivided = None
+    length = int(dataset.cardinality) if dataset.cardinality >= 0 else None
+    is_short = length is not None and length <= 2
+    # The step is traced before the pass is opened, so examples for its check come from another pass.
+    can_trace = function is not None and not (function.needs_examples and dataset.counts_passes)
+    is_useful = length != 0 and (is_short or not strategy.extended.prefetches_to_devices)
+    whole = dataset.find_whole_batches() if can_trace and is_useful else None
+    specs = dataset.batch_spec
+    state = repr((function.state(specs), whole.batch_size, length)) if whole and function else None
+    if not _all_agree(strategy, state) or whole is None or function is None:
+        return None
+
+    def first() -> tuple[Any, int]:
+        if not function.needs_examples:
+            return None, whole.batch_size
+        batch = next(WholePass(whole.dataset, shares_state=False), None)
+        return batch, 0 if batch is None else len(tf.nest.flatten(batch)[0])
+
+    step = function.local_step(specs, first)
+    if step is None or not (is_short or is_small(whole.batch_size, step.bytes_per_example)):
+        return None
+    dataset.undivided = whole
+    return step, WholeBatchSource(strategy.extended, step.bytes_per_example, whole.batch_size, length)
 
 
 def _step_for_pipeline(strategy: Any, function: InferenceFunction | None, iterator: Any) -> LocalStep | None:

@@ -1,16 +1,18 @@
-"""Provides the input of a `LocalStep`, from arrays or from a distributed dataset."""
+"""Provides the input of a `LocalStep`, from arrays or from a dataset."""
 
 from __future__ import annotations
 
 import abc
 import functools
+import math
 import zlib
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
-from tfdist_ext.data.replicas.array_batches import ArrayBatches
+from tfdist_ext.data.replicas.array_batches import ArrayBatches, as_array
 
 # Up to this size of a batch's activations, memory is no reason to divide it, and each call has a noticeable cost.
 _WHOLE_BATCH_BYTES = 64 << 20
@@ -45,27 +47,79 @@ class PipelineSource(Source):
         return element
 
 
-class ArraySource(Source):
+def is_small(batch_size: int, bytes_per_example: float) -> bool:
+    """Returns whether one worker may compute a whole batch."""
+    return bytes_per_example * batch_size <= _WHOLE_BATCH_BYTES
+
+
+class _TakingTurns(Source):
     """Gives small batches to the workers in turn. Large ones, and the last few, are divided among all replicas."""
 
-    def __init__(self, arrays: ArrayBatches, extended: Any, bytes_per_example: float):
-        self._arrays, self._replica_ids = arrays, extended.local_replica_ids
-        self._num_workers, self._num_whole = extended.num_workers, 0
-        if bytes_per_example * arrays.batch_size <= _WHOLE_BATCH_BYTES:
+    def __init__(self, extended: Any, bytes_per_example: float, batch_size: int, num_batches: int | None):
+        self._replica_ids, self._num_workers = extended.local_replica_ids, extended.num_workers
+        self._bytes_per_example = bytes_per_example
+        self._num_whole: float = 0
+        if is_small(batch_size, bytes_per_example):
             self.period = self._num_workers
-            self._num_whole = arrays.num_examples // (arrays.batch_size * self.period) * self.period
+            self._num_whole = math.inf if num_batches is None else num_batches // self.period * self.period
+
+    def _rows(self, number: int, size: int) -> tuple[int, ...]:
+        is_whole = number < self._num_whole and is_small(size, self._bytes_per_example)
+        worker = number % self._num_workers if is_whole else None
+        return rows_of_replicas(size, self._num_workers, len(self._replica_ids), worker)
+
+    def _element(
+        self, rows: tuple[int, ...], cut: Callable[[int, int], list[tf.Tensor]]
+    ) -> list[tf.Tensor] | None:
+        if not any(rows[replica] for replica in self._replica_ids):
+            return None
+        parts = (cut(sum(rows[:one]), rows[one]) for one in self._replica_ids)
+        return [*(tensor for part in parts for tensor in part), tf.constant(np.array([*rows, 0], np.int64))]
+
+
+class ArraySource(_TakingTurns):
+    """Slices arrays that the workers have compared."""
+
+    def __init__(self, arrays: ArrayBatches, extended: Any, bytes_per_example: float):
+        num_full = arrays.num_examples // arrays.batch_size
+        super().__init__(extended, bytes_per_example, arrays.batch_size, num_full)
+        self._arrays = arrays
 
     def read(self, iterator: Any, number: int) -> list[tf.Tensor] | None:
         """See `Source`."""
         if number >= self._arrays.num_batches:
             raise tf.errors.OutOfRangeError(None, None, "End of sequence")
-        start, size = self._arrays.bounds(number)
-        worker = number % self._num_workers if number < self._num_whole else None
-        rows = rows_of_replicas(size, self._num_workers, len(self._replica_ids), worker)
-        if not any(rows[replica] for replica in self._replica_ids):
-            return None
-        parts = (self._arrays.tensors(start + sum(rows[:one]), rows[one]) for one in self._replica_ids)
-        return [*(tensor for part in parts for tensor in part), tf.constant(np.array([*rows, 0], np.int64))]
+        first, size = self._arrays.bounds(number)
+        return self._element(
+            self._rows(number, size), lambda start, count: self._arrays.tensors(first + start, count)
+        )
+
+
+class WholeBatchSource(_TakingTurns):
+    """Reads every batch of a `WholePass`."""
+
+    def read(self, iterator: Any, number: int) -> list[tf.Tensor] | None:
+        """See `Source`."""
+        leaves = tf.nest.flatten(iterator.get_next())
+        arrays = [as_array(leaf, copies=False) for leaf in leaves]
+        size = len(arrays[0])
+        self.sizes = zlib.crc32(b"%d " % size, self.sizes)
+        for array in arrays if self._num_workers > 1 else ():
+            content = (
+                b"\0".join(array.flat) if array.dtype == object else array.reshape(-1).view(np.uint8).data
+            )
+            self.digests = zlib.crc32(content, self.digests)
+        rows = self._rows(number, size)
+        if any(len(array) != size for array in arrays):  # No division is known to preserve the result.
+            rows = (size, *[0] * (len(rows) - 1))
+
+        def cut(start: int, count: int) -> list[tf.Tensor]:
+            if count == size:
+                return leaves
+            pairs = zip(arrays, leaves, strict=True)
+            return [tf.constant(array[start : start + count], leaf.dtype) for array, leaf in pairs]
+
+        return self._element(rows, cut)
 
 
 @functools.lru_cache(maxsize=1024)
