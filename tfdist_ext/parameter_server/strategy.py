@@ -28,16 +28,14 @@ from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.elastic.options import Elastic
 from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.loop import loop as loops
-from tfdist_ext.parameter_server import arguments, elastic_setup, evaluator, keras_loop
+from tfdist_ext.parameter_server import arguments, chief_input, elastic_setup, evaluator, keras_loop
 from tfdist_ext.parameter_server.connection import check_tasks, connect, protect, require_one_cluster
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
 from tfdist_ext.parameter_server.engine.push_job import PushJob
 from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
-from tfdist_ext.parameter_server.program.batch_loop import is_dense
 from tfdist_ext.parameter_server.program.worker_capture import WorkerCapture
 from tfdist_ext.parameter_server.saved_ledger import SavedLedger
 from tfdist_ext.parameter_server.variables import FULL_PS_BYTES, VariablePlacer, device_of_task
-from tfdist_ext.parameter_server.worker_reader import reads_arrays_once
 from tfdist_ext.placement import PlacementTable
 from tfdist_ext.step import replica_state
 from tfdist_ext.update_policies import Asynchronous, Synchronous
@@ -130,8 +128,8 @@ class ParameterServerExtended(compat.ParameterServerExtended):
         loop = loops.current()
         predicts = loop is not None and loop.kind == "predict"
         num_workers = self._container_strategy().max_workers
-        if reads_arrays_once(loop) and is_dense(dataset.element_spec):
-            distributed = WorkerDataset.read_by_chief(dataset, num_workers, "its arrays are read only once")
+        if chief_input.stays_on_chief(loop, dataset):
+            distributed = WorkerDataset.read_by_chief(dataset, num_workers, chief_input.REASON)
         else:
             distributed = WorkerDataset.from_dataset(dataset, num_workers, predicts)
         distributed.source_datasets = [dataset]

@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Iterator
+from typing import Any
 
 from tfdist_ext import errors
-from tfdist_ext.data.input_kinds import input_kind
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.epochs import Epochs, Execution, Reader
+from tfdist_ext.parameter_server import chief_input
 from tfdist_ext.parameter_server.engine.driver import Driver
 from tfdist_ext.parameter_server.engine.leases_of_pass import leases_of
 from tfdist_ext.parameter_server.executions.driver import ExecutionDriver
@@ -23,6 +24,11 @@ class WorkerReader(Reader):
     """Hands Keras a `WorkerIterator`, from which the step functions get the workers' results."""
 
     _pass: WorkerIterator | None = None
+
+    def create_dataset(self, epochs: Epochs) -> Any:
+        """See `Reader`."""
+        sliced = chief_input.slice_arrays(_current(), epochs.data_adapter)
+        return super().create_dataset(epochs) if sliced is None else sliced
 
     def attach(self, epochs: Epochs) -> None:
         """See `Reader`."""
@@ -83,13 +89,6 @@ class WorkerReader(Reader):
             epochs.open_pass = iter(epochs.passes())  # As in Keras, also after the last epoch.
         epochs.batches_per_pass = epochs.batches_per_pass or step
         adapter.on_epoch_end()
-
-
-def reads_arrays_once(loop: loops.Loop | None) -> bool:
-    """Returns whether `evaluate` or `predict` is creating its dataset from arrays, which no worker needs in full."""
-    if loop is None or loop.kind not in ("evaluate", "predict") or loop.callbacks is not None:
-        return False
-    return input_kind(loop.arguments.get("x")) == "arrays"
 
 
 def _current() -> loops.Loop:

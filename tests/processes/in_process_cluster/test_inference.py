@@ -2,7 +2,9 @@
 
 import collections
 import contextlib
+import gc
 import math
+import weakref
 from unittest import mock
 
 import keras
@@ -12,6 +14,8 @@ import tensorflow as tf
 import tfdist_ext
 from tests.processes.in_process_cluster import models
 from tfdist_ext import compat
+from tfdist_ext.loop.loop import Loop
+from tfdist_ext.parameter_server import chief_input
 from tfdist_ext.parameter_server.engine import call_sizes
 from tfdist_ext.parameter_server.engine.ordered_reader import OrderedReader
 from tfdist_ext.parameter_server.program.batch_loop import BatchLoop
@@ -24,12 +28,13 @@ _X, _Y, _WEIGHTS = (
 
 @contextlib.contextmanager
 def _counting():
-    """Counts the calls to workers, the traces of steps and the serialized datasets."""
+    """Counts the calls to workers, the traces of steps, the serialized datasets and Keras' array pipelines."""
     counts = collections.Counter()
     spied = {
         "calls": (OrderedReader, "_results_of"),
         "traces": (compat, "tracing_inner_functions_anew"),
         "serialized": (compat, "serialized_graph"),
+        "pipelines": (compat.KerasArrayDataAdapter, "get_tf_dataset"),
     }
     with contextlib.ExitStack() as stack:
         stack.enter_context(mock.patch.multiple(call_sizes, _LONGEST_SECONDS=math.inf, _SHARE_OF_TIMEOUT=1))
@@ -41,8 +46,8 @@ def _counting():
     counts.update({key: len(spy.call_args_list) for key, spy in spies.items()})
 
 
-def _pair(cluster, build):
-    models.in_single_precision()
+def _pair(cluster, build, set_precision=models.in_single_precision):
+    set_precision()
     with models.strategy(cluster).scope():
         model = build()
     alone = build()
@@ -78,6 +83,7 @@ def arrays(cluster):
         _assert_close(actual, call(alone))
         # Each of two workers takes 1, 8 and 41 batches. After `steps`, up to 8 are computed ahead.
         assert counts["calls"] <= (14 if call is calls[1] else 8) and not counts["serialized"], counts
+        assert not counts["pipelines"]
         traces.append(counts["traces"])
     assert traces == [1, 0, 1, 1, 0]
 
@@ -91,9 +97,51 @@ def arrays(cluster):
 
     _assert_close(stop_early(model), stop_early(alone))
 
+    x = _X[:3].copy()
+    overwrite = keras.callbacks.LambdaCallback(on_predict_begin=lambda logs: x.fill(0))
+    _assert_close(model.predict(x, verbose=0, callbacks=[overwrite]), alone(_X[:3]).numpy())
+    _assert_close(model.predict(x, verbose=0), alone(x).numpy())
+    reference, x = weakref.ref(x), None
+    gc.collect()
+    assert reference() is None
+
 
 def test_arrays_equal_one_device_with_few_calls_and_traces(chief):
     chief(arrays)
+
+
+def _wide_in_float64():
+    model = keras.Sequential([keras.Input((64,)), keras.layers.Dense(1, dtype="float64")])
+    model.compile(loss="mse")
+    return model
+
+
+def pipelines(cluster):
+    model, alone = _pair(cluster, _wide_in_float64, models.in_double_precision)
+    x = np.random.default_rng(0).random((9, 64))
+    examples = tf.data.Dataset.from_tensor_slices((x, x[:, :1]))
+    data = examples.map(lambda x, y: (x / 2 - 0.5, y)).batch(2).prefetch(1)
+    with _counting() as counts:
+        loss, outputs = model.evaluate(data, verbose=0), model.predict(data, verbose=0)
+    assert not counts["serialized"]
+    np.testing.assert_allclose(loss, alone.evaluate(data, verbose=0), rtol=1e-12)
+    np.testing.assert_allclose(outputs, alone.predict(data, verbose=0), rtol=1e-12)
+
+    assert not chief_input.stays_on_chief(Loop("fit", model, arguments={"x": data}), data)
+    for other in (
+        examples.shuffle(4),
+        examples.repeat(),
+        examples.map(lambda x, y: (tf.sort(x), y)),
+        examples.map(lambda x, y: (x, y), 2, deterministic=False),
+        tfdist_ext.data.shard_examples(examples),
+        tf.data.Dataset.from_tensor_slices((_X, _Y)),
+    ):
+        data = other.batch(2)
+        assert not chief_input.stays_on_chief(Loop("evaluate", model, arguments={"x": data}), data), other
+
+
+def test_a_pipeline_that_only_rescales_arrays_is_not_sent_to_the_workers(chief):
+    chief(pipelines)
 
 
 def _with_large_variables():
