@@ -103,3 +103,13 @@ def test_remedies_fit_the_job(monkeypatch, fits, hosts, expected):
     assert {
         word for word in ("arrays", "interleave", "PyDataset", "bfloat16", "TopK") if word in text
     } == expected
+
+
+@pytest.mark.parametrize(
+    "policy", ["Asynchronous()", "BoundedStaleness(4)", "Synchronous(num_backup_workers=1)"]
+)
+@pytest.mark.parametrize("hosts", ["aaa", "abc"])
+def test_only_a_worker_with_its_own_machine_should_get_another(policy, hosts):
+    run = recorded.pushes(slow=1, factor=3.0, policy=policy)
+    run.processes = [{"task": f"worker:{index}", "host": host} for index, host in enumerate(hosts)]
+    assert ("replace the machine" if hosts == "abc" else "what else uses its cores") in advice_of(run).lower()

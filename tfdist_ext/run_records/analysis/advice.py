@@ -97,16 +97,17 @@ def _remedy(run: Run, one: Straggler) -> str:
             "ParameterServerStrategy with `Synchronous(num_backup_workers=1)` continues without the slowest"
         )
         return f"{remedies.for_slow_worker(run)} {helps}." if one.is_persistent else f"{helps} each time."
-    policy = str(run.about.get("policy", ""))
+    policy, remedy = str(run.about.get("policy", "")), remedies.for_slow_worker(run)
+    alternative = remedy[0].lower() + remedy[1:]
     if policy.startswith("Asynchronous"):
-        return "It blocks no other worker, but its gradients are staler. Replace the machine."
+        return f"It blocks no other worker, but its gradients are staler. {remedy}"
     if re.search(r"num_backup_workers=[1-9]", policy):
-        return "Raise `num_backup_workers` if steps still wait for it, or replace the machine."
+        return f"Raise `num_backup_workers` if steps still wait for it, or {alternative}"
     if policy.startswith("Synchronous"):
         return "A backup worker (`Synchronous(num_backup_workers=1)`) lets steps continue without it."
     if _waits_at_bound(run):
-        return f"{_INSTEAD_OF_WAITING} Or replace the machine."
-    return "Raise the staleness bound, or replace the machine."
+        return f"{_INSTEAD_OF_WAITING} Or {alternative}"
+    return f"Raise the staleness bound, or {alternative}"
 
 
 def _waits_at_bound(run: Run) -> bool:
