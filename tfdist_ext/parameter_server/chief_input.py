@@ -21,10 +21,6 @@ from tfdist_ext.parameter_server.program.batch_loop import is_dense
 
 REASON = "its arrays are read only once"
 _STAGES = {"_BatchDataset", "_MapDataset", "_ParallelMapDataset", "_PrefetchDataset", "_TakeDataset"}
-_CHEAP_OPERATIONS = {
-    "AddV2", "Cast", "Const", "ExpandDims", "Identity", "Maximum", "Minimum", "Mul", "Placeholder", "RealDiv",
-    "Reshape", "Squeeze", "Sub",
-}  # fmt: skip
 # With smaller examples, the main cost is one call of `map` for each, which the workers can divide.
 _SMALLEST_EXAMPLE_BYTES = 512
 
@@ -74,6 +70,6 @@ def _is_cheaper_to_read_than_to_send(dataset: tf.data.Dataset) -> bool:
 def _is_cheap(stage: tf.data.Dataset) -> bool:
     return (
         compat.dataset_type_name(stage) in _STAGES
-        and costs.operation_types(stage) <= _CHEAP_OPERATIONS
+        and costs.are_trivial(costs.operation_types(stage))
         and not compat.unordered_steps(stage)
     )

@@ -17,6 +17,15 @@ _EXPENSIVE = (
 _LIGHT = (
     "Parse", "DecodeRaw", "DecodeCSV", "LookupTableFind", "RegexReplace", "StaticRegexReplace", "String", "Unicode",
 )  # fmt: skip
+_TRIVIAL = frozenset({
+    "AddV2", "Cast", "ConcatV2", "Const", "EnsureShape", "ExpandDims", "Identity", "Maximum", "Minimum", "Mul", "NoOp",
+    "Pack", "Placeholder", "RealDiv", "Reshape", "Shape", "Squeeze", "StridedSlice", "Sub", "Transpose", "Unpack",
+})  # fmt: skip
+
+
+def are_trivial(operation_types: Iterable[str]) -> bool:
+    """Returns whether all operations cost about as much as a copy, and are rounded alike by all processors."""
+    return _TRIVIAL.issuperset(operation_types)
 
 
 def has_expensive(operation_types: Iterable[str]) -> bool:

@@ -12,12 +12,7 @@ from tfdist_ext.contracts import position_of
 from tfdist_ext.data.held_iterator import HeldIterator
 from tfdist_ext.data.preprocessing import costs, deferral
 
-# These cost about as much as the copy that every worker makes anyway, and give the same bits on all processors.
-_TRIVIAL = frozenset({
-    "AddV2", "Cast", "ConcatV2", "Const", "EnsureShape", "ExpandDims", "Identity", "Mul", "NoOp", "OneHot", "Pack",
-    "Pad", "RealDiv", "Reshape", "Shape", "Squeeze", "StridedSlice", "Sub", "Transpose", "Unpack",
-})  # fmt: skip
-# Dividing a batch takes about as long as this many calls of such a function.
+# Dividing a batch takes about as long as this many calls of a trivial `map`.
 _CALLS_PER_DIVISION = 64
 
 
@@ -52,7 +47,7 @@ def find(
         return None
     if early is None:
         return WholeBatches(ordered, size)
-    is_trivial = all(node.op in _TRIVIAL for function in early.functions() for node in function.nodes)
+    is_trivial = costs.are_trivial(node.op for function in early.functions() for node in function.nodes)
     extra_calls = size * (1 - 1 / num_workers) if early.inputs else 0
     is_ordered = ordered is early.source and not compat.unordered_steps(dataset)
     is_cheap = is_trivial and extra_calls <= _CALLS_PER_DIVISION
