@@ -34,6 +34,8 @@ def pair(monkeypatch):
     """Two tasks whose waiting callers never leave the inbox to the engine thread."""
     monkeypatch.setattr(engine, "_RECEIVE_SECONDS", 2 * DEADLINE_SECONDS)
     with connected(2, secret="correct horse battery") as groups:
+        # `connect` can return a moment before callers may read the inbox.
+        wait_until(lambda: all(group._mesh._engine._inbox for group in groups))
         yield groups
 
 
