@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import time
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
+from tfdist_ext import compat, errors
 from tfdist_ext.loop.epochs import Execution
 from tfdist_ext.step import packing
 from tfdist_ext.synchronous import same_input
@@ -22,6 +24,8 @@ ROUND_SECONDS = 0.5
 _ROUND_BYTES = 8 << 20
 # The first batches can be unusually fast, because they were prefetched.
 _GROWTH = 16
+# The record of a worker whose input has failed. All others propose a positive size.
+_FAILED = (0, 0, 0, 0, 0)
 
 
 @dataclasses.dataclass
@@ -76,6 +80,11 @@ class Rounds:
                         if number == begin:
                             raise
                         break
+                    except tf.errors.OpError as error:
+                        if self._group is not None and self._source.reads_alone:
+                            with contextlib.suppress(errors.TfdistError):
+                                self._meet(_FAILED, compat.cause_in(error.message))
+                        raise
                     if self._count - self._first == self._size:
                         yield self._end_round(is_last=False)
                     self._compute(element)
@@ -100,12 +109,27 @@ class Rounds:
         num_bytes = self._results.bytes_per_batch * (1 if group is None else group.size) / source.period
         self._size = next_size(self._size, time.monotonic() - self._began, num_bytes, source.period)
         if group is not None:
-            own = np.array([self._size, source.digests, source.sizes, self._count, is_last], np.int64)
-            records = np.stack(group.all_gather(own, name=f"{self._kind}/round"))
+            records = self._meet((self._size, source.digests, source.sizes, self._count, is_last))
             self._compare(records[:, 1:])
             self._size = int(records[:, 0].min())
         first, self._first = self._first, self._count
         return first, self._count - 1, Round(self._results.combine())
+
+    def _meet(self, own: tuple[int, ...], cause: str = "") -> np.ndarray:
+        """Returns the records of all workers. Raises `PeerInputError` if the input of any has failed."""
+        group = self._group
+        records = np.stack(group.all_gather(np.array(own, np.int64), name=f"{self._kind}/round"))
+        if records[:, 0].all():
+            return records
+        rank = int(records[:, 0].argmin())
+        cause = group.all_gather_bytes(cause.encode(), name=f"{self._kind}/failure")[rank].decode()
+        task, own_task = group.task_names[rank], group.task_names[group.rank]
+        raise errors.PeerInputError(
+            f"{task} no longer reads the dataset that {own_task} is reading: its input failed ({cause}).",
+            task=task,
+            collective=f"{self._kind}/round",
+            step=group.step,
+        )
 
     def _compare(self, records: np.ndarray) -> None:
         for task, differs in zip(self._group.task_names, records != records[0], strict=True):

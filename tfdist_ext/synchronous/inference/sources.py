@@ -25,8 +25,10 @@ class Source(abc.ABC):
         period: The number of batches after which all workers have had the same amount of work.
         sizes: A checksum of the batch sizes so far, unless the workers have compared their input in advance.
         digests: Likewise, of the examples.
+        reads_alone: Whether reading never waits for other workers, who must therefore be told if it fails.
     """
 
+    reads_alone = False
     period = 1
     sizes = digests = 0
 
@@ -54,6 +56,8 @@ def is_small(batch_size: int, bytes_per_example: float) -> bool:
 
 class _TakingTurns(Source):
     """Gives small batches to the workers in turn. Large ones, and the last few, are divided among all replicas."""
+
+    reads_alone = True
 
     def __init__(self, extended: Any, bytes_per_example: float, batch_size: int, num_batches: int | None):
         self._replica_ids, self._num_workers = extended.local_replica_ids, extended.num_workers
