@@ -356,3 +356,14 @@ def peak_over_output():
 
 def test_predictions_are_held_once(worker_pool):
     assert max(worker_pool.run(peak_over_output, timeout_seconds=300)) < 1.3
+
+
+def test_equal_bytes_in_another_shape_are_different_examples():
+    def digest(shape):
+        source = sources.WholeBatchSource(
+            types.SimpleNamespace(local_replica_ids=(0,), num_workers=2), 1, 4, 1
+        )
+        source.read(iter(tf.data.Dataset.from_tensors(tf.ones(shape))), 0)
+        return source.digests
+
+    assert digest([4, 2, 3]) == digest([4, 2, 3]) != digest([4, 3, 2])

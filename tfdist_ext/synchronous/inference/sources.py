@@ -112,7 +112,7 @@ class WholeBatchSource(_TakingTurns):
             content = (
                 b"\0".join(array.flat) if array.dtype == object else array.reshape(-1).view(np.uint8).data
             )
-            self.digests = zlib.crc32(content, self.digests)
+            self.digests = zlib.crc32(content, zlib.crc32(repr(array.shape).encode(), self.digests))
         rows = self._rows(number, size)
         if any(len(array) != size for array in arrays):  # No division is known to preserve the result.
             rows = (size, *[0] * (len(rows) - 1))
