@@ -110,8 +110,10 @@ def _wrapped(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @contextlib.contextmanager
-def intercepting_operations(names: Iterable[str], interceptor: Interceptor) -> Iterator[None]:
-    """Passes this thread's calls of some operations to an interceptor, ahead of any earlier one."""
+def intercepting_operations(
+    names: Iterable[str], interceptor: Interceptor, is_last: bool = False
+) -> Iterator[None]:
+    """Passes this thread's calls of some operations to an interceptor, ahead of earlier ones unless `is_last`."""
     names, outer = tuple(names), _interceptors.by_name
     with _lock:
         for name in names:
@@ -122,9 +124,10 @@ def intercepting_operations(names: Iterable[str], interceptor: Interceptor) -> I
                 for owner in owners:
                     setattr(owner, name, wrapped)
             _users[name] += 1
+    earlier = {name: [other for other in outer.get(name, ()) if other is not interceptor] for name in names}
     _interceptors.by_name = outer | {
-        name: (*(other for other in outer.get(name, ()) if other is not interceptor), interceptor)
-        for name in names
+        name: (interceptor, *others) if is_last else (*others, interceptor)
+        for name, others in earlier.items()
     }
     try:
         yield

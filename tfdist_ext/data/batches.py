@@ -74,6 +74,12 @@ def digest(structure) -> tf.Tensor:
     return tf.strings.to_hash_bucket_fast(tf.io.serialize_tensor(tf.stack(hashes)), 2**16)
 
 
+def has_fixed_examples(specs: Any) -> bool:
+    """Returns whether the dense components of a batch declare the shape of an example."""
+    dense = [spec for spec in tf.nest.flatten(specs) if isinstance(spec, tf.TensorSpec)]
+    return all(spec.shape[1:].is_fully_defined() for spec in dense)
+
+
 def slice_rows(structure, start, size):
     """Returns rows `start` to `start + size` of every component.
 

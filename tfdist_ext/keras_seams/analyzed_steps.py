@@ -17,7 +17,8 @@ from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.keras_seams.recorded_step import RecordedStep
 from tfdist_ext.step import overwritten, replica_state
 from tfdist_ext.step.plan import USE_WORKERS
-from tfdist_ext.step_analysis import planning
+from tfdist_ext.step_analysis import draw_layouts, planning
+from tfdist_ext.step_analysis.draw_plan import IMPLIED, DrawPlan
 from tfdist_ext.step_analysis.trace import Trace
 from tfdist_ext.step_analysis.verdict import Kind, Verdict
 
@@ -72,10 +73,22 @@ def _verdict_of(
     may_split: bool,
 ) -> Verdict:
     declared = known_code.declared_reduction(model, method)
+
+    def draws(has_custom_draws: bool) -> DrawPlan | None:
+        """Plans the draws of a step that needs no other analysis."""
+        if not has_custom_draws and (method != "train_step" or known_code.draws_along_first_axis(model)):
+            return IMPLIED
+        if (trace := _trace_of(strategy, model, step or getattr(model, method), specs, None)) is None:
+            return None
+        if trace.noise or trace.seeds:
+            trace.interpret(())
+        return draw_layouts.plan(trace, is_declared=declared is not None)
+
     if declared in ("mean", "sum"):
-        return Verdict(declared=Kind[declared.upper()], is_analyzed=True, gathers_explicitly=True)
+        kind = Kind[declared.upper()]
+        return Verdict(declared=kind, is_analyzed=True, gathers_explicitly=True, draws=draws(True))
     if declared is None and not known_code.runs_user_code(model, method):
-        return Verdict()
+        return Verdict(draws=draws(False))
     in_loops: set[int] = set()
     is_static = batch_size is not None or batches.static_num_rows(specs) is not None
     exchanges_once = not is_synchronous(strategy)
@@ -104,7 +117,9 @@ def _verdict_of(
             except Exception:  # An eager step need not be traceable.
                 is_undecided = True
             if not trace.has_impure_functions:
-                return Verdict(needs_static_shapes=trace.has_static_functions)
+                num_stock = sum(noise.line.is_of_keras_layer for noise in trace.noise.values())
+                plan = draws(is_undecided or num_stock < max(len(trace.noise), len(trace.seeds)))
+                return Verdict(needs_static_shapes=trace.has_static_functions, draws=plan)
         before, verdict = progress(), planning.analyze(record, is_static, exchanges_once)
         # The first trace may have built the compiled losses and metrics, too late to intercept their calls.
         if before != progress():
@@ -153,18 +168,22 @@ def graph_of(
     strategy: tf.distribute.Strategy, model: keras.Model, method: str, specs: Any, batch_size: int | None
 ) -> tf.Graph | None:
     """Returns the graph of a step for the first replica, without the updates; None if the step cannot be traced."""
+    trace = _trace_of(strategy, model, getattr(model, method), specs, batch_size)
+    return None if trace is None else trace.graph
 
-    def record() -> tf.Graph | None:
+
+def _trace_of(
+    strategy: tf.distribute.Strategy, model: keras.Model, step: _Function, specs: Any, batch_size: int | None
+) -> Trace | None:
+    def record() -> Trace | None:
         trace = Trace(batch_size)
         try:
             with python_state.Snapshot(model).restored():
-                RecordedStep(trace, strategy, model, gradients_only=False).analyze(
-                    getattr(model, method), specs
-                )
+                RecordedStep(trace, strategy, model, gradients_only=False).analyze(step, specs)
         except Exception as error:  # An eager step need not be traceable.
-            logging.info("Cannot trace `%s` of model `%s`: %s", method, model.name, error)
+            logging.info("Cannot trace a step of model `%s`: %s", model.name, error)
             return None
-        return trace.graph
+        return trace
 
     return replica_state.outside_of_everything(record)
 

@@ -14,6 +14,10 @@ from tfdist_ext import compat
 
 DECLARATION = "_tfdist_ext_reduction"
 _BATCH_WIDE_FUNCTIONS = ("dice", "tversky", "circle")
+_ELEMENTWISE_NOISE = (
+    keras.layers.Attention, keras.layers.GaussianDropout, keras.layers.GaussianNoise, keras.layers.GRUCell,
+    keras.layers.LSTMCell, keras.layers.SimpleRNNCell,
+)  # fmt: skip
 _OVER_LAST_AXIS = (keras.activations.softmax, keras.activations.log_softmax, keras.activations.sparsemax)
 
 
@@ -75,6 +79,20 @@ def _may_mix_examples(layer: keras.Layer, ranks: set[int]) -> bool:
         mixes = any(kind.__name__ in ("CutMix", "MixUp", "Mosaic") for kind in type(layer).__mro__)
         return mixes or max(ranks, default=0) == 3
     return 1 in ranks and settings.get("activation") in _OVER_LAST_AXIS
+
+
+def draws_along_first_axis(model: keras.Model) -> bool:
+    """Returns whether the first axis of every draw that Keras' own layers make in a model is that of their input."""
+    for layer in compat.layers_of(model):
+        settings = vars(layer)
+        if isinstance(layer, keras.layers.Dropout):
+            if layer.noise_shape is not None and list(layer.noise_shape[:1]) != [None]:
+                return False
+        elif not isinstance(layer, _ELEMENTWISE_NOISE) and any(
+            isinstance(value, keras.random.SeedGenerator) for value in settings.values()
+        ):
+            return False
+    return True
 
 
 def is_seed(variable: keras.Variable) -> bool:

@@ -9,13 +9,15 @@ from typing import Any
 import keras
 
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import analyzed_steps
+from tfdist_ext.keras_seams import analyzed_steps, known_code
 from tfdist_ext.parameter_server import elastic_setup
 from tfdist_ext.parameter_server.engine.driver import Driver
 from tfdist_ext.parameter_server.executions.driver import ExecutionDriver
 from tfdist_ext.parameter_server.executions.loops import Loops
+from tfdist_ext.parameter_server.program.round_spans import RoundSpans
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.whole_step import WholeStepProgram
+from tfdist_ext.step_analysis.draw_plan import DrawPlan
 from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.step_check import check
 from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, Synchronous
@@ -83,10 +85,18 @@ def use_driver(strategy, driver: Driver | ExecutionDriver) -> None:
     strategy.saved_ledger.attach(driver.ledger, driver.lock)
 
 
-def train_program(model, strategy, spec, peek: Callable[[], Any], for_loops: bool = False) -> TrainProgram:
+def train_program(
+    model,
+    strategy,
+    spec,
+    peek: Callable[[], Any],
+    for_loops: bool = False,
+    spans: Callable[[], RoundSpans] = RoundSpans,
+) -> TrainProgram:
     """Returns what computes pushes of a model's `train_step`, for batches of some type; `peek` returns one.
 
     With `for_loops`, the small variables are its arguments, and pushes stay on the worker; see `Loops`.
+    `spans` is called only for rounds of a step that may draw random numbers.
     """
     options = {**training_options(strategy), "merges": may_merge(strategy)}
     if for_loops:
@@ -99,6 +109,8 @@ def train_program(model, strategy, spec, peek: Callable[[], Any], for_loops: boo
         options["verdict"] = analyzed_steps.verdict_without_exchange(strategy, model, spec)
     elif options["round_size"] > 1:
         options["verdict"] = _checked_verdict(model, strategy, spec, peek)
+    if options["round_size"] > 1 and _may_draw(model, options["verdict"]):
+        options["spans"] = spans()
     variables = [*model.variables, *model.metrics_variables]
 
     def program(whole=()):
@@ -121,6 +133,16 @@ def train_program(model, strategy, spec, peek: Callable[[], Any], for_loops: boo
     # Which large variables are read as a whole, and not by rows, shows when the step is traced.
     first.trace(fed_by_chief=True)
     return program(first.traced.pulled.large_read)
+
+
+def _may_draw(model: keras.Model, verdict: Verdict) -> bool:
+    if verdict.draws is None:
+        return not verdict.needs_whole_batch
+    return (
+        any(map(known_code.is_seed, model.variables))
+        if verdict.draws.is_implied
+        else verdict.draws != DrawPlan()
+    )
 
 
 def _checked_verdict(model: keras.Model, strategy: Any, spec: Any, peek: Callable[[], Any]) -> Verdict:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import collections
+import functools
+import weakref
 from typing import Any
 
 import keras
@@ -26,6 +28,7 @@ from tfdist_ext.parameter_server.executions.driver import ExecutionDriver
 from tfdist_ext.parameter_server.executions.loops import Loops, why_job_needs_chief, why_step_needs_chief
 from tfdist_ext.parameter_server.inference import Evaluation, Inference, Prediction
 from tfdist_ext.parameter_server.program import pulled
+from tfdist_ext.parameter_server.program.round_spans import RoundSpans
 from tfdist_ext.parameter_server.program.undivided import check_assigns_nothing, why_whole
 from tfdist_ext.parameter_server.whole_step import (
     EAGER,
@@ -43,8 +46,11 @@ class TrainFunction:
     def __init__(self, model, strategy):
         self._model, self._strategy = model, strategy
         self._driver: Any = None
-        # The driver of each class, and the type of the batches that it is traced for.
+        # The driver of each class, and the kind of input that it is traced for.
         self._drivers: dict[type, tuple[Any, Any]] = {}
+        # Rounds that draw random numbers are also traced for the sizes of their batches.
+        self._spans: weakref.WeakKeyDictionary[WorkerDataset, RoundSpans] = weakref.WeakKeyDictionary()
+        self._uses_spans = False
         self._why_step_needs_chief: str | None = None
         self._announced: tuple[int, str | None] | None = None
         # Whether workers read the data only, and steps run as a whole.
@@ -112,15 +118,17 @@ class TrainFunction:
         if driver is None:
             program = self._program_for(data)
             driver = new_driver(self._strategy, program, self._version(), self._merges(program))
-        elif not _same_spec(data.element_spec, spec):
+        elif not _same_spec(self._kind_of(data), spec):
             driver.use_program(self._program_for(data))
-        self._drivers[Driver] = driver, data.element_spec
+        self._drivers[Driver] = driver, self._kind_of(data)
         return driver
 
     def _execution_driver(self, data) -> ExecutionDriver | None:
         """Returns None if the step cannot run without the chief."""
         driver, spec = self._drivers.get(ExecutionDriver, (None, None))
-        if self._why_step_needs_chief is None and (driver is None or not _same_spec(data.element_spec, spec)):
+        if self._why_step_needs_chief is None and (
+            driver is None or not _same_spec(self._kind_of(data), spec)
+        ):
             strategy, program = self._strategy, self._program_for(data, for_loops=True)
             self._why_step_needs_chief = (
                 "the step is not data-parallel" if self._is_whole else why_step_needs_chief(strategy, program)
@@ -130,8 +138,17 @@ class TrainFunction:
                 loops = Loops(strategy, program, merges)
                 driver = driver or new_execution_driver(strategy, loops, self._version(), merges)
                 driver.use_program(loops)
-                self._drivers[ExecutionDriver] = driver, data.element_spec
+                self._drivers[ExecutionDriver] = driver, self._kind_of(data)
         return None if self._why_step_needs_chief else driver
+
+    def _kind_of(self, data: WorkerIterator) -> tuple[Any, RoundSpans | None]:
+        return data.element_spec, self._spans_of(data) if self._uses_spans else None
+
+    def _spans_of(self, data: WorkerIterator) -> RoundSpans:
+        self._uses_spans = True
+        if data.dataset not in self._spans:
+            self._spans[data.dataset] = RoundSpans.of(self._strategy, data)
+        return self._spans[data.dataset]
 
     def _version(self) -> int:
         return int(self._model.optimizer.iterations.numpy())
@@ -139,7 +156,10 @@ class TrainFunction:
     def _program_for(self, data, for_loops: bool = False) -> Any:
         if not self._is_whole:
             try:
-                program = train_program(self._model, self._strategy, data.element_spec, data.peek, for_loops)
+                spans = functools.partial(self._spans_of, data)
+                program = train_program(
+                    self._model, self._strategy, data.element_spec, data.peek, for_loops, spans
+                )
                 program.trace(data.feed is not None)
                 check_assigns_nothing(program.traced.function)
                 return program

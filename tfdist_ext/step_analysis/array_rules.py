@@ -134,7 +134,9 @@ def _reshape(node: Node) -> Value:
     is_exchangeable = (
         operand.layout.is_exchangeable and blocks == operand.layout.blocks and None not in blocks
     )
-    return Rows(axis, Layout(blocks, operand.layout.selection, is_exchangeable), operand.degree)
+    return Rows(
+        axis, operand.layout if is_exchangeable else Layout(blocks, operand.layout.selection), operand.degree
+    )
 
 
 def _rows_per_example(example: list[int | None], row: list[int | None]) -> int | None:

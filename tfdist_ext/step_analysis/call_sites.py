@@ -53,6 +53,10 @@ class CallSites:
         self.counts[self._parent, location] += 1
         return Site(self._parent, location, self.counts[self._parent, location] - 1)
 
+    def is_inside(self, location: Hashable) -> bool:
+        """Returns whether the innermost `inside` is for a location."""
+        return self._parent is not None and self._parent.location == location
+
     @contextlib.contextmanager
     def inside(self, location: Hashable) -> Iterator[Site | None]:
         """Yields the site of a call whose inner calls are numbered separately."""

@@ -10,7 +10,7 @@ from collections.abc import Hashable, Iterator
 
 import tensorflow as tf
 
-from tfdist_ext.graph_walk import reachable
+from tfdist_ext.graph_walk import consumers, reachable
 from tfdist_ext.step_analysis import source_lines
 from tfdist_ext.step_analysis.call_sites import Site
 from tfdist_ext.step_analysis.trace import Trace
@@ -22,15 +22,36 @@ _DETERMINISTIC = (
 )  # fmt: skip
 # The key of a draw that no Keras generator can give to all replicas.
 _OF_REPLICA = "replica"
+# The key of a Keras seed that is generated in a branch, a loop or a function.
+_INNER_SEED = "inner seed"
 
 
 @dataclasses.dataclass(frozen=True)
-class _Draw:
+class Draw:
     """A draw, the operations that enclose it, and the Keras seeds and other draws that its key is computed from."""
 
     op: tf.Operation
     enclosing: tuple[tf.Operation, ...]
     keys: frozenset[Hashable]
+
+    @property
+    def is_stateful(self) -> bool:
+        """Whether its numbers depend on the runtime's state or on a `tf.random.Generator`."""
+        return _OF_REPLICA in self.keys
+
+    @property
+    def has_inner_seed(self) -> bool:
+        """Whether it uses a Keras seed that is generated in a branch, a loop or a function."""
+        return _INNER_SEED in self.keys
+
+    @property
+    def has_keras_seed(self) -> bool:
+        """Whether it uses a `SeedGenerator`."""
+        return self.has_inner_seed or any(isinstance(key, Site) for key in self.keys)
+
+    def dependents(self) -> list[tf.Operation]:
+        """Returns the operations of the outermost graph that use its result."""
+        return reachable([(*self.enclosing, self.op)[0]], consumers)
 
 
 def _is_draw(op: tf.Operation) -> bool:
@@ -41,12 +62,12 @@ def _is_draw(op: tf.Operation) -> bool:
 
 def _find(
     graph: tf.Graph, keys: dict[int, frozenset[Hashable]], enclosing: tuple[tf.Operation, ...]
-) -> Iterator[_Draw]:
+) -> Iterator[Draw]:
     """Yields the draws of a graph, and adds the origins of its integer tensors to `keys`."""
     none: frozenset[Hashable] = frozenset()
     for op in graph.get_operations():
         inputs = list(op.inputs)
-        if is_draw := _is_draw(op):
+        if (is_draw := _is_draw(op)) and "PyFunc" not in op.type:
             pairs = zip(inputs, op.op_def.input_arg, strict=False)
             inputs = [tensor for tensor, argument in pairs if argument.name in ("seed", "key", "counter")]
         found = none.union(*(keys.get(id(tensor), none) for tensor in inputs))
@@ -56,7 +77,7 @@ def _find(
             yield from _find(inner, keys, (*enclosing, op))
             found = found.union(*(keys.get(id(tensor), none) for tensor in inner.outputs))
         if is_draw:
-            yield _Draw(op, enclosing, found | {_OF_REPLICA} if op.op_def.is_stateful else found)
+            yield Draw(op, enclosing, found | {_OF_REPLICA} if op.op_def.is_stateful else found)
             found |= {op}
         elif op.type == "RngReadAndSkip":
             found |= {_OF_REPLICA}
@@ -66,18 +87,22 @@ def _find(
                     keys[id(tensor)] = keys.get(id(tensor), none) | found
 
 
+def find(trace: Trace) -> Iterator[Draw]:
+    """Yields the draws of a trace."""
+    return _find(
+        trace.graph, {key: frozenset({site or _INNER_SEED}) for key, site in trace.seeds.items()}, ()
+    )
+
+
 def share(trace: Trace, may_broadcast: bool) -> Iterator[Unknown]:
     """Notes in the verdict how replicas agree on each draw without a batch axis, and yields the remaining ones.
 
     A Keras seed is shared at no cost. Any other draw is broadcast, and only if something batch-wide depends on it;
     otherwise each replica computes a valid loss with its own draw.
     """
-    keys: dict[int, frozenset[Hashable]] = {
-        key: frozenset({site or _OF_REPLICA}) for key, site in trace.seeds.items()
-    }
     per_example: set[Hashable] = set()
     per_batch = []
-    for draw in _find(trace.graph, keys, ()):
+    for draw in find(trace):
         is_mapped = not trace.interpreter.maps.isdisjoint(draw.enclosing)
         if not is_mapped and isinstance(trace.value(draw.op.outputs[0]), (Shared, Sizes)):
             per_batch.append(draw)
@@ -88,16 +113,10 @@ def share(trace: Trace, may_broadcast: bool) -> Iterator[Unknown]:
         # A draw that seeds per-example noise must differ between replicas.
         if draw.op in per_example or any(map(trace.is_in_weighted_call, (site, *seeds))):
             continue
-        if _OF_REPLICA not in draw.keys and per_example.isdisjoint(draw.keys):
+        if not (draw.is_stateful or draw.has_inner_seed) and per_example.isdisjoint(draw.keys):
             trace.verdict.shared_seeds |= seeds
-        elif trace.verdict.split or not trace.batch_wide.isdisjoint(_dependents(draw)):
+        elif trace.verdict.split or not trace.batch_wide.isdisjoint(draw.dependents()):
             if site is not None and may_broadcast:
                 trace.verdict.broadcasts.add(site)
             else:
                 yield Unknown(draw.op, effect="gives each replica another value")
-
-
-def _dependents(draw: _Draw) -> list[tf.Operation]:
-    return reachable(
-        [(*draw.enclosing, draw.op)[0]], lambda op: [one for out in op.outputs for one in out.consumers()]
-    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import re
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import TypeAlias
 
 import tensorflow as tf
@@ -111,6 +111,11 @@ class Interpreter:
     def has_effects(self) -> bool:
         """Whether the graph changes a variable, a table or an iterator."""
         return bool(self.table_writes or self.variable_writes or self.reads)
+
+    @property
+    def all_values(self) -> Iterable[Value]:
+        """The values of all tensors so far."""
+        return self._values.values()
 
     def value(self, tensor: object) -> Value:
         """Returns the abstract value of a tensor, a variable or a Python constant."""

@@ -11,7 +11,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext.graph_walk import producers, reachable
-from tfdist_ext.step_analysis import source_lines, values
+from tfdist_ext.step_analysis import draw_layouts, source_lines, values
 from tfdist_ext.step_analysis.call_sites import Site
 from tfdist_ext.step_analysis.trace import Region, Trace
 from tfdist_ext.step_analysis.values import Layout, Rows, Shared, Sizes, Total, Unknown, Value
@@ -167,6 +167,7 @@ def search(trace: Trace, judge: Judge, regions: Sequence[Region] = ()) -> Verdic
             return trace.verdict.on_whole_batch(_describe(first), first.is_opaque, _remedy(first))
         gathered.append(candidates[0])
     verdict = trace.verdict
+    verdict.draws = draw_layouts.plan(trace, gathered)
     for site in itertools.chain(
         *(verdict.adjustments, verdict.unweighted, verdict.summed_metrics, verdict.gathered),
         *(verdict.split, verdict.shared_seeds, verdict.broadcasts),

@@ -93,6 +93,7 @@ class Trace:
         coupled_calls: In the current pass, those of `split` that combine examples.
         seeds: The call that created each Keras seed, by `id`.
         draws: The call that created each random operation.
+        noise: The `draw_layouts.Noise` of each.
         batch_wide: In the current pass, the operations whose operands are combined across replicas.
         exchanges: Those of them that are global adjustments.
         weighted_calls: In the current pass, the calls of losses and metrics that follow a verdict of their own.
@@ -107,6 +108,7 @@ class Trace:
         self.coupled_calls: set[Hashable] = set()
         self.seeds: dict[int, Site | None] = {}
         self.draws: dict[tf.Operation, Site | None] = {}
+        self.noise: dict[tf.Operation, Any] = {}
         self.batch_wide: set[tf.Operation | None] = set()
         self.exchanges: set[tf.Operation | None] = set()
         self.weighted_calls: set[Hashable] = set()
@@ -137,6 +139,8 @@ class Trace:
         self.verdict.gathers_explicitly = "all_gather" in self.collectives
         self.degrees, self.batch_wide, self.weighted_calls, self.coupled_calls = {}, set(), set(), set()
         self.exchanges = set()
+        for noise in self.noise.values():
+            noise.reset()
         self.interpreter = Interpreter(self._annotations, self.verdict.gathers_explicitly)
         self.interpreter.run(self.graph)
 

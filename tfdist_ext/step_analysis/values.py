@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Hashable, Iterable, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 
 class Coupled(Exception):  # noqa: N818 - a result of the analysis, not an error
@@ -27,18 +27,23 @@ class Layout:
             concatenated batches are `(1, 1)`, and flattened sequences of 8 tokens are `(8,)`.
         selection: Identifies the mask that selected the rows, if their number depends on the data.
         is_exchangeable: Whether the rows are constants or independent noise, which fit any arrangement.
+        noise: The `draw_layouts.Noise` among such rows, which learns the arrangements that it is aligned with.
     """
 
     blocks: tuple[int | None, ...] = (1,)
     selection: Hashable = None
     is_exchangeable: bool = False
+    noise: frozenset[Any] = dataclasses.field(default=frozenset(), compare=False)
 
     def aligned_with(self, other: Layout) -> Layout:
         """Returns the common layout of two axes of equal length, or raises `Coupled`."""
         if self.selection != other.selection:
             raise Coupled
         if self.is_exchangeable or other.is_exchangeable:
-            return other if self.is_exchangeable else self
+            common, noise = other if self.is_exchangeable else self, self.noise | other.noise
+            for draw in noise:
+                draw.met |= {one.blocks for one in (self, other) if one.blocks[1:] or not one.is_exchangeable}
+            return dataclasses.replace(common, noise=noise) if common.is_exchangeable else common
         pairs = list(zip(self.blocks, other.blocks, strict=False))
         if len(self.blocks) != len(other.blocks) or any(a and b and a != b for a, b in pairs):
             raise Coupled
@@ -54,12 +59,14 @@ class Shared:
         factor: The coefficient, if it is a known integer.
         is_zero: Whether the value is zero, which has every degree.
         variable: Identifies the variable that this is an unmodified read of.
+        blocks: Those of the axis whose length this is, if any.
     """
 
     degree: int = 0
     factor: int | None = None
     is_zero: bool = False
     variable: Hashable = None
+    blocks: tuple[int | None, ...] | None = dataclasses.field(default=None, compare=False)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -274,7 +281,9 @@ def length_of(layout: Layout) -> Value:
     """Returns the length of an axis."""
     if layout.selection is not None:
         return dataclasses.replace(total(1), counts=layout)
-    return Shared(1, None if None in layout.blocks else sum(filter(None, layout.blocks)))
+    return Shared(
+        1, None if None in layout.blocks else sum(filter(None, layout.blocks)), blocks=layout.blocks
+    )
 
 
 def layout_of_length(length: Value) -> Layout:

@@ -6,6 +6,8 @@ import dataclasses
 import enum
 from collections.abc import Hashable
 
+from tfdist_ext.step_analysis.draw_plan import DrawPlan
+
 
 class Kind(enum.Enum):
     """How the results on parts of a batch combine into the result on the whole batch."""
@@ -64,7 +66,8 @@ class Verdict:
         summed_metrics: Calls that pass a sum over examples to a `Mean` or a `Sum`.
         gathered: Method calls whose arguments are gathered, with the keys of the tensors that they use.
         split: If every replica runs the step on the global batch, the calls of layers that it runs on its own rows.
-        shared_seeds: Calls of a `SeedGenerator` that give all replicas the seed of one device.
+        draws: The position of the examples in each random draw, if it is known.
+        shared_seeds: Otherwise, the calls of a `SeedGenerator` that give all replicas the seed of one device.
         broadcasts: Other random draws, whose result on the first replica is sent to all.
         counts: How often each location was reached, to verify that the step runs as it was analyzed.
         assigned_in_place: `id`s of variables that the step assigns and then trains.
@@ -93,6 +96,7 @@ class Verdict:
     summed_metrics: set[Hashable] = dataclasses.field(default_factory=set)
     gathered: dict[Hashable, list[Hashable]] = dataclasses.field(default_factory=dict)
     split: dict[Hashable, SplitCall] = dataclasses.field(default_factory=dict)
+    draws: DrawPlan | None = None
     shared_seeds: set[Hashable] = dataclasses.field(default_factory=set)
     broadcasts: set[Hashable] = dataclasses.field(default_factory=set)
     counts: dict[Hashable, int] = dataclasses.field(default_factory=dict)

@@ -11,6 +11,7 @@ from tfdist_ext.data.replicas import input_agreement, sharding_policy
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset, require_batched
 from tfdist_ext.data.replicas.exchanging_pipeline import as_spec, plain
 from tfdist_ext.data.replicas.local_passes import OpenLocal, unwrapped
+from tfdist_ext.data.replicas.replica_values import READ_APART
 
 
 def from_function(dataset_fn, strategy) -> DistributedDataset:
@@ -155,9 +156,8 @@ def _rows_counted(parts, extended):
     counts = tf.stack([batches.num_rows(part) for part in parts])
     replica_ids = [[replica_id] for replica_id in extended.local_replica_ids]
     num_replicas = len(extended.local_replica_ids) * extended.num_workers
-    # The digest of a batch that no worker sees whole is 0.
     return tuple(parts), tf.tensor_scatter_nd_update(
-        tf.zeros([num_replicas + 1], tf.int64), replica_ids, counts
+        tf.constant([0] * num_replicas + [READ_APART], tf.int64), replica_ids, counts
     )
 
 

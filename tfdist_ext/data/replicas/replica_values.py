@@ -10,6 +10,10 @@ from __future__ import annotations
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.data import batches
+
+# In place of the digest, where each replica reads its own batches.
+READ_APART = -1
 
 
 class PerReplicaBatch(compat.PerReplica):
@@ -17,7 +21,7 @@ class PerReplicaBatch(compat.PerReplica):
 
     Attributes:
         rows: int64 tensor `[num_replicas]`.
-        digest: Scalar int64 tensor, the same on all workers that cut the same rows; 0 where no worker knows them all.
+        digest: Scalar int64 tensor, the same on all workers that cut the same rows; else 0 or `READ_APART`.
     """
 
     def __init__(self, values, rows, digest=None):
@@ -68,8 +72,16 @@ def digest_of(*structures) -> tf.Tensor:
     """Returns the digest that the first distributed batch in `structures` carries, or 0."""
     for leaf in tf.nest.flatten(structures):
         if isinstance(leaf, PerReplicaBatch):
-            return leaf.digest
+            return tf.maximum(leaf.digest, 0)
     return tf.zeros([], tf.int64)
+
+
+def is_read_apart(batch: object) -> tf.Tensor | None:
+    """Returns whether the examples of the replicas may differ in shape, as a scalar; None if they cannot."""
+    leaves = [leaf for leaf in tf.nest.flatten(batch) if isinstance(leaf, PerReplicaBatch)]
+    if batches.has_fixed_examples([tf.type_spec_from_value(leaf.values[0]) for leaf in leaves]):
+        return None
+    return tf.equal(leaves[0].digest, READ_APART)
 
 
 def rows_of(*structures) -> tf.Tensor | None:

@@ -5,6 +5,7 @@ One traced function, which reads variables from the ps; where pushes of a round 
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from typing import Any
 
@@ -15,6 +16,7 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import adjustments, analyzed_steps, gathered_calls, pushed_losses
+from tfdist_ext.keras_seams.draws.parts import PartDraws
 from tfdist_ext.parameter_server.program import deferred_updates, round_exchange, state_flow, undivided
 from tfdist_ext.parameter_server.program.batch_program import BatchProgram, Read
 from tfdist_ext.parameter_server.program.layout import PushLayout
@@ -23,6 +25,7 @@ from tfdist_ext.parameter_server.program.lost_gradients import check_none_lost
 from tfdist_ext.parameter_server.program.packing import on_their_ps
 from tfdist_ext.parameter_server.program.pulled import Pulled, PullPlan
 from tfdist_ext.parameter_server.program.replay import Staleness
+from tfdist_ext.parameter_server.program.round_spans import RoundSpans
 from tfdist_ext.parameter_server.program.worker_capture import WorkerCapture
 from tfdist_ext.parameter_server.program.worker_device import StepOperations, Target
 from tfdist_ext.step import overwritten, reach
@@ -112,6 +115,7 @@ class WorkerComputation(BatchProgram):
         model: The model whose `train_step` this is, or None.
         target: Where and how workers run the step. By default, as `model` is compiled.
         may_be_stale: Whether a batch may be computed before the assignments of an earlier one are applied.
+        spans: The positions of the batches in a round of a Keras step that may draw random numbers, else None.
 
     Attributes:
         traced: `Traced`, once compute is.
@@ -121,11 +125,11 @@ class WorkerComputation(BatchProgram):
     def __init__(
         self, strategy, step, batch_spec, variables, metrics=(), *, trains, sends_at_once=False, caches=False,
         compensation=None, round_size=1, merges=False, verdict=None, argument_specs=(), whole=(), model=None,
-        target: Target | None = None, may_be_stale: bool = False,
+        target: Target | None = None, may_be_stale: bool = False, spans: RoundSpans | None = None,
     ):  # fmt: skip
         super().__init__(batch_spec)
         self._strategy, self._step, self._metrics = strategy, step, list(metrics)
-        self._trains, self._model = trains, model
+        self._trains, self._model, self.spans = trains, model, spans
         self._target = target or Target.of(strategy, model)
         if compat.asks_for_xla(step):
             self._target = self._target.with_xla()
@@ -292,13 +296,18 @@ class WorkerComputation(BatchProgram):
         kind = deferred_updates.DeferringCapture if self._round_size > 1 else WorkerCapture
         capture = kind(pulled, is_in_order=self._trains and self.is_sequential)
         operations = StepOperations(self._target, data)
+        spans = None if self._verdict.needs_whole_batch else self.spans
+        draws = spans and PartDraws(self._verdict.draws, spans.span(place, rows))
         with (
+            draws.intercepting() if draws else contextlib.nullcontext(),
             operations.recording(),
             adjustments.watching_results(self._metrics),
             gathered_calls.intercepting(self._model, self._verdict),
             compat.tracing_inner_functions_anew(),
         ):
             replica, logs = capture.run(place, lambda: self._step_on(data, arguments))
+        if spans and draws and draws.lacks_span:
+            replica.recording.calls_collectives |= spans.needs_exchange()
         pulled.complete_lookups()
         deferred = capture.finish(logs) if isinstance(capture, deferred_updates.DeferringCapture) else []
         return _Run(replica, Contribution.of(replica, logs), rows, backups, times, deferred, operations)

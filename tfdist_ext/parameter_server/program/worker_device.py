@@ -18,6 +18,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.keras_seams.draws import compiling
 from tfdist_ext.parameter_server.program import xla_program
 
 # Without a task, these name the devices of the worker that runs the function.
@@ -78,6 +79,7 @@ class StepOperations:
         first, is_mixed = len(graph.get_operations()), self._target.has_gpus and self._target.has_cpus
         with (
             compat.avoiding_gpu_only_operations() if is_mixed else contextlib.nullcontext(),
+            compiling.with_xla() if self._target.compiles else contextlib.nullcontext(),
             compat.compilable_control_flow() if self._target.compiles else contextlib.nullcontext(),
         ):
             yield

@@ -40,7 +40,9 @@ def obstacle_in_verdict(verdict: Verdict) -> str | None:
 def obstacle_in_graph(graph: tf.Graph) -> str | None:
     """Returns an operation whose effect or order could matter, or None."""
     for kind in sorted(set(compat.operation_types(graph)) - _HARMLESS):
-        if "PyFunc" in kind or compat.may_be_stateful(kind):
+        if any(
+            part in kind for part in ("PyFunc", "Random", "Multinomial", "TruncatedNormal")
+        ) or compat.may_be_stateful(kind):
             return f"it runs the operation {kind}"
     return None
 

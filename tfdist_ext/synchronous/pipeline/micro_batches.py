@@ -12,6 +12,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
+from tfdist_ext.keras_seams.draws import parts
 from tfdist_ext.step import packing, replica_state, weighting
 from tfdist_ext.step.contribution import Contribution, Update
 from tfdist_ext.step_analysis import call_sites
@@ -130,8 +131,9 @@ class MicroBatches:
     def as_replica(
         self, index: tf.Tensor, divisors: tf.Tensor | None = None
     ) -> Iterator[replica_state.ReplicaState]:
-        """Gives layers the random stream of a micro-batch and losses their divisors, and captures assignments."""
-        size = tf.cast(self._bounds(index)[1], tf.int64)
+        """Gives layers the random numbers of a micro-batch and losses their divisors, and captures assignments."""
+        start, size = (tf.cast(bound, tf.int64) for bound in self._bounds(index))
+        span = parts.Span(size, tf.reduce_sum(self._rows[: self._copy]) + start, tf.reduce_sum(self._rows))
         share = size / self.num_rows * (self._rows[self._copy] / tf.reduce_sum(self._rows))
         place = _MicroBatchState(
             self.model.distribute_strategy,
@@ -144,7 +146,11 @@ class MicroBatches:
             verdict=self.verdict,
             stream_index=tf.cast(self._copy * self.limit + index, tf.int64),
         )
-        with ReplicaCapture().recording(place) as replica, compat.tracing_inner_functions_anew():
+        with (
+            parts.PartDraws(self.verdict.draws, span).intercepting(),
+            ReplicaCapture().recording(place) as replica,
+            compat.tracing_inner_functions_anew(),
+        ):
             yield replica
 
     def _bounds(self, index: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor | int]:

@@ -31,7 +31,7 @@ class PipelineModel(keras.Model):
 
     Each worker creates only the weights of its stage. `fit`, `evaluate` and `predict` split every batch into
     micro-batches that pass through the stages concurrently, and the optimizer takes one step per global batch. Results
-    equal those of one device, except that dropout masks and `BatchNormalization` statistics are per micro-batch.
+    equal those of one device, except that `BatchNormalization` statistics are per micro-batch.
     Without a pipeline layout, this is an ordinary sequential model.
 
     Runs on: every worker.

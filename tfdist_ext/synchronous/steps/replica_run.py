@@ -15,6 +15,7 @@ from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.data import batches
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.keras_seams import adjustments, gathered_calls, random_ops, split_calls
+from tfdist_ext.keras_seams.draws import parts
 from tfdist_ext.step import packing
 from tfdist_ext.step.contribution import Contribution
 from tfdist_ext.step.plan import Replan, StepPlan
@@ -121,14 +122,15 @@ class ReplicaRun:
         return step_batches.listed(tf.cond(self.path.in_order(has_rows), named, without_rows))
 
     def _compute(self, place: ReplicaState, data: Any, is_first: tf.Tensor) -> list[Any]:
+        span = parts.Span.among(self.batch.rows, place.index, replica_values.is_read_apart(self.batch.data))
         if self.plan.communicates:
-            results = xla.clustered(self._model, lambda: self._capture(place, data, is_first))
+            results = xla.clustered(self._model, lambda: self._capture(place, span, data, is_first))
         else:  # A compiled function cannot communicate either.
             place = dataclasses.replace(place, guarded=place.guarded or xla.is_requested(self._model))
-            results = xla.compiled(self._model, lambda: self._capture(place, data, is_first))
+            results = xla.compiled(self._model, lambda: self._capture(place, span, data, is_first))
         return [*results[: len(self._output_specs)], *self._start(results[len(self._output_specs) :])]
 
-    def _capture(self, place: ReplicaState, data: Any, is_first: tf.Tensor) -> list[Any]:
+    def _capture(self, place: ReplicaState, span: parts.Span, data: Any, is_first: tf.Tensor) -> list[Any]:
         def step() -> tuple[Any, Any]:
             # A trace from elsewhere would use the variables themselves, and not what the step has assigned.
             is_traced_anew = place.verdict.is_analyzed and not tf.executing_eagerly()
@@ -142,7 +144,8 @@ class ReplicaRun:
         capture = ReplicaCapture(
             self._optimizer, self._model.trainable_variables, self.plan.applies_in_place, shared
         )
-        replica, (logs, self.structure) = capture.run(place, step)
+        with parts.PartDraws(place.verdict.draws, span).intercepting():
+            replica, (logs, self.structure) = capture.run(place, step)
         outputs = [
             leaf if isinstance(leaf, tf.RaggedTensor) else tf.convert_to_tensor(leaf)
             for leaf in tf.nest.flatten(self.structure)

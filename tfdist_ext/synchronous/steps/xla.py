@@ -15,6 +15,7 @@ from absl import logging
 from tfdist_ext import compat
 from tfdist_ext.collectives import watchdog
 from tfdist_ext.graph_walk import computed_slices
+from tfdist_ext.keras_seams.draws import compiling
 from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding import ids
 from tfdist_ext.synchronous import local_devices
@@ -114,7 +115,8 @@ def clustered(model: keras.Model, compute: _Compute) -> list[Any]:
         return compute()
     graph = tf.compat.v1.get_default_graph()
     first = len(graph.get_operations())
-    results = compute()
+    with compiling.with_xla():
+        results = compute()
     operations, is_on_gpus = graph.get_operations()[first:], _is_on_gpus(model)
     for op in set(operations) - computed_slices(operations):
         if (
@@ -124,7 +126,7 @@ def clustered(model: keras.Model, compute: _Compute) -> list[Any]:
         # In one cluster with the watchdog, a collective would count as started only once it has finished.
         if watchdog.NAME_SCOPE in op.name or _UNCLUSTERED in op.name:
             continue
-        # XLA draws other numbers, and replicas that share a draw need not compile the same clusters in the same step.
+        # In a cluster, a stateful draw would ignore its seed.
         if any(part in op.type for part in _RANDOM_OR_UNSUPPORTED):
             continue
         has_lists = any(tensor.dtype == tf.variant for tensor in (*op.inputs, *op.outputs))

@@ -1,0 +1,60 @@
+"""Identifies the code that calls one of TensorFlow's samplers."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator
+from types import CodeType, FrameType
+from typing import NamedTuple
+
+import keras
+import tensorflow as tf
+from tensorflow.python.framework import tensor_util
+
+from tfdist_ext.compat.graphs import OPERATION_MODULES
+
+_FORWARDING = (*OPERATION_MODULES, "keras.src.random.")
+
+
+class DrawingLine(NamedTuple):
+    """A source line that calls `keras.random` or `tf.random`."""
+
+    code: CodeType
+    number: int
+    module: str
+
+    @property
+    def is_of_keras_layer(self) -> bool:
+        """Whether it belongs to one of Keras' own layers."""
+        return self.module.startswith("keras.src.layers.")
+
+    @property
+    def is_of_initializer(self) -> bool:
+        """Whether it belongs to one of Keras' own initializers."""
+        return self.module.startswith("keras.src.initializers.")
+
+
+def _frames() -> Iterator[tuple[FrameType, str]]:
+    frame = inspect.currentframe()
+    while frame is not None:
+        yield frame, frame.f_globals.get("__name__", "")
+        frame = frame.f_back
+
+
+def drawing_line() -> DrawingLine:
+    """Returns the line whose draw is being intercepted."""
+    frame, module = next(pair for pair in _frames() if not pair[1].startswith((*_FORWARDING, "tfdist_ext.")))
+    return DrawingLine(frame.f_code, frame.f_lineno, module)
+
+
+def calling_layer() -> keras.Layer | None:
+    """Returns the innermost layer that this thread is calling."""
+    for frame, module in _frames():
+        if module == keras.Layer.__module__ and frame.f_code.co_name == "__call__":
+            return frame.f_locals["self"]
+    return None
+
+
+def static_shape_in(shape: tf.Tensor) -> tf.TensorShape:
+    """Returns what is known about the entries of a shape tensor."""
+    return tensor_util.constant_value_as_shape(shape)

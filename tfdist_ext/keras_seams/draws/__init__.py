@@ -1,0 +1,1 @@
+"""Gives each part of a batch the random numbers that one device would draw for its examples."""

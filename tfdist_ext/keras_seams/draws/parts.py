@@ -1,0 +1,183 @@
+"""Replaces each draw of a step by the part of one device's draw that belongs to the replica's examples."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import contextvars
+import dataclasses
+import itertools
+from collections.abc import Callable, Hashable, Iterator
+from typing import Any
+
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.keras_seams import differences, replica_collectives
+from tfdist_ext.keras_seams.draws.slicing import Draw, Range
+from tfdist_ext.step import replica_state
+from tfdist_ext.step.plan import Communicates, DiffersFromAnalysis
+from tfdist_ext.step.replica_state import ReplicaState
+from tfdist_ext.step_analysis.draw_plan import FIRST_AXIS, INDEPENDENT, WHOLE, DrawPlan, Placement
+
+_MAX_SLICES = 8
+
+
+@dataclasses.dataclass(frozen=True)
+class Span:
+    """The position of a part in the global batch. The numbers are int64 scalars.
+
+    Attributes:
+        size: Its number of examples.
+        start: The number of examples before it, if that is known.
+        total: The size of the global batch, if that is known.
+        is_read_apart: Scalar bool, whether the examples of other parts may have other shapes; None if they cannot.
+    """
+
+    size: tf.Tensor
+    start: tf.Tensor | None = None
+    total: tf.Tensor | None = None
+    is_read_apart: tf.Tensor | None = None
+
+    @classmethod
+    def among(cls, rows: tf.Tensor, index: int | tf.Tensor, is_read_apart: tf.Tensor | None = None) -> Span:
+        """Returns the span of one part, given the sizes of all. An empty one computes on a placeholder example."""
+        return cls(
+            tf.maximum(rows[index], 1), tf.reduce_sum(rows[:index]), tf.reduce_sum(rows), is_read_apart
+        )
+
+
+class PartDraws:
+    """The draws of one run of a step on a part of the batch.
+
+    Attributes:
+        lacks_span: Whether a draw has used an independent stream, because the span was incomplete.
+    """
+
+    def __init__(self, plan: DrawPlan | None, span: Span):
+        self._plan, self._span = plan, span
+        self._counts: collections.Counter[Hashable] = collections.Counter()
+        self._is_eager = tf.executing_eagerly()
+        self.lacks_span = False
+
+    @contextlib.contextmanager
+    def intercepting(self) -> Iterator[None]:
+        """Encloses the step.
+
+        Raises:
+            DiffersFromAnalysis: The step has made other draws than when it was analyzed.
+        """
+        token = _is_planned.set(self._plan is not None)
+        try:
+            with compat.intercepting_operations(compat.RANDOM_FUNCTIONS, self._draw):
+                yield
+        finally:
+            _is_planned.reset(token)
+        if self._plan and any(len(self._plan.by_layer[key]) not in (1, n) for key, n in self._counts.items()):
+            raise DiffersFromAnalysis
+
+    def _draw(self, name: str, operation: Callable[..., tf.Tensor], arguments: dict[str, Any]) -> tf.Tensor:
+        draw, replica = Draw(name, operation, arguments), replica_state.current_replica()
+        if replica is None or replica.has_whole_batch or (tf.executing_eagerly() and not self._is_eager):
+            return draw()
+        placement = self._placement(draw)
+        if placement.axis is None and not placement.is_independent:
+            return draw()
+        if not name.startswith("stateless"):
+            return _stateful(draw, replica)
+        # Branches and loops, micro-batches and pushes cannot communicate.
+        is_outermost = self._is_eager or tf.compat.v1.get_default_graph() is replica.capture.graph
+        can_count = is_outermost and replica.stream_index is None
+        if placement.axis is not None and (can_count or not placement.is_counted):
+            return self._part(draw, placement.axis, placement, replica)
+        if not placement.is_stateful:
+            _note_independent()
+        stream = stream_of(replica)
+        if self._plan is None:  # Generators have a seed per replica. An integer seed may define a constant.
+            is_batch = tf.reduce_any(tf.cast(draw.shape[:1], tf.int64) == self._span.size)
+            stream = tf.cast(stream, tf.int64) * tf.cast(is_batch, tf.int64)
+        return draw.in_stream(stream)()
+
+    def _placement(self, draw: Draw) -> Placement:
+        plan, line = self._plan or DrawPlan(), compat.drawing_line()
+        if plan.is_implied:
+            return FIRST_AXIS if line.is_of_keras_layer and draw.static_shape.rank != 0 else WHOLE
+        if line in plan.by_line:
+            return plan.by_line[line]
+        if placements := plan.by_layer.get(key := (line, id(compat.calling_layer()))):
+            self._counts[key] += 1
+            return placements[min(self._counts[key], len(placements)) - 1]
+        return WHOLE if line.is_of_initializer else INDEPENDENT
+
+    def _part(self, draw: Draw, axis: int, placement: Placement, replica: ReplicaState) -> tf.Tensor:
+        span, blocks, length = self._span, placement.blocks, tf.cast(draw.shape[axis], tf.int64)
+        is_sliced = axis == 0 and len(blocks) <= _MAX_SLICES and draw.is_sliceable
+        if span.start is None or (span.total is None and (blocks[1:] or not is_sliced)):
+            self.lacks_span = True
+            return draw.in_stream(stream_of(replica))()
+        replica.recording.used_stream_index = True
+        if span.is_read_apart is not None:  # Parts with other shapes would overlap.
+            draw = draw.in_stream(
+                tf.cast(stream_of(replica), tf.int64) * tf.cast(span.is_read_apart, tf.int64)
+            )
+        if placement.is_counted:
+            start, total = _counted(replica, length)
+            size = length
+        else:
+            size = length // sum(blocks) if blocks[1:] else length
+            per_example = size // span.size
+            start, total = span.start * per_example, 0 if span.total is None else span.total * per_example
+        ranges = [Range(start, size)]
+        if blocks[1:]:
+            earlier = itertools.accumulate(blocks, initial=0)
+            ranges = [Range(total * a + start * n, size * n) for n, a in zip(blocks, earlier, strict=False)]
+        if is_sliced:
+            return draw.rows(ranges)
+        return draw.taken_from_whole(axis, ranges, total * sum(blocks), placement.parameters)
+
+
+_is_planned = contextvars.ContextVar("draws_are_planned", default=False)
+
+
+def are_planned() -> bool:
+    """Returns whether this thread runs a step whose draws need the seeds of one device."""
+    return _is_planned.get()
+
+
+def stream_of(replica: ReplicaState) -> int | tf.Tensor:
+    """Returns the number of a replica's independent stream."""
+    if replica.stream_index is not None:
+        replica.recording.used_stream_index = True
+        return replica.stream_index
+    return 0 if replica.has_whole_batch else replica_collectives.position_of(replica)
+
+
+def _counted(replica: ReplicaState, length: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+    """Returns the sums of a length over the earlier replicas and over all."""
+    if replica.guarded:
+        raise Communicates
+    own = tf.one_hot(replica.index, replica.num_replicas, dtype=tf.float64) * tf.cast(length, tf.float64)
+    lengths = tf.cast(replica_collectives.sums(replica, [own])[0], tf.int64)
+    return tf.reduce_sum(lengths[: replica.index]), tf.reduce_sum(lengths)
+
+
+def _stateful(draw: Draw, replica: ReplicaState) -> tf.Tensor:
+    """Keeps workers that have set the same global seed from giving their examples the same noise."""
+    if not (draw.arguments.get("seed") or draw.arguments.get("seed2")):
+        return draw()
+    if replica.pulled is None:
+        return draw(seed2=draw.arguments["seed2"] + (replica.index << 32))
+    if "shape" not in draw.arguments:
+        return draw()
+    # All workers of a round run one graph, whose seeds are attributes.
+    return draw(shape=tf.concat([[replica.strategy.max_workers], draw.shape], 0))[stream_of(replica)]
+
+
+def _note_independent() -> None:
+    line, layer = compat.drawing_line(), compat.calling_layer()
+    is_stock = layer is not None and line.is_of_keras_layer
+    place = f"`{type(layer).__name__}`" if is_stock else f"{line.code.co_filename}:{line.number}"
+    differences.note(
+        f"the random numbers of {place} cannot be matched to examples, so each replica draws its own",
+        'draw them for the whole batch at once, or declare `@tfdist_ext.batch.reduction("global")`',
+    )
