@@ -57,7 +57,7 @@ def _first_step(name: str, layout: str) -> dict[str, float]:
 
     before = _usage()
     with contextlib.nullcontext() if layout == "keras" else _strategy(layout).scope():
-        model, data = program(Inputs(stochastic=True))
+        model, data = program(Inputs())
     batches = tf.data.Dataset.from_tensor_slices(data).batch(BATCH_SIZE * NUM_PROCESSES[layout])
     model.fit(batches, steps_per_epoch=1, callbacks=[Stopwatch()], shuffle=False, verbose=0)
     return {key: after[key] - before[key] for key in before}

@@ -1,4 +1,4 @@
-"""Are the random numbers of many replicas distributed as those of one device? Two moments of what a layer gives."""
+"""Compares the random layers with one device, by two moments of their outputs."""
 
 import dataclasses
 import zlib
@@ -9,22 +9,21 @@ import tensorflow as tf
 
 from tests.conformance.branch_programs import BranchLosses
 
-ROWS, STEPS = 12, 24
+BATCH_SIZE, ROWS, EPOCHS = 12, 25, 4
 
 
 @dataclasses.dataclass(frozen=True)
 class Draws:
-    """Random layers as branches of a model without weights, on the same rows in every step.
+    """Random layers as branches of a model without weights, on the same rows in every epoch.
 
     Each branch gives a weighted mean and the root of the mean square of a row. What is seen of it are the means of
-    their squares over the rows, one for each step.
+    their squares over the rows, one for each epoch.
     """
 
     family: str
     recipes: dict
     items_a_group: int = 40
     floatx: str = "float64"
-    statistical: bool = True
 
     @property
     def items(self):
@@ -43,7 +42,7 @@ class Draws:
             model = _model(recipes)
         inputs = {kind.name: kind.rows(ROWS) for recipe in recipes.values() for kind in recipe.inputs}
         data = tf.data.Dataset.from_tensor_slices((inputs, np.zeros((ROWS, 2 * len(items)))))
-        history = model.fit(data.batch(ROWS // place.batches_a_step), epochs=STEPS, verbose=0).history
+        history = model.fit(data.batch(BATCH_SIZE // place.batches_a_step), epochs=EPOCHS, verbose=0).history
         return {
             name: {moment: np.asarray(history[f"{name} {moment}"]) for moment in ("mean", "size")}
             for name in items

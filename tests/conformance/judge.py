@@ -75,12 +75,6 @@ def same_elsewhere(differs, other, actual, precision):
     return Verdict("wrong", text) if difference else differs
 
 
-def alike_in_distribution(differs, expected, actual):
-    """Returns a verdict on a known difference: wrong where the two are not samples of one distribution."""
-    difference = improbable_difference(expected, actual)
-    return Verdict("wrong", difference) if difference else differs
-
-
 def _difference_of_runs(expected, actual, tolerance):
     """Says how two runs differ; how far a saved model is from itself must be nothing."""
     saved = actual.get("saved", {})
@@ -116,19 +110,6 @@ def largest_difference(expected, actual, tolerance=TOLERANCE, place=""):
     """Returns where two nested dictionaries of values differ most, as words; empty where they agree."""
     worst = max(_differences(expected, actual, place), default=(0.0, ""))
     return f"{worst[1]} by {worst[0]:.3g}" if worst[0] > tolerance else ""
-
-
-def improbable_difference(expected, actual):
-    """Returns where the means of two samples are further apart than five standard errors, as words; empty elsewhere.
-
-    Of some 300 comparisons of means of 24 steps, none is so by chance in 99 runs of 100; and seeds are fixed.
-    """
-    for key, one in expected.items():
-        one, other = np.asarray(one), np.asarray(actual[key])
-        error = np.sqrt(one.var(ddof=1) / one.size + other.var(ddof=1) / other.size)
-        if not abs(one.mean() - other.mean()) <= 5 * error + TOLERANCE:
-            return f"{key} is {other.mean():.5g} instead of {one.mean():.5g}, with an error of {error:.2g}"
-    return ""
 
 
 def _differences(expected, actual, place):

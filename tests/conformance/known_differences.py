@@ -5,7 +5,6 @@ The page `docs/guides/check-equivalence.md` is written from these tables, and an
 
 import dataclasses
 
-from tests.conformance.recipes_images import NOISE, RANDOM_IMAGES, SINGLE_IMAGES
 from tfdist_ext.compat import KERAS_LOGS_OUTPUTS_BY_ROWS
 
 REPLICAS = ("mirrored 2", "mirrored 3", "workers")
@@ -25,7 +24,6 @@ class Known:
         places: Where.
         words: What the error must say, where it is refused.
         only: Of what is compared, the part that may differ; everything where it is empty.
-        is_alike: Whether it is equal in distribution.
     """
 
     kind: str
@@ -33,17 +31,12 @@ class Known:
     places: tuple[str, ...] = EVERYWHERE
     words: tuple[str, ...] = ()
     only: str = ""
-    is_alike: bool = True
 
 
 def not_run(reason):
     return [Known("not run", reason)]
 
 
-DRAWS = (
-    "Each replica, or batch of a round, has its own random stream. Results are equal in distribution, reproducible, "
-    "and independent of how the replicas are divided among processes."
-)
 PER_REPLICA = (
     "Mean and variance are computed per replica, as in stock Keras. `synchronized=True` uses the global batch and "
     "matches one device."
@@ -66,16 +59,9 @@ DISTORTED_ALIKE = "Without a static batch size, Keras distorts all images alike,
 
 KNOWN = {
     "layers": {
-        **{
-            name: [Known("differs", DRAWS, SUMMED)]
-            for name in (*NOISE, *RANDOM_IMAGES, *SINGLE_IMAGES)
-            if name != "RandomCrop"  # It draws one offset for the batch, which replicas share.
-        },
-        # A round computes its step on one replica, which is exact.
-        "RandAugment": [Known("differs", DRAWS, REPLICAS)],
         # From 3.16 on one device knows it.
         **(
-            {"RandomElasticTransform": [Known("differs", DISTORTED_ALIKE, is_alike=False)]}
+            {"RandomElasticTransform": [Known("differs", DISTORTED_ALIKE)]}
             if KERAS_LOGS_OUTPUTS_BY_ROWS
             else {}
         ),

@@ -19,9 +19,8 @@ compares weights, optimizer state, logs and predictions with one device, on two 
 parameter servers. The last batch has fewer examples than there are replicas. The tests expect equal results,
 except for:
 """
-RANDOM = """
-Random layers must have moments within five standard errors of one device. `AugMix` and `RandomCrop` equal one device
-only in [analyzed steps](custom-steps.md). `python -m tests.peers` also runs Keras' own tests under two strategies;
+PEERS = """
+`python -m tests.peers` also runs Keras' own tests under two strategies;
 `tests/peers/known.py` explains each expected failure.
 """
 ITSELF = """
@@ -101,7 +100,7 @@ def page():
             *(["Unsupported:\n", refused] if refused.strip() else []),
             "Not tested:\n",
             _entries("not run"),
-            RANDOM.lstrip(),
+            PEERS.lstrip(),
             "### Defects of single-device Keras\n",
             ITSELF.lstrip(),
             "## Input pipelines\n",

@@ -122,9 +122,6 @@ def _verdict_of_one(place, program, name, expected, actual, views):
     # The replicas of two workers and those of two devices are as many: they differ from one device alike.
     if place == "workers" and found.status == "differs" and "mirrored 2" in views:
         found = judge.same_elsewhere(found, views["mirrored 2"][0], actual, precision)
-    entry = known(place, program.family, name)
-    if found.status == "differs" and entry.is_alike and getattr(program, "statistical", False):
-        found = judge.alike_in_distribution(found, expected, actual)
     return found
 
 

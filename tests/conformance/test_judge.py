@@ -56,10 +56,3 @@ def test_a_saved_model_must_be_the_model():
     saved = {"outside": {"0 Dense": np.array(0.0)}, "predictions": np.zeros((3, 2))}
     assert judged({**RUN, "saved": saved}).status == "equal"
     assert judged({**RUN, "saved": {**saved, "outside": {"0 Dense": np.array(1e-3)}}}).status == "wrong"
-
-
-def test_samples_of_one_distribution_agree_and_of_two_do_not():
-    generator = np.random.default_rng(0)
-    one, other = ({"mean": generator.normal(size=24)} for _ in range(2))
-    assert not judge.improbable_difference(one, other)
-    assert judge.improbable_difference(one, {"mean": other["mean"] + 3.0})

@@ -14,13 +14,11 @@ class Program:
     Attributes:
         module: The module that defines it.
         title: Its description in the documentation.
-        is_stochastic: Whether it also runs with its own random numbers.
         serial: The layouts in which it is not data-parallel.
     """
 
     module: str
     title: str
-    is_stochastic: bool = False
     serial: tuple[str, ...] = ()
 
 
@@ -34,10 +32,10 @@ PROGRAMS = {
     "listwise_ranking": Program("recommenders", "ListMLE ranking with MAP (keras-rs)"),
     "gru4rec": Program("recommenders", "GRU4Rec"),
     "sasrec": Program("transformers", "SASRec (keras-hub layers)"),
-    "gpt2": Program("transformers", "GPT-2, 50,257 classes (keras-hub)", is_stochastic=True),
+    "gpt2": Program("transformers", "GPT-2, 50,257 classes (keras-hub)"),
     "llama": Program("transformers", "Llama, 32,000 classes (keras-hub)"),
     "gemma_lora": Program("transformers", "Gemma with LoRA (keras-hub)"),
-    "bert_classifier": Program("transformers", "BERT classifier (keras-hub)", is_stochastic=True),
+    "bert_classifier": Program("transformers", "BERT classifier (keras-hub)"),
     "masked_lm": Program("transformers", "BERT masked language model (keras-hub)"),
     "vit": Program("transformers", "ViT classifier (keras-hub)"),
     "translation": Program("transformers", "Translation, token-normalized loss (keras-hub layers)"),
@@ -46,12 +44,12 @@ PROGRAMS = {
     "byol": Program("representations", "BYOL"),
     "barlow_twins": Program("representations", "Barlow Twins"),
     "distillation": Program("representations", "Knowledge distillation"),
-    "vae": Program("generative", "VAE", is_stochastic=True),
+    "vae": Program("generative", "VAE"),
     "vq_vae": Program("generative", "VQ-VAE"),
-    "ddim": Program("generative", "DDIM with an averaged copy", is_stochastic=True),
-    "simultaneous_gan": Program("generative", "DCGAN, simultaneous updates", is_stochastic=True),
-    "dcgan": Program("generative", "DCGAN, alternating updates", is_stochastic=True, serial=("rounds",)),
-    "wgan_gp": Program("generative", "WGAN-GP", is_stochastic=True, serial=("rounds",)),
+    "ddim": Program("generative", "DDIM with an averaged copy"),
+    "simultaneous_gan": Program("generative", "DCGAN, simultaneous updates"),
+    "dcgan": Program("generative", "DCGAN, alternating updates", serial=("rounds",)),
+    "wgan_gp": Program("generative", "WGAN-GP", serial=("rounds",)),
 }
 
 

@@ -1,4 +1,4 @@
-"""Autoencoders, diffusion and GANs. Each samples its noise unless the batch supplies it."""
+"""Autoencoders, diffusion and GANs."""
 
 import keras
 import tensorflow as tf
@@ -11,13 +11,8 @@ from tests.models.representations import Tracked
 LATENT = 8
 
 
-def sample(batch, name, distribution, shape, **options):
-    return batch[name] if name in batch else distribution((ops.shape(batch["image"])[0], *shape), **options)
-
-
-def images_and_noise(inputs, *shape):
-    noise = inputs.noise(noise=inputs.normal(*shape), fraction=inputs.uniform(1, 1, 1))
-    return {"image": inputs.uniform(*IMAGE), **noise}
+def sample(batch, distribution, shape, **options):
+    return distribution((ops.shape(batch["image"])[0], *shape), **options)
 
 
 class VAE(Tracked):
@@ -28,7 +23,7 @@ class VAE(Tracked):
 
     def objective(self, batch):
         mean, log_variance = ops.split(self.encoder(batch["image"]), 2, axis=1)
-        noise = sample(batch, "noise", keras.random.normal, [LATENT], seed=self.seeds)
+        noise = sample(batch, keras.random.normal, [LATENT], seed=self.seeds)
         decoded = self.decoder(mean + ops.exp(log_variance / 2) * noise)
         error = ops.sum(keras.losses.binary_crossentropy(batch["image"], decoded), axis=(1, 2))
         divergence = ops.sum(mean**2 + ops.exp(log_variance) - log_variance - 1, axis=1) / 2
@@ -38,7 +33,7 @@ class VAE(Tracked):
 def vae(inputs):
     model = VAE()
     model.compile(adam())
-    return model, images_and_noise(inputs, LATENT)
+    return model, {"image": inputs.uniform(*IMAGE)}
 
 
 class Quantizer(layers.Layer):
@@ -92,8 +87,8 @@ class DDIM(keras.Model):
         self.tracker = keras.metrics.Mean(name="noise_loss")
 
     def noise_loss(self, network, batch):
-        noise = sample(batch, "noise", keras.random.normal, IMAGE)
-        angles = 0.3 + 1.2 * sample(batch, "fraction", keras.random.uniform, (1, 1, 1))
+        noise = sample(batch, keras.random.normal, IMAGE)
+        angles = 0.3 + 1.2 * sample(batch, keras.random.uniform, (1, 1, 1))
         noisy = ops.cos(angles) * batch["image"] + ops.sin(angles) * noise
         return self.loss(noise, network([noisy, ops.sin(angles) ** 2]))
 
@@ -115,7 +110,7 @@ class DDIM(keras.Model):
 def ddim(inputs):
     model = DDIM()
     model.compile(adam(weight_decay=1e-4), loss=keras.losses.mean_squared_error)
-    return model, images_and_noise(inputs, *IMAGE)
+    return model, {"image": inputs.uniform(*IMAGE)}
 
 
 class DCGAN(keras.Model):
@@ -132,7 +127,7 @@ class DCGAN(keras.Model):
         self.critic_optimizer, self.generator_optimizer = adam(beta_1=0.5), adam(beta_1=0.5)
 
     def generate(self, batch):
-        return self.generator(sample(batch, "noise", keras.random.normal, [LATENT]))
+        return self.generator(sample(batch, keras.random.normal, [LATENT]))
 
     def critic_loss(self, batch):
         count = ops.shape(batch["image"])[0]
@@ -180,7 +175,7 @@ class WGAN(DCGAN):
 
     def critic_loss(self, batch):
         real, fake = batch["image"], self.generate(batch)
-        between = real + sample(batch, "fraction", tf.random.uniform, (1, 1, 1)) * (fake - real)
+        between = real + sample(batch, keras.random.uniform, (1, 1, 1)) * (fake - real)
         with tf.GradientTape() as tape:
             tape.watch(between)
             scores = self.critic(between)
@@ -194,7 +189,7 @@ class WGAN(DCGAN):
 
 def gan(inputs, model):
     model.compile()
-    return model, images_and_noise(inputs, LATENT)
+    return model, {"image": inputs.uniform(*IMAGE)}
 
 
 def dcgan(inputs):

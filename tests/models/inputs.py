@@ -7,15 +7,9 @@ NUM_EXAMPLES, BATCH_SIZE = 43, 16
 
 
 class Inputs:
-    """Generates the features of `NUM_EXAMPLES` examples.
+    """Generates the features of `NUM_EXAMPLES` examples."""
 
-    Attributes:
-        stochastic: Whether the model samples its own noise. Otherwise dropout is off and the dataset supplies noise.
-        dropout: The dropout rate to use.
-    """
-
-    def __init__(self, stochastic: bool = False):
-        self.stochastic, self.dropout = stochastic, 0.1 * stochastic
+    def __init__(self):
         self._generator = np.random.default_rng(0)
 
     def uniform(self, *shape: int) -> np.ndarray:
@@ -35,7 +29,3 @@ class Inputs:
         """Returns zero-padded sequences; most are short and a few are almost full."""
         lengths = 2 + (length - 2) * self.uniform(1) ** 3
         return self.ids(vocabulary_size, length) * (np.arange(length) < lengths)
-
-    def noise(self, **features: np.ndarray) -> dict[str, np.ndarray]:
-        """Returns the features unless the model samples them."""
-        return {} if self.stochastic else features

@@ -22,10 +22,9 @@ def results(report: str) -> dict[str, tuple[str, ...]]:
         cells = []
         for layout in LAYOUTS:
             found = cases[f"test_equals_one_device[{name}-{layout}]"]
-            sampled = cases[f"test_with_sampled_noise[{name}-{layout}]"] if program.is_stochastic else found
-            notes = " (1)" * found.get("sums_repeated_ids", False) + " (2)" * program.is_stochastic
+            notes = " (1)" * found.get("sums_repeated_ids", False)
             equality = f"Equal{notes}" if found.get("equal") else "**Not equal**"
-            is_parallel = found["data_parallel"] and sampled["data_parallel"]
+            is_parallel = found["data_parallel"]
             cells.append(f"{equality}, {'data-parallel' if is_parallel else '**serial**'}")
         rows[program.title] = tuple(cells)
     return rows

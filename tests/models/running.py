@@ -45,13 +45,13 @@ def sum_repeated_ids(optimizer: keras.Optimizer, sparse: list[str]) -> None:
     optimizer.apply = lambda gradients, variables=None: apply([summed(g) for g in gradients], variables)
 
 
-def run_program(name: str, layout: str, stochastic: bool) -> dict:
+def run_program(name: str, layout: str) -> dict:
     """Returns the weights, optimizer state, logs and `step_planned` events of one worker."""
     place, program = PLACES[layout], catalog.load(name)
     keras.utils.set_random_seed(11)
     strategy = place.make()
     with place.scope(strategy):
-        model, data = program(Inputs(stochastic))
+        model, data = program(Inputs())
     examples = tf.data.Dataset.from_tensor_slices(data)
     planned, sparse, early = [], [], EarlyWeights()
     callbacks = [early] if strategy is None else []
@@ -89,8 +89,8 @@ def runner() -> Iterator[Callable[..., list[dict]]]:
         pools = {layout: stack.enter_context(WorkerPool()) for layout in ("one device", *catalog.LAYOUTS)}
 
         @functools.lru_cache(maxsize=4)
-        def run(name: str, layout: str, stochastic: bool = False) -> list[dict]:
-            arguments = {"name": name, "layout": layout, "stochastic": stochastic}
+        def run(name: str, layout: str) -> list[dict]:
+            arguments = {"name": name, "layout": layout}
             return pools[layout].run(
                 run_program, num_workers=PLACES[layout].num_workers, timeout_seconds=240, **arguments
             )

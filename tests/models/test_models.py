@@ -2,7 +2,6 @@
 
 import importlib.util
 
-import numpy as np
 import pytest
 
 from tests.models import comparison, running
@@ -42,14 +41,4 @@ def test_equals_one_device(run, record_property, name, layout):
     comparison.assert_equal_runs(results[0], expected)
     record_property("equal", True)
     record_property("sums_repeated_ids", expected["sums_repeated_ids"])
-    assert_planned(results[0], name, layout)
-
-
-@pytest.mark.parametrize(("name", "layout"), list(cells(n for n in PROGRAMS if PROGRAMS[n].is_stochastic)))
-def test_with_sampled_noise(run, record_property, name, layout):
-    """Replicas sample other numbers than one device, so there is no reference to compare with."""
-    results = run(name, layout, stochastic=True)
-    record_property("data_parallel", not results[0]["serial"])
-    assert_identical(results)
-    assert all(np.isfinite(value).all() for value in [*results[0]["weights"], *results[0]["logs"].values()])
     assert_planned(results[0], name, layout)

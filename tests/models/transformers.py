@@ -19,7 +19,7 @@ def causal_lm(inputs, task, backbone, length):
 
 
 def gpt2(inputs):
-    backbone = keras_hub.models.GPT2Backbone(50_257, num_heads=2, dropout=inputs.dropout, **SIZE)
+    backbone = keras_hub.models.GPT2Backbone(50_257, num_heads=2, dropout=0.1, **SIZE)
     return causal_lm(inputs, keras_hub.models.GPT2CausalLM, backbone, 32)
 
 
@@ -39,12 +39,12 @@ def gemma_lora(inputs):
 def bert(inputs):
     tokens = inputs.tokens(30_522, 128)
     features = {"token_ids": tokens, "segment_ids": np.zeros_like(tokens), "padding_mask": tokens > 0}
-    return keras_hub.models.BertBackbone(30_522, num_heads=2, dropout=inputs.dropout, **SIZE), features
+    return keras_hub.models.BertBackbone(30_522, num_heads=2, dropout=0.1, **SIZE), features
 
 
 def bert_classifier(inputs):
     backbone, features = bert(inputs)
-    model = keras_hub.models.BertTextClassifier(backbone, 4, preprocessor=None, dropout=inputs.dropout)
+    model = keras_hub.models.BertTextClassifier(backbone, 4, preprocessor=None, dropout=0.1)
     model.compile(optimizer=adam())
     return model, (features, inputs.labels(4))
 

@@ -16,7 +16,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 
 _WITH_XLA_KERNELS = (
-    "stateless_multinomial", "stateless_parameterized_truncated_normal", "stateless_random_gamma_v3",
+    "stateless_multinomial", "stateless_parameterized_truncated_normal",
     "stateless_random_get_key_counter", "stateless_random_normal_v2", "stateless_random_uniform_full_int_v2",
     "stateless_random_uniform_int_v2", "stateless_random_uniform_v2", "stateless_truncated_normal_v2",
 )  # fmt: skip
