@@ -1,10 +1,12 @@
 """Checkpoints written by earlier releases resume and match the uninterrupted run of that release."""
 
+import contextlib
 import json
 import pathlib
 import shutil
 import types
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -17,6 +19,15 @@ GOLDEN = pathlib.Path(__file__).parent / "golden"
 RELEASES = sorted(path.name for path in GOLDEN.iterdir())
 
 
+def train_with_a_stream_per_replica(**arguments):
+    """The stored results are from releases in which each replica drew its own dropout masks."""
+    from tests.compatibility import golden_programs
+    from tfdist_ext.keras_seams.draws.parts import PartDraws
+
+    with mock.patch.object(PartDraws, "intercepting", contextlib.nullcontext):
+        return golden_programs.train(**arguments)
+
+
 def resume(
     pool: WorkerPool, release: str, setup: str, directory: pathlib.Path
 ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
@@ -25,7 +36,7 @@ def resume(
     expected = json.loads((GOLDEN / release / f"{setup}.json").read_text())
     has_servers = expected["rows_applied"] is not None
     results = pool.run(
-        "tests.compatibility.golden_programs:train",
+        train_with_a_stream_per_replica,
         num_workers=2 if setup == "two_workers" else 1,
         fresh=has_servers,
         timeout_seconds=240,
@@ -65,6 +76,18 @@ def test_either_default_of_late_resumes_with_one_update_per_batch(
     ledger = plain_data.loads(saved.read_bytes())["books"]
     batches_left = 24 - sum(worker["applied"] for worker in ledger["statistics"].values())
     assert result["iterations"] == ledger["version"] + batches_left
+
+
+@pytest.mark.parametrize("release", short(["0.4.0"], RELEASES))
+def test_two_workers_continue_with_the_dropout_masks_of_one_device(release, worker_pool, tmp_path):
+    shutil.copytree(GOLDEN / release / "one_device", tmp_path, dirs_exist_ok=True)
+    expected = json.loads((GOLDEN / release / "one_device.json").read_text())
+    arguments = {"setup": "two_workers", "directory": str(tmp_path), "save_every_steps": 100}
+    for result in worker_pool.run(
+        "tests.compatibility.golden_programs:train", timeout_seconds=240, **arguments
+    ):
+        assert result["restored_step"] == expected["restored_step"]
+        np.testing.assert_allclose(result["weights"], expected["weights"], rtol=0, atol=2e-6)
 
 
 def train_after_a_callback_on_worker_1(**arguments):

@@ -9,7 +9,7 @@ import tensorflow as tf
 
 from tests.conformance.branch_programs import BranchLosses
 
-BATCH_SIZE, ROWS, EPOCHS = 12, 25, 4
+BATCH_SIZE, ROWS, EPOCHS = 12, 11, 6
 
 
 @dataclasses.dataclass(frozen=True)

@@ -22,8 +22,8 @@ def _uses(*names):
 # Programs that are not drawn: (which, reason).
 DIFFERENCES = (
     (
-        lambda program: _uses("dropout", "noise", "batch norm")(program) and not _is_sequential(program),
-        "random layers draw for each replica; BatchNormalization takes the statistics of a replica's rows",
+        lambda program: _uses("batch norm")(program) and not _is_sequential(program),
+        "BatchNormalization takes the statistics of a replica's rows",
     ),
     (
         lambda program: (

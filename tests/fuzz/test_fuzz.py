@@ -109,8 +109,8 @@ def test_what_is_known_is_not_drawn_or_not_reported():
     repeated = programs.Program(inputs="repeated ids", optimizer="Adam")
     assert "one row" in known.difference(repeated)
     assert known.difference(programs.Program(inputs="repeated ids")) is None
-    assert known.difference(programs.Program(layers=("dropout",)))
-    sequential = programs.Program(strategy="servers", layers=("dropout",))
+    assert known.difference(programs.Program(layers=("batch norm",)))
+    sequential = programs.Program(strategy="servers", layers=("batch norm",))
     assert known.difference(sequential) is None
     rounds = programs.Program(strategy="servers", policy="Synchronous()", steps_per_epoch=2, batch_size=4)
     assert "anew" in known.difference(dataclasses.replace(rounds, rows=4))

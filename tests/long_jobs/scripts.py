@@ -222,9 +222,9 @@ def check(seed, where, folder, steps_per_execution=1):
     try:
         script, strategy, folder = generate(seed), strategy_for(where), pathlib.Path(folder)
         script.steps_per_execution = steps_per_execution
-        # Replicas have their own dropout masks, Keras' LoRA weights are always float32, and parameter servers
+        # Keras' LoRA weights are always float32, and parameter servers
         # count the orders of unknown lengths differently. Such scripts are compared with a run under the same strategy.
-        is_portable = not script.has_dropout and not any("lora" in phase.actions for phase in script.phases)
+        is_portable = not any("lora" in phase.actions for phase in script.phases)
         is_portable &= where != "parameter servers" or script.input in ("ordered", "shuffled")
         reference = Run(
             script, strategy_for("one device") if is_portable else strategy, folder, checkpoints=False

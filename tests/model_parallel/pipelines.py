@@ -105,6 +105,10 @@ MODELS = {
     "tied": (tied, {"stages": [2, 1]}),
     "functional": (lambda: around(functional(), functional()), {}),
     "recurrent": (lambda: around(layers.GRU(4, return_sequences=True)), {"stages": [2, 1]}),
+    "dropout": (
+        lambda: around(layers.Dropout(0.3), dense(), layers.Dropout(0.3, noise_shape=[1])),
+        {"stages": [2, 3]},
+    ),
     "random": (
         lambda: around(layers.Dropout(0.3), dense(), layers.BatchNormalization(), layers.Dropout(0.3)),
         {"stages": [3, 3]},

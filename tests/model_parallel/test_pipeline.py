@@ -30,6 +30,7 @@ CASES = {
     "xla": (TWO, {}, {"jit_compile": True}),
     "three stages": (THREE, {}, {"num_workers": 3}),
     "data transformer": (TWO, {"model": "transformer"}, FOUR),
+    "data dropout": (TWO, {"model": "dropout"}, FOUR),
     "data regularized": (TWO, {"model": "regularized"}, {"run_eagerly": True, **FOUR}),
     "data zero": (TWO | ZERO, {"model": "tied", "optimizer": "everything"}, FOUR),
     "data zero tensorflow": (TWO | ZERO | TENSORFLOW, {}, {"fresh": True, **FOUR}),
@@ -50,7 +51,7 @@ def test_stages_do_not_change_16_bit_transfer(run):
         oracle.assert_same_run(result, expected, 1e-12)
 
 
-@pytest.mark.parametrize("name", short(["dense"], CASES))
+@pytest.mark.parametrize("name", short(["dropout"], CASES))
 def test_fit_evaluate_and_predict(name, run):
     strategy, options, of_workers = CASES[name]
     expected, results = reference(**options), run(strategy=strategy, **options, **of_workers)

@@ -14,6 +14,7 @@ from tests.models.inputs import BATCH_SIZE, Inputs
 from tests.one_device import in_written_order
 from tests.step_checks import recording_skips
 from tfdist_ext import events
+from tfdist_ext.parameter_server.program.undivided import DRAWS_IN_ORDER
 from tfdist_ext.testing import WorkerPool
 
 
@@ -70,7 +71,11 @@ def run_program(name: str, layout: str) -> dict:
     slots = [v.numpy() for one in optimizers if one.iterations.numpy() for v in one.variables if v.shape]
     return {
         "planned": [fields["method"] for fields in planned],
-        "serial": [fields["reason"] for fields in planned if not fields["data_parallel"]],
+        "serial": [
+            fields["reason"]
+            for fields in planned
+            if not fields["data_parallel"] and fields["reason"] != DRAWS_IN_ORDER
+        ],
         "unchecked": unchecked,
         "sums_repeated_ids": bool(sparse),
         "early_weights": list(map(np.asarray, early.weights)),

@@ -7,8 +7,7 @@ from keras import layers
 # Two full batches and a partial one.
 NUM_EXAMPLES, BATCH_SIZE = 22, 8
 FEATURES, CLASSES, IMAGE = 4, 3, (4, 4, 2)
-# The dropout operations run, but keep every unit, so their noise does not affect the result.
-DROPOUT = 1e-12
+DROPOUT = 0.2
 
 
 class Inputs:

@@ -1,6 +1,5 @@
 """Every program equals its single-device run, and is data-parallel unless it is listed as serial."""
 
-import numpy as np
 import pytest
 
 from tests.papers import running
@@ -23,10 +22,6 @@ def test_equals_one_device(runner, record_property, name, layout):
         assert "error" not in result, result["traceback"]
         found = result["values"]
         record_property("unchecked", result["unchecked"])
-        if (name, layout) == ("sliced_wasserstein", "rounds"):
-            # Workers of parameter servers evaluate batches concurrently, each with its own random stream.
-            assert np.isfinite(found["evaluation objective"])
-            found = found | {"evaluation objective": expected["evaluation objective"]}
         assert running.difference(found, expected) == ""
         assert "train_step" in result["planned"]
         assert bool(result["serial"]) == (name in SERIAL[layout]), result["serial"]

@@ -193,7 +193,7 @@ TABLE: tuple[Patch, ...] = (
     ),
     Patch(
         keras.random.SeedGenerator, "next", "self, ordered",
-        "Each replica has its own random stream, independent of the process it runs in.",
+        "Replicas of custom loops and asynchronous pushes each have their own random stream.",
     ),
     *_all(
         tf.distribute.ReplicaContext, "all_reduce", "self, reduce_op, value, options",

@@ -7,6 +7,7 @@ pushes are applied, one after the other.
 
 from __future__ import annotations
 
+import contextlib
 import types
 from typing import Any
 
@@ -15,6 +16,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat, events
 from tfdist_ext.data import batches
+from tfdist_ext.keras_seams.draws import compiling
 from tfdist_ext.parameter_server.program.batch_program import BatchProgram, Read
 from tfdist_ext.parameter_server.program.layout import FIRST_PS
 from tfdist_ext.parameter_server.program.logs import LogReading
@@ -126,7 +128,8 @@ class WholeStepProgram(BatchProgram):
         batch = parts[0] if len(parts) == 1 else tf.nest.map_structure(_joined, *parts)
         # Keras weights the logged loss of each of several outputs by the rows, which a trace does not know.
         weighted = compat.weighting_logged_outputs(self._model, batches.num_rows(batch))
-        with self._strategy.scope(), weighted, compat.avoiding_gpu_only_operations():
+        draws = compiling.with_xla() if self._model.jit_compile else contextlib.nullcontext()
+        with self._strategy.scope(), weighted, draws, compat.avoiding_gpu_only_operations():
             logs = self._step(batch)
             if self._trains:
                 self._strategy.version_variable().assign_add(1)

@@ -101,7 +101,7 @@ def softmax_over_examples():
 class CountsInALoop(keras.layers.Layer):
     def build(self, shape):
         self.total = self.add_weight((), "zeros", trainable=False)
-        self.dropout = keras.layers.Dropout(1e-12)
+        self.dropout = keras.layers.Dropout(0.2)
 
     def call(self, x, training=False):
         def body(index, x):

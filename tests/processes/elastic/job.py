@@ -88,6 +88,7 @@ def new_model(**options):
     layers = [
         keras.Input((6,)),
         keras.layers.Dense(32, "tanh"),
+        keras.layers.Dropout(0.1, seed=4),
         keras.layers.Dense(16, "tanh"),
         keras.layers.Dense(2),
     ]

@@ -125,21 +125,6 @@ def fed_by_the_chief(cluster):
     return max(float(np.max(np.abs(a - b))) for a, b in pairs)
 
 
-def dropped_units(cluster):
-    """Returns weights of two runs with dropout and Dice, which draw the same."""
-    keras.config.set_floatx("float64")
-
-    def make():
-        layers = [keras.layers.Dense(4), keras.layers.Dropout(0.5), keras.layers.Dense(2, "sigmoid")]
-        model = keras.Sequential([keras.Input((3,)), *layers])
-        model.compile("sgd", keras.losses.Dice())
-        return model
-
-    data = oracle.batched(programs.fractions(ROWS), BATCH)
-    runs = [oracle.train(models.strategy(cluster, "synchronous"), make, data) for _ in range(2)]
-    return [run["weights"] for run in runs]
-
-
 def refusal(cluster):
     """Returns the words with which late pushes are refused."""
     keras.config.set_floatx("float64")

@@ -1,6 +1,5 @@
 """F19: in a round of several batches every loss is that of one device on all their rows, whatever it is."""
 
-import numpy as np
 import pytest
 
 from tests.processes.in_process_cluster import round_programs as programs
@@ -27,13 +26,6 @@ def test_f19_a_custom_loop_in_rounds(chief):
 @pytest.mark.full
 def test_batches_that_the_chief_sends_in_rounds(chief):
     assert chief(programs.fed_by_the_chief) <= oracle.TOLERANCE
-
-
-@pytest.mark.full
-def test_both_halves_draw_the_same_random_numbers(chief):
-    one, other = chief(programs.dropped_units)
-    for a, b in zip(one, other, strict=True):
-        np.testing.assert_array_equal(a, b)
 
 
 def test_f19_late_sets_are_refused_in_words(chief_of_four):

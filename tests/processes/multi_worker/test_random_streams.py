@@ -1,11 +1,13 @@
-"""Are random streams those of the replica, whatever process computes it?"""
+"""Random numbers on several workers, in Keras steps and in custom loops."""
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 from tests.processes.multi_worker.agreement import assert_identical, make_strategy
 from tests.single_host import oracle
+from tests.tiers import short
 
 
 def train_with_dropout(seed=9):
@@ -25,20 +27,25 @@ def train_with_dropout(seed=9):
     return {"weights": model.get_weights(), "history": history}
 
 
-def test_dropout_is_the_same_for_1x4_2x2_and_4x1(worker_pool):
-    runs = []
-    for num_workers, devices in [(1, 4), (2, 2), (4, 1)]:
-        results = worker_pool.run(train_with_dropout, num_workers=num_workers, devices=devices)
-        assert_identical(results)
-        runs.append(results[0])
-    for run in runs[1:]:
-        for one, other in zip(run["weights"], runs[0]["weights"], strict=True):
-            np.testing.assert_allclose(one, other, rtol=0, atol=oracle.TOLERANCE)
-    again, other_seed = (worker_pool.run(train_with_dropout, devices=2, seed=seed)[0] for seed in (9, 10))
-    assert_identical([runs[1], again])
-    assert any(
-        np.any(one != other) for one, other in zip(again["weights"], other_seed["weights"], strict=True)
-    )
+@pytest.mark.parametrize("layout", short([(2, 2)], [(2, 2), (3, 1), (4, 1)]), ids=str)
+def test_dropout_equals_one_device(worker_pool, layout):
+    (expected,) = worker_pool.run(train_with_dropout, num_workers=1)
+    results = worker_pool.run(train_with_dropout, num_workers=layout[0], devices=layout[1])
+    assert_identical(results)
+    for one, other in zip(results[0]["weights"], expected["weights"], strict=True):
+        np.testing.assert_allclose(one, other, rtol=0, atol=oracle.TOLERANCE)
+
+
+def stateful_noise():
+    keras.utils.set_random_seed(4)
+    with make_strategy().scope():
+        noise = keras.layers.Lambda(lambda x: x + tf.random.normal(tf.shape(x), dtype=x.dtype))
+        model = keras.Sequential([keras.Input((2,)), noise])
+    return model.predict(np.zeros((8, 2)), batch_size=4, verbose=0)
+
+
+def test_workers_with_one_global_seed_do_not_share_stateful_noise(worker_pool):
+    assert np.unique(worker_pool.run(stateful_noise)[0]).size == 16
 
 
 def dropout_masks():

@@ -51,11 +51,12 @@ class PartDraws:
     """The draws of one run of a step on a part of the batch.
 
     Attributes:
+        plan: The placements, or None if they are unknown.
         lacks_span: Whether a draw has used an independent stream, because the span was incomplete.
     """
 
     def __init__(self, plan: DrawPlan | None, span: Span):
-        self._plan, self._span = plan, span
+        self.plan, self._span = plan, span
         self._counts: collections.Counter[Hashable] = collections.Counter()
         self._is_eager = tf.executing_eagerly()
         self.lacks_span = False
@@ -67,13 +68,13 @@ class PartDraws:
         Raises:
             DiffersFromAnalysis: The step has made other draws than when it was analyzed.
         """
-        token = _is_planned.set(self._plan is not None)
+        token = _current.set(self)
         try:
             with compat.intercepting_operations(compat.RANDOM_FUNCTIONS, self._draw):
                 yield
         finally:
-            _is_planned.reset(token)
-        if self._plan and any(len(self._plan.by_layer[key]) not in (1, n) for key, n in self._counts.items()):
+            _current.reset(token)
+        if self.plan and any(len(self.plan.by_layer[key]) not in (1, n) for key, n in self._counts.items()):
             raise DiffersFromAnalysis
 
     def _draw(self, name: str, operation: Callable[..., tf.Tensor], arguments: dict[str, Any]) -> tf.Tensor:
@@ -93,13 +94,13 @@ class PartDraws:
         if not placement.is_stateful:
             _note_independent()
         stream = stream_of(replica)
-        if self._plan is None:  # Generators have a seed per replica. An integer seed may define a constant.
+        if self.plan is None:  # Generators have a seed per replica. An integer seed may define a constant.
             is_batch = tf.reduce_any(tf.cast(draw.shape[:1], tf.int64) == self._span.size)
             stream = tf.cast(stream, tf.int64) * tf.cast(is_batch, tf.int64)
         return draw.in_stream(stream)()
 
     def _placement(self, draw: Draw) -> Placement:
-        plan, line = self._plan or DrawPlan(), compat.drawing_line()
+        plan, line = self.plan or DrawPlan(), compat.drawing_line()
         if plan.is_implied:
             return FIRST_AXIS if line.is_of_keras_layer and draw.static_shape.rank != 0 else WHOLE
         if line in plan.by_line:
@@ -136,12 +137,17 @@ class PartDraws:
         return draw.taken_from_whole(axis, ranges, total * sum(blocks), placement.parameters)
 
 
-_is_planned = contextvars.ContextVar("draws_are_planned", default=False)
+_current: contextvars.ContextVar[PartDraws | None] = contextvars.ContextVar("part_draws", default=None)
 
 
 def are_planned() -> bool:
     """Returns whether this thread runs a step whose draws need the seeds of one device."""
-    return _is_planned.get()
+    draws, replica = _current.get(), replica_state.current_replica()
+    if draws is None or replica is None:
+        return False
+    if draws.plan is None and not replica.has_whole_batch:
+        _note_independent()
+    return draws.plan is not None
 
 
 def stream_of(replica: ReplicaState) -> int | tf.Tensor:

@@ -12,6 +12,7 @@ from tfdist_ext import compat
 from tfdist_ext.data import batches
 from tfdist_ext.parameter_server.program.batch_program import BatchProgram, Read
 from tfdist_ext.parameter_server.program.pulled import Pulled, PullPlan
+from tfdist_ext.parameter_server.program.undivided import check_keeps_seeds
 from tfdist_ext.parameter_server.program.worker_capture import WorkerCapture
 from tfdist_ext.parameter_server.program.worker_device import StepOperations, Target
 from tfdist_ext.step import replica_state
@@ -53,10 +54,11 @@ class PredictProgram(BatchProgram):
         operations = StepOperations(self._target, data)
         with (
             operations.recording(),
-            WorkerCapture(pulled).recording(place),
+            WorkerCapture(pulled).recording(place) as replica,
             compat.tracing_inner_functions_anew(),
         ):
             outputs = self._model.predict_step(data)
+        check_keeps_seeds(self._model, replica.capture.assigned.values())
         pulled.complete_lookups()
         self.structure = outputs
         flat = [tf.convert_to_tensor(leaf) for leaf in tf.nest.flatten(outputs, expand_composites=True)]

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
+import keras
+
+from tfdist_ext.keras_seams import differences, known_code
 from tfdist_ext.step.contribution import Contribution
 from tfdist_ext.step.rules import Rule
 
@@ -16,6 +20,7 @@ class CannotDivideInnerGraph(CannotDivide, NotImplementedError):
     """It does so inside a loop, a branch or a function of its own."""
 
 
+DRAWS_IN_ORDER = "It draws random numbers, so its batches are computed in order."
 _WRITES = (
     "AssignVariableOp", "AssignAddVariableOp", "AssignSubVariableOp",
     "ResourceScatter", "ResourceStridedSliceAssign", "ResourceApply", "ResourceSparseApply",
@@ -57,6 +62,27 @@ def check_accumulates(contribution: Contribution) -> None:
             raise CannotDivide(
                 f"`{variable.path}` is not a sum over batches, so these are evaluated in order."
             )
+
+
+def check_keeps_seeds(model: keras.Model, assigned: Iterable[keras.Variable]) -> None:
+    """Rejects an evaluation or a prediction that advances a seed, because concurrent batches would get the same noise.
+
+    Raises:
+        CannotDivide: It does, other than in a metric, where ranking metrics use that to break ties.
+    """
+    of_metrics = {
+        id(value.state): metric
+        for metric in known_code.metrics_of(model)
+        for value in vars(metric).values()
+        if isinstance(value, keras.random.SeedGenerator)
+    }
+    for variable in filter(known_code.is_seed, assigned):
+        if id(variable) not in of_metrics:
+            raise CannotDivide(DRAWS_IN_ORDER)
+        differences.note(
+            f"`{type(of_metrics[id(variable)]).__name__}` draws other random numbers in `evaluate`",
+            "turn off the metric's randomness, as `shuffle_ties=False` does",
+        )
 
 
 def why_whole(error: BaseException | None) -> CannotDivide | None:

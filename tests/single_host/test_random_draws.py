@@ -1,0 +1,119 @@
+"""Replicas draw the random numbers of one device. Where they cannot, they say so and share no noise."""
+
+import functools
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tfdist_ext
+from tests import random_programs as programs
+from tests.single_host import oracle
+from tests.tiers import short
+from tfdist_ext.keras_seams import differences
+
+pytestmark = pytest.mark.usefixtures("float64")
+
+
+@tfdist_ext.batch.reduction("mean")
+class Declared(keras.Model):
+    pass
+
+
+def noisy_loss(y_true, y_pred):
+    return (y_true + keras.random.normal(tf.shape(y_pred)) - y_pred) ** 2
+
+
+MIXED = ["dropout", "normal", "one layer, two layouts", "noisy weights"]
+CASES = {
+    **{name: (group, {}) for name, group in programs.GROUPS.items()},
+    "eager": ([*MIXED, *programs.CONTROL_FLOW], {"run_eagerly": True}),
+    "eager stock": (programs.STOCK | programs.STOCK_WITH_SHARED_DRAWS, {"run_eagerly": True}),
+    "static": (MIXED, {"steps_per_execution": 2}),
+    "xla": ([*MIXED, "truncated normal", "int32", "float32"], {"jit_compile": True}),
+    "xla between collectives": (["dropout", "noise"], {"jit_compile": True, "loss": "dice"}),
+    "declared": (MIXED, {"kind": Declared}),
+    "loss": (["dropout"], {"loss": noisy_loss}),
+    "mixup": (["dropout", lambda x, n: n.drop(x + keras.random.shuffle(x, seed=n.seeds))], {}),
+}
+
+
+@pytest.fixture
+def causes(monkeypatch):
+    noted = []
+    monkeypatch.setattr(differences, "note", lambda cause, remedy: noted.append(cause))
+    return noted
+
+
+@pytest.mark.parametrize("name", short(["stock with shared draws", "samplers", "layouts"], CASES))
+def test_training_equals_one_device(name, causes, caplog):
+    branches, options = CASES[name]
+    # The last batch leaves one replica empty.
+    data = tf.data.Dataset.from_tensor_slices(programs.examples(16)).batch(7, drop_remainder=name == "static")
+    make = functools.partial(programs.model_of, branches, **options)
+    expected, actual = (
+        oracle.train(strategy, make, data, evaluates=False) for strategy in (None, oracle.mirrored(3))
+    )
+    oracle.assert_same_run(actual, expected)
+    assert not causes and "not data-parallel" not in caplog.text
+
+
+def noise_of(function, strategy):
+    keras.backend.clear_session()
+    keras.utils.set_random_seed(2)
+    with oracle.scope_of(strategy):
+        model = keras.Sequential([keras.Input((3, 5)), programs.Noisy(function)])
+    return model.predict(np.ones((13, 3, 5)), batch_size=4, verbose=0)
+
+
+@pytest.mark.parametrize("name", short(["integer seed"], ["integer seed", "no seed", "time major"]))
+def test_predictions_equal_one_device(name):
+    expected, actual = (noise_of(programs.CUSTOM[name], strategy) for strategy in (None, oracle.mirrored(2)))
+    np.testing.assert_array_equal(actual, expected)
+
+
+def in_a_raw_operation(x, layer):
+    key, counter = tf.raw_ops.StatelessRandomGetKeyCounter(seed=layer.seeds.next())
+    return tf.raw_ops.StatelessRandomNormalV2(
+        shape=tf.shape(x), key=key, counter=counter, alg=1, dtype=x.dtype
+    )
+
+
+def in_two_arrangements(x, layer):
+    noise = layer.normal(2 * programs.size(x), 3, 5)
+    pairs = tf.reshape(noise, [-1, 2, 3, 5])
+    return programs.two_views(x, lambda both: both + noise) + pairs[:, 0]
+
+
+UNMATCHED = {
+    "map": lambda x, n: tf.map_fn(lambda example: example + n.normal(3, 5), x),
+    "raw operation": in_a_raw_operation,
+    "two arrangements": in_two_arrangements,
+}
+
+
+@pytest.mark.parametrize("name", short(["map"], UNMATCHED))
+def test_draws_that_cannot_be_matched_are_independent_and_reported(name, causes):
+    noise = noise_of(UNMATCHED[name], oracle.mirrored(2))
+    assert np.unique(noise).size == noise.size
+    (cause,) = set(causes)
+    assert "random numbers" in cause
+
+
+@pytest.mark.full
+def test_batches_of_different_shapes_share_no_noise():
+    strategy, seen = oracle.mirrored(2), []
+
+    class Recorded(keras.Model):
+        def call(self, x):
+            noise = keras.random.normal(tf.shape(x))
+            tf.numpy_function(lambda numbers: seen.extend(numbers.ravel()), [noise], [])
+            return noise
+
+    data = tf.data.Dataset.from_tensor_slices([6, 2]).map(lambda n: (tf.zeros([2, n], "float64"),) * 2)
+    with strategy.scope():
+        model = Recorded()
+        model.compile("sgd", "mse")
+    model.evaluate(strategy.distribute_datasets_from_function(lambda _: data), verbose=0)
+    assert len(set(seen)) == len(seen) == 16
