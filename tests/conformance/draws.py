@@ -9,7 +9,7 @@ import tensorflow as tf
 
 from tests.conformance.branch_programs import BranchLosses
 
-BATCH_SIZE, ROWS, EPOCHS = 12, 11, 6
+BATCH_SIZE, EPOCHS = 12, 6
 
 
 @dataclasses.dataclass(frozen=True)
@@ -24,6 +24,7 @@ class Draws:
     recipes: dict
     items_a_group: int = 40
     floatx: str = "float64"
+    rows: int = 11
 
     @property
     def items(self):
@@ -40,9 +41,13 @@ class Draws:
         recipes = {name: self.recipes[name] for name in items}
         with place.scope(place.make()):
             model = _model(recipes)
-        inputs = {kind.name: kind.rows(ROWS) for recipe in recipes.values() for kind in recipe.inputs}
-        data = tf.data.Dataset.from_tensor_slices((inputs, np.zeros((ROWS, 2 * len(items)))))
-        history = model.fit(data.batch(BATCH_SIZE // place.batches_a_step), epochs=EPOCHS, verbose=0).history
+        inputs = {kind.name: kind.rows(self.rows) for recipe in recipes.values() for kind in recipe.inputs}
+        data = tf.data.Dataset.from_tensor_slices((inputs, np.zeros((self.rows, 2 * len(items)))))
+        history = model.fit(
+            data.batch(BATCH_SIZE // place.batches_a_step, drop_remainder=self.rows == BATCH_SIZE),
+            epochs=EPOCHS,
+            verbose=0,
+        ).history
         return {
             name: {moment: np.asarray(history[f"{name} {moment}"]) for moment in ("mean", "size")}
             for name in items

@@ -55,16 +55,8 @@ OUTPUTS_IN_ROUNDS = (
     }
 )
 
-DISTORTED_ALIKE = "Without a static batch size, Keras distorts all images alike, even on one device."
-
 KNOWN = {
     "layers": {
-        # From 3.16 on one device knows it.
-        **(
-            {"RandomElasticTransform": [Known("differs", DISTORTED_ALIKE)]}
-            if KERAS_LOGS_OUTPUTS_BY_ROWS
-            else {}
-        ),
         "BatchNormalization": [Known("differs", PER_REPLICA, SUMMED)],
         "FlaxLayer": not_run("Needs the package flax, and Keras on JAX."),
         "InputSpec": not_run("Not a layer; it describes a layer's input."),

@@ -23,6 +23,7 @@ PROGRAMS = {
     "layers of images": Branches("layers", recipes_images.IMAGES),
     "noise": Branches("layers", recipes_images.NOISE),
     "draws": Draws("layers", {**recipes_images.NOISE, **recipes_images.RANDOM_IMAGES}),
+    "static draws": Draws("layers", recipes_images.OF_STATIC_BATCHES, rows=12),
     "mixing": Draws("layers", recipes_images.MIXING),
     "mixing in single precision": Draws("layers", recipes_images.SINGLE_MIXING, floatx="float32"),
     "draws in single precision": Draws(

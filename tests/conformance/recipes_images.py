@@ -48,13 +48,15 @@ NOISE = dict(
 
 MIXED = (PICTURES[0], ids(below=3))
 
-# These combine examples or depend on the batch size, so a model with one of them sees the global batch.
+# These combine examples, so a model with one of them sees the global batch.
 MIXING = dict(
     CutMix=of(L.CutMix, MIXED, stem=False, apply=_labelled),
     MixUp=of(L.MixUp, MIXED, stem=False, apply=_labelled),
-    RandomElasticTransform=_picture(L.RandomElasticTransform),
     **if_there(L, Mosaic=lambda layer: of(layer, MIXED, stem=False, apply=_labelled)),
 )
+
+# Without a static batch size, Keras distorts all images alike, even on one device.
+OF_STATIC_BATCHES = dict(RandomElasticTransform=_picture(L.RandomElasticTransform))
 
 RANDOM_IMAGES = dict(
     RandomBrightness=_picture(L.RandomBrightness, factor=0.3),

@@ -11,6 +11,7 @@ import tfdist_ext
 from tests import random_programs as programs
 from tests.single_host import oracle
 from tests.tiers import short
+from tfdist_ext.cluster.environment import STEP_CHECK
 from tfdist_ext.keras_seams import differences
 
 pytestmark = pytest.mark.usefixtures("float64")
@@ -19,6 +20,15 @@ pytestmark = pytest.mark.usefixtures("float64")
 @tfdist_ext.batch.reduction("mean")
 class Declared(keras.Model):
     pass
+
+
+class Converted(keras.Model):
+    @tf.function
+    def train_step(self, data):
+        return keras.Model.train_step(self, (self.corrupt(data[0]), data[1]))
+
+    def corrupt(self, x):
+        return x + keras.random.normal(tf.shape(x)) * keras.random.normal(())
 
 
 def noisy_loss(y_true, y_pred):
@@ -34,6 +44,7 @@ CASES = {
     "xla": ([*MIXED, "truncated normal", "int32", "float32"], {"jit_compile": True}),
     "xla between collectives": (["dropout", "noise"], {"jit_compile": True, "loss": "dice"}),
     "declared": (MIXED, {"kind": Declared}),
+    "autograph": (["dropout"], {"kind": Converted}),
     "loss": (["dropout"], {"loss": noisy_loss}),
     "mixup": (["dropout", lambda x, n: n.drop(x + keras.random.shuffle(x, seed=n.seeds))], {}),
 }
@@ -94,7 +105,8 @@ UNMATCHED = {
 
 
 @pytest.mark.parametrize("name", short(["map"], UNMATCHED))
-def test_draws_that_cannot_be_matched_are_independent_and_reported(name, causes):
+def test_draws_that_cannot_be_matched_are_independent_and_reported(name, causes, monkeypatch):
+    monkeypatch.setenv(STEP_CHECK, "0")  # The check would move a raw operation to one replica.
     noise = noise_of(UNMATCHED[name], oracle.mirrored(2))
     assert np.unique(noise).size == noise.size
     (cause,) = set(causes)

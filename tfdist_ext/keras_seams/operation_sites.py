@@ -72,7 +72,7 @@ def _draw(name: str, operation: _Operation, arguments: dict[str, Any]) -> tf.Ten
         is_summable = result.dtype.is_floating or result.dtype in (tf.int32, tf.int64)
         if tf.is_symbolic_tensor(result):
             trace.draws[result.op] = site if is_summable else None
-            draw_layouts.Noise(trace, result)
+            draw_layouts.Noise(trace, name, result)
     elif replica is not None and site in call_sites.verdict().broadcasts:
         is_first = tf.argmax(tf.sign(replica.rows)) == replica.index
         (shared,) = replica_collectives.sums(replica, [tf.where(is_first, result, tf.zeros_like(result))])

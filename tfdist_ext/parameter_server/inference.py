@@ -137,8 +137,6 @@ class Inference(abc.ABC):
             try:
                 program = self._new_program(for_loop=False)
                 program.trace(is_fed)
-                if isinstance(program, TrainProgram):
-                    undivided.check_keeps_seeds(model, [update.variable for update in program.layout.updates])
                 return program
             except Exception as error:
                 if undivided.why_whole(error) is None:

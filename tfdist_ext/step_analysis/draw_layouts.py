@@ -25,9 +25,10 @@ _Blocks = tuple[int | None, ...]
 class Noise:
     """A draw of a trace, with what the latest pass has found out about it."""
 
-    def __init__(self, trace: Trace, result: tf.Tensor):
+    def __init__(self, trace: Trace, sampler: str, result: tf.Tensor):
         self._trace, self.result = trace, result
-        self.line, self.layer = compat.drawing_line(), id(compat.calling_layer())
+        self.line = compat.drawing_line()
+        self.caller = sampler, self.line.module, id(compat.calling_layer())
         self.is_repeated = trace.sites.is_inside("backward pass")
         self.pinned: _Blocks | None = None
         self.reset()
@@ -87,7 +88,19 @@ def plan(trace: Trace, gathered: Sequence[Region] = (), is_declared: bool = Fals
     }
     if ambiguous and not _is_consistent(trace, gathered, ambiguous):
         placements.update(dict.fromkeys(ambiguous, INDEPENDENT))
-    return _indexed(placements)
+    enclosing = [outer.type for op in trace.noise if op in found for outer in found[op].enclosing]
+    return dataclasses.replace(
+        _indexed(placements), is_in_functions=any("Call" in kind for kind in enclosing)
+    )
+
+
+def have_same_shapes(dynamic: Trace, static: Trace) -> bool:
+    """Returns whether the user's code draws the same for an unknown and for a static batch size."""
+    ones, others = (
+        [noise.result.shape for noise in trace.noise.values() if not noise.line.is_of_keras_layer]
+        for trace in (dynamic, static)
+    )
+    return len(ones) == len(others) and all(map(tf.TensorShape.is_compatible_with, ones, others))
 
 
 def _placement(trace: Trace, noise: Noise, draw: draws.Draw | None, is_declared: bool) -> Placement:
@@ -155,7 +168,7 @@ def _indexed(placements: dict[Noise, Placement]) -> DrawPlan:
     calls: dict[Hashable, list[Noise]] = collections.defaultdict(list)
     for noise, placement in placements.items():
         lines[noise.line].add(placement)
-        calls[noise.line, noise.layer].append(noise)
+        calls[noise.caller].append(noise)
 
     def in_order(noises: list[Noise]) -> tuple[Placement, ...]:
         each = tuple(placements[noise] for noise in noises)
@@ -165,6 +178,4 @@ def _indexed(placements: dict[Noise, Placement]) -> DrawPlan:
         return (INDEPENDENT,) if any(noise.is_repeated for noise in noises) else each
 
     by_line = {line: next(iter(found)) for line, found in lines.items() if len(found) == 1}
-    return DrawPlan(
-        by_line, {key: in_order(some) for key, some in calls.items() if some[0].line not in by_line}
-    )
+    return DrawPlan(by_line, {key: in_order(some) for key, some in calls.items()})

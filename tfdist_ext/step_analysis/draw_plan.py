@@ -36,13 +36,16 @@ class DrawPlan:
 
     Attributes:
         by_line: For each source line whose draws are all alike.
-        by_layer: For each other line and the `id` of the calling layer: one placement for all calls, or one for each.
+        by_layer: By sampler, module and `id` of the calling layer: one placement for all calls, or one for each.
+            This also identifies code that AutoGraph converts in only one of two traces.
         is_implied: Whether the step needed no trace, because only Keras' layers draw, and along the first axis.
+        is_in_functions: Whether a `tf.function` draws. Its traces are then valid for one replica and one step only.
     """
 
     by_line: Mapping[Hashable, Placement] = dataclasses.field(default_factory=dict)
     by_layer: Mapping[Hashable, tuple[Placement, ...]] = dataclasses.field(default_factory=dict)
     is_implied: bool = False
+    is_in_functions: bool = False
 
 
 IMPLIED = DrawPlan(is_implied=True)

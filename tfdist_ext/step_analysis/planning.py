@@ -95,6 +95,7 @@ def analyze(
         if dynamic is not None:
             is_same = source_lines.takes_same_path(dynamic.graph, trace.graph)
             is_same &= all(trace.sites.counts[site] == count for site, count in verdict.counts.items())
+            is_same &= draw_layouts.have_same_shapes(dynamic, trace)
             if is_static and not is_same:
                 verdict = _static_fallback(verdict, _OTHER_PATH)
             elif not (is_same and verdict.is_inconclusive):

@@ -58,6 +58,7 @@ class PartDraws:
     def __init__(self, plan: DrawPlan | None, span: Span):
         self.plan, self._span = plan, span
         self._counts: collections.Counter[Hashable] = collections.Counter()
+        self._expected: dict[Hashable, int] = {}
         self._is_eager = tf.executing_eagerly()
         self.lacks_span = False
 
@@ -70,18 +71,23 @@ class PartDraws:
         """
         token = _current.set(self)
         try:
-            with compat.intercepting_operations(compat.RANDOM_FUNCTIONS, self._draw):
+            with (
+                compat.intercepting_operations(compat.RANDOM_FUNCTIONS, self._draw),
+                compat.tracing_inner_functions_anew()
+                if self.plan and self.plan.is_in_functions
+                else contextlib.nullcontext(),
+            ):
                 yield
         finally:
             _current.reset(token)
-        if self.plan and any(len(self.plan.by_layer[key]) not in (1, n) for key, n in self._counts.items()):
+        if any(count not in (1, self._counts[key]) for key, count in self._expected.items()):
             raise DiffersFromAnalysis
 
     def _draw(self, name: str, operation: Callable[..., tf.Tensor], arguments: dict[str, Any]) -> tf.Tensor:
         draw, replica = Draw(name, operation, arguments), replica_state.current_replica()
         if replica is None or replica.has_whole_batch or (tf.executing_eagerly() and not self._is_eager):
             return draw()
-        placement = self._placement(draw)
+        placement = self._placement(draw, replica)
         if placement.axis is None and not placement.is_independent:
             return draw()
         if not name.startswith("stateless"):
@@ -99,14 +105,23 @@ class PartDraws:
             stream = tf.cast(stream, tf.int64) * tf.cast(is_batch, tf.int64)
         return draw.in_stream(stream)()
 
-    def _placement(self, draw: Draw) -> Placement:
+    def _placement(self, draw: Draw, replica: ReplicaState) -> Placement:
         plan, line = self.plan or DrawPlan(), compat.drawing_line()
+        if line.draws_once_for_unknown_sizes and self.plan is not None:
+            if self._is_eager or draw.static_shape[0] != 1 or (replica.static_rows or (0,))[0]:
+                return FIRST_AXIS
+            differences.note(
+                "`RandomElasticTransform` distorts all images of a batch alike, because its size is not static",
+                "batch with `drop_remainder=True`",
+            )
         if plan.is_implied:
             return FIRST_AXIS if line.is_of_keras_layer and draw.static_shape.rank != 0 else WHOLE
+        key = draw.name, line.module, id(compat.calling_layer())
+        self._counts[key] += 1
         if line in plan.by_line:
             return plan.by_line[line]
-        if placements := plan.by_layer.get(key := (line, id(compat.calling_layer()))):
-            self._counts[key] += 1
+        if placements := plan.by_layer.get(key):
+            self._expected[key] = len(placements)
             return placements[min(self._counts[key], len(placements)) - 1]
         return WHOLE if line.is_of_initializer else INDEPENDENT
 
@@ -148,6 +163,15 @@ def are_planned() -> bool:
     if draws.plan is None and not replica.has_whole_batch:
         _note_independent()
     return draws.plan is not None
+
+
+def without_eager_traces(plan: DrawPlan | None) -> contextlib.ExitStack:
+    """Returns a context in which an eager step runs its `tf.function`s eagerly, if it would trace them every time."""
+    stack = contextlib.ExitStack()
+    if plan and plan.is_in_functions and tf.executing_eagerly():
+        stack.callback(tf.config.run_functions_eagerly, tf.config.functions_run_eagerly())
+        tf.config.run_functions_eagerly(True)
+    return stack
 
 
 def stream_of(replica: ReplicaState) -> int | tf.Tensor:

@@ -317,6 +317,7 @@ class WorkerComputation(BatchProgram):
         applications, pulled = list(run.contribution.applications), run.replica.pulled
         if not self._trains:
             undivided.check_accumulates(run.contribution)
+            undivided.check_keeps_seeds(run.replica.capture.assigned.values(), self._metrics)
         if self._trains and not applications:
             logging.warning(
                 "The training step applies no gradients: steps are counted, and nothing is trained. Apply "

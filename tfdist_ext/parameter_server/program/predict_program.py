@@ -58,7 +58,7 @@ class PredictProgram(BatchProgram):
             compat.tracing_inner_functions_anew(),
         ):
             outputs = self._model.predict_step(data)
-        check_keeps_seeds(self._model, replica.capture.assigned.values())
+        check_keeps_seeds(replica.capture.assigned.values())
         pulled.complete_lookups()
         self.structure = outputs
         flat = [tf.convert_to_tensor(leaf) for leaf in tf.nest.flatten(outputs, expand_composites=True)]

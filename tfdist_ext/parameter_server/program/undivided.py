@@ -64,7 +64,7 @@ def check_accumulates(contribution: Contribution) -> None:
             )
 
 
-def check_keeps_seeds(model: keras.Model, assigned: Iterable[keras.Variable]) -> None:
+def check_keeps_seeds(assigned: Iterable[keras.Variable], metrics: Iterable[keras.Metric] = ()) -> None:
     """Rejects an evaluation or a prediction that advances a seed, because concurrent batches would get the same noise.
 
     Raises:
@@ -72,7 +72,8 @@ def check_keeps_seeds(model: keras.Model, assigned: Iterable[keras.Variable]) ->
     """
     of_metrics = {
         id(value.state): metric
-        for metric in known_code.metrics_of(model)
+        for outer in metrics
+        for metric in (outer, *getattr(outer, "metrics", ()))
         for value in vars(metric).values()
         if isinstance(value, keras.random.SeedGenerator)
     }

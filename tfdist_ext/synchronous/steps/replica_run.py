@@ -69,6 +69,7 @@ class ReplicaRun:
             adjustments.watching_results(self._metrics),
             gathered_calls.intercepting(model, plan.verdict),
             split_calls.intercepting(model, plan.verdict),
+            parts.without_eager_traces(plan.verdict.draws),
         ):
             results = strategy.extended.call_for_each_replica(self._on_replica, args=(batch.data,))
         if self._has_new_metrics:
