@@ -119,8 +119,21 @@ class WholeStepProgram(BatchProgram):
 
     def outputs_for(self, tensors):
         """Returns what a `predict_step` returns for one batch."""
-        with tf.device(None), self._strategy.scope(), compat.avoiding_gpu_only_operations():
+        with tf.device(None):
+            if self._is_eager or not self._model.jit_compile:
+                return self._predict(tensors)
+            if not self._steps:
+                self._steps[1] = tf.function(self._predict, autograph=False).get_concrete_function(
+                    self._specs
+                )
+            return self._steps[1](tensors)
+
+    def _predict(self, tensors: list[tf.Tensor]) -> Any:
+        with self._strategy.scope(), self._drawing(), compat.avoiding_gpu_only_operations():
             return self._step(self._batch(tensors[1:]))
+
+    def _drawing(self) -> contextlib.AbstractContextManager[None]:
+        return compiling.with_xla() if self._model.jit_compile else contextlib.nullcontext()
 
     def _run(self, tensors):
         width = len(self._specs)
@@ -128,8 +141,7 @@ class WholeStepProgram(BatchProgram):
         batch = parts[0] if len(parts) == 1 else tf.nest.map_structure(_joined, *parts)
         # Keras weights the logged loss of each of several outputs by the rows, which a trace does not know.
         weighted = compat.weighting_logged_outputs(self._model, batches.num_rows(batch))
-        draws = compiling.with_xla() if self._model.jit_compile else contextlib.nullcontext()
-        with self._strategy.scope(), weighted, draws, compat.avoiding_gpu_only_operations():
+        with self._strategy.scope(), weighted, self._drawing(), compat.avoiding_gpu_only_operations():
             logs = self._step(batch)
             if self._trains:
                 self._strategy.version_variable().assign_add(1)

@@ -36,7 +36,7 @@ def uneven(parts):
 # The branches, the input of each `fit`, the arguments of `compile`, and whether pushes exchange anything.
 CASES = {
     "two batch sizes": (["dropout", "no seed"], [arrays, lambda parts: arrays(parts, 4)], {}, False),
-    "loops on workers": (["dropout", "augmentation"], [dataset], {"steps_per_execution": 2}, False),
+    "loops on workers": (["dropout", "shared mask"], [dataset], {"steps_per_execution": 2}, False),
     "layouts": (["time major", "two views", "gamma"], [dataset], {}, True),
     "uneven": (["dropout"], [uneven], {}, True),
     "gathered loss": (["dropout"], [dataset], {"loss": "dice"}, True),
