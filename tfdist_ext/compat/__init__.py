@@ -140,6 +140,7 @@ from tfdist_ext.compat.file_functions import CheckpointSaver, file_operations, s
 from tfdist_ext.compat.functions import call_trace, inlined
 from tfdist_ext.compat.graphs import (
     OPERATION_MODULES,
+    STATEFUL_RANDOM,
     FuncGraph,
     FunctionGroup,
     captured_variables,
@@ -154,6 +155,7 @@ from tfdist_ext.compat.graphs import (
     in_dataset_function,
     is_compiled,
     is_compiled_function,
+    is_op_determinism_enabled,
     math_operations,
     may_be_stateful,
     no_rows,

@@ -13,14 +13,21 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.eager import context as eager_context
 from tensorflow.python.eager.polymorphic_function import function_context
-from tensorflow.python.framework import auto_control_deps, func_graph, op_def_registry, ops, tensor_util
+from tensorflow.python.framework import (
+    auto_control_deps,
+    config,
+    func_graph,
+    op_def_registry,
+    ops,
+    tensor_util,
+)
 from tensorflow.python.ops import gen_math_ops
 from tensorflow.python.ops.ragged import ragged_math_ops
 from tensorflow.python.util import deprecation, dispatch, nest
 
 from tfdist_ext.compat import patches
 
-_STATEFUL_RANDOM = frozenset(
+STATEFUL_RANDOM = frozenset(
     {
         "RandomUniform", "RandomUniformInt", "RandomStandardNormal", "TruncatedNormal", "RandomGamma",
         "RandomPoisson", "RandomPoissonV2", "RandomShuffle", "Multinomial", "ParameterizedTruncatedNormal",
@@ -30,6 +37,7 @@ _EARLY = "_returns_early"  # Attribute of a graph.
 _Api = Callable[..., tf.Tensor]
 
 FuncGraph = func_graph.FuncGraph
+is_op_determinism_enabled = config.is_op_determinism_enabled
 math_operations: Any = gen_math_ops
 ragged_math: Any = ragged_math_ops
 # Modules that implement operations on behalf of their caller.
@@ -77,9 +85,9 @@ def custom_gradient_of(op: tf.Operation) -> Callable[..., list[tf.Tensor | None]
 
 def stateful_random_operations(graph) -> list[str]:
     """Returns the names of random operations, also in called functions, whose state nobody can set or save."""
-    names = [op.name for op in graph.get_operations() if op.type in _STATEFUL_RANDOM]
+    names = [op.name for op in graph.get_operations() if op.type in STATEFUL_RANDOM]
     for function in graph.as_graph_def(add_shapes=False).library.function:
-        names += [node.name for node in function.node_def if node.op in _STATEFUL_RANDOM]
+        names += [node.name for node in function.node_def if node.op in STATEFUL_RANDOM]
     return names
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import random
+import traceback
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -12,6 +14,7 @@ import keras
 import numpy as np
 
 from tfdist_ext import compat
+from tfdist_ext.keras_seams import differences, random_ops
 from tfdist_ext.step import replica_state
 
 _NUMBERS = (int, float)
@@ -81,5 +84,13 @@ class Snapshot:
         self, shared: Callable[..., Any], private: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Any:
         """Draws from the process's stream, which input threads use meanwhile, except in a trial."""
-        self.has_drawn |= replica_state.current_replica() is not None
+        if replica_state.current_replica() is not None:
+            self.has_drawn = True
+            modules = (
+                frame.f_globals.get("__name__", "")
+                for frame, _ in traceback.walk_stack(inspect.currentframe())
+            )
+            caller = next(name for name in modules if not name.startswith(("tensorflow.", __name__)))
+            if not caller.startswith("keras."):  # Keras draws the seeds of layers that the step builds.
+                differences.note("the step draws random numbers in Python or NumPy", random_ops.REMEDY)
         return (private if replica_state.is_trial() else shared)(*args, **kwargs)

@@ -1,15 +1,16 @@
-"""Which random ops of a model are outside our streams?
-
-Keras seed generators are covered: each draw is a function of (seed, step, replica, call). Stateful `tf.random` ops
-keep their state inside the runtime, where nobody can set or save it; they are reported.
-"""
+"""Finds the random operations of a step whose numbers are not those of one process."""
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterable, Iterator
+
 import tensorflow as tf
-from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.keras_seams import differences
+
+REMEDY = "use `keras.random` with a `SeedGenerator`"
 
 
 def generators_of(model) -> list:
@@ -22,22 +23,29 @@ def generators_of(model) -> list:
     return list(found.values())
 
 
-def report_stateful(graph, model_name: str) -> list[str]:
-    """Warns, naming them, about random ops of a step that are not reproducible over replicas.
+def note_operations(kinds: Iterable[str], *, is_split: bool) -> None:
+    """Notes the differences that a step's operations cause.
 
     Args:
-        graph: Graph of the traced step.
-        model_name: Name for the message.
-
-    Returns:
-        The names found.
+        kinds: The types of the operations.
+        is_split: Whether replicas run them on parts of a batch.
     """
-    names = compat.stateful_random_operations(graph)
-    if names:
-        logging.warning(
-            "Model `%s` uses stateful tf.random operations (%s), so results are not reproducible after a resume or "
-            "with another number of workers. Use `keras.random` with a `keras.random.SeedGenerator`.",
-            model_name,
-            ", ".join(names[:5]),
+    kinds = set(kinds)
+    if kinds & compat.STATEFUL_RANDOM:
+        differences.note(
+            "the step uses stateful tf.random operations, which a resumed run does not reproduce either",
+            REMEDY,
         )
-    return names
+    if is_split and "RngReadAndSkip" in kinds:
+        differences.note("a `tf.random.Generator` gives each replica its own numbers", REMEDY)
+
+
+@contextlib.contextmanager
+def collecting_operations(kinds: set[str]) -> Iterator[None]:
+    """Adds the types of the operations that a block runs eagerly, or that its graph has afterwards, to a set."""
+    if tf.executing_eagerly():
+        with compat.watching_eager_operations(lambda kind, _: kinds.add(kind)):
+            yield
+    else:
+        yield
+        kinds.update(compat.operation_types(tf.compat.v1.get_default_graph()))

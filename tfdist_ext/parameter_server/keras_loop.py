@@ -18,7 +18,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.cluster.in_process import runs_in_this_process
-from tfdist_ext.keras_seams import batching, building, fit_events, patches
+from tfdist_ext.keras_seams import batching, building, difference_causes, differences, fit_events, patches
 from tfdist_ext.loop import batch_hooks
 from tfdist_ext.loop.epochs import ReadingParticipant
 from tfdist_ext.loop.loop import Loop
@@ -53,6 +53,7 @@ class ParameterServerHooks:
 
     def train_function(self, model):
         """See `KerasHooks`."""
+        difference_causes.note_lazy_tables(model)
         return TrainFunction(model, self.strategy)
 
     def test_function(self, model):
@@ -72,7 +73,7 @@ class ParameterServerHooks:
 
     def participants(self, loop: Loop) -> list[Participant]:
         """See `KerasHooks`."""
-        return [_OnServers(self.strategy, loop), OldLogKeys(loop)]
+        return [_OnServers(self.strategy, loop), OldLogKeys(loop), differences.Reporter(loop.model)]
 
     def timers(self, model: keras.Model) -> list[Participant]:
         """See `KerasHooks`."""

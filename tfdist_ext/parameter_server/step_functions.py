@@ -12,8 +12,9 @@ from absl import logging
 from tfdist_ext import events
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
-from tfdist_ext.keras_seams import building, known_code
+from tfdist_ext.keras_seams import building, differences, known_code
 from tfdist_ext.loop.lazy_logs import LazyLogs
+from tfdist_ext.parameter_server import difference_causes
 from tfdist_ext.parameter_server.drivers import (
     may_merge,
     new_driver,
@@ -88,6 +89,10 @@ class TrainFunction:
             self._driver.counts.take_over(before.counts)
         if may_loop:
             self._announce(reason)
+            difference_causes.note_input(data.dataset)
+            difference_causes.note_updates(self._strategy)
+            if not self._is_whole:  # Such a step is traced when it first runs.
+                differences.report()
         use_driver(self._strategy, self._driver)
         return self._driver
 
@@ -142,6 +147,7 @@ class TrainFunction:
                 program = train_program(self._model, self._strategy, data.element_spec, data.peek, for_loops)
                 program.trace(data.feed is not None)
                 check_assigns_nothing(program.traced.function)
+                difference_causes.note_step(self._strategy, program.traced.function.graph)
                 return program
             except Exception as error:
                 reason = why_whole(error)

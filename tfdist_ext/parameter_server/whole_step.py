@@ -15,6 +15,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat, events
 from tfdist_ext.data import batches
+from tfdist_ext.keras_seams import random_ops
 from tfdist_ext.parameter_server.program.batch_program import BatchProgram, Read
 from tfdist_ext.parameter_server.program.layout import FIRST_PS
 from tfdist_ext.parameter_server.program.logs import LogReading
@@ -111,6 +112,7 @@ class WholeStepProgram(BatchProgram):
                 self._steps[number] = tf.function(self._run, autograph=False).get_concrete_function(
                     self._specs * number
                 )
+                random_ops.note_operations(compat.operation_types(self._steps[number].graph), is_split=False)
             return self._steps[number](tensors)
 
         return run

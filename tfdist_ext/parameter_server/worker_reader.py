@@ -10,6 +10,7 @@ from typing import Any
 from tfdist_ext import errors
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
+from tfdist_ext.keras_seams.difference_causes import RandomInput
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.epochs import Epochs, Execution, Reader
 from tfdist_ext.parameter_server import chief_input
@@ -25,6 +26,10 @@ class WorkerReader(Reader):
 
     _pass: WorkerIterator | None = None
 
+    def prepare(self, arguments: dict[str, Any]) -> None:
+        """See `Reader`."""
+        self._random_input = RandomInput(arguments.get("x"))
+
     def create_dataset(self, epochs: Epochs) -> Any:
         """See `Reader`."""
         sliced = chief_input.slice_arrays(_current(), epochs.data_adapter)
@@ -33,6 +38,7 @@ class WorkerReader(Reader):
     def attach(self, epochs: Epochs) -> None:
         """See `Reader`."""
         if isinstance(epochs.dataset, WorkerDataset):
+            self._random_input.note(epochs, reads_further=False)
             epochs.dataset.skips_odd_passes = bool(
                 not epochs.steps_per_epoch and epochs.data_adapter.num_batches
             )

@@ -55,11 +55,15 @@ def is_summed(variable: keras.Variable) -> bool:
     return id(variable) in _summed
 
 
+def is_exact_by_rows(optimizer: keras.Optimizer) -> bool:
+    """Returns whether an optimizer leaves the rows without a gradient as they are, also if the table is not lazy."""
+    kind = type(optimizer)  # A subclass may have another rule.
+    return RowWise in kind.__bases__ or (kind in _EXACT_BY_ROWS and not vars(optimizer).get("momentum"))
+
+
 def updates_rows_only(optimizer: keras.Optimizer, variable: keras.Variable) -> bool:
     """Returns whether the update rule changes only the rows that a sparse gradient has."""
-    kind = type(optimizer)  # A subclass may have another rule.
-    is_exact = RowWise in kind.__bases__ or (kind in _EXACT_BY_ROWS and not vars(optimizer).get("momentum"))
-    return isinstance(variable, keras.Variable) and (is_exact or is_lazy(variable))
+    return isinstance(variable, keras.Variable) and (is_exact_by_rows(optimizer) or is_lazy(variable))
 
 
 def values_of(gradient: Any) -> Any:

@@ -15,7 +15,16 @@ from tfdist_ext import compat
 from tfdist_ext.cluster import environment
 from tfdist_ext.contracts import batch_spec_of
 from tfdist_ext.data.replicas import sharding_policy
-from tfdist_ext.keras_seams import batching, building, fused_updates, patches, row_states, trainer
+from tfdist_ext.keras_seams import (
+    batching,
+    building,
+    difference_causes,
+    differences,
+    fused_updates,
+    patches,
+    row_states,
+    trainer,
+)
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.epochs import Epochs, Execution, ReadingParticipant
 from tfdist_ext.loop.loop import Loop
@@ -92,6 +101,9 @@ class SynchronousHooks:
     def train_function(self, model):
         """See `KerasHooks`."""
         self._synchronize_first_batch()
+        difference_causes.note_lazy_tables(model)
+        if self.strategy.extended.num_workers > 1:
+            difference_causes.note_transfer(self.strategy)
         clock = None if environment.switches_diagnostics_off() else self._clock
         step = PipelineStep(model, "train_step", clock) if self._is_pipelined else TrainStep(model, clock)
         if clock is None:
@@ -150,7 +162,12 @@ class SynchronousHooks:
 
     def participants(self, loop: Loop) -> list[Participant]:
         """See `KerasHooks`."""
-        found = [*self.timers(loop.model), _OnReplicas(loop), self._output(loop)]
+        found = [
+            *self.timers(loop.model),
+            _OnReplicas(loop),
+            self._output(loop),
+            differences.Reporter(loop.model),
+        ]
         if not loop.is_validation:
             found.append(LeaderProgress(loop, lambda: self.strategy.is_leader))
         if local_devices.num_gpus_among(self.strategy.extended.worker_devices) > 1:
@@ -238,7 +255,7 @@ class _OnReplicas(ReadingParticipant):
         # `fit` sets up its callbacks after its training data, and before its validation data.
         trains = self._loop.kind == "fit" and self._loop.callbacks is None
         return ReplicaReader(
-            self._strategy, slices_arrays=not trains and inference.is_supported(self._strategy)
+            self._strategy, trains=trains, slices_arrays=not trains and inference.is_supported(self._strategy)
         )
 
     def merge(self, epochs: Epochs, executions: Iterator[Execution]) -> Iterator[Execution]:

@@ -16,6 +16,7 @@ from tfdist_ext.contracts import position_of
 from tfdist_ext.data.replicas import array_batches, local_passes, sharded_py_dataset
 from tfdist_ext.data.replicas.array_batches import ArrayBatches
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
+from tfdist_ext.keras_seams import difference_causes
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.epochs import Epochs, Execution, Reader
 from tfdist_ext.synchronous.generator_position import GeneratorPosition
@@ -29,14 +30,15 @@ _PREFETCHED_BYTES = 1 << 20
 class ReplicaReader(Reader):
     """Divides the loading of a `PyDataset`, chooses prefetching, and reads epochs of varying length to their end."""
 
-    def __init__(self, strategy: tf.distribute.Strategy, slices_arrays: bool):
-        self._strategy, self._slices_arrays = strategy, slices_arrays
+    def __init__(self, strategy: tf.distribute.Strategy, trains: bool, slices_arrays: bool):
+        self._strategy, self._trains, self._slices_arrays = strategy, trains, slices_arrays
         self._sharded: sharded_py_dataset.ShardedPyDataset | None = None
         self._generator: GeneratorPosition | None = None
         self._aligns_after_loop = False
 
     def prepare(self, arguments: dict[str, Any]) -> None:
         """See `Reader`."""
+        self._random_input = difference_causes.RandomInput(arguments.get("x"))
         self._slices_arrays &= not arguments.get("shuffle")
         # Keras rejects these arguments for a `PyDataset`, but would ignore them for an adapter.
         is_valid = arguments.get("y") is None and arguments.get("sample_weight") is None
@@ -75,6 +77,10 @@ class ReplicaReader(Reader):
             num_executions = math.ceil(epochs.steps_per_epoch / epochs.steps_per_execution)
             self._sharded.batches_per_epoch = num_executions * epochs.steps_per_execution
         extended = self._strategy.extended
+        if self._trains and extended.num_workers > 1 and isinstance(epochs.dataset, DistributedDataset):
+            difference_causes.note_sharding(epochs.dataset.sharding.policy)
+        if self._strategy.num_replicas_in_sync > 1:
+            self._random_input.note(epochs, reads_further=True)
         if inspect.isgenerator(epochs.given) and extended.num_workers > 1 and not extended.regroups:
             self._generator = GeneratorPosition(epochs.data_adapter, extended.process_group)
 

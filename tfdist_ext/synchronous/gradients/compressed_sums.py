@@ -16,6 +16,7 @@ from absl import logging
 
 from tfdist_ext.collectives import TopK, error_feedback, local
 from tfdist_ext.collectives.compression import ring_bytes, top_k_bytes
+from tfdist_ext.keras_seams import differences
 
 
 class CompressedSums:
@@ -117,6 +118,8 @@ class CompressedSums:
         # One residual a worker, so its replicas add up before anything is chosen.
         gradients = [local.sum_replicas(per_replica[i]) for i in chosen]
         self._warn_if_it_does_not_pay(gradients)
+        if self._compression.fraction < 1:
+            differences.note("`compression` sends only a part of each gradient", "remove it")
         residuals = [self._residual_of(variables[i], g) for i, g in zip(chosen, gradients, strict=True)]
         totals, left = self._exchange(gradients, residuals, name, loss_scale, counts_step)
         for i, value in zip(chosen, totals, strict=True):

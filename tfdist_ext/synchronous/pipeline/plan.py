@@ -123,7 +123,7 @@ def plan_of(batch: MicroBatches) -> Plan:
     if not (num_losses or batch.predicts or any(weight.regularizer for weight in model.trainable_weights)):
         raise ValueError("No loss to compute. Provide a `loss` argument in `compile()`.")
     _check_assignments(model, stages)
-    random_ops.report_stateful(graph, model.name)
+    random_ops.note_operations(compat.operation_types(graph), is_split=True)
     trained = [v for v, g in zip(variables, of_variables, strict=True) if g is not None or v.regularizer]
     if variables and not trained:
         raise ValueError("No gradients provided for any variable.")

@@ -5,6 +5,7 @@ Keras passes these objects to `strategy.run`, which calls their `run_distributed
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -16,7 +17,7 @@ from tfdist_ext import compat
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.contracts import savable
 from tfdist_ext.data.replicas import replica_values
-from tfdist_ext.keras_seams import analyzed_steps, building, random_ops
+from tfdist_ext.keras_seams import analyzed_steps, building, difference_causes, differences, random_ops
 from tfdist_ext.step import packing, replica_state
 from tfdist_ext.step.plan import StepPlan, settle
 from tfdist_ext.step_analysis.verdict import Verdict
@@ -51,7 +52,6 @@ class Step(DistributedStep):
         self.marks = step_clock.StepMarks()
         self.planner = Planner(model, self.method)
         self._reported: Verdict | None = None
-        self._has_checked_randomness = False
 
     def __call__(self, data: Any) -> Any:
         """Runs the model's own step."""
@@ -84,9 +84,6 @@ class Step(DistributedStep):
         extended, marks = strategy.extended, self.marks
         run = self._capture(strategy, step_batches.as_replica_batches(strategy, data))
         marks.after(run.values)
-        if not (self._has_checked_randomness or tf.executing_eagerly()):
-            self._has_checked_randomness = True
-            random_ops.report_stateful(tf.compat.v1.get_default_graph(), self.model.name)
         sums = run.path.finish(run.packing.variables, run.values, self._collective)
         marks.after(sums)
         checks = [tensor for feature in extended.features for tensor in feature.before_commit(sums)]
@@ -97,6 +94,7 @@ class Step(DistributedStep):
         with tf.control_dependencies(checks):
             logs = self._commit(extended, run.packing, sums)
         marks.end(run.batch.rows)
+        differences.report()
         return logs
 
     def _new_marks(self, extended: Any) -> step_clock.StepMarks:
@@ -148,7 +146,15 @@ class Step(DistributedStep):
             self.plan, run = settle(self.plan.following(verdict), trace)
             return run
 
-        run = self.planner.run(batch, capture)
+        kinds: set[str] = set()
+        is_first = self._reported is None
+        with random_ops.collecting_operations(kinds) if is_first else contextlib.nullcontext():
+            run = self.planner.run(batch, capture)
+        if is_first:
+            is_split = not self.plan.verdict.needs_whole_batch
+            random_ops.note_operations(kinds, is_split=is_split)
+            if is_split and "RaggedTensorToTensor" in kinds:
+                difference_causes.note_padding(self.model)
         if self.plan.verdict != self._reported:
             self._reported = self.plan.verdict
             analyzed_steps.report(self.model, self.method, self.plan.verdict, strategy.num_replicas_in_sync)

@@ -1,0 +1,117 @@
+"""Finds what makes a loop differ from one process in its input, its layers and its strategy; see `differences`."""
+
+from __future__ import annotations
+
+import inspect
+import random
+import weakref
+from collections.abc import Iterator
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.contracts import SourcedDataset, savable
+from tfdist_ext.data import augmentation
+from tfdist_ext.keras_seams import differences
+from tfdist_ext.loop.epochs import Epochs
+from tfdist_ext.sharding import sparse_gradients
+
+_SET_DATA = "set the dataset's `auto_shard_policy` to `DATA`"
+_SHARDING = {
+    "FILE": ("the input is sharded by file, which changes the order of examples", _SET_DATA),
+    "OFF": ("every worker trains on all examples", _SET_DATA),
+    "EXAMPLE": ("`shard_examples` changes the order of examples", "remove it"),
+    "FUNCTION": ("each worker reads its own dataset", "pass one dataset of global batches"),
+}
+# The generators and random states that input has been prefetched from beyond the last step, by ID.
+_read_ahead: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+
+
+def note_sharding(policy: str) -> None:
+    """Notes how several workers divide the training data, given a `Sharding.policy`."""
+    if policy in _SHARDING:
+        differences.note(*_SHARDING[policy])
+
+
+def note_transfer(strategy: tf.distribute.Strategy) -> None:
+    """Notes that values are rounded between tasks."""
+    if savable(strategy).transfer_dtype is not None:
+        differences.note("`transfer_dtype` rounds the transferred values", "remove it")
+
+
+def note_lazy_tables(model: keras.Model) -> None:
+    """Notes the tables whose unused rows one process would update."""
+    has_lazy_table = any(map(sparse_gradients.is_lazy, model.trainable_variables))
+    optimizer = getattr(model.optimizer, "inner_optimizer", model.optimizer)
+    if has_lazy_table and not sparse_gradients.is_exact_by_rows(optimizer):
+        differences.note("a lazy embedding table updates only the rows of each batch", "pass `lazy=False`")
+
+
+def note_padding(model: keras.Model) -> None:
+    """Notes the layers that pad each replica's examples to another length, unless the padding is masked."""
+    layers = compat.layers_of(model)
+    if any(getattr(layer, "mask_zero", False) for layer in layers):
+        return
+    for config in (one.get_config() for one in layers if type(one) is keras.layers.TextVectorization):
+        if config["output_mode"] == "int" and not (config["output_sequence_length"] or config["ragged"]):
+            differences.note(
+                "`TextVectorization` pads to the longest example of each replica",
+                "set `output_sequence_length`",
+            )
+
+
+class RandomInput:
+    """Notes input that depends on timing, despite a seed.
+
+    Create it before Keras loads the first batches of Python input for their types, which shows whether they are random.
+
+    Args:
+        given: The `x` of a loop.
+    """
+
+    def __init__(self, given: object):
+        is_python = isinstance(given, keras.utils.PyDataset) or inspect.isgenerator(given)
+        self._streams = _python_streams() if is_python else None
+
+    def note(self, epochs: Epochs, *, reads_further: bool) -> None:
+        """Inspects the distributed input. `reads_further` specifies that it is prefetched further than by Keras."""
+        if compat.global_seed() is None:
+            return  # One process has no result to compare with.
+        given = epochs.given
+        draws_in_python = self._streams is not None and self._streams != _python_streams()
+        if draws_in_python and getattr(given, "workers", 1) > 1:
+            differences.note(
+                "the `PyDataset` draws random numbers in parallel, which no seed reproduces",
+                "pass `workers=1`",
+            )
+        sources = given.source_datasets if isinstance(given, SourcedDataset) else [given]
+        datasets = [one for one in sources if isinstance(one, tf.data.Dataset)]
+        if any(map(augmentation.draws_in_parallel, datasets)) and not compat.is_op_determinism_enabled():
+            differences.note(
+                "a parallel `map` draws random numbers, which no seed reproduces",
+                "remove `num_parallel_calls`, or move the augmentation into the model",
+            )
+        states = [*_generators(given, datasets), *([np.random] if draws_in_python else [])]
+        if any(id(state) in _read_ahead for state in states):
+            differences.note(
+                "the input continues a generator or random stream that earlier input has prefetched from",
+                "give each input its own seeded generator",
+            )
+        if reads_further and epochs.steps_per_epoch not in (None, -1, epochs.data_adapter.num_batches):
+            _read_ahead.update({id(state): state for state in states})
+
+
+def _generators(given: object, datasets: list[tf.data.Dataset]) -> Iterator[Any]:
+    if inspect.isgenerator(given):
+        yield given
+    for dataset in datasets:
+        yield from (v for _, v in compat.dataset_variables(dataset) if augmentation.is_generator_state(v))
+
+
+def _python_streams() -> object:
+    return random.getstate(), [
+        np.asarray(part).tolist() for part in tf.nest.flatten(np.random.get_state(legacy=False))
+    ]

@@ -1,0 +1,50 @@
+"""Finds what makes training on parameter servers differ from one process; see `keras_seams.differences`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.data.workers.worker_dataset import WorkerDataset
+from tfdist_ext.keras_seams import difference_causes, differences, random_ops
+from tfdist_ext.update_policies import BoundedStaleness, Synchronous
+
+_SEQUENTIAL = "train without parameter servers, or with `BoundedStaleness(0)`"
+
+
+def note_step(strategy: tf.distribute.Strategy, graph: tf.Graph) -> None:
+    """Notes the causes in the graph that the workers run."""
+    difference_causes.note_transfer(strategy)
+    random_ops.note_operations(compat.operation_types(graph), is_split=False)
+
+
+def note_updates(strategy: Any) -> None:
+    """Notes the options under which an update is not that of the next batch on the latest weights."""
+    for name in ("fetch_every_steps", "push_every_steps"):
+        if getattr(strategy, name) > 1:
+            differences.note(f"`{name}` delays updates", "remove it")
+    if strategy.max_workers > 1 and (cause := _effect_of(strategy.update_policy, strategy.max_workers)):
+        differences.note(cause, _SEQUENTIAL)
+
+
+def _effect_of(policy: object, num_workers: int) -> str | None:
+    if isinstance(policy, Synchronous):
+        if policy.num_backup_workers:
+            return "each update uses the batches of the fastest workers"
+        return f"each update combines {num_workers} batches"
+    if isinstance(policy, BoundedStaleness) and (policy.max_staleness, policy.clock) == (0, "version"):
+        return None
+    return "updates are asynchronous"
+
+
+def note_input(dataset: WorkerDataset) -> None:
+    """Notes training data that the workers do not read as one sequence of batches."""
+    if dataset.is_one_sequence or dataset.num_shards == 1:
+        return
+    policy = "FUNCTION"
+    if len(dataset.source_datasets) == 1:
+        option = dataset.source_datasets[0].options().experimental_distribute.auto_shard_policy
+        policy = "OFF" if option == tf.data.experimental.AutoShardPolicy.OFF else "EXAMPLE"
+    difference_causes.note_sharding(policy)
