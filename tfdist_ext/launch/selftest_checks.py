@@ -18,6 +18,7 @@ from tfdist_ext import checkpoint
 from tfdist_ext.checkpoint.workers import participants
 from tfdist_ext.data import digits_file
 from tfdist_ext.diagnostics import check_equivalence
+from tfdist_ext.keras_seams import differences
 from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.launch import demo_train
 
@@ -144,6 +145,7 @@ def _train(strategy: tf.distribute.Strategy, path: str, from_step: int | None) -
     """Returns the final weights, and the number of updates that were restored."""
     with strategy.scope():
         model = demo_train.make_model(100)
+    differences.record_of(model).is_silent = True
     state = checkpoint.TrainingState(model, _dataset(strategy))
     manager = checkpoint.TrainingCheckpointManager(
         state,

@@ -11,6 +11,7 @@ import tensorflow as tf
 import tfdist_ext
 from tfdist_ext.checkpoint.workers import participants
 from tfdist_ext.cluster import control, gpu_hardware
+from tfdist_ext.keras_seams import differences
 from tfdist_ext.launch.selftest_checks import CheckFailedError
 
 _KINDS = ("CPU", "GPU")
@@ -56,6 +57,7 @@ def _observe(
         model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
         # XLA hides the device of an operation.
         model.compile("sgd", "mse", metrics=[_DeviceCounts(num_places, place)], jit_compile=False)
+    differences.record_of(model).is_silent = True
     ones = tf.ones([_STEPS * num_places, 1])
     dataset = tf.data.Dataset.from_tensor_slices((ones, ones)).batch(batch_size)
     logs = model.fit(dataset, shuffle=False, verbose=0).history

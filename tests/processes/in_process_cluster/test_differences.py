@@ -1,0 +1,39 @@
+"""The warning that names what differs from one process, on parameter servers."""
+
+import keras
+import numpy as np
+import pytest
+
+from tests.processes.in_process_cluster import models
+from tests.processes.multi_worker.agreement import logged
+from tests.single_host import oracle
+from tests.tiers import short
+
+
+def compared(cluster, policy, options):
+    models.in_double_precision()
+    weights = []
+    with logged() as lines:
+        for strategy in (models.strategy(cluster, policy, **options), None):
+            keras.utils.set_random_seed(1)
+            with oracle.scope_of(strategy):
+                model = models.network(randomness=False)
+            model.fit(models.batched(oracle.regression_data(24), 4), shuffle=False, verbose=0)
+            weights.append(model.get_weights()[0])
+    return bool(np.allclose(*weights)), [line for line in lines if "differ from one process" in line]
+
+
+CASES = {
+    "sequential": ("bounded 0", {}, None),
+    "rounds": ("synchronous", {}, "each update combines"),
+    "delayed": ("asynchronous", {"push_every_steps": 2}, "asynchronous"),
+    "rounded": ("bounded 0", {"transfer_dtype": "bfloat16"}, "`transfer_dtype`"),
+}
+
+
+@pytest.mark.parametrize("name", short(["rounds"], CASES))
+def test_a_cause_is_named_if_and_only_if_the_weights_differ(chief, name):
+    policy, options, cause = CASES[name]
+    is_equal, lines = chief(compared, policy=policy, options=options)
+    assert is_equal == (cause is None)
+    assert [cause in line for line in lines] == ([True] if cause else [])
