@@ -8,11 +8,16 @@ import numpy as np
 from tfdist_ext import compat
 from tfdist_ext.diagnostics.equivalence import report
 from tfdist_ext.diagnostics.equivalence.model_run import ModelRun
+from tfdist_ext.keras_seams import differences
+from tfdist_ext.keras_seams.hooks import hooks_of_model
 from tfdist_ext.step_check.comparison import Mismatches, Values
 
 
-def advanced_a_generator(run: ModelRun, before: Values, after: Values) -> bool:
-    """Returns whether a step used a Keras `SeedGenerator` or a `tf.random.Generator` of the model."""
+def draws_differently(run: ModelRun, before: Values, after: Values) -> bool:
+    """Returns whether a step of the distributed model used other random numbers than one device."""
+    if hooks_of_model(run.model) is not None:
+        return any("random" in cause for cause in differences.record_of(run.model).remedies)
+    # TensorFlow's own strategies match no generator.
     return any(
         run.name_of(key).endswith(("seed_generator_state", "_state_var"))
         and not np.array_equal(value, after[key])
@@ -20,20 +25,23 @@ def advanced_a_generator(run: ModelRun, before: Values, after: Values) -> bool:
     )
 
 
-def likely_causes(run: ModelRun, found: Mismatches, *, is_random: bool, is_lossy: bool) -> list[str]:
+def likely_causes(
+    run: ModelRun, found: Mismatches, *, is_random: bool, is_lossy: bool, matches_single_device: bool
+) -> list[str]:
     """Returns the causes for which a step shows evidence.
 
     Args:
         run: The single-device model.
         found: What differs.
-        is_random: Whether the step generates random numbers.
+        is_random: Whether the step's random numbers differ from those of one device.
         is_lossy: Whether the strategy compresses or rounds what it transfers.
+        matches_single_device: Whether the strategy normalizes over the global batch.
     """
     if any(not np.isfinite(found[key]).all() for key in found if key in run.variables):
         return [report.NON_FINITE]
     differing = {id(run.variables[key]) for key in found if key in run.variables}
     layers = compat.layers_of(run.model)
-    normalizes_locally = any(
+    normalizes_locally = not matches_single_device and any(
         differing & set(map(id, layer.non_trainable_weights))
         and not (layer.synchronized and (is_random or is_lossy))
         for layer in layers

@@ -150,7 +150,9 @@ class _ModelPair:
             raise ValueError(
                 "Argument `make_model` must create new layers in each call, without entering a scope."
             )
+        streams = random_streams.state_of_process()
         self._single = ModelRun(single, warm_up.single)
+        random_streams.restore_process(streams)  # Layers also choose seeds when they are built.
         self._distributed = ModelRun(distributed, warm_up.distributed)
         for key, variable in self._single.variables.items():
             other = self._distributed.variables.get(key)
@@ -159,7 +161,7 @@ class _ModelPair:
                     f"Argument `make_model` must create the same model in each call; `{self._single.name_of(key)}` is "
                     "missing or has another shape under the strategy."
                 )
-        self._workers = workers
+        self._workers, self._matches = workers, getattr(strategy, "match_single_device", False)
         self._rtol = comparison.default_tolerance(self._single.compute_dtypes()) if rtol is None else rtol
         rounds_values = savable(strategy).transfer_dtype is not None
         # A worker's own arrays are the residuals of gradient compression.
@@ -168,7 +170,13 @@ class _ModelPair:
     def compare(self, number: int, step: _Step) -> tuple[list[report.Difference], list[str]]:
         """Trains both models for one step, and returns the differences and their likely causes."""
         found, is_random = self._run_both(ModelRun.train, step)
-        likely = causes.likely_causes(self._single, found, is_random=is_random, is_lossy=self._is_lossy)
+        likely = causes.likely_causes(
+            self._single,
+            found,
+            is_random=is_random,
+            is_lossy=self._is_lossy,
+            matches_single_device=self._matches,
+        )
         own = [[key[0], self._single.name_of(key), *values] for key, values in found.items()]
         answers = self._workers.gather([own, likely], "equivalence/step")
         entries, likely = next((answer for answer in answers if answer[0]), ([], []))
@@ -210,5 +218,5 @@ class _ModelPair:
         actual, expected = run(self._distributed, step.distributed), on_one_device()
         found, is_random = comparison.confirmed(before, expected, actual, self._rtol, on_one_device)
         return found, is_random or (
-            bool(found) and causes.advanced_a_generator(self._single, before, expected)
+            bool(found) and causes.draws_differently(self._distributed, before, expected)
         )

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+from collections.abc import Iterator, Mapping
 
 import keras
 import numpy as np
@@ -10,6 +11,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.state.held_variables import Variable, held_variables
+from tfdist_ext.keras_seams import differences
 from tfdist_ext.step_check.comparison import Values
 
 
@@ -27,7 +29,10 @@ class ModelRun:
 
     def __init__(self, model: keras.Model, warm_up: tf.data.Dataset) -> None:
         self.model = model
-        model.fit(warm_up, shuffle=False, verbose=0)
+        self._global_seeds = keras.random.SeedGenerator(0)
+        differences.record_of(model).is_silent = True
+        with self._same_global_seeds():
+            model.fit(warm_up, shuffle=False, verbose=0)
         found = {f"model/{number}": variable for number, variable in enumerate(model.variables)}
         known = set(map(id, [*model.variables, *model.metrics_variables]))
         found |= {path: one for path, one in held_variables(model, {}).items() if id(one) not in known}
@@ -44,13 +49,27 @@ class ModelRun:
 
     def train(self, batches: tf.data.Dataset) -> Values:
         """Returns the variables and logs after training on the batches."""
-        history = self.model.fit(batches, shuffle=False, verbose=0).history
+        with self._same_global_seeds():
+            history = self.model.fit(batches, shuffle=False, verbose=0).history
         return self.read() | _numeric_logs({name: epochs[-1] for name, epochs in history.items()})
 
     def evaluate(self, batches: tf.data.Dataset) -> Values:
         """Returns the variables and logs after evaluating the batches."""
-        logs = self.model.evaluate(batches, verbose=0, return_dict=True)
+        with self._same_global_seeds():
+            logs = self.model.evaluate(batches, verbose=0, return_dict=True)
         return self.read() | _numeric_logs(logs)
+
+    @contextlib.contextmanager
+    def _same_global_seeds(self) -> Iterator[None]:
+        """Starts the `keras.random` calls without a seed from one state in every run."""
+        state = compat.keras_thread_state()
+        original = state.get(compat.GLOBAL_SEED_GENERATOR)
+        self._global_seeds.state.assign([0, 0])
+        state[compat.GLOBAL_SEED_GENERATOR] = self._global_seeds
+        try:
+            yield
+        finally:
+            state[compat.GLOBAL_SEED_GENERATOR] = original
 
     def name_of(self, key: tuple[str, str]) -> str:
         """Returns the name under which the user knows a variable or log."""
