@@ -25,6 +25,23 @@ class StatefulNoise(keras.layers.Layer):
         return x + tf.random.normal(tf.shape(x), dtype=x.dtype)
 
 
+class GeneratorNoise(keras.layers.Layer):
+    def __init__(self):
+        super().__init__()
+        self.generator = tf.random.Generator.from_seed(1)
+
+    def call(self, x, training=False):
+        return x + self.generator.normal(tf.shape(x), dtype=x.dtype) if training else x
+
+
+class NoiseWithoutGenerator(keras.layers.Layer):
+    def build(self, shape):
+        self.seed = keras.initializers.RandomNormal().seed
+
+    def call(self, x):
+        return keras.random.dropout(x, 0.5, seed=self.seed) + keras.random.normal(tf.shape(x), dtype=x.dtype)
+
+
 class ShiftedSoftmax(keras.layers.Layer):
     """The gradient of its weight is pure rounding error, which Adam amplifies."""
 
@@ -39,6 +56,8 @@ LAYERS = {
     "normalization": keras.layers.BatchNormalization,
     "dropout": lambda: keras.layers.Dropout(0.5),
     "noise": StatefulNoise,
+    "seeds": NoiseWithoutGenerator,
+    "generator": GeneratorNoise,
     "zero_gradient": ShiftedSoftmax,
 }
 # The likely causes, and whether each example is read once.
@@ -46,10 +65,13 @@ EXPECTED = {
     "clean": [[], True],
     "zero_gradient": [[], True],
     "normalization": [["BatchNormalization"], True],
-    "dropout": [["random draws"], True],
+    "dropout": [[], True],
+    "seeds": [[], True],
+    "generator": [["random draws"], True],
     "noise": [["random draws"], True],
     "scaled": [["loss reduction"], True],
-    "scaled+dropout": [["loss reduction", "random draws"], True],
+    "scaled+dropout": [["loss reduction"], True],
+    "scaled+generator": [["loss reduction", "random draws"], True],
     "unsharded": [[], False],
 }
 

@@ -115,10 +115,12 @@ def train_tables(
         dataset = tf.data.Dataset.from_tensor_slices((x, y)).batch(12)
         history = model.fit(dataset, epochs=2, shuffle=False, verbose=0, callbacks=[step]).history
     variables = [variable.value for variable in (*model.weights, *model.optimizer.variables)]
+    # Summed IDs, lazy tables and rounded transfers are announced.
+    expected = ["cluster secret", *([] if keeps_repeats else ["will differ from one process"])]
     return {
         "state": [[copy.numpy() for copy in strategy.experimental_local_results(v)] for v in variables],
         "history": history,
-        "warnings": [warning for warning in warnings if "cluster secret" not in warning],
+        "warnings": [warning for warning in warnings if not any(text in warning for text in expected)],
         **counts(step.events),
     }
 

@@ -13,14 +13,18 @@ from tfdist_ext.keras_seams.hooks import hooks_of_model
 from tfdist_ext.step_check.comparison import Mismatches, Values
 
 
-def draws_differently(run: ModelRun, before: Values, after: Values) -> bool:
-    """Returns whether a step of the distributed model used other random numbers than one device."""
-    if hooks_of_model(run.model) is not None:
-        return any("random" in cause for cause in differences.record_of(run.model).remedies)
-    # TensorFlow's own strategies match no generator.
+def notes_random_numbers(run: ModelRun) -> bool:
+    """Returns whether any step of the distributed model so far has had random numbers that cannot be matched."""
+    return any("random" in cause for cause in differences.record_of(run.model).remedies)
+
+
+def advanced_a_generator(run: ModelRun, before: Values, after: Values) -> bool:
+    """Returns whether a step of the distributed model used a generator whose numbers may not match one device."""
+    states = ["_state_var"]  # Of a `tf.random.Generator`.
+    if hooks_of_model(run.model) is None or notes_random_numbers(run):
+        states.append("seed_generator_state")
     return any(
-        run.name_of(key).endswith(("seed_generator_state", "_state_var"))
-        and not np.array_equal(value, after[key])
+        run.name_of(key).endswith(tuple(states)) and not np.array_equal(value, after[key])
         for key, value in before.items()
     )
 

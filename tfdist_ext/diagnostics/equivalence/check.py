@@ -170,6 +170,7 @@ class _ModelPair:
     def compare(self, number: int, step: _Step) -> tuple[list[report.Difference], list[str]]:
         """Trains both models for one step, and returns the differences and their likely causes."""
         found, is_random = self._run_both(ModelRun.train, step)
+        is_random |= causes.notes_random_numbers(self._distributed)
         likely = causes.likely_causes(
             self._single,
             found,
@@ -218,5 +219,5 @@ class _ModelPair:
         actual, expected = run(self._distributed, step.distributed), on_one_device()
         found, is_random = comparison.confirmed(before, expected, actual, self._rtol, on_one_device)
         return found, is_random or (
-            bool(found) and causes.draws_differently(self._distributed, before, expected)
+            bool(found) and causes.advanced_a_generator(self._distributed, before, expected)
         )
