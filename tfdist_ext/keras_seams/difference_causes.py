@@ -84,14 +84,14 @@ class RandomInput:
         draws_in_python = self._streams is not None and self._streams != _python_streams()
         if draws_in_python and getattr(given, "workers", 1) > 1:
             differences.note(
-                "the `PyDataset` draws random numbers in parallel, which no seed reproduces",
+                "a parallel `PyDataset` draws random numbers in an order that depends on timing",
                 "pass `workers=1`",
             )
         sources = given.source_datasets if isinstance(given, SourcedDataset) else [given]
         datasets = [one for one in sources if isinstance(one, tf.data.Dataset)]
         if any(map(augmentation.draws_in_parallel, datasets)) and not compat.is_op_determinism_enabled():
             differences.note(
-                "a parallel `map` draws random numbers, which no seed reproduces",
+                "a parallel `map` draws random numbers in an order that depends on timing",
                 "remove `num_parallel_calls`, or move the augmentation into the model",
             )
         states = [*_generators(given, datasets), *([np.random] if draws_in_python else [])]

@@ -20,6 +20,9 @@ def compared(cluster, policy, options):
                 model = models.network(randomness=False)
             model.fit(models.batched(oracle.regression_data(24), 4), shuffle=False, verbose=0)
             weights.append(model.get_weights()[0])
+            if options:
+                model.evaluate(*oracle.regression_data(8), verbose=0)
+                model.predict(oracle.regression_data(8)[0], verbose=0)
     return bool(np.allclose(*weights)), [line for line in lines if "differ from one process" in line]
 
 
