@@ -271,6 +271,7 @@ py_library(
         ":checkpoint",
         ":cluster",
         ":compat",
+        ":keras_seams",
         ":parameter_server",
         ":run_records",
         ":step_check",

@@ -45,7 +45,9 @@ def note_transfer(strategy: tf.distribute.Strategy) -> None:
 def note_lazy_tables(model: keras.Model) -> None:
     """Notes the tables whose unused rows one process would update."""
     has_lazy_table = any(map(sparse_gradients.is_lazy, model.trainable_variables))
-    optimizer = getattr(model.optimizer, "inner_optimizer", model.optimizer)
+    optimizer = model.optimizer
+    if isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
+        optimizer = optimizer.inner_optimizer
     if has_lazy_table and not sparse_gradients.is_exact_by_rows(optimizer):
         differences.note("a lazy embedding table updates only the rows of each batch", "pass `lazy=False`")
 
@@ -53,7 +55,7 @@ def note_lazy_tables(model: keras.Model) -> None:
 def note_padding(model: keras.Model) -> None:
     """Notes the layers that pad each replica's examples to another length, unless the padding is masked."""
     layers = compat.layers_of(model)
-    if any(getattr(layer, "mask_zero", False) for layer in layers):
+    if any(isinstance(layer, keras.layers.Embedding) and layer.mask_zero for layer in layers):
         return
     for config in (one.get_config() for one in layers if type(one) is keras.layers.TextVectorization):
         if config["output_mode"] == "int" and not (config["output_sequence_length"] or config["ragged"]):
@@ -82,7 +84,7 @@ class RandomInput:
             return  # One process has no result to compare with.
         given = epochs.given
         draws_in_python = self._streams is not None and self._streams != _python_streams()
-        if draws_in_python and getattr(given, "workers", 1) > 1:
+        if draws_in_python and isinstance(given, keras.utils.PyDataset) and given.workers > 1:
             differences.note(
                 "a parallel `PyDataset` draws random numbers in an order that depends on timing",
                 "pass `workers=1`",

@@ -11,6 +11,7 @@ import keras
 import tensorflow as tf
 from absl import logging
 
+from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.participant import Participant, Stage
 
@@ -33,7 +34,7 @@ class Record:
         """Logs the new causes on the leader; all workers find the same ones."""
         new = list(self.remedies.items())[self.num_reported :]
         self.num_reported += len(new)
-        if new and not self.is_silent and getattr(strategy, "is_leader", True):
+        if new and not self.is_silent and (not is_synchronous(strategy) or strategy.is_leader):
             causes = "; ".join(f"{cause} (to match, {remedy})" for cause, remedy in new)
             logging.warning("%s will differ from one process: %s.", subject, causes)
 

@@ -30,7 +30,7 @@ def advanced_a_generator(run: ModelRun, before: Values, after: Values) -> bool:
 
 
 def likely_causes(
-    run: ModelRun, found: Mismatches, *, is_random: bool, is_lossy: bool, matches_single_device: bool
+    run: ModelRun, found: Mismatches, *, is_random: bool, is_lossy: bool, distributed: ModelRun
 ) -> list[str]:
     """Returns the causes for which a step shows evidence.
 
@@ -39,15 +39,19 @@ def likely_causes(
         found: What differs.
         is_random: Whether the step's random numbers differ from those of one device.
         is_lossy: Whether the strategy compresses or rounds what it transfers.
-        matches_single_device: Whether the strategy normalizes over the global batch.
+        distributed: The distributed model.
     """
     if any(not np.isfinite(found[key]).all() for key in found if key in run.variables):
         return [report.NON_FINITE]
     differing = {id(run.variables[key]) for key in found if key in run.variables}
     layers = compat.layers_of(run.model)
-    normalizes_locally = not matches_single_device and any(
+    noted = differences.record_of(distributed.model).remedies
+    is_global = hooks_of_model(distributed.model) is not None and not any(
+        report.BATCH_NORMALIZATION in cause for cause in noted
+    )
+    normalizes_locally = any(
         differing & set(map(id, layer.non_trainable_weights))
-        and not (layer.synchronized and (is_random or is_lossy))
+        and not ((layer.synchronized or is_global) and (is_random or is_lossy))
         for layer in layers
         if isinstance(layer, keras.layers.BatchNormalization)
     )

@@ -161,7 +161,7 @@ class _ModelPair:
                     f"Argument `make_model` must create the same model in each call; `{self._single.name_of(key)}` is "
                     "missing or has another shape under the strategy."
                 )
-        self._workers, self._matches = workers, getattr(strategy, "match_single_device", False)
+        self._workers = workers
         self._rtol = comparison.default_tolerance(self._single.compute_dtypes()) if rtol is None else rtol
         rounds_values = savable(strategy).transfer_dtype is not None
         # A worker's own arrays are the residuals of gradient compression.
@@ -176,7 +176,7 @@ class _ModelPair:
             found,
             is_random=is_random,
             is_lossy=self._is_lossy,
-            matches_single_device=self._matches,
+            distributed=self._distributed,
         )
         own = [[key[0], self._single.name_of(key), *values] for key, values in found.items()]
         answers = self._workers.gather([own, likely], "equivalence/step")
