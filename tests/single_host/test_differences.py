@@ -91,7 +91,7 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("name", short(["eager", "generator", "serial map"], CASES))
+@pytest.mark.parametrize("name", short(["generator"], CASES))
 def test_a_cause_is_named_if_and_only_if_the_weights_differ(caplog, name):
     make, cause = CASES[name]
     one, two = (fit(strategy, make).get_weights()[-2] for strategy in (None, oracle.mirrored(2)))

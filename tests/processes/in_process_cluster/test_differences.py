@@ -34,7 +34,7 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("name", short(["rounds"], CASES))
+@pytest.mark.parametrize("name", short([], CASES))
 def test_a_cause_is_named_if_and_only_if_the_weights_differ(chief, name):
     policy, options, cause = CASES[name]
     is_equal, lines = chief(compared, policy=policy, options=options)
