@@ -8,34 +8,50 @@ import numpy as np
 from tfdist_ext import compat
 from tfdist_ext.diagnostics.equivalence import report
 from tfdist_ext.diagnostics.equivalence.model_run import ModelRun
+from tfdist_ext.keras_seams import differences
+from tfdist_ext.keras_seams.hooks import hooks_of_model
 from tfdist_ext.step_check.comparison import Mismatches, Values
 
 
+def notes_random_numbers(run: ModelRun) -> bool:
+    """Returns whether any step of the distributed model so far has had random numbers that cannot be matched."""
+    return any("random" in cause for cause in differences.record_of(run.model).remedies)
+
+
 def advanced_a_generator(run: ModelRun, before: Values, after: Values) -> bool:
-    """Returns whether a step used a Keras `SeedGenerator` or a `tf.random.Generator` of the model."""
+    """Returns whether a step of the distributed model used a generator whose numbers may not match one device."""
+    states = ["_state_var"]  # Of a `tf.random.Generator`.
+    if hooks_of_model(run.model) is None or notes_random_numbers(run):
+        states.append("seed_generator_state")
     return any(
-        run.name_of(key).endswith(("seed_generator_state", "_state_var"))
-        and not np.array_equal(value, after[key])
+        run.name_of(key).endswith(tuple(states)) and not np.array_equal(value, after[key])
         for key, value in before.items()
     )
 
 
-def likely_causes(run: ModelRun, found: Mismatches, *, is_random: bool, is_lossy: bool) -> list[str]:
+def likely_causes(
+    run: ModelRun, found: Mismatches, *, is_random: bool, is_lossy: bool, distributed: ModelRun
+) -> list[str]:
     """Returns the causes for which a step shows evidence.
 
     Args:
         run: The single-device model.
         found: What differs.
-        is_random: Whether the step generates random numbers.
+        is_random: Whether the step's random numbers differ from those of one device.
         is_lossy: Whether the strategy compresses or rounds what it transfers.
+        distributed: The distributed model.
     """
     if any(not np.isfinite(found[key]).all() for key in found if key in run.variables):
         return [report.NON_FINITE]
     differing = {id(run.variables[key]) for key in found if key in run.variables}
     layers = compat.layers_of(run.model)
+    noted = differences.record_of(distributed.model).remedies
+    is_global = hooks_of_model(distributed.model) is not None and not any(
+        report.BATCH_NORMALIZATION in cause for cause in noted
+    )
     normalizes_locally = any(
         differing & set(map(id, layer.non_trainable_weights))
-        and not (layer.synchronized and (is_random or is_lossy))
+        and not ((layer.synchronized or is_global) and (is_random or is_lossy))
         for layer in layers
         if isinstance(layer, keras.layers.BatchNormalization)
     )
