@@ -164,7 +164,9 @@ def search(trace: Trace, judge: Judge, regions: Sequence[Region] = ()) -> Verdic
             if region not in gathered and problem.cause in source_lines.with_inner(region.operations)
         ]
         if not candidates:
-            return trace.verdict.on_whole_batch(_describe(first), first.is_opaque, _remedy(first))
+            return trace.verdict.on_whole_batch(
+                _describe(first), first.is_opaque, first.remedy or _remedy(first)
+            )
         gathered.append(candidates[0])
     verdict = trace.verdict
     for site in itertools.chain(

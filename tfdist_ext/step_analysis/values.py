@@ -146,12 +146,14 @@ class Unknown:
         requests: Adjustments that would resolve it; empty if there are none.
         is_opaque: Whether the analysis was inconclusive, as opposed to finding that examples interact.
         effect: What the operation does, if it is neither of these.
+        remedy: What the user can do, if that does not follow from the cause.
     """
 
     cause: object
     requests: frozenset[Request] = frozenset()
     is_opaque: bool = False
     effect: str | None = None
+    remedy: str | None = None
 
 
 Value: TypeAlias = Shared | Rows | Positions | RowSplits | Total | Sizes | Unknown
