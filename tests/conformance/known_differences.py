@@ -45,8 +45,8 @@ DRAWS = (
     "and independent of how the replicas are divided among processes."
 )
 PER_REPLICA = (
-    "Mean and variance are computed per replica, as in stock Keras. `synchronized=True` uses the global batch and "
-    "matches one device."
+    "Mean and variance are computed per worker. `synchronized=True` uses the global batch, as do the mirrored "
+    "strategies with `match_single_device=True`, which these tests set."
 )
 
 LOGS_OF_OUTPUTS = (
@@ -79,7 +79,7 @@ KNOWN = {
             if KERAS_LOGS_OUTPUTS_BY_ROWS
             else {}
         ),
-        "BatchNormalization": [Known("differs", PER_REPLICA, SUMMED)],
+        "BatchNormalization": [Known("differs", PER_REPLICA, ("rounds",))],
         "FlaxLayer": not_run("Needs the package flax, and Keras on JAX."),
         "InputSpec": not_run("Not a layer; it describes a layer's input."),
         "JaxLayer": not_run("Needs the package jax."),

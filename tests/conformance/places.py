@@ -40,7 +40,9 @@ class Place:
 
 
 def _mirrored(count):
-    return lambda: tfdist_ext.MirroredStrategy([f"CPU:{index}" for index in range(count)])
+    return lambda **options: tfdist_ext.MirroredStrategy(
+        [f"CPU:{index}" for index in range(count)], **options
+    )
 
 
 def _servers(policy):
@@ -57,7 +59,7 @@ PLACES = {
     "mirrored 3": Place("`MirroredStrategy`, 3 devices", _mirrored(3)),
     "workers": Place(
         "`MultiWorkerMirroredStrategy`, 2 workers",
-        lambda: tfdist_ext.MultiWorkerMirroredStrategy(),
+        lambda **options: tfdist_ext.MultiWorkerMirroredStrategy(**options),
         num_workers=2,
         devices=1,
         thorough=True,
@@ -76,3 +78,11 @@ PLACES = {
     ),
 }
 DISTRIBUTED = tuple(name for name in PLACES if name != "one device")
+
+
+def matching(name):
+    """Returns a place whose strategy has `match_single_device=True`, if it has that option."""
+    place = PLACES[name]
+    if "MirroredStrategy" not in place.title:
+        return place
+    return dataclasses.replace(place, make=lambda: place.make(match_single_device=True))

@@ -32,8 +32,8 @@ def test_what_nobody_tried_is_unjudged():
 
 
 def test_a_known_difference_that_is_gone_is_wrong():
-    assert judged(moved(1e-3), "BatchNormalization").status == "differs"
-    assert judged(RUN, "BatchNormalization").status == "wrong"
+    assert judged(moved(1e-3), "BatchNormalization", "rounds").status == "differs"
+    assert judged(RUN, "BatchNormalization", "rounds").status == "wrong"
     # One batch at a time has the statistics of one device.
     assert judged(moved(1e-3), "BatchNormalization", "one at a time").status == "wrong"
 

@@ -14,7 +14,6 @@ import tfdist_ext
 from tests.gpu.emulator import traffic
 from tfdist_ext import compat
 from tfdist_ext.sharding import sparse_gradients
-from tfdist_ext.synchronous.gradients.routes import Occurrences
 
 layers, optimizers = keras.layers, keras.optimizers
 
@@ -23,7 +22,7 @@ def new_strategy(**options):
     keras.backend.clear_session()
     if "TF_CONFIG" in os.environ:
         return tfdist_ext.MultiWorkerMirroredStrategy(**options)
-    return tfdist_ext.MirroredStrategy()
+    return tfdist_ext.MirroredStrategy(match_single_device=options.get("match_single_device", False))
 
 
 @contextlib.contextmanager
@@ -90,9 +89,7 @@ def train_tables(
     if on_one_cpu:
         strategy = tf.distribute.get_strategy() if keeps_repeats else tfdist_ext.MirroredStrategy(["CPU:0"])
     else:
-        strategy = new_strategy(**(options or {}))
-    if keeps_repeats and not on_one_cpu:
-        strategy.extended.added_routes = [Occurrences(strategy.extended.gather_rows)]
+        strategy = new_strategy(match_single_device=keeps_repeats, **(options or {}))
     table = layers.Embedding if keeps_repeats else tfdist_ext.layers.ShardedEmbedding
     rng = np.random.default_rng(0)
     with contextlib.ExitStack() as stack:

@@ -283,6 +283,7 @@ from tfdist_ext.compat.model_parallel import (
 )
 from tfdist_ext.compat.operations import (
     ANONYMOUS_NAME,
+    BATCH_MOMENTS,
     FORWARD_WATCH,
     GRAPH_GRADIENTS,
     PYTHON_FUNCTIONS,

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
+import keras
 import tensorflow as tf
 from tensorflow.python.autograph.impl.api import autograph_artifact
 from tensorflow.python.eager import context
@@ -57,6 +58,7 @@ _MODULES = (
     parallel_for,
     tf.GradientTape,
     tf.autodiff.ForwardAccumulator,
+    keras.layers.BatchNormalization,
     # These export some of the functions as they are.
     tf,
     tf.math,
@@ -70,6 +72,7 @@ RANDOM_FUNCTIONS = tuple(
     and not re.search("_get_|_grad|_fallback|^_", name)
 )
 PYTHON_FUNCTIONS = ("py_func_common", "_internal_py_func")
+BATCH_MOMENTS = "_moments"
 FORWARD_WATCH = "_watch"
 GRAPH_GRADIENTS = "_GradientsHelper"
 ANONYMOUS_NAME = context.anonymous_name()

@@ -12,7 +12,15 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import adjustments, gathered_calls, known_code, metrics, split_calls
+from tfdist_ext.keras_seams import (
+    adjustments,
+    batch_statistics,
+    gathered_calls,
+    known_code,
+    metrics,
+    repeated_ids,
+    split_calls,
+)
 from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.sharding.sparse_gradients import values_of
 from tfdist_ext.step import cells, replica_state
@@ -56,6 +64,8 @@ class RecordedStep(Capture):
         self._history: list[tuple[int, tf.Tensor]] = []
         self._trained: set[int] = set()
         self._in_place: set[int] = set()
+        self._lookups: list[tuple[keras.Variable, list[Any]]] = []
+        self._obstacles: list[Unknown] = []
         self._needs_applied_values = False
         self._check_custom_gradients: Callable[[], list[Unknown]] = list
 
@@ -124,6 +134,10 @@ class RecordedStep(Capture):
         """Intercepts layers and metrics; returns the `id`s of the variables that Keras' layers aggregate as usual."""
         statistics: set[int] = set()
         for layer in compat.layers_of(self._model):
+            if isinstance(layer, keras.layers.Embedding) and (table := compat.table_of(layer)) is not None:
+                ids: list[tf.Tensor] = []
+                self._lookups.append((table, ids))
+                stack.enter_context(compat.replaced(layer, call=_noting_inputs(layer.call, ids)))
             if not isinstance(layer, keras.Model) and known_code.is_per_example(layer):
                 stack.enter_context(compat.replaced(layer, call=_trusted_layer(layer, layer.call)))
                 statistics.update(map(id, layer.non_trainable_variables if layer.trainable else ()))
@@ -135,6 +149,7 @@ class RecordedStep(Capture):
                 stack.enter_context(
                     compat.replaced(metric, update_state=_trusted_metric(metric, metric.update_state))
                 )
+        stack.enter_context(batch_statistics.intercepting(self._obstacles))
         stack.enter_context(gathered_calls.intercepting(self._model))
         stack.enter_context(split_calls.intercepting(self._model))
         stack.enter_context(adjustments.watching_results(self._model.metrics))
@@ -152,6 +167,12 @@ class RecordedStep(Capture):
         verdict.is_approximate = bool(problems) and self._gradients_only
         if not self._gradients_only:
             yield from problems
+        for table, ids in self._lookups if self._gradients else ():
+            # In a loop over the batch, each example counts as a constant.
+            outer = [one for one in ids if getattr(one, "graph", trace.graph) is trace.graph]
+            repeated_ids.mark_shared(
+                table, len(outer) == len(ids) > 0 and all(values.is_constant(trace.value(one)) for one in ids)
+            )
         for gradients in self._gradients:
             found = [trace.value(gradient) for gradient in gradients]
             kinds = [
@@ -186,6 +207,7 @@ class RecordedStep(Capture):
         verdict.assigned_in_place = self._in_place
         verdict.applies_in_place = bool(self._in_place) or self._needs_applied_values
         verdict.assigned_in_loops = self.assigned_in_loops - self._in_place
+        yield from self._obstacles
         yield from self._judge_effects()
         for key, tensor in self._history:
             if key in self._in_place and not values.is_constant(value := trace.value(tensor)):
@@ -257,6 +279,16 @@ class RecordedStep(Capture):
 
 
 _ZERO = Shared(is_zero=True)
+
+
+def _noting_inputs(call: _Function, inputs: list[tf.Tensor]) -> _Function:
+    @tf.autograph.experimental.do_not_convert
+    @functools.wraps(call)
+    def noting(*args: Any, **kwargs: Any) -> Any:
+        inputs.extend(trace_lib.tensors_in((args, kwargs)))
+        return call(*args, **kwargs)
+
+    return noting
 
 
 def _trusted_layer(layer: keras.Layer, call: _Function) -> _Function:

@@ -135,6 +135,11 @@ def _check(
         parser.error(
             "--shard-optimizer applies only to synchronous jobs; parameter servers take --shard-weights"
         )
+    if arguments.no_match_single_device and (has_servers or script.strategies):
+        parser.error(
+            "--no-match-single-device has no effect with parameter servers, or if the script creates its own "
+            "strategy; remove the flag"
+        )
     if arguments.checkpoint_every and arguments.checkpoints is None:
         parser.error("--checkpoint-every needs --checkpoints DIR")
     if arguments.checkpoints == "":
@@ -181,6 +186,7 @@ def _request(arguments: argparse.Namespace, cluster: ClusterSpecification) -> Re
         every_seconds=every_seconds,
         shard_optimizer=arguments.shard_optimizer,
         shard_weights=arguments.shard_weights,
+        match_single_device=not arguments.no_match_single_device,
         update_policy=arguments.update_policy,
         takes_turns=not arguments.no_turns,
         is_local=arguments.drawn_seed is not None,

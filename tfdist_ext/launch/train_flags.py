@@ -36,6 +36,11 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         metavar="POLICY",
         help="with ps: asynchronous (default), bounded-staleness[:STEPS] or synchronous[:BACKUP_WORKERS]",
     )
+    add(
+        "--no-match-single-device",
+        action="store_true",
+        help="normalize each replica's batch on its own and sum repeated embedding IDs; faster, but changes results",
+    )
     add("--no-turns", action="store_true", help="run the script's own code on all workers at the same time")
     # The seed that the local launcher drew for its tasks.
     add("--drawn-seed", type=seed, help=argparse.SUPPRESS)

@@ -8,8 +8,9 @@ from typing import Any
 
 import keras
 
+from tfdist_ext import compat
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import analyzed_steps
+from tfdist_ext.keras_seams import analyzed_steps, batch_statistics, differences, repeated_ids
 from tfdist_ext.parameter_server import elastic_setup
 from tfdist_ext.parameter_server.engine.driver import Driver
 from tfdist_ext.parameter_server.executions.driver import ExecutionDriver
@@ -99,6 +100,8 @@ def train_program(model, strategy, spec, peek: Callable[[], Any], for_loops: boo
         options["verdict"] = analyzed_steps.verdict_without_exchange(strategy, model, spec)
     elif options["round_size"] > 1:
         options["verdict"] = _checked_verdict(model, strategy, spec, peek)
+    if options["round_size"] > 1:
+        _note_differences(model, options["verdict"])
     variables = [*model.variables, *model.metrics_variables]
 
     def program(whole=()):
@@ -121,6 +124,16 @@ def train_program(model, strategy, spec, peek: Callable[[], Any], for_loops: boo
     # Which large variables are read as a whole, and not by rows, shows when the step is traced.
     first.trace(fed_by_chief=True)
     return program(first.traced.pulled.large_read)
+
+
+def _note_differences(model: keras.Model, verdict: Verdict) -> None:
+    remedy = "train without parameter servers, with `match_single_device=True` or `tfdist-ext train`"
+    if not verdict.needs_whole_batch and batch_statistics.has_local_statistics(model):
+        differences.note("`BatchNormalization` uses the statistics of each worker's batch", remedy)
+    if any(
+        isinstance(layer, keras.layers.Embedding) and layer.trainable for layer in compat.layers_of(model)
+    ):
+        repeated_ids.note_summed(model.optimizer, remedy)
 
 
 def _checked_verdict(model: keras.Model, strategy: Any, spec: Any, peek: Callable[[], Any]) -> Verdict:

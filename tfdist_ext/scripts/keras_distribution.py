@@ -160,7 +160,7 @@ def connect() -> None:
 
 def _create_strategy() -> None:
     global _is_ours
-    strategy = strategy_from_environment()
+    strategy = strategy_from_environment(match_single_device=True)
     group = whole_script.fixed_group(strategy)
     seed = seeds.agree(group, secrets.randbelow(2**31), is_given=False, directory=None)
     # Seeds that the script has set stay, and the leader's Python and NumPy streams continue on all workers.

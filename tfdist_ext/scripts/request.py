@@ -22,6 +22,7 @@ class Request:
         every_seconds: Likewise.
         shard_optimizer: See `MultiWorkerMirroredStrategy`.
         shard_weights: Likewise; with parameter servers, large variables are divided among them.
+        match_single_device: See `MultiWorkerMirroredStrategy`.
         update_policy: That of parameter servers, or None for their default.
         takes_turns: Whether workers run the script's own code one after another.
         is_local: Whether the command's own launcher has started this task.
@@ -35,6 +36,7 @@ class Request:
     every_seconds: float | None
     shard_optimizer: bool
     shard_weights: bool
+    match_single_device: bool
     update_policy: Policy | None
     takes_turns: bool
     is_local: bool

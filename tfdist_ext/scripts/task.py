@@ -63,6 +63,7 @@ class Task:
             update_policy=request.update_policy,
             shard_optimizer=request.shard_optimizer,
             shard_weights=request.shard_weights,
+            match_single_device=request.match_single_device,
             variable_partitioner=partitioner,
         )
         seed = seeds.agree(

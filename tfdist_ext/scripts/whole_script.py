@@ -26,7 +26,6 @@ from tfdist_ext.scripts.fork_guard import ForkGuard
 from tfdist_ext.scripts.seeds import SharedRandomness
 from tfdist_ext.scripts.turns import Turns
 from tfdist_ext.synchronous import leader_first
-from tfdist_ext.synchronous.gradients.routes import Occurrences
 
 PORTING_GUIDE = "docs/guides/synchronous-training.md#custom-training-loops"
 
@@ -68,8 +67,6 @@ class WholeScript:
             group.observers.insert(0, self._forks)
             strategy.extended.follows_leaders_input = True
             leaders_arrays.use_in_predictions(strategy, group)
-        if hooks.is_synchronous(strategy) and self.is_distributed:
-            strategy.extended.added_routes = [Occurrences(strategy.extended.gather_rows)]
         self._guard: ElasticGuard | None = None
         if takes_turns and _is_elastic(strategy):
             self._guard = ElasticGuard(lambda: strategy.is_leader, elastic_launch.started_at())

@@ -21,8 +21,8 @@ from tfdist_ext.data.replicas import datasets_of_functions, distributed_dataset,
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
 from tfdist_ext.synchronous import custom_loops, local_devices
-from tfdist_ext.synchronous.features import StepFeature
-from tfdist_ext.synchronous.gradients.routes import Exact, Route
+from tfdist_ext.synchronous.features import BatchStatistics, StepFeature
+from tfdist_ext.synchronous.gradients.routes import Exact, Occurrences, Route
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
 from tfdist_ext.synchronous.tables.lookups import BatchedLookups, sharing_exchanges
@@ -80,14 +80,13 @@ class SynchronousExtended(_Extended):
     groups = WorkerGroups()
     lookups: StepFeature = BatchedLookups()
     # What takes part in each step, outermost first.
-    features: Sequence[StepFeature] = (lookups,)
+    features: Sequence[StepFeature] = (lookups, BatchStatistics())
     shards_optimizer = False
     # Whether Python input is known to be meant as the same on all workers, so that the leader's batches can be used.
     follows_leaders_input = False
     # Returns whether a script may give each worker its own shard, which the leader's must not replace. A collective.
     may_have_sharded_input = staticmethod(lambda: False)
-    # They precede `gradient_routes`.
-    added_routes: Sequence[Route] = ()
+    match_single_device = False
     # Whether workers can be absent, and a step that loses one is repeated.
     regroups = False
     # Whether the job may continue on another number of workers.
@@ -221,6 +220,12 @@ class SynchronousExtended(_Extended):
         """Like `sum_over_replicas` for sparse values, but keeps repeated rows. A result may lack the local copies."""
         own = list(map(local_sums.sum_replicas, per_replica))
         return own if self.groups.data is None else self.groups.data.gather_rows(own, name)
+
+    @property
+    def added_routes(self) -> Sequence[Route]:
+        """The routes that precede `gradient_routes`."""
+        keeps_repeats = self.match_single_device and self._num_replicas_in_sync > 1
+        return [Occurrences(self.gather_rows)] if keeps_repeats else []
 
     @property
     def gradient_routes(self) -> Sequence[Route]:

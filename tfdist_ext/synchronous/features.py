@@ -10,6 +10,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext.collectives.device_sums import Value
+from tfdist_ext.keras_seams import batch_statistics
 
 
 class StepFeature:
@@ -45,6 +46,14 @@ class StepFeature:
     ) -> Sequence[Value]:
         """Returns what the optimizer receives, given this worker's parts of the summed gradients."""
         return gradients
+
+
+class BatchStatistics(StepFeature):
+    """Lets `BatchNormalization` use the global batch if the layer or the strategy asks for that."""
+
+    def on_replica(self) -> contextlib.AbstractContextManager[None]:
+        """See `StepFeature`."""
+        return batch_statistics.intercepting()
 
 
 @contextlib.contextmanager

@@ -15,7 +15,15 @@ from tfdist_ext import compat
 from tfdist_ext.cluster import environment
 from tfdist_ext.contracts import batch_spec_of
 from tfdist_ext.data.replicas import sharding_policy
-from tfdist_ext.keras_seams import batching, building, fused_updates, patches, row_states, trainer
+from tfdist_ext.keras_seams import (
+    batch_statistics,
+    batching,
+    building,
+    fused_updates,
+    patches,
+    row_states,
+    trainer,
+)
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.epochs import Epochs, Execution, ReadingParticipant
 from tfdist_ext.loop.loop import Loop
@@ -40,7 +48,7 @@ from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.pipeline import support as pipeline
 from tfdist_ext.synchronous.pipeline.step import PipelineStep
 from tfdist_ext.synchronous.progress import LeaderProgress
-from tfdist_ext.synchronous.replica_reader import ReplicaReader, warn_of_long_epochs
+from tfdist_ext.synchronous.replica_reader import ReplicaReader, batch_size_of, warn_of_long_epochs
 from tfdist_ext.synchronous.steps import first_batches, xla
 from tfdist_ext.synchronous.steps.step import PredictStep, Step, TestStep, TrainStep
 from tfdist_ext.synchronous.steps.step_clock import StepClock, StepTimes
@@ -140,6 +148,9 @@ class SynchronousHooks:
             pipeline.build(model, data_batch)
         else:
             building.build(model, self.strategy, data_batch)
+            loop = loops.current()
+            if iterator is not None and loop and loop.kind == "fit" and (size := batch_size_of(iterator)):
+                batch_statistics.warn_of_few_examples(model, size)
         compat.allow_unfreezing(model)
         tensor_parallel.check_model(model, self.strategy.extended.groups.layout)
 

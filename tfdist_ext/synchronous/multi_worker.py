@@ -30,8 +30,8 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
     """Synchronous training on many hosts; a drop-in for `tf.distribute.MultiWorkerMirroredStrategy`.
 
     Runs on: the chief and every worker, with the same script. Training is data-parallel and matches a single device
-    on the same global batches, apart from random layers, unsynchronized batch normalization and repeated embedding
-    IDs, whose gradients are summed before the update. That changes Adam, Adagrad and clipping. By default, TFRecord
+    on the same global batches. Without `match_single_device`, unsynchronized batch normalization differs, and the
+    gradients of repeated embedding IDs are summed, which changes Adam, Adagrad and clipping. By default, TFRecord
     and text input is sharded by file, which changes the order of examples; `AutoShardPolicy.DATA` keeps it.
 
     Args:
@@ -57,6 +57,9 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         layout: A `tfdist_ext.Layout` that splits the model over workers. By default, each worker holds all of it.
         elastic: A `tfdist_ext.Elastic` that lets training continue while workers fail and return. By default, the
             limits of `tfdist-ext run --elastic`, if any.
+        match_single_device: Whether `BatchNormalization` uses the statistics of the global batch, and the gradients
+            of repeated embedding IDs stay separate, as on one device. This costs one all-reduce per such layer in
+            each pass, and larger sparse gradients. The model and its config are unchanged.
         cluster_secret: String shared by all tasks that enables encryption and authentication. Required if any
             address is not loopback. Defaults to TFDIST_EXT_CLUSTER_SECRET.
         insecure: Whether to allow connections to other hosts without a secret. A secret in the environment is still
@@ -99,6 +102,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         shard_weights: bool = False,
         layout: Layout | None = None,
         elastic: Elastic | None = None,
+        match_single_device: bool = False,
         cluster_secret: str | None = None,
         insecure: bool = False,
         on_mismatch: Literal["error", "warn"] = "error",
@@ -165,7 +169,9 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
                     protect(backend)
             if backend == backends.TENSORFLOW and not decision.allows_nccl:
                 communication_options = _without_nccl(communication_options)
-        join = functools.partial(_join, backend, options, layout, shard_optimizer, shard_weights)
+        join = functools.partial(
+            _join, backend, options, layout, shard_optimizer, shard_weights, match_single_device
+        )
         self._collective_key_base = next_collective_key_base()
         extended: MultiWorkerExtended
         if elastic is not None:
@@ -190,6 +196,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
                 shard_weights,
             )
         extended.may_resize = may_resize
+        extended.match_single_device = bool(match_single_device)
         tf.distribute.Strategy.__init__(self, extended)
         if cluster_resolver is None:
             self.note_that_it_was_made_alone()
@@ -241,6 +248,7 @@ def _join(
     layout: Layout,
     shard_optimizer: bool,
     shard_weights: bool,
+    match_single_device: bool,
     cluster: cluster_lib.ClusterSpecification,
 ) -> process_groups.GroupMembership:
     if uses_mpi := backend == backends.MPI:
@@ -250,6 +258,7 @@ def _join(
         layout=str(layout),
         shard_optimizer=bool(shard_optimizer),
         shard_weights=bool(shard_weights),
+        match_single_device=bool(match_single_device),
         mpi=uses_mpi,
     )
     return membership.over_mpi(options) if uses_mpi else membership

@@ -51,7 +51,7 @@ class _OwnValue:
 
 
 def _features_of(groups: WorkerGroups) -> Sequence[StepFeature]:
-    features: list[StepFeature] = [SynchronousExtended.lookups]
+    features = list(SynchronousExtended.features)
     if groups.model is not None:
         features.append(SharedBatch(groups.model))
     if groups.tensor is not None:

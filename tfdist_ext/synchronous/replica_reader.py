@@ -102,6 +102,15 @@ def _pipeline_of_arrays(strategy: tf.distribute.Strategy, adapter: Any) -> Any:
     return strategy.experimental_distribute_dataset(dataset, options)
 
 
+def batch_size_of(epochs: Epochs) -> int | None:
+    """Returns the size of a global batch as far as the input declares it, without reading any."""
+    if not isinstance(epochs.given, tf.data.Dataset):
+        is_arrays = isinstance(epochs.data_adapter, compat.KerasArrayDataAdapter)
+        return epochs.data_adapter.batch_size if is_arrays else getattr(epochs.dataset, "batch_size", None)
+    sizes = (compat.dataset_settings(stage).get("batch_size") for stage in compat.dataset_nodes(epochs.given))
+    return next(filter(None, sizes), None)
+
+
 def warn_of_long_epochs(epochs: Epochs) -> None:
     """Warns if `steps_per_epoch` covers the data several times, as it does when the batch grew with the workers."""
     steps = epochs.steps_per_epoch

@@ -36,6 +36,11 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
         return self.extended.process_group
 
     @property
+    def match_single_device(self) -> bool:
+        """Whether batch normalization and repeated embedding IDs follow Keras on one device."""
+        return self.extended.match_single_device
+
+    @property
     def is_leader(self) -> bool:
         """Whether this worker should do what only one worker does, such as writing summaries.
 

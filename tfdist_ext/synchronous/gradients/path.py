@@ -15,7 +15,7 @@ from tfdist_ext.collectives import buckets
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.graph_walk import producers, reachable
-from tfdist_ext.keras_seams import optimizers
+from tfdist_ext.keras_seams import batch_statistics, optimizers, repeated_ids
 from tfdist_ext.sharding.storage import storage_of, storages_of
 from tfdist_ext.synchronous import local_devices
 from tfdist_ext.synchronous.gradients.routes import Finish, Largest, Route, Step, Term
@@ -38,6 +38,7 @@ class GradientPath:
 
     def __init__(self, extended: Any, optimizer: keras.Optimizer | None):
         self._optimizer, self._devices = optimizer, extended.worker_devices
+        self._keeps_repeats = extended.match_single_device or extended.num_workers * len(self._devices) == 1
         self._routes: Sequence[Route] = [
             Largest(extended.gather_replicas),
             *extended.added_routes,
@@ -67,6 +68,14 @@ class GradientPath:
         for index, term in terms.items():
             taken[next(route for route in self._routes if route.takes(term))][index] = term
         return [pair for pair in taken.items() if pair[1]]
+
+    def _note_summed_ids(self, terms: Iterable[Term]) -> None:
+        for term in terms if self._optimizer is not None else ():
+            if term.variable is not None and isinstance(term.parts[0], tf.IndexedSlices):
+                if term.storage.sums_repeated_ids:
+                    repeated_ids.note_summed(self._optimizer, repeated_ids.USE_LINEAR)
+                elif not self._keeps_repeats:
+                    repeated_ids.note_summed(self._optimizer, batch_statistics.MATCH)
 
     # On the replica.
 
@@ -146,6 +155,7 @@ class GradientPath:
         rest = per_replica[len(handles) :]
         positions = [index for index in range(len(sent) + len(rest)) if index not in sent]
         terms = self._terms([variables[index] for index in positions if index < len(variables)], rest)
+        self._note_summed_ids(terms)
         left = dict(zip(positions, terms, strict=True))
         step = Step(name, bool(variables), functools.partial(optimizers.loss_scale_of, self._optimizer))
         totals: dict[int, Value | list[Value]] = {index: left.pop(index).parts[0] for index in self._finished}

@@ -15,6 +15,7 @@ from tfdist_ext.collectives import local
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.collectives.rounded_sums import Encoded, RoundedSums
+from tfdist_ext.keras_seams import repeated_ids
 from tfdist_ext.sharding import device_exchange, exchange
 from tfdist_ext.sharding.partition import Partition
 from tfdist_ext.sharding.storage import Storage, storage_of
@@ -150,7 +151,35 @@ class Occurrences(Route):
 
     def sum(self, terms: Sequence[Term], step: Step) -> Sequence[Value]:
         """See `Route`."""
-        return self._gather_rows([term.parts for term in terms], f"{step.name}/occurrences")
+        sent = [_if_shared(_numbered, term, list(term.parts)) for term in terms]
+        gathered = self._gather_rows(sent, f"{step.name}/occurrences")
+        return [_if_shared(_summed_by_number, *pair) for pair in zip(terms, gathered, strict=True)]
+
+
+def _if_shared(
+    change: Callable[[tf.IndexedSlices, int], tf.IndexedSlices], term: Term, gradients: Any
+) -> Any:
+    """Changes the gradients of a table in which all replicas look up the same IDs, each on its device."""
+    (table,) = _variables([term])
+
+    def on_device(gradient: tf.IndexedSlices) -> tf.IndexedSlices:
+        with tf.device(gradient.device):
+            return change(gradient, table.shape[0])
+
+    return tf.nest.map_structure(on_device, gradients) if repeated_ids.are_shared(table) else gradients
+
+
+def _numbered(gradient: tf.IndexedSlices, num_rows: int) -> tf.IndexedSlices:
+    """Gives each occurrence an index of its own, which it has on all replicas."""
+    ids = tf.cast(gradient.indices, tf.int64)
+    return tf.IndexedSlices(
+        gradient.values, tf.range(tf.size(ids, tf.int64)) * num_rows + ids, gradient.dense_shape
+    )
+
+
+def _summed_by_number(gradient: tf.IndexedSlices, num_rows: int) -> tf.IndexedSlices:
+    total = local.sum_rows_in_order(gradient)
+    return tf.IndexedSlices(total.values, total.indices % num_rows, gradient.dense_shape)
 
 
 class Rounded(Route):

@@ -1,0 +1,102 @@
+"""With `match_single_device=True`, batch normalization and repeated IDs give the single-device result."""
+
+from unittest import mock
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+from keras import layers
+
+import tfdist_ext
+from tests.single_host import normalized, oracle
+from tests.tiers import short
+from tfdist_ext.keras_seams import differences
+
+pytestmark = pytest.mark.usefixtures("float64")
+
+
+def matching(count=2):
+    return tfdist_ext.MirroredStrategy(oracle.devices(count), match_single_device=True)
+
+
+@pytest.fixture
+def noted():
+    with mock.patch.object(differences, "note") as note:
+        yield lambda: " ".join(call.args[0] for call in note.call_args_list)
+
+
+@pytest.mark.parametrize("name", short(["gradient penalty", "positions"], normalized.MODELS))
+def test_fit(name, noted, caplog):
+    one, several = (normalized.train(strategy, name) for strategy in (None, matching()))
+    oracle.assert_same_run(several, one, 1e-9)
+    assert ("is not data-parallel" in caplog.text) == (name in normalized.ON_WHOLE_BATCH), caplog.text
+    assert "not checked" not in caplog.text and not noted()
+
+
+@pytest.mark.full
+def test_prediction_in_training_mode():
+    one, several = (normalized.train(strategy, "always training")["model"] for strategy in (None, matching()))
+    np.testing.assert_allclose(*(m.predict(normalized.data(), verbose=0) for m in (several, one)), atol=1e-9)
+
+
+def test_one_exchange_per_pass_and_a_stable_variance():
+    keras.config.set_floatx("float32")
+    x, strategy = np.random.default_rng(0).normal(1e4, 1, (9, 2)).astype("float32"), matching()
+    with strategy.scope():
+        layer = layers.BatchNormalization(momentum=0.0)
+        model = keras.Sequential([keras.Input((2,)), layers.Dense(2, kernel_initializer="identity"), layer])
+        model.compile("sgd", "mse")
+    config, extended = model.get_config(), strategy.extended
+    with mock.patch.object(extended, "batch_reduce_to", wraps=extended.batch_reduce_to) as reduce:
+        model.train_on_batch(x, x)
+    assert reduce.call_count == 2 and model.get_config() == config
+    np.testing.assert_allclose(layer.moving_variance.numpy(), x.astype("float64").var(0), rtol=2e-3)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("policy", ["mixed_float16", "mixed_bfloat16"])
+def test_mixed_precision(policy):
+    keras.config.set_floatx("float32")
+    x = np.arange(1024, 1024 + 8 * 100, 8, "float32")[:, None]  # Exact in 16 bits, unlike their squares.
+    with matching().scope():
+        model = keras.Sequential([keras.Input((1,)), layers.BatchNormalization(momentum=0.0, dtype=policy)])
+        model.compile("sgd", "mae")
+    model.train_on_batch(x, x)
+    np.testing.assert_allclose(model.layers[0].moving_variance.numpy(), x.var(), rtol=1e-5)
+
+
+@pytest.mark.parametrize("is_traced", short([], [True, False]))
+def test_custom_loop(is_traced):
+    def weights_under(strategy):
+        keras.utils.set_random_seed(0)
+        with strategy.scope():
+            model = normalized.MODELS["plain"]()
+            model.optimizer.build(model.trainable_variables)
+
+        def step(x, y):
+            with tf.GradientTape() as tape:
+                loss = keras.losses.MeanSquaredError()(y, model(x, training=True))
+            model.optimizer.apply(tape.gradient(loss, model.trainable_variables))
+
+        function = tf.function(step) if is_traced else step
+        for batch in strategy.experimental_distribute_dataset(normalized.data()):
+            strategy.run(function, batch)
+        return np.concatenate(model.get_weights(), None)
+
+    np.testing.assert_allclose(
+        weights_under(matching()), weights_under(tf.distribute.get_strategy()), atol=1e-9
+    )
+
+
+def test_the_default_reports_local_statistics(noted, caplog):
+    strategy = oracle.mirrored(2)
+    normalized.train(strategy, "plain")["model"].fit(normalized.data(), verbose=0)
+    assert not strategy.match_single_device and "BatchNormalization" in noted()
+    assert caplog.text.count("examples per replica") == 1
+
+
+@pytest.mark.parametrize("name", short([], ["repeated IDs", "repeated IDs with SGD", "frozen", "subclass"]))
+def test_the_default_reports_only_what_differs(name, noted):
+    one, several = (normalized.train(strategy, name) for strategy in (None, oracle.mirrored(2)))
+    assert (oracle.largest_difference(one, several) > 1e-9) == bool(noted()) == (name == "repeated IDs")

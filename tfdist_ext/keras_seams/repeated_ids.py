@@ -1,0 +1,36 @@
+"""Tracks the tables whose IDs all replicas share, and reports where repeated IDs differ from one device."""
+
+from __future__ import annotations
+
+import weakref
+
+import keras
+
+from tfdist_ext.keras_seams import differences
+from tfdist_ext.sharding import sparse_gradients
+
+_LINEAR = (keras.optimizers.SGD, keras.optimizers.Lion, sparse_gradients.RowWise)
+USE_LINEAR = "use SGD without clipping, or `RowWiseAdagrad`"
+_shared: weakref.WeakValueDictionary[int, keras.Variable] = weakref.WeakValueDictionary()
+
+
+def mark_shared(table: keras.Variable, is_shared: bool) -> None:
+    """Records whether all replicas look up the same IDs, such as positions, which one device looks up only once."""
+    if is_shared:
+        _shared[id(table)] = table
+    else:
+        _shared.pop(id(table), None)
+
+
+def are_shared(table: keras.Variable) -> bool:
+    """Returns what the latest analysis of a training step has passed to `mark_shared`."""
+    return id(table) in _shared
+
+
+def note_summed(optimizer: keras.Optimizer, remedy: str) -> None:
+    """Reports that the gradients of repeated IDs are summed, if that changes the updates of an optimizer."""
+    optimizer = getattr(optimizer, "inner_optimizer", optimizer)
+    clips = optimizer.clipnorm or optimizer.clipvalue or optimizer.global_clipnorm
+    # Accumulation makes gradients dense on one device too.
+    if (clips or not isinstance(optimizer, _LINEAR)) and not optimizer.gradient_accumulation_steps:
+        differences.note("the gradients of repeated embedding IDs are summed", remedy)
