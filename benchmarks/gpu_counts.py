@@ -54,6 +54,7 @@ class Case:
         jit_compile: The argument of `compile`. TensorFlow's strategies need a custom loop for True.
         dtype: The policy of the hidden layers.
         has_table: Whether an embedding replaces the hidden layers.
+        normalizes: Whether a `BatchNormalization` follows each hidden layer.
         options: Arguments of `tfdist_ext.MultiWorkerMirroredStrategy`.
         limits: The largest acceptable value of some columns.
     """
@@ -61,6 +62,7 @@ class Case:
     jit_compile: bool | str = "auto"
     dtype: str | None = None
     has_table: bool = False
+    normalizes: bool = False
     options: dict[str, bool] = dataclasses.field(default_factory=dict)
     limits: dict[str, float] = dataclasses.field(default_factory=dict)
 
@@ -87,6 +89,12 @@ _CASES = {
             dtype="mixed_float16", options={"shard_weights": True}, limits=_SHARDED_LIMITS
         ),
         "table": Case(has_table=True, limits={"python_calls": 0}),
+        "per-replica statistics": Case(normalizes=True),
+        "global statistics": Case(
+            normalizes=True,
+            options={"match_single_device": True},
+            limits={"python_calls": 0, "size_gathers": 0},
+        ),
     },
 }
 
@@ -139,9 +147,9 @@ def _strategy(library: str, case: Case) -> Any:
         return tf.distribute.MultiWorkerMirroredStrategy(communication_options=options)
     import tfdist_ext
 
-    if has_peers or case.options:
+    if has_peers or case.options.keys() - {"match_single_device"}:
         return tfdist_ext.MultiWorkerMirroredStrategy(**case.options)
-    return tfdist_ext.MirroredStrategy()
+    return tfdist_ext.MirroredStrategy(**case.options)
 
 
 def _model_and_data(library: str, case: Case, strategy: Any, width: int) -> tuple[Any, Any]:
@@ -160,6 +168,8 @@ def _model_and_data(library: str, case: Case, strategy: Any, width: int) -> tupl
         else:
             x = generator.random((num_examples, width), "float32")
             hidden = [keras.layers.Dense(width, "tanh", dtype=case.dtype) for _ in range(8)]
+        if case.normalizes:
+            hidden = [one for layer in hidden for one in (layer, keras.layers.BatchNormalization())]
         model = keras.Sequential(
             [keras.Input(x.shape[1:], dtype=x.dtype.name), *hidden, keras.layers.Dense(1)]
         )

@@ -34,8 +34,8 @@ def test_every_layout_and_library_is_counted(tmp_path, capsys):
     gpu_counts.main(["--width", "32", "--output", str(tmp_path / "counts.json")])
     results = json.loads((tmp_path / "counts.json").read_text())["results"]
     rows = {(row["layout"], row["library"], row["case"]): row for row in results}
-    assert len(rows) == 3 + 2 * (4 + 5)
-    assert capsys.readouterr().out.partition("| two workers |")[2].count("(limit ") == 7
+    assert len(rows) == 3 + 2 * (4 + 7)
+    assert capsys.readouterr().out.partition("| two workers |")[2].count("(limit ") == 9
     alone = rows["one GPU", "Keras", "default"]
     assert (alone["xla_programs"], alone["nccl_calls"]) == (1, 0)
     for layout in ("one process", "two workers"):

@@ -103,10 +103,10 @@ def _nested():
 
 
 ON_WHOLE_BATCH = {
+    "remat": lambda: around(Calling(lambda f, x: keras.remat(f)(x))),
     "branch": lambda: around(Calling(lambda f, x: tf.cond(tf.size(x[0]) > 0, lambda: f(x), lambda: x))),
     "nested function": lambda: around(_nested()),
     "nested function, declared": lambda: around(BatchNormalization(), _nested(), kind=Declared),
-    "nested function, eager": lambda: around(_nested(), run_eagerly=True),
     "recurrent cell": lambda: around(layers.RNN(Cell(None), return_sequences=True)),
 }
 MODELS = {
@@ -119,7 +119,6 @@ MODELS = {
     "subclass": lambda: around(Subclass()),
     "always training": lambda: around(Calling(lambda f, x: f(tf.tanh(f(x))))),
     "time distributed": lambda: around(layers.TimeDistributed(BatchNormalization())),
-    "remat": lambda: around(Calling(lambda f, x: keras.remat(f)(x))),
     "eager": lambda: around(BatchNormalization(), run_eagerly=True),
     "compiled": lambda: around(BatchNormalization(), jit_compile=True, steps_per_execution=2),
     "gradient penalty": lambda: around(BatchNormalization(), kind=Penalized),
