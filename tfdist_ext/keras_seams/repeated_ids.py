@@ -29,7 +29,8 @@ def are_shared(table: keras.Variable) -> bool:
 
 def note_summed(optimizer: keras.Optimizer, remedy: str) -> None:
     """Reports that the gradients of repeated IDs are summed, if that changes the updates of an optimizer."""
-    optimizer = getattr(optimizer, "inner_optimizer", optimizer)
+    if isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
+        optimizer = optimizer.inner_optimizer
     clips = optimizer.clipnorm or optimizer.clipvalue or optimizer.global_clipnorm
     # Accumulation makes gradients dense on one device too.
     if (clips or not isinstance(optimizer, _LINEAR)) and not optimizer.gradient_accumulation_steps:

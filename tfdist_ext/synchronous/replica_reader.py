@@ -104,9 +104,10 @@ def _pipeline_of_arrays(strategy: tf.distribute.Strategy, adapter: Any) -> Any:
 
 def batch_size_of(epochs: Epochs) -> int | None:
     """Returns the size of a global batch as far as the input declares it, without reading any."""
+    if isinstance(epochs.data_adapter, compat.KerasArrayDataAdapter):
+        return epochs.data_adapter.batch_size
     if not isinstance(epochs.given, tf.data.Dataset):
-        is_arrays = isinstance(epochs.data_adapter, compat.KerasArrayDataAdapter)
-        return epochs.data_adapter.batch_size if is_arrays else getattr(epochs.dataset, "batch_size", None)
+        return epochs.dataset.batch_size if isinstance(epochs.dataset, DistributedDataset) else None
     sizes = (compat.dataset_settings(stage).get("batch_size") for stage in compat.dataset_nodes(epochs.given))
     return next(filter(None, sizes), None)
 
