@@ -100,3 +100,21 @@ def test_the_default_reports_local_statistics(noted, caplog):
 def test_the_default_reports_only_what_differs(name, noted):
     one, several = (normalized.train(strategy, name) for strategy in (None, oracle.mirrored(2)))
     assert (oracle.largest_difference(one, several) > 1e-9) == bool(noted()) == (name == "repeated IDs")
+
+
+@pytest.mark.full
+def test_a_replica_whose_input_of_variable_length_has_ended():
+    def build():
+        hidden = [layers.Conv1D(2, 3), layers.BatchNormalization(), layers.GlobalAveragePooling1D()]
+        model = keras.Sequential([keras.Input((None, 2)), *hidden, layers.Dense(1)])
+        model.compile("sgd", "mse")
+        return model
+
+    strategy, specs = (
+        matching(),
+        (tf.TensorSpec([None, None, 2], "float64"), tf.TensorSpec([None, 1], "float64")),
+    )
+    batch = next(normalized.data().as_numpy_iterator())
+    data = tf.data.Dataset.from_generator(lambda: [batch], output_signature=specs)
+    several = oracle.train(strategy, build, strategy.distribute_datasets_from_function(lambda _: data))
+    oracle.assert_same_run(several, oracle.train(None, build, data))

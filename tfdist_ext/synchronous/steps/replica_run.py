@@ -14,7 +14,7 @@ from tfdist_ext import compat
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.data import batches
 from tfdist_ext.data.replicas import replica_values
-from tfdist_ext.keras_seams import adjustments, gathered_calls, random_ops, split_calls
+from tfdist_ext.keras_seams import adjustments, batch_statistics, gathered_calls, random_ops, split_calls
 from tfdist_ext.step import packing
 from tfdist_ext.step.contribution import Contribution
 from tfdist_ext.step.plan import Replan, StepPlan
@@ -99,11 +99,8 @@ class ReplicaRun:
             local = compat.local_replica(tf.distribute.get_replica_context())
             always_runs = step_batches.updates_tables(local, always_runs)
         if always_runs:
-            data = (
-                data
-                if verdict.needs_whole_batch or verdict.split
-                else step_batches.rows_or_zeros(has_rows, data)
-            )
+            if not (verdict.needs_whole_batch or verdict.split):
+                data = step_batches.rows_or_zeros(has_rows, self._with_valid_sizes(data, has_rows, is_first))
             results, num_outputs = self._compute(place, data, is_first), len(self._output_specs)
             return [
                 *(output[: tf.where(has_rows, tf.int32.max, 0)] for output in results[:num_outputs]),
@@ -119,6 +116,29 @@ class ReplicaRun:
 
         named = step_batches.in_this_name_scope(with_rows)
         return step_batches.listed(tf.cond(self.path.in_order(has_rows), named, without_rows))
+
+    def _with_valid_sizes(self, data: Any, has_rows: tf.Tensor, is_first: tf.Tensor) -> Any:
+        """Gives an empty batch the variable sizes of the first replica, if it runs for global statistics.
+
+        Once a worker's files have ended, these sizes are 0, on which a convolution fails.
+        """
+        leaves = tf.nest.flatten(data)
+        varying = [x for x in leaves if isinstance(x, tf.Tensor) and x.shape.rank and None in x.shape[1:]]
+        is_matched = (
+            self._strategy.match_single_device and self._optimizer is not None and self.plan.communicates
+        )
+        if not (varying and is_matched and batch_statistics.has_local_statistics(self._model)):
+            return data
+        own = tf.cast(tf.concat([tf.shape(x)[1:] for x in varying], 0), tf.float64)
+        first = tf.distribute.get_replica_context().all_reduce("SUM", tf.where(is_first, own, 0))
+        sizes = tf.split(
+            tf.cast(tf.where(has_rows, own, first), tf.int32), [x.shape.rank - 1 for x in varying]
+        )
+        resized = {
+            id(x): tf.ensure_shape(tf.reshape(x, tf.concat([tf.shape(x)[:1], size], 0)), x.shape)
+            for x, size in zip(varying, sizes, strict=True)
+        }
+        return tf.nest.pack_sequence_as(data, [resized.get(id(x), x) for x in leaves])
 
     def _compute(self, place: ReplicaState, data: Any, is_first: tf.Tensor) -> list[Any]:
         if self.plan.communicates:
