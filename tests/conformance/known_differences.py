@@ -38,8 +38,8 @@ def not_run(reason):
 
 
 PER_REPLICA = (
-    "Mean and variance are computed per replica, as in stock Keras. `synchronized=True` uses the global batch and "
-    "matches one device."
+    "Mean and variance are computed per worker. `synchronized=True` uses the global batch, as do the mirrored "
+    "strategies with `match_single_device=True`, which these tests set."
 )
 
 LOGS_OF_OUTPUTS = (
@@ -57,7 +57,7 @@ OUTPUTS_IN_ROUNDS = (
 
 KNOWN = {
     "layers": {
-        "BatchNormalization": [Known("differs", PER_REPLICA, SUMMED)],
+        "BatchNormalization": [Known("differs", PER_REPLICA, ("rounds",))],
         "FlaxLayer": not_run("Needs the package flax, and Keras on JAX."),
         "InputSpec": not_run("Not a layer; it describes a layer's input."),
         "JaxLayer": not_run("Needs the package jax."),

@@ -8,8 +8,9 @@ from typing import Any
 
 import keras
 
+from tfdist_ext import compat
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import analyzed_steps, known_code
+from tfdist_ext.keras_seams import analyzed_steps, batch_statistics, differences, known_code, repeated_ids
 from tfdist_ext.parameter_server import elastic_setup
 from tfdist_ext.parameter_server.engine.driver import Driver
 from tfdist_ext.parameter_server.executions.driver import ExecutionDriver
@@ -111,6 +112,8 @@ def train_program(
         options["verdict"] = _checked_verdict(model, strategy, spec, peek)
     if options["round_size"] > 1 and _may_draw(model, options["verdict"]):
         options["spans"] = spans()
+    if options["round_size"] > 1:
+        _note_differences(model, options["verdict"])
     variables = [*model.variables, *model.metrics_variables]
 
     def program(whole=()):
@@ -143,6 +146,16 @@ def _may_draw(model: keras.Model, verdict: Verdict) -> bool:
         if verdict.draws.is_implied
         else verdict.draws != DrawPlan()
     )
+
+
+def _note_differences(model: keras.Model, verdict: Verdict) -> None:
+    remedy = "train without parameter servers, with `match_single_device=True` or `tfdist-ext train`"
+    if not verdict.needs_whole_batch and batch_statistics.has_local_statistics(model):
+        differences.note("`BatchNormalization` uses the statistics of each worker's batch", remedy)
+    if any(
+        isinstance(layer, keras.layers.Embedding) and layer.trainable for layer in compat.layers_of(model)
+    ):
+        repeated_ids.note_summed(model.optimizer, remedy)
 
 
 def _checked_verdict(model: keras.Model, strategy: Any, spec: Any, peek: Callable[[], Any]) -> Verdict:
