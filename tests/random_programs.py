@@ -129,6 +129,7 @@ def model_of(branches, loss="mse", kind=keras.Model, **options):
     """Returns a compiled model with branches that are given by name or as functions of `Noisy`."""
     inputs = keras.Input((3, 5))
     hidden, stock = layers.Dense(5, "tanh")(inputs), STOCK | STOCK_WITH_SHARED_DRAWS
+    stock["batch normalization"] = lambda x: layers.BatchNormalization()(x)
     results = [(stock.get(one) or Noisy(CUSTOM.get(one, one)))(hidden) for one in branches]
     joined = layers.Concatenate()([layers.Flatten()(result) for result in results])
     model = kind(inputs, layers.Dense(1, "sigmoid")(joined))

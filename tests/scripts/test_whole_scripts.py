@@ -110,3 +110,14 @@ def test_repeated_ids_have_the_effect_that_they_have_in_keras(cluster, expected_
     script = jobs.PROGRAMS / "embeddings.py"
     jobs.succeeded(jobs.train(tmp_path, *CLUSTERS[cluster][0], "--seed", SEED, script))
     assert_equal(results_in(tmp_path), expected_of(script))
+
+
+def test_dropout_and_batch_normalization_resume_on_fewer_workers(expected_of, tmp_path):
+    script = jobs.PROGRAMS / "regularized.py"
+    command = ["--seed", SEED, "--checkpoints", "run", "--checkpoint-every", 2, script]
+    killed = jobs.train(tmp_path, "--workers", 3, *command, KILL_AT="13")
+    assert killed.returncode == 137, killed.stderr[-3000:]
+    # Repeating an early step would kill it again.
+    resumed = jobs.succeeded(jobs.train(tmp_path, "--workers", 2, *command, KILL_AT="6"))
+    assert "will differ" not in killed.stderr + resumed.stderr
+    assert_equal(results_in(tmp_path), expected_of(script))

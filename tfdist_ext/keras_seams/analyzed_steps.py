@@ -80,9 +80,12 @@ def _verdict_of(
             return IMPLIED
         if (trace := _trace_of(strategy, model, step or getattr(model, method), specs, None)) is None:
             return None
-        if trace.noise or trace.seeds:
+        try:
             trace.interpret(())
-        return draw_layouts.plan(trace, is_declared=declared is not None)
+            return draw_layouts.plan(trace, is_declared=declared is not None)
+        except Exception as error:  # Any draw is then independent, and reported as such.
+            logging.info("Cannot locate the random draws of model `%s`: %s", model.name, error)
+            return None
 
     if declared in ("mean", "sum"):
         kind = Kind[declared.upper()]

@@ -129,6 +129,18 @@ class RecordedStep(Capture):
             if self._gradients:
                 with Capture().recording(replica), trace.sites.inside("backward pass"):
                     self._check_custom_gradients = annotate.custom_gradients(trace)
+                trace.annotate(tf.identity(0.0), self._mark_shared_tables)
+
+    def _mark_shared_tables(self, value: Value) -> Value:
+        """Ends each pass over a training step."""
+        trace = self._trace
+        for table, ids in self._lookups:
+            # In a loop over the batch, each example counts as a constant.
+            is_outermost = bool(ids) and all(getattr(one, "graph", trace.graph) is trace.graph for one in ids)
+            repeated_ids.mark_shared(
+                table, is_outermost and all(values.is_constant(trace.value(one)) for one in ids)
+            )
+        return value
 
     def _intercept(self, stack: contextlib.ExitStack) -> set[int]:
         """Intercepts layers and metrics; returns the `id`s of the variables that Keras' layers aggregate as usual."""
@@ -167,12 +179,6 @@ class RecordedStep(Capture):
         verdict.is_approximate = bool(problems) and self._gradients_only
         if not self._gradients_only:
             yield from problems
-        for table, ids in self._lookups if self._gradients else ():
-            # In a loop over the batch, each example counts as a constant.
-            outer = [one for one in ids if getattr(one, "graph", trace.graph) is trace.graph]
-            repeated_ids.mark_shared(
-                table, len(outer) == len(ids) > 0 and all(values.is_constant(trace.value(one)) for one in ids)
-            )
         for gradients in self._gradients:
             found = [trace.value(gradient) for gradient in gradients]
             kinds = [

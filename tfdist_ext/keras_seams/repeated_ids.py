@@ -29,9 +29,20 @@ def are_shared(table: keras.Variable) -> bool:
 
 def note_summed(optimizer: keras.Optimizer, remedy: str) -> None:
     """Reports that the gradients of repeated IDs are summed, if that changes the updates of an optimizer."""
+    if _counts_occurrences(optimizer):
+        differences.note("the gradients of repeated embedding IDs are summed", remedy)
+
+
+def note_unanalyzed(optimizer: keras.Optimizer) -> None:
+    """Reports that a custom loop cannot tell which tables have shared IDs, if that matters to an optimizer."""
+    if _counts_occurrences(optimizer):
+        cause = "in a custom loop, any lookup that all replicas repeat, as of positions, counts once for each"
+        differences.note(cause, "use `fit`, or give such IDs a batch axis")
+
+
+def _counts_occurrences(optimizer: keras.Optimizer) -> bool:
     if isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
         optimizer = optimizer.inner_optimizer
     clips = optimizer.clipnorm or optimizer.clipvalue or optimizer.global_clipnorm
     # Accumulation makes gradients dense on one device too.
-    if (clips or not isinstance(optimizer, _LINEAR)) and not optimizer.gradient_accumulation_steps:
-        differences.note("the gradients of repeated embedding IDs are summed", remedy)
+    return bool(clips or not isinstance(optimizer, _LINEAR)) and not optimizer.gradient_accumulation_steps

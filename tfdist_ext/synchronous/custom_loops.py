@@ -19,6 +19,7 @@ from tfdist_ext import compat
 from tfdist_ext.contracts import savable
 from tfdist_ext.data import fingerprints
 from tfdist_ext.graph_walk import consumers, producers, reachable
+from tfdist_ext.keras_seams import repeated_ids
 from tfdist_ext.sharding.sparse_gradients import values_of
 from tfdist_ext.step import overwritten, reach, replica_state
 from tfdist_ext.step.capture import Application
@@ -45,6 +46,10 @@ def check_application(replica: ReplicaState, application: Application) -> None:
     for variable in overwritten.among(application.variables):
         if not overwritten.is_float8_state(variable):
             _warn(f"`{variable.path}` is overwritten with the sum of the gradients of all replicas.")
+    if replica.strategy.match_single_device and any(
+        isinstance(g, tf.IndexedSlices) for g in application.gradients
+    ):
+        repeated_ids.note_unanalyzed(application.optimizer)
     tapes = [
         (_operations(targets), set(_operations(values_of(g) for g in gradients if g is not None)))
         for targets, gradients in replica.recording.tapes

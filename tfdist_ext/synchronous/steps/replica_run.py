@@ -22,7 +22,7 @@ from tfdist_ext.step.plan import Replan, StepPlan
 from tfdist_ext.step.replica_state import ReplicaState
 from tfdist_ext.synchronous import features
 from tfdist_ext.synchronous.gradients.path import GradientPath
-from tfdist_ext.synchronous.steps import step_batches, xla
+from tfdist_ext.synchronous.steps import stand_ins, step_batches, xla
 from tfdist_ext.synchronous.steps.replica_capture import ReplicaCapture
 from tfdist_ext.synchronous.steps.step_batches import ReplicaBatches
 
@@ -94,6 +94,9 @@ class ReplicaRun:
             static_rows=(own, self.batch.size) if self.batch.size else None,
         )
         is_first, has_rows = step_batches.is_first_with_rows(self.batch.rows, place.index), place.has_rows
+        is_filled = bool(verdict.needs_whole_batch or verdict.split)
+        if not is_filled and self._matches_statistics:
+            data, is_filled = stand_ins.rows_or_stand_in(self._model, place, data, is_first), True
         if not self.batch.may_be_empty:
             return self._compute(dataclasses.replace(place, has_rows=None), data, is_first)
         always_runs = self.plan.communicates or tf.executing_eagerly()
@@ -101,8 +104,7 @@ class ReplicaRun:
             local = compat.local_replica(tf.distribute.get_replica_context())
             always_runs = step_batches.updates_tables(local, always_runs)
         if always_runs:
-            if not (verdict.needs_whole_batch or verdict.split):
-                data = step_batches.rows_or_zeros(has_rows, self._with_valid_sizes(data, has_rows, is_first))
+            data = data if is_filled else step_batches.rows_or_zeros(has_rows, data)
             results, num_outputs = self._compute(place, data, is_first), len(self._output_specs)
             return [
                 *(output[: tf.where(has_rows, tf.int32.max, 0)] for output in results[:num_outputs]),
@@ -119,28 +121,11 @@ class ReplicaRun:
         named = step_batches.in_this_name_scope(with_rows)
         return step_batches.listed(tf.cond(self.path.in_order(has_rows), named, without_rows))
 
-    def _with_valid_sizes(self, data: Any, has_rows: tf.Tensor, is_first: tf.Tensor) -> Any:
-        """Gives an empty batch the variable sizes of the first replica, if it runs for global statistics.
-
-        Once a worker's files have ended, these sizes are 0, on which a convolution fails.
-        """
-        leaves = tf.nest.flatten(data)
-        varying = [x for x in leaves if isinstance(x, tf.Tensor) and x.shape.rank and None in x.shape[1:]]
-        is_matched = (
-            self._strategy.match_single_device and self._optimizer is not None and self.plan.communicates
-        )
-        if not (varying and is_matched and batch_statistics.has_local_statistics(self._model)):
-            return data
-        own = tf.cast(tf.concat([tf.shape(x)[1:] for x in varying], 0), tf.float64)
-        first = tf.distribute.get_replica_context().all_reduce("SUM", tf.where(is_first, own, 0))
-        sizes = tf.split(
-            tf.cast(tf.where(has_rows, own, first), tf.int32), [x.shape.rank - 1 for x in varying]
-        )
-        resized = {
-            id(x): tf.ensure_shape(tf.reshape(x, tf.concat([tf.shape(x)[:1], size], 0)), x.shape)
-            for x, size in zip(varying, sizes, strict=True)
-        }
-        return tf.nest.pack_sequence_as(data, [resized.get(id(x), x) for x in leaves])
+    @property
+    def _matches_statistics(self) -> bool:
+        is_matched = self._strategy.match_single_device and self._optimizer is not None
+        runs_everywhere = self.plan.communicates or tf.executing_eagerly()
+        return is_matched and runs_everywhere and batch_statistics.has_local_statistics(self._model)
 
     def _compute(self, place: ReplicaState, data: Any, is_first: tf.Tensor) -> list[Any]:
         span = parts.Span.among(self.batch.rows, place.index, replica_values.is_read_apart(self.batch.data))
