@@ -132,5 +132,6 @@ MODELS = {
     "repeated IDs": lambda: _looking_up(_signs),
     "repeated IDs with SGD": lambda: _looking_up(_signs, "sgd"),
     "positions": lambda: _looking_up(lambda x: tf.range(tf.shape(x)[1]) // 2),
+    "declared positions": lambda: _looking_up(lambda x: tf.range(tf.shape(x)[1]) // 2, kind=Declared),
     **ON_WHOLE_BATCH,
 }
