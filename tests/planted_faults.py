@@ -1,5 +1,7 @@
 """Clean and faulty training programs for `check_equivalence`, shared by all strategies."""
 
+import random
+
 import keras
 import numpy as np
 import pytest
@@ -110,6 +112,8 @@ def check(case, dtype, strategy=None, cluster=None, policy="Synchronous"):
             resolver, partitioner, update_policy=getattr(tfdist_ext, policy)()
         )
     strategy = strategy or tfdist_ext.MultiWorkerMirroredStrategy()
+    if case == "seeds":  # All workers must choose the same integer.
+        random.seed(0)
     floatx, dtype_policy = keras.config.floatx(), keras.config.dtype_policy()
     keras.config.set_floatx(dtype)
     keras.config.set_dtype_policy(dtype)

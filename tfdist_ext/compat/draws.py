@@ -29,11 +29,6 @@ class DrawingLine(NamedTuple):
         return self.module.startswith("keras.src.layers.")
 
     @property
-    def draws_once_for_unknown_sizes(self) -> bool:
-        """Whether it draws for each image if the batch size is static, and otherwise for one."""
-        return self.module.endswith(".random_elastic_transform") and "transform_images" in self.code.co_name
-
-    @property
     def is_of_initializer(self) -> bool:
         """Whether it belongs to one of Keras' own initializers."""
         return self.module.startswith("keras.src.initializers.")

@@ -12,7 +12,7 @@ from absl import logging
 
 from tfdist_ext import compat, events
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import known_code, python_state, split_calls
+from tfdist_ext.keras_seams import differences, known_code, python_state, split_calls
 from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.keras_seams.recorded_step import RecordedStep
 from tfdist_ext.step import overwritten, replica_state
@@ -51,6 +51,11 @@ def verdict_of(
         may_split: Whether every replica can be given the global batch; see `split_calls`.
     """
     verdict = _verdict_of(strategy, model, method, specs, step, gradients_only, batch_size, may_split)
+    if method == "train_step" and compat.traces_static_batches(model) and not verdict.needs_static_shapes:
+        if any(isinstance(layer, keras.layers.RandomElasticTransform) for layer in compat.layers_of(model)):
+            differences.note(
+                "`RandomElasticTransform` needs a static batch size", "batch with `drop_remainder=True`"
+            )
     variables = overwritten.among(model.trainable_variables) if method == "train_step" else []
     # Only Keras' own step weights the loss before the backward pass, in which float8 layers measure gradients.
     is_exact = is_synchronous(strategy) and not known_code.runs_user_code(model, method)

@@ -76,7 +76,10 @@ def _may_mix_examples(layer: keras.Layer, ranks: set[int]) -> bool:
         inputs, kernel, outputs = re.split(",|->", layer.equation)
         return inputs[0] != outputs[0] or inputs[0] in kernel.strip(".")
     if isinstance(layer, compat.ImageLayer):  # An input of rank 3 is one image.
-        mixes = any(kind.__name__ in ("CutMix", "MixUp", "Mosaic") for kind in type(layer).__mro__)
+        mixes = any(
+            kind.__name__ in ("CutMix", "MixUp", "Mosaic", "RandomElasticTransform")
+            for kind in type(layer).__mro__
+        )
         return mixes or max(ranks, default=0) == 3
     return 1 in ranks and settings.get("activation") in _OVER_LAST_AXIS
 

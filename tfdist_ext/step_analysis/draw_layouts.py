@@ -95,11 +95,8 @@ def plan(trace: Trace, gathered: Sequence[Region] = (), is_declared: bool = Fals
 
 
 def have_same_shapes(dynamic: Trace, static: Trace) -> bool:
-    """Returns whether the user's code draws the same for an unknown and for a static batch size."""
-    ones, others = (
-        [noise.result.shape for noise in trace.noise.values() if not noise.line.is_of_keras_layer]
-        for trace in (dynamic, static)
-    )
+    """Returns whether a step draws the same for an unknown and for a static batch size."""
+    ones, others = ([noise.result.shape for noise in trace.noise.values()] for trace in (dynamic, static))
     return len(ones) == len(others) and all(map(tf.TensorShape.is_compatible_with, ones, others))
 
 

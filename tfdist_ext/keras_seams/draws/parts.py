@@ -87,7 +87,7 @@ class PartDraws:
         draw, replica = Draw(name, operation, arguments), replica_state.current_replica()
         if replica is None or replica.has_whole_batch or (tf.executing_eagerly() and not self._is_eager):
             return draw()
-        placement = self._placement(draw, replica)
+        placement = self._placement(draw)
         if placement.axis is None and not placement.is_independent:
             return draw()
         if not name.startswith("stateless"):
@@ -105,15 +105,8 @@ class PartDraws:
             stream = tf.cast(stream, tf.int64) * tf.cast(is_batch, tf.int64)
         return draw.in_stream(stream)()
 
-    def _placement(self, draw: Draw, replica: ReplicaState) -> Placement:
+    def _placement(self, draw: Draw) -> Placement:
         plan, line = self.plan or DrawPlan(), compat.drawing_line()
-        if line.draws_once_for_unknown_sizes and self.plan is not None:
-            if self._is_eager or draw.static_shape[0] != 1 or (replica.static_rows or (0,))[0]:
-                return FIRST_AXIS
-            differences.note(
-                "`RandomElasticTransform` distorts all images of a batch alike, because its size is not static",
-                "batch with `drop_remainder=True`",
-            )
         if plan.is_implied:
             return FIRST_AXIS if line.is_of_keras_layer and draw.static_shape.rank != 0 else WHOLE
         key = draw.name, line.module, id(compat.calling_layer())
