@@ -1,7 +1,7 @@
-"""How do I try parameter servers without starting processes?
+"""Runs the workers and parameter servers of small clusters inside this process, which is their chief.
 
-In a notebook or a test the workers and ps of a small cluster can be servers inside the one process, which
-itself is the chief. They share its memory and its interpreter: good for learning and testing, not for speed.
+They share its memory and its interpreter, which suits notebooks and tests, but is not fast. TensorFlow cannot stop a
+server, so all clusters take their tasks from one pool that only grows.
 """
 
 from __future__ import annotations
@@ -19,30 +19,22 @@ if TYPE_CHECKING:
     import tensorflow as tf
 
 _HOST = "127.0.0.1"
+# TensorFlow creates the threads of all servers with the first one, so they must suffice for later clusters.
+_ROOM_FOR_WORKERS, _ROOM_FOR_PS = 64, 8
 
 
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class _Shape:
-    num_workers: int
-    num_ps: int
-    num_threads: int
-
-    def __str__(self) -> str:
-        workers = f"{self.num_workers} worker{'s' if self.num_workers > 1 else ''}"
-        return f"{workers} and {self.num_ps} ps ({self.num_threads} threads)"
-
-
-@dataclasses.dataclass(frozen=True)
-class _Running:
-    shape: _Shape
-    resolver: Any
+@dataclasses.dataclass
+class _Pool:
+    num_threads: int = 0
+    addresses: dict[str, list[str]] = dataclasses.field(default_factory=dict)
     # TensorFlow stops a server that nobody holds.
-    servers: tuple[Any, ...]
+    servers: dict[tuple[str, int], Any] = dataclasses.field(default_factory=dict)
+    # By the numbers of workers and ps.
+    resolvers: dict[tuple[int, int], Any] = dataclasses.field(default_factory=dict)
 
 
-# Held until the servers run: TensorFlow has one such cluster a process.
 _lock = threading.Lock()
-_running: _Running | None = None
+_pool = _Pool()
 
 
 def in_process(
@@ -56,7 +48,8 @@ def in_process(
 
     Runs on: chief, which is the calling process. The servers listen until the process ends.
 
-    A process can have only one cluster, because connecting to a second would invalidate existing variables.
+    Existing models, lookup tables and datasets stay usable. Later calls may ask for other numbers of tasks; all such
+    clusters share their servers, and their models can be used in any order.
 
     Args:
         num_workers: Number of workers, at least 1.
@@ -64,7 +57,7 @@ def in_process(
         worker_threads: Inter-op threads. TensorFlow makes them once for all servers of a process, so that the
             larger of this and `ps_threads` counts for all. At least one for each server: workers that wait for
             a ps hold a thread, and with fewer the job hangs. None takes one for each core, and at least enough
-            for every policy: two for each worker, one for each ps, and two more.
+            for every policy: two for each worker, one for each ps, and two more, with room for 64 workers and 8 ps.
         ps_threads: As `worker_threads`.
 
     Returns:
@@ -73,7 +66,7 @@ def in_process(
 
     Raises:
         ValueError: An argument is too small.
-        RuntimeError: This process already has a cluster of another shape.
+        RuntimeError: The first call created too few threads for this one.
 
     Example:
         >>> import tfdist_ext
@@ -81,79 +74,83 @@ def in_process(
         >>> sorted(resolver.cluster_spec().as_dict())  # doctest: +SKIP
         ['chief', 'ps', 'worker']
     """
-    global _running
-    shape = _shape(num_workers, num_ps, worker_threads, ps_threads)
-    with _lock:
-        if _running is None:
-            _running = _start(shape)
-        if _running.shape != shape:
-            raise RuntimeError(
-                f"This process already has a cluster of {_running.shape}, so it cannot have one of {shape}: a "
-                "process has one cluster. Ask for the same shape, or restart the process (in a notebook, the "
-                "kernel)."
-            )
-        return _running.resolver
-
-
-def _shape(num_workers: int, num_ps: int, worker_threads: int | None, ps_threads: int | None) -> _Shape:
-    """Checks the arguments and fills in the number of threads."""
     _check_at_least(1, num_workers=num_workers, num_ps=num_ps)
-    num_servers = num_workers + num_ps
     asked = {"worker_threads": worker_threads, "ps_threads": ps_threads}
     given = {name: value for name, value in asked.items() if value is not None}
-    _check_at_least(num_servers, **given)
-    # A call holds a thread while other threads run its operations. A worker can compute and send at the same time.
-    num_threads = max(given.values(), default=max(num_cpus(), _enough_threads(num_workers, num_ps)))
-    return _Shape(num_workers=num_workers, num_ps=num_ps, num_threads=num_threads)
+    _check_at_least(num_workers + num_ps, **given)
+    needed = max(given.values(), default=_enough_threads(num_workers, num_ps))
+    with _lock:
+        if not _pool.servers:
+            room = 0 if given else max(num_cpus(), _enough_threads(_ROOM_FOR_WORKERS, _ROOM_FOR_PS))
+            _pool.num_threads = max(needed, room)
+        if needed > _pool.num_threads:
+            raise RuntimeError(
+                f"A cluster of {num_workers} worker(s) and {num_ps} ps needs {needed} threads, but TensorFlow cannot "
+                f"add to the {_pool.num_threads} of this process's first cluster. Use fewer tasks, or restart the "
+                "process (in a notebook, the kernel) and create the largest cluster first."
+            )
+        if (num_workers, num_ps) not in _pool.resolvers:
+            _pool.resolvers[num_workers, num_ps] = _start(num_workers, num_ps)
+        return _pool.resolvers[num_workers, num_ps]
 
 
 def _enough_threads(num_workers: int, num_ps: int) -> int:
+    # A call holds a thread while other threads run its operations. A worker can compute and send at the same time.
     return 2 * num_workers + num_ps + 2
 
 
 def is_short_of_threads() -> bool:
     """Returns whether this process has a cluster with too few threads for all its tasks to wait at once."""
-    shape = None if _running is None else _running.shape
-    return shape is not None and shape.num_threads < _enough_threads(shape.num_workers, shape.num_ps)
+    return any(_pool.num_threads < _enough_threads(*shape) for shape in list(_pool.resolvers))
+
+
+def max_tasks() -> int:
+    """Returns a bound on the number of tasks of any later cluster, each of which needs a thread."""
+    return _pool.num_threads
 
 
 def runs_in_this_process(specification: ClusterSpecification) -> bool:
-    """Says whether a cluster is the one that `in_process` has started here.
-
-    Args:
-        specification: The cluster.
-
-    Returns:
-        True only where this process is that cluster's chief and all its servers.
-    """
-    return _running is not None and _running.resolver.cluster_spec().as_dict() == {
-        job: list(tasks.values()) for job, tasks in specification.jobs.items()
-    }
+    """Returns whether `in_process` has started a cluster here."""
+    return any(
+        resolver.cluster_spec().as_dict()
+        == {job: list(tasks.values()) for job, tasks in specification.jobs.items()}
+        for resolver in list(_pool.resolvers.values())
+    )
 
 
-def _start(shape: _Shape) -> _Running:
+def free_addresses(count: int) -> list[str]:
+    """Returns loopback addresses on which nothing listens, and which no task has."""
+    taken = {address for addresses in _pool.addresses.values() for address in addresses}
+    reserved = ReservedPorts(count + len(taken) - len(_pool.servers))
+    reserved.release()
+    return [address for port in reserved.ports if (address := f"{_HOST}:{port}") not in taken][:count]
+
+
+def serve(cluster: tf.train.ClusterSpec, job: str, index: int) -> None:
+    """Starts the server of a task unless it runs."""
+    if (job, index) not in _pool.servers:
+        _pool.servers[job, index] = start_server(cluster, job, index, "grpc", _pool.num_threads)
+
+
+def _start(num_workers: int, num_ps: int) -> tf.distribute.cluster_resolver.ClusterResolver:
     import tensorflow as tf
 
     from tfdist_ext.cluster import scheduling
 
-    counts = {"chief": 1, "worker": shape.num_workers, "ps": shape.num_ps}
-    reserved = ReservedPorts(sum(counts.values()))
-    ports = iter(reserved.ports)
-    cluster = tf.train.ClusterSpec(
-        {job: [f"{_HOST}:{next(ports)}" for _ in range(count)] for job, count in counts.items()}
-    )
-    # The port of the chief stays free until the strategy connects.
-    reserved.release()
+    counts = {"chief": 1, "worker": num_workers, "ps": num_ps}
+    for job, count in counts.items():
+        addresses = _pool.addresses.setdefault(job, [])
+        if count > len(addresses):
+            addresses += free_addresses(count - len(addresses))
+    cluster = tf.train.ClusterSpec({job: _pool.addresses[job][:count] for job, count in counts.items()})
     scheduling.register()
-    servers = tuple(
-        start_server(cluster, job, index, "grpc", shape.num_threads)
-        for job in ("worker", "ps")
-        for index in range(counts[job])
-    )
-    resolver = tf.distribute.cluster_resolver.SimpleClusterResolver(
+    # The port of the chief stays free until a strategy connects.
+    for job in ("worker", "ps"):
+        for index in range(counts[job]):
+            serve(cluster, job, index)
+    return tf.distribute.cluster_resolver.SimpleClusterResolver(
         cluster, task_type="chief", task_id=0, rpc_layer="grpc"
     )
-    return _Running(shape, resolver, servers)
 
 
 def _check_at_least(least: int, **arguments: int) -> None:

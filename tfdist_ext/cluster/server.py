@@ -90,7 +90,7 @@ def _configure_gpus(config: Any, job: str) -> None:
     import tensorflow as tf
 
     physical = tf.config.list_physical_devices("GPU")
-    visible = [] if job == "ps" else tf.config.get_visible_devices("GPU")[:1]
+    visible = [] if job != "worker" else tf.config.get_visible_devices("GPU")[:1]
     config.device_count["GPU"] = len(visible)
     config.gpu_options.visible_device_list = ",".join(str(physical.index(gpu)) for gpu in visible)
     config.gpu_options.allow_growth = not environment.forbids_memory_growth()

@@ -267,6 +267,7 @@ from tfdist_ext.compat.lasting_scope import (
     ignore_late_configuration,
     run_as_without_scope,
 )
+from tfdist_ext.compat.local_job import LOCAL_JOB, cluster_devices, is_standalone
 from tfdist_ext.compat.loop_classes import EpochIterator, use_epoch_iterator, wrap_callback_lists
 from tfdist_ext.compat.model_parallel import (
     accumulated_gradient,
@@ -310,6 +311,7 @@ from tfdist_ext.compat.pipelines import (
     unallocated_like,
 )
 from tfdist_ext.compat.remote import (
+    connect_as_local_job,
     connect_to_cluster,
     detached_executor,
     executing_on,

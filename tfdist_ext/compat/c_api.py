@@ -15,6 +15,11 @@ _FUNCTIONS = (
 ).split()
 
 
+def open_library() -> ctypes.CDLL:
+    """Returns TensorFlow's C library without checks, or raises `OSError`."""
+    return ctypes.CDLL(os.path.join(tf.sysconfig.get_lib(), _LIBRARY))
+
+
 def load() -> ctypes.CDLL:
     """Returns TensorFlow's C library.
 
@@ -27,7 +32,7 @@ def load() -> ctypes.CDLL:
             f"they depend on the memory layout of TensorFlow, and {tf.__version__} is untested"
         )
     try:
-        library = ctypes.CDLL(os.path.join(tf.sysconfig.get_lib(), _LIBRARY))
+        library = open_library()
         for name in _FUNCTIONS:
             library[name]
     except (OSError, AttributeError) as error:

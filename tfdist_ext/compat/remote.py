@@ -19,7 +19,7 @@ from tensorflow.python.framework import function as framework_function
 from tensorflow.python.ops import script_ops
 
 from tfdist_ext import errors, process_exit
-from tfdist_ext.compat import c_api, patches
+from tfdist_ext.compat import c_api, local_job, patches
 
 _REMOTE = re.compile("/job:(ps|worker)/")
 
@@ -59,6 +59,34 @@ def connect_to_cluster(cluster_spec, protocol: str, filters: dict[str, list[str]
         eager_context.ensure_initialized()
         _let_threads_run_while_functions_are_sent()
         _let_threads_run_while_constants_are_sent()
+
+
+def connect_as_local_job(
+    cluster_spec: tf.train.ClusterSpec, filters: dict[str, list[str]], max_tasks: int
+) -> None:
+    """Connects like `connect_to_cluster`, but this process keeps its job name and all that it has created.
+
+    Args:
+        cluster_spec: The cluster, including `LOCAL_JOB`.
+        filters: For each job, the devices that its tasks may see.
+        max_tasks: The size to which `update_cluster` may grow a job. Filters cannot be added later.
+    """
+    server_def = tf.train.ServerDef(
+        cluster=cluster_spec.as_cluster_def(),
+        job_name=local_job.LOCAL_JOB,
+        protocol="grpc",
+        default_session_config=eager_context.context().config,
+    )
+    for job, visible in filters.items():
+        tasks = server_def.cluster_device_filters.jobs.add(name=job).tasks
+        for index in range(max_tasks):
+            tasks[index].device_filters.extend(visible)
+    local_job.start_local_server(server_def)
+    server_def.ClearField("cluster_device_filters")
+    # Tasks that join through an update receive the functions that were traced earlier.
+    update_cluster(server_def, {})
+    _let_threads_run_while_functions_are_sent()
+    _let_threads_run_while_constants_are_sent()
 
 
 @contextlib.contextmanager
@@ -185,6 +213,8 @@ def update_cluster(server_def, absent: dict[str, set[int]]) -> None:
     shared.clear_error()
     with own_executor():
         eager_context.context().update_server_def(present)
+    if present.job_name == local_job.LOCAL_JOB:
+        local_job.unlist_remote_devices()
 
 
 def is_context_initialized() -> bool:

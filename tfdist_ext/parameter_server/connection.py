@@ -1,13 +1,16 @@
 """Which cluster is this process connected to?
 
-One, for good: connecting again makes the variables of other strategies unusable.
+One, for good: connecting again makes the variables of other strategies unusable. The clusters of `in_process` share
+their servers, so they count as one that grows.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from typing import Any
 
+import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
@@ -20,8 +23,10 @@ from tfdist_ext.cluster import (
     server,
     tunnel,
 )
-from tfdist_ext.cluster.in_process import runs_in_this_process
+from tfdist_ext.cluster.in_process import free_addresses, max_tasks, runs_in_this_process, serve
 from tfdist_ext.cluster.task_versions import check_task_versions
+from tfdist_ext.parameter_server.engine.first_calls import ON_FIRST_PS
+from tfdist_ext.parameter_server.engine.interrupts import interrupts_afterwards
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,6 +54,10 @@ def require_one_cluster(specification: ClusterSpecification) -> None:
     Raises:
         RuntimeError: This process is connected to another one.
     """
+    if runs_in_this_process(specification) and (
+        compat.is_standalone() if _connection is None else runs_in_this_process(_connection.specification)
+    ):
+        return
     if _connection is not None and _connection.specification != specification:
         raise RuntimeError(
             "This process is connected to another cluster already; connecting to a second one would make its "
@@ -117,21 +126,49 @@ def connect(specification: ClusterSpecification, cluster_spec, chief: str, proto
     # TensorFlow's own settings for this strategy: calls block their thread, one at a time for each worker.
     environment.set_variable("TF_ENABLE_EAGER_CLIENT_STREAMING_ENQUEUE", "False")
     environment.set_variable("TF_PS_DISABLE_ASYNC_EXECUTOR_GLOBALLY", "True")
-    if _connection is None:
-        # The ps see each other as well, because an apply waits for what all of them have received.
-        # A task sees no GPU of another, which would receive the steps of a worker that has none.
-        ps, worker, leader = (f"/job:{job}/device:CPU:*" for job in ("ps", "worker", chief))
-        visible = {"worker": [ps, leader], "ps": [ps, worker, leader]}
-        _own_gpus.update(
-            idle_gpus.keep_needed_gpu(specification, computes=runs_in_this_process(specification))
-        )
-        if not environment.forbids_memory_growth():
-            # If TensorFlow keeps its GPUs, the chief would take the memory that the workers of its host need.
-            environment.set_variable(environment.GPU_GROWTH, "true")
-        own = [cluster_spec.task_address(chief, 0)]
-        with listeners.starting(server.addresses_of(cluster_spec), own) as port:
-            compat.connect_to_cluster(cluster_spec, protocol, visible, port)
+    if _connection is not None:
+        if runs_in_this_process(specification):
+            _add_tasks(_connection.server_def, cluster_spec)
+        return _connection
+    if not environment.forbids_memory_growth():
+        # If TensorFlow keeps its GPUs, the chief would take the memory that the workers of its host need.
+        environment.set_variable(environment.GPU_GROWTH, "true")
+    with interrupts_afterwards() if runs_in_this_process(specification) else contextlib.nullcontext():
+        if runs_in_this_process(specification) and compat.is_standalone():
+            _connect_as_local_job(cluster_spec, chief)
+            _own_gpus.update(idle_gpus.keep_needed_gpu(specification, computes=True))
+        else:
+            _own_gpus.update(idle_gpus.keep_needed_gpu(specification, runs_in_this_process(specification)))
+            own = [cluster_spec.task_address(chief, 0)]
+            with listeners.starting(server.addresses_of(cluster_spec), own) as port:
+                compat.connect_to_cluster(cluster_spec, protocol, _visible_devices(chief), port)
         if tunnel.current is not None:
             compat.reach_workers_through(tunnel.current.url)
         _connection = Connection(specification, compat.whole_server_def())
     return _connection
+
+
+def _visible_devices(*chief_jobs: str) -> dict[str, list[str]]:
+    # The ps see each other as well, because an apply waits for what all of them have received.
+    # A task sees no GPU of another, which would receive the steps of a worker that has none.
+    ps, worker, *leader = (f"/job:{job}/device:CPU:*" for job in ("ps", "worker", *chief_jobs))
+    return {"worker": [ps, *leader], "ps": [ps, worker, *leader]}
+
+
+def _connect_as_local_job(cluster_spec: tf.train.ClusterSpec, chief: str) -> None:
+    """Connects to the servers of this process. One more server keeps `/job:chief` a valid device."""
+    serve(cluster_spec, chief, 0)
+    own = free_addresses(1)
+    whole = tf.train.ClusterSpec({**cluster_spec.as_dict(), compat.LOCAL_JOB: own})
+    with listeners.starting(server.addresses_of(whole), own):
+        compat.connect_as_local_job(whole, _visible_devices(chief, compat.LOCAL_JOB), max_tasks())
+
+
+def _add_tasks(server_def: Any, cluster_spec: tf.train.ClusterSpec) -> None:
+    """Connects to the tasks that `server_def` lacks, and adds them to it. Existing variables stay valid."""
+    known = tf.train.ClusterSpec(server_def.cluster).as_dict()
+    larger = {job: tasks for job, tasks in cluster_spec.as_dict().items() if len(tasks) > len(known[job])}
+    if larger:
+        with interrupts_afterwards(), ON_FIRST_PS.forgetting():
+            server_def.cluster.CopyFrom(tf.train.ClusterSpec({**known, **larger}).as_cluster_def())
+            compat.update_cluster(server_def, {})

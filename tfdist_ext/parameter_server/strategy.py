@@ -64,7 +64,7 @@ class ParameterServerExtended(compat.ParameterServerExtended):
         self.make_push_job: Callable[..., PushJob] = PushJob
 
     def _set_num_gpus(self) -> None:
-        devices = (tf.DeviceSpec.from_string(gpu.name) for gpu in tf.config.list_logical_devices("GPU"))
+        devices = compat.cluster_devices("GPU")
         self.num_gpu_workers = len({device.task for device in devices if device.job == "worker"})
         # A worker runs one replica, however many GPUs its server has.
         self._num_gpus_per_worker = min(1, self.num_gpu_workers)

@@ -21,15 +21,20 @@ def test_there_is_a_thread_for_each_server(name):
         in_process(2, 1, **{name: 2})
 
 
-@pytest.mark.parametrize("num_workers", [1, 4, 40])
-def test_by_default_a_thread_is_free_while_every_worker_computes_and_sends(num_workers, monkeypatch):
+@pytest.mark.parametrize("sizes", [[1], [4, 64], [100, 2]])
+def test_by_default_a_thread_is_free_while_every_worker_computes_and_sends(sizes, monkeypatch):
     module = importlib.import_module("tfdist_ext.cluster.in_process")
     monkeypatch.setattr(module, "num_cpus", lambda: 2)
-    num_blocking_calls = 2 * num_workers + 1  # The last one applies an update.
-    assert module._shape(num_workers, 1, None, None).num_threads > num_blocking_calls
+    monkeypatch.setattr(module, "_pool", module._Pool())
+    threads = []
+    monkeypatch.setattr(module, "start_server", lambda *arguments: threads.append(arguments[-1]))
+    for num_workers in sizes:
+        in_process(num_workers)
+    num_blocking_calls = 2 * max(sizes) + 1  # The last one applies an update.
+    assert threads[0] > num_blocking_calls and len(threads) == max(sizes) + 1
 
 
-def test_it_trains_is_found_again_and_refuses_another_shape(worker_pool):
+def test_it_trains_is_found_again_and_refuses_to_outgrow_its_threads(worker_pool):
     (seen,) = worker_pool.run(programs.train_in_process, num_workers=1, fresh=True)
     refusal = seen.pop("refusal")
     assert seen == {
@@ -41,5 +46,5 @@ def test_it_trains_is_found_again_and_refuses_another_shape(worker_pool):
         "device": "/job:ps/replica:0/task:0/device:CPU:0",
         "total": 190.0,  # 0 + 1 + ... + 19
     }
-    assert re.search("already has a cluster of 2 workers and 1 ps .*cannot have one of 3 workers", refusal)
+    assert re.search("3 worker.* needs 9 threads, but TensorFlow cannot add to the 3 ", refusal)
     assert "restart the process" in refusal

@@ -165,6 +165,13 @@ def refusals(cluster):
     """Returns what is said about settings that cannot work."""
     placed = models.strategy(cluster)
 
+    def another_cluster():
+        jobs = placed.cluster_resolver.cluster_spec().as_dict()
+        swapped = tf.train.ClusterSpec({**jobs, "ps": jobs["worker"], "worker": jobs["ps"]})
+        tfdist_ext.ParameterServerStrategy(
+            tf.distribute.cluster_resolver.SimpleClusterResolver(swapped, task_type="chief", task_id=0)
+        )
+
     def foreign_optimizer():
         optimizer = keras.optimizers.Adam()
         with placed.scope():
@@ -178,7 +185,7 @@ def refusals(cluster):
         "cached rounds": _text_of_error(lambda: models.strategy(cluster, "synchronous", fetch_every_steps=2)),
         "wire": _text_of_error(lambda: models.strategy(cluster, transfer_dtype="int8")),
         "timeout": _text_of_error(lambda: models.strategy(cluster, worker_timeout_seconds=0)),
-        "another cluster": _text_of_error(lambda: models.strategy([cluster[0] + 1, cluster[1]])),
+        "another cluster": _text_of_error(another_cluster),
         "stale rounds": _text_of_error(lambda: tfdist_ext.Synchronous(-1)),
     }
 

@@ -12,6 +12,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable
+from typing import ClassVar
 
 import tensorflow as tf
 from absl import logging
@@ -55,7 +56,7 @@ class WorkerThreads:
             reconnects to a worker, and the watch only cuts the connections to silent tasks.
     """
 
-    _of_this_process: WorkerThreads | None = None
+    _of_this_process: ClassVar[list[WorkerThreads]] = []
 
     def __init__(self, specification, server_def):
         self.specification = specification
@@ -82,16 +83,18 @@ class WorkerThreads:
 
     @classmethod
     def shared(cls, specification, server_def) -> WorkerThreads:
-        """Returns the threads of this process, which has one cluster; started at first use.
+        """Returns the threads of this process for a cluster; started at first use.
 
         All strategies share them: connecting to a worker again must not be done by two threads at a time.
         """
-        if cls._of_this_process is None:
-            cls._of_this_process = cls(specification, server_def)
-            if not runs_in_this_process(specification):
-                cls._of_this_process.departures.start()
-                cls._of_this_process.servers.name_in_uncaught_errors()
-        return cls._of_this_process
+        for threads in cls._of_this_process:
+            if threads.specification is specification or threads.specification == specification:
+                return threads
+        cls._of_this_process.append(threads := cls(specification, server_def))
+        if not runs_in_this_process(specification):
+            threads.departures.start()
+            threads.servers.name_in_uncaught_errors()
+        return threads
 
     def missing(self) -> tuple[str, ...]:
         """Names the workers that are not there or do not answer: `("worker:1 at 127.0.0.1:2222", ...)`."""
