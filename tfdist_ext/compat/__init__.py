@@ -139,6 +139,7 @@ from tfdist_ext.compat.failures import (
 )
 from tfdist_ext.compat.file_functions import CheckpointSaver, file_operations, summary_operations, wrap_gfile
 from tfdist_ext.compat.functions import call_trace, inlined
+from tfdist_ext.compat.global_seeds import keeping_global_seeds
 from tfdist_ext.compat.graphs import (
     OPERATION_MODULES,
     STATEFUL_RANDOM,
@@ -236,6 +237,7 @@ from tfdist_ext.compat.keras_optimizers import (
     optimizer_key,
     replaced,
     scaled_learning_rate,
+    slot_index,
     slot_lists,
     slots_of,
     strategies_of_optimizer,

@@ -165,3 +165,8 @@ def scaled_learning_rate(optimizer, factor) -> Iterator[None]:
 
     with replaced(optimizer, _get_current_learning_rate=scaled):
         yield
+
+
+def slot_index(optimizer: keras.Optimizer, variable: keras.Variable) -> int:
+    """Returns the position of a variable among those that an optimizer was built for."""
+    return optimizer._get_variable_index(variable)

@@ -40,15 +40,14 @@ def new_driver(
     if isinstance(program, WholeStepProgram) and not isinstance(policy, Synchronous):
         policy = BoundedStaleness(0)
 
-    def make_ledger(version):
-        return MovableLedger(policy, **_ledger_options(strategy, version))
+    def make_ledger(version, **options):
+        return MovableLedger(policy, **_ledger_options(strategy, version), **options)
 
-    return Driver(
+    return strategy.extended.make_driver(
         strategy.worker_threads, program, make_ledger, version, strategy.worker_timeout_seconds,
         strategy.patience_seconds,
         merges=merges, warm_start_steps=strategy.warm_start_steps, active=strategy.active_workers,
         evictor=elastic_setup.evictor(strategy.elastic, strategy.active_workers, policy, strategy.too_few_workers),
-        make_push_job=strategy.extended.make_push_job,
     )  # fmt: skip
 
 

@@ -26,6 +26,7 @@ from tfdist_ext.loop.participant import Participant
 from tfdist_ext.parameter_server.applying import apply_on_servers
 from tfdist_ext.parameter_server.old_log_keys import OldLogKeys
 from tfdist_ext.parameter_server.program import embedding, pulled
+from tfdist_ext.parameter_server.stability import StabilityWarning
 from tfdist_ext.parameter_server.step_functions import PredictFunction, TestFunction, TrainFunction
 from tfdist_ext.parameter_server.worker_reader import WorkerReader
 
@@ -73,7 +74,12 @@ class ParameterServerHooks:
 
     def participants(self, loop: Loop) -> list[Participant]:
         """See `KerasHooks`."""
-        return [_OnServers(self.strategy, loop), OldLogKeys(loop), differences.Reporter(loop.model)]
+        return [
+            _OnServers(self.strategy, loop),
+            OldLogKeys(loop),
+            differences.Reporter(loop.model),
+            StabilityWarning(loop.model, self.strategy),
+        ]
 
     def timers(self, model: keras.Model) -> list[Participant]:
         """See `KerasHooks`."""

@@ -31,7 +31,7 @@ from tfdist_ext.loop import loop as loops
 from tfdist_ext.parameter_server import arguments, chief_input, elastic_setup, evaluator, keras_loop
 from tfdist_ext.parameter_server.connection import check_tasks, connect, protect, require_one_cluster
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
-from tfdist_ext.parameter_server.engine.push_job import PushJob
+from tfdist_ext.parameter_server.engine.driver import Driver
 from tfdist_ext.parameter_server.engine.worker_threads import WorkerThreads
 from tfdist_ext.parameter_server.program.worker_capture import WorkerCapture
 from tfdist_ext.parameter_server.saved_ledger import SavedLedger
@@ -61,7 +61,7 @@ class ParameterServerExtended(compat.ParameterServerExtended):
             self._num_ps, variable_partitioner, FULL_PS_BYTES if full is None else full
         )
         self._applying = _Applying()
-        self.make_push_job: Callable[..., PushJob] = PushJob
+        self.make_driver: Callable[..., Driver] = Driver
 
     def _set_num_gpus(self) -> None:
         devices = compat.cluster_devices("GPU")

@@ -2,71 +2,87 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Mapping, Sequence
+import contextlib
+import itertools
+import math
+import random
+import statistics
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
 import keras
+import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat
-from tfdist_ext.diagnostics.policies.loss_curve import LossCurve, Schedule
 from tfdist_ext.diagnostics.policies.results import PolicyComparison
 from tfdist_ext.diagnostics.policies.run import PolicyRun
-from tfdist_ext.parameter_server.engine.delayed_push_job import DelayedPushJob
+from tfdist_ext.diagnostics.policies.schedule import Schedule
+from tfdist_ext.diagnostics.policies.training import ModelFn, Trainer
 from tfdist_ext.parameter_server.strategy import ParameterServerStrategy
 
 _DEFAULT_VALIDATION_BATCHES = 16
 _Source: TypeAlias = "tf.data.Dataset | Callable[[], tf.data.Dataset]"
+_Rates: TypeAlias = "float | Sequence[float] | None"
 
 
 def compare_policies(
-    model_fn: Callable[[], keras.Model],
+    model_fn: ModelFn | Mapping[str, ModelFn],
     dataset: _Source,
     policies: Sequence[Any] | Mapping[str, Any],
     *,
     validation_data: _Source | None = None,
+    learning_rates: _Rates | Mapping[str, _Rates] = None,
     num_batches: int | None = None,
     num_workers: int = 4,
     step_seconds: float = 0.0,
+    jitter_seconds: float = 0.0,
     straggler_factor: float = 1.0,
     straggler_from: float = 0.0,
+    clock: str | None = None,
     evaluate_every_seconds: float | None = None,
     seeds: Sequence[int] = (1,),
     cluster: tf.distribute.cluster_resolver.ClusterResolver | None = None,
+    verbose: bool | None = None,
 ) -> PolicyComparison:
-    """Trains a model under each update policy, and records its loss against time and steps, with staleness.
+    """Trains a model under each update policy, and records its loss and metrics against time and steps.
 
     Runs on: one process, which starts its own cluster; or, with `cluster`, on every task.
 
-    All policies start from the same weights and apply the same number of batches. The clock starts at the first
-    update, after tracing, and pauses while the chief evaluates a copy of the model. Each worker may finish its current
-    batch during a pause.
-
-    The workers of the default cluster share this machine's cores. To compare times as on separate machines, set
-    `step_seconds` well above the time of a real step.
+    All policies start from the same weights and apply the same number of batches. Times exclude tracing and
+    validation. Existing models, datasets and random seeds are unaffected by the default cluster.
 
     Args:
-        model_fn: Returns a new compiled model. It is called in each strategy's scope, and once per seed outside.
-        dataset: Batches for `fit`, each for one worker. It is repeated as needed. If it uses variables, lookup
-            tables or Python functions, pass a function that creates them and the dataset once the cluster runs.
+        model_fn: Returns a new compiled model for each run. To vary the optimizer, pass a dictionary of such
+            functions by label, whose initial weights depend only on the seed.
+        dataset: Batches for `fit`, each for one worker, or a function that returns them. They are repeated as needed.
+            With a `cluster` of separate tasks, create the dataset's variables and lookup tables in that function.
         policies: Update policies, or a dictionary of them by label. None stands for one device. A dictionary in place
             of a policy holds arguments of `ParameterServerStrategy`.
-        validation_data: Finite batches on which the loss is evaluated, or a function as above. They are kept in
+        validation_data: Finite batches on which the model is evaluated, or a function as above. They are kept in
             memory. Defaults to the first 16 of `dataset`.
+        learning_rates: A rate, a list of rates to try, or a dictionary of either by label. Each policy keeps the rate
+            with the lowest mean final loss over the seeds. The rate is passed to `model_fn` if that has a parameter
+            `learning_rate`, and is otherwise set on the optimizer.
         num_batches: Batches that each policy applies; its last update may add more. Defaults to one epoch.
-        num_workers: Workers of the default cluster. A process can have only one cluster.
-        step_seconds: Simulated computation that is added to each batch.
+        num_workers: Workers of the default cluster.
+        step_seconds: The simulated time of one batch on one worker.
+        jitter_seconds: The mean of an exponentially distributed time that is added to each batch.
         straggler_factor: Multiplies `step_seconds` on the last worker.
         straggler_from: Fraction of `num_batches` after which that worker becomes slow.
+        clock: "simulated" orders the pushes and computes times from the arguments above, whatever the speed of this
+            machine. "wall" measures real time, and adds those times as sleeps. Defaults to "simulated" with
+            `step_seconds`, unless `cluster` is given or a policy is elastic.
         evaluate_every_seconds: Training time between evaluations. By default, there are about 25, evenly spaced in
-            batches.
-        seeds: Each policy runs once per seed, which is passed to `keras.utils.set_random_seed`.
+            batches. The wall clock keeps at most 2 GiB of weights for them.
+        seeds: Each policy and rate runs once per seed, which is passed to `keras.utils.set_random_seed`.
         cluster: The resolver of a running cluster, such as `tf.distribute.cluster_resolver.TFConfigClusterResolver()`.
+        verbose: Whether to show a progress bar. Defaults to True in a notebook or terminal.
 
     Returns:
-        The results. `print` them for a table, or call `plot`.
+        The results. `print` them for a table and a summary, or call `plot`.
 
     Raises:
         TypeError: A dataset is not a `tf.data.Dataset`, or `model_fn` is not a function that returns a model.
@@ -74,59 +90,110 @@ def compare_policies(
 
     Example:
         >>> policies = [tfdist_ext.Synchronous(), tfdist_ext.Asynchronous()]  # doctest: +SKIP
-        >>> compare_policies(make_model, dataset, policies).plot()  # doctest: +SKIP
+        >>> compare_policies(make_model, dataset, policies, step_seconds=0.1).plot()  # doctest: +SKIP
     """
-    if isinstance(model_fn, keras.Model) or not callable(model_fn):
-        raise TypeError(
-            f"Argument `model_fn` must be a function that returns a new compiled model; received {model_fn!r}."
-        )
     if not seeds:
         raise ValueError(f"Argument `seeds` must not be empty; received {seeds!r}.")
     arguments = _strategy_arguments(policies)
+    model_fns = _by_label("model_fn", model_fn, arguments, _checked_function)
+    rates = _by_label("learning_rates", learning_rates, arguments, _checked_rates)
+    clock = _choose_clock(clock, step_seconds > 0 and cluster is None, arguments)
     if cluster is None and any(one is not None for one in arguments.values()):
         cluster = cluster_lib.in_process(num_workers)
-    # Creating every strategy first reports an invalid policy before any training.
-    strategies = {
-        label: None if one is None else ParameterServerStrategy(cluster, **one)
-        for label, one in arguments.items()
-    }
+
+    def create_strategy(label: str) -> ParameterServerStrategy | None:
+        return None if (one := arguments[label]) is None else ParameterServerStrategy(cluster, **one)
+
+    for label in arguments:  # Reports an invalid policy before any training.
+        create_strategy(label)
     dataset = _open("dataset", dataset)
     schedule = Schedule(
         num_batches=_epoch_length(dataset) if num_batches is None else num_batches,
+        clock=clock,
         step_seconds=step_seconds,
+        jitter_seconds=jitter_seconds,
         straggler_factor=straggler_factor,
         straggler_from=straggler_from,
         evaluate_every_seconds=evaluate_every_seconds,
     )
     validation = _validation_batches(dataset, validation_data)
-    runs = []
-    for seed in seeds:
-        keras.utils.set_random_seed(seed)
-        copy = _built(model_fn, dataset)
-        initial_weights = copy.get_weights()
-        for label, strategy in strategies.items():
-            keras.utils.set_random_seed(seed)
-            with (strategy or tf.distribute.get_strategy()).scope():
-                model = _built(model_fn, dataset)
-            if model is copy:
-                raise ValueError(
-                    "Argument `model_fn` returned the same model twice. Create a new one in each call."
-                )
-            model.set_weights(initial_weights)
-            curve = LossCurve(schedule, strategy, copy, validation)
-            if strategy is not None:
-                strategy.extended.make_push_job = functools.partial(DelayedPushJob, curve.delay_seconds)
-            model.fit(
-                dataset.repeat(),
-                steps_per_epoch=schedule.num_batches,
-                callbacks=[curve],
-                shuffle=False,
-                verbose=0,
-            )
-            runs.append(
-                PolicyRun(label, seed, tuple(curve.points), curve.straggler_seconds, curve.statistics)
-            )
-    return PolicyComparison(tuple(runs))
+    trials = [(label, rate) for label in arguments for rate in rates[label]]
+    progress = _progress_bar(len(seeds) * len(trials), verbose)
+    runs: list[PolicyRun] = []
+    with _keeping_seeds():
+        for seed in seeds:
+            for function, group in itertools.groupby(trials, lambda trial: model_fns[trial[0]]):
+                trainer = None
+                for label, rate in group:
+                    trainer = trainer or Trainer(function, rate, seed, dataset, validation)
+                    runs.append(trainer.train(label, rate, create_strategy(label), schedule))
+                    progress.add(1)
+    return _with_best_rates(runs, rates)
+
+
+def _with_best_rates(runs: list[PolicyRun], rates: Mapping[str, list[float | None]]) -> PolicyComparison:
+    def loss(trial: tuple[str, float | None]) -> float:
+        # A median would hide a seed that diverged.
+        return statistics.fmean(run.final_loss for run in runs if (run.label, run.learning_rate) == trial)
+
+    best = dict(min(((label, rate) for rate in tried), key=loss) for label, tried in rates.items())
+    return PolicyComparison(
+        tuple(run for run in runs if run.learning_rate == best[run.label]),
+        tuple(run for run in runs if run.learning_rate != best[run.label]),
+    )
+
+
+@contextlib.contextmanager
+def _keeping_seeds() -> Iterator[None]:
+    with contextlib.ExitStack() as stack, compat.keeping_global_seeds():
+        stack.callback(random.setstate, random.getstate())
+        stack.callback(np.random.set_state, np.random.get_state())
+        yield
+
+
+def _progress_bar(num_runs: int, verbose: bool | None) -> keras.utils.Progbar:
+    if verbose is None:
+        verbose = "ipykernel" in sys.modules or getattr(sys.stdout, "isatty", bool)()
+    bar = keras.utils.Progbar(num_runs, verbose=1 if verbose else 0, unit_name="run")
+    bar.update(0)
+    return bar
+
+
+def _choose_clock(
+    clock: str | None, may_simulate: bool, arguments: Mapping[str, dict[str, Any] | None]
+) -> str:
+    is_elastic = any(one and one.get("elastic") for one in arguments.values())
+    if clock == "simulated" and is_elastic:
+        raise ValueError('Elastic policies time their workers in real time. Pass `clock="wall"`.')
+    return clock or ("simulated" if may_simulate and not is_elastic else "wall")
+
+
+def _by_label(name: str, value: Any, labels: Collection[str], check: Callable[[Any], Any]) -> dict[str, Any]:
+    if not isinstance(value, Mapping):
+        return dict.fromkeys(labels, check(value))
+    if unknown := [label for label in value if label not in labels]:
+        raise ValueError(
+            f"Argument `{name}` has the unknown label {unknown[0]!r}; the labels are {list(labels)}."
+        )
+    return {label: check(value.get(label)) for label in labels}
+
+
+def _checked_function(model_fn: Any) -> ModelFn:
+    if isinstance(model_fn, keras.Model) or not callable(model_fn):
+        raise TypeError(
+            "Argument `model_fn` must be a function that returns a new compiled model, or a dictionary with one for "
+            f"every label; received {model_fn!r}."
+        )
+    return model_fn
+
+
+def _checked_rates(value: Any) -> list[float | None]:
+    if value is None:
+        return [None]
+    rates = np.atleast_1d(value).tolist()
+    if not rates or not all(isinstance(rate, int | float) and 0 < rate < math.inf for rate in rates):
+        raise ValueError(f"Argument `learning_rates` must hold positive numbers; received {value!r}.")
+    return list(dict.fromkeys(map(float, rates)))
 
 
 def _strategy_arguments(policies: Sequence[Any] | Mapping[str, Any]) -> dict[str, dict[str, Any] | None]:
@@ -181,30 +248,3 @@ def _validation_batches(dataset: tf.data.Dataset, source: _Source | None) -> tf.
         raise ValueError("Argument `validation_data` is infinite. Limit it with `take`.")
     # The cache gives every evaluation the same examples.
     return batches.cache()
-
-
-def _built(model_fn: Callable[[], keras.Model], dataset: tf.data.Dataset) -> keras.Model:
-    model = model_fn()
-    if not isinstance(model, keras.Model):
-        raise TypeError(f"Argument `model_fn` must return a Keras model; it returned {model!r}.")
-    if not model.compiled:
-        raise ValueError("Argument `model_fn` returned a model that is not compiled. Call `compile` in it.")
-    if not model.built:
-        features, _, _ = keras.utils.unpack_x_y_sample_weight(dataset.element_spec)
-        try:
-            model(tf.nest.map_structure(_symbolic, features))
-        except Exception as error:
-            raise ValueError(
-                "Argument `model_fn` returned a model without weights, and calling it on the first component of "
-                "`dataset` failed. Build the model in `model_fn`."
-            ) from error
-    return model
-
-
-def _symbolic(spec: tf.TypeSpec) -> keras.KerasTensor:
-    return keras.KerasTensor(
-        (None, *spec.shape[1:]),
-        spec.dtype.name,
-        sparse=isinstance(spec, tf.SparseTensorSpec),
-        ragged=isinstance(spec, tf.RaggedTensorSpec),
-    )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import textwrap
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -29,7 +30,9 @@ def draw(runs: Mapping[str, Sequence[PolicyRun]], target: float | None) -> Figur
         ) from None
     distributed = [seeds[0] for seeds in runs.values() if seeds[0].statistics is not None]
     colors = dict(zip((run.label for run in distributed), itertools.cycle(_COLORS)))
-    heights = [3.8, 1.2 + 0.4 * len(distributed)] if distributed else [3.8]
+    num_lines = [_wrapped(label).count("\n") + 1 for label in runs]
+    heights = [max(3.8, 1 + 0.22 * sum(num_lines))]
+    heights += [1.2 + 0.2 * max(2, *num_lines) * len(distributed)] if distributed else []
     # Through pyplot, so that a notebook sets up its display of figures. Closing it avoids displaying it twice.
     figure = pyplot.figure(figsize=(11, sum(heights) + 0.5), layout="constrained")
     pyplot.close(figure)
@@ -45,7 +48,9 @@ def draw(runs: Mapping[str, Sequence[PolicyRun]], target: float | None) -> Figur
     if target is not None:
         for axes in (by_time, by_steps):
             axes.axhline(target, color="black", linewidth=0.8, linestyle="--", label=f"target {target:.4g}")
-    rows[0].legend(*by_time.get_legend_handles_labels(), loc="outside upper center", ncols=4, frameon=False)
+    _scale_losses(by_time, [run for seeds in runs.values() for run in seeds])
+    handles, labels = by_time.get_legend_handles_labels()
+    rows[0].legend(handles, list(map(_wrapped, labels)), loc="outside right center", frameon=False)
     if distributed:
         staleness, pushes = rows[1].subplots(1, 2, sharey=True)
         _draw_staleness(staleness, distributed, colors)
@@ -53,6 +58,19 @@ def draw(runs: Mapping[str, Sequence[PolicyRun]], target: float | None) -> Figur
     for axes in figure.axes:
         axes.spines[["top", "right"]].set_visible(False)
     return figure
+
+
+def _wrapped(label: str) -> str:
+    return textwrap.fill(str(label), 36)
+
+
+def _scale_losses(axes: Axes, runs: Sequence[PolicyRun]) -> None:
+    """Keeps the ends of the curves apart, even beside a run that diverged."""
+    losses = [point.loss for run in runs for point in run.curve if np.isfinite(point.loss)]
+    if losses and 0 < 10 * min(losses) < max(losses):
+        axes.set_yscale("log")
+        start = min((run.curve[0].loss for run in runs if np.isfinite(run.curve[0].loss)), default=np.inf)
+        axes.set_ylim(min(losses) / 1.2, 1.2 * min(max(losses), 10 * start))
 
 
 def _draw_curve(by_time: Axes, by_steps: Axes, run: PolicyRun, color: str, *, is_first: bool) -> None:
@@ -73,7 +91,7 @@ def _draw_staleness(axes: Axes, runs: Sequence[PolicyRun], colors: Mapping[str, 
         axes.scatter(
             list(run.staleness), [row] * len(counts), areas, colors[run.label], alpha=0.7, linewidths=0
         )
-    axes.set_yticks(range(len(runs)), [run.label for run in runs])
+    axes.set_yticks(range(len(runs)), [_wrapped(run.label) for run in runs])
     axes.set_ylim(len(runs) - 0.4, -0.6)
     axes.locator_params(axis="x", integer=True, min_n_ticks=1)
     axes.grid(True, axis="x", alpha=0.3)

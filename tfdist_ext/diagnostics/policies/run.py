@@ -27,6 +27,12 @@ class PolicyRun:
         curve: A named tuple `(seconds, steps, batches, loss)` for each evaluation.
         straggler_seconds: When the last worker became slow, or None.
         statistics: `ParameterServerStrategy.statistics` at the last update, or None for one device.
+        learning_rate: The rate from `learning_rates`, or None if the model kept its own.
+        num_workers: The number of workers, including backup workers; 1 for one device.
+        metrics: The values of each scalar compiled metric at the points of `curve`.
+        clock: "simulated" or "wall".
+        distortion: Why the times do not represent the cluster, for example because the host was busy; or None.
+        instability: The warning about the measured staleness and the optimizer, or None.
     """
 
     label: str
@@ -34,6 +40,17 @@ class PolicyRun:
     curve: tuple[Point, ...]
     straggler_seconds: float | None
     statistics: dict[str, Any] | None
+    learning_rate: float | None = None
+    num_workers: int = 1
+    metrics: dict[str, tuple[float, ...]] = dataclasses.field(default_factory=dict, hash=False)
+    clock: str = "wall"
+    distortion: str | None = None
+    instability: str | None = None
+
+    @property
+    def final_loss(self) -> float:
+        """The loss after the last update; infinity if it is not finite."""
+        return self.curve[-1].loss if np.isfinite(self.curve[-1].loss) else np.inf
 
     @property
     def staleness(self) -> dict[int, int]:

@@ -50,7 +50,6 @@ class Driver(Dispatcher):
         warm_start_steps: Number of initial updates that a single worker computes.
         active: The selection of an elastic job, or None to use all workers.
         evictor: Evicts slow workers from that selection, or None.
-        make_push_job: Creates the job that computes a push.
     """
 
     def __init__(
@@ -65,10 +64,8 @@ class Driver(Dispatcher):
         warm_start_steps: int = 0,
         active: ActiveWorkers | None = None,
         evictor: Evictor | None = None,
-        make_push_job: Callable[..., PushJob] = PushJob,
     ):
         super().__init__(threads, timeout_seconds, patience_seconds, active)
-        self._make_push_job = make_push_job
         self._program = program
         self.ledger: ResumableLedger = make_ledger(version)
         self._merges = merges
@@ -299,14 +296,16 @@ class Driver(Dispatcher):
         self._threads.let_go(self)
 
     def _wait_for_step(self) -> Apply | None:
-        def is_done() -> bool:
-            self._check()
-            if self._ready is None:
-                self._ready = self.ledger.next_apply()
-            return self._ready is not None or self.ledger.epoch_finished
-
-        self._wait_until(is_done, "No step could be applied", self.ledger.waiting_for, self.ledger.version)
+        self._wait_until(
+            self._has_step_or_ended, "No step could be applied", self.ledger.waiting_for, self.ledger.version
+        )
         return self._ready
+
+    def _has_step_or_ended(self) -> bool:
+        self._check()
+        if self._ready is None:
+            self._ready = self.ledger.next_apply()
+        return self._ready is not None or self.ledger.epoch_finished
 
     def _check(self) -> None:
         if isinstance(self._error, errors.ParameterServerLostError):
@@ -411,9 +410,11 @@ class Driver(Dispatcher):
         for dispatch in started:
             if dispatch.worker in self._leaving:
                 continue
-            job = self._make_push_job(self, dispatch, self._data, self._program, self._epoch, self._arguments)
-            self._threads.submit(dispatch.worker, job)
+            self._submit(dispatch, self._data, self._program, self._epoch, self._arguments)
         self._announce_drops()
+
+    def _submit(self, dispatch: Dispatch, *arguments: Any) -> None:
+        self._threads.submit(dispatch.worker, PushJob(self, dispatch, *arguments))
 
     def _lose(self, index: int) -> None:
         for computed in self._pushes.values():

@@ -7,7 +7,7 @@ from typing import Any
 from tfdist_ext import compat
 from tfdist_ext.cluster.in_process import is_short_of_threads
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
-from tfdist_ext.parameter_server.engine.push_job import PushJob
+from tfdist_ext.parameter_server.engine.driver import Driver
 from tfdist_ext.parameter_server.executions import remote_scheduler
 from tfdist_ext.parameter_server.executions.channels import Channel
 from tfdist_ext.parameter_server.executions.server_loop import ServerLoop
@@ -58,7 +58,7 @@ def why_job_needs_chief(strategy: Any, data: WorkerIterator) -> str | None:
         return "`fetch_every_steps` or `push_every_steps` is above 1"
     if strategy.delay_compensation is not None:
         return "`delay_compensation` is set"
-    if strategy.extended.make_push_job is not PushJob:
+    if strategy.extended.make_driver is not Driver:
         return "the chief simulates delays"
     if data.dataset.fed_by_chief is not None:
         return f"the chief reads the dataset ({data.dataset.fed_by_chief})"

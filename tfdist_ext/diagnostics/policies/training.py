@@ -1,0 +1,176 @@
+"""Creates and trains the models of a comparison."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import functools
+import gc
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.cluster.in_process import runs_in_this_process
+from tfdist_ext.diagnostics.policies.loss_curve import LossCurve
+from tfdist_ext.diagnostics.policies.run import Point, PolicyRun
+from tfdist_ext.diagnostics.policies.schedule import RunClock, Schedule
+from tfdist_ext.keras_seams import differences
+from tfdist_ext.parameter_server import stability
+from tfdist_ext.parameter_server.engine.paced_drivers import SimulatedDriver, SleepingDriver
+from tfdist_ext.parameter_server.strategy import ParameterServerStrategy
+
+ModelFn = Callable[..., keras.Model]
+
+
+class Trainer:
+    """Trains models from the initial weights of one seed, and evaluates them in a copy on the chief."""
+
+    def __init__(
+        self,
+        model_fn: ModelFn,
+        rate: float | None,
+        seed: int,
+        dataset: tf.data.Dataset,
+        validation: tf.data.Dataset,
+    ):
+        self._model_fn, self._seed, self._dataset, self._validation = model_fn, seed, dataset, validation
+        self._takes_rate = "learning_rate" in inspect.signature(model_fn).parameters
+        self._copy = self._create(None, rate)
+        self._initial_weights = self._copy.get_weights()
+        _check_separate(self._copy, self._create(None, rate))
+
+    def train(
+        self,
+        label: str,
+        rate: float | None,
+        strategy: ParameterServerStrategy | None,
+        schedule: Schedule,
+    ) -> PolicyRun:
+        """Returns the run of a new model."""
+        model = self._create(strategy, rate)
+        if rate is not None and not self._takes_rate:
+            _set_rate(model.optimizer, rate)
+        model.set_weights(self._initial_weights)
+        differences.record_of(model).is_silent = True
+        clock = RunClock(schedule, self._seed, None if strategy is None else strategy.max_workers)
+        curve = LossCurve(clock, strategy, self._evaluate)
+        is_simulated, num_steps = schedule.clock == "simulated", schedule.num_batches
+        if strategy is not None or is_simulated:
+            model.steps_per_execution = 1
+        if strategy is not None:
+            strategy.extended.make_driver = functools.partial(
+                SimulatedDriver if is_simulated else SleepingDriver, clock
+            )
+            # The callback ends the run. The last steps of an epoch would wait for the straggler.
+            num_steps = 2 * num_steps + clock.num_workers
+        if not is_simulated:
+            gc.collect()  # Freeing the graphs of earlier runs takes seconds, in which it would block a worker's thread.
+        model.fit(
+            self._dataset.repeat(), steps_per_epoch=num_steps, callbacks=[curve], shuffle=False, verbose=0
+        )
+        if clock.num_applied < schedule.num_batches:
+            raise ValueError(
+                f"Argument `dataset` ended after {clock.num_applied} batches under {label!r}. It must be repeatable."
+            )
+        points = curve.snapshots
+        return PolicyRun(
+            label,
+            self._seed,
+            tuple(
+                Point(clock.training_seconds(p.reading, p.batches), p.steps, p.batches, p.logs["loss"])
+                for p in points
+            ),
+            clock.training_seconds(*clock.slow_since) if clock.slow_since else None,
+            curve.statistics,
+            learning_rate=rate,
+            num_workers=clock.num_workers,
+            metrics={name: tuple(p.logs[name] for p in points) for name in points[0].logs if name != "loss"},
+            clock=schedule.clock,
+            distortion=_distortion(clock, curve, strategy),
+            instability=None if strategy is None else stability.risk_of(model, strategy),
+        )
+
+    def _create(self, strategy: ParameterServerStrategy | None, rate: float | None) -> keras.Model:
+        keras.utils.set_random_seed(self._seed)
+        with (strategy or tf.distribute.get_strategy()).scope():
+            model = self._model_fn(
+                **({"learning_rate": rate} if rate is not None and self._takes_rate else {})
+            )
+            _build(model, self._dataset)
+        return model
+
+    def _evaluate(self, weights: list[np.ndarray]) -> dict[str, float]:
+        def evaluate() -> dict[str, Any]:
+            self._copy.set_weights(weights)
+            return self._copy.evaluate(self._validation, verbose=0, return_dict=True)
+
+        # A new thread is outside the strategy's scope, as the copy is.
+        with concurrent.futures.ThreadPoolExecutor(1) as thread:
+            logs = thread.submit(evaluate).result()
+        if "loss" not in logs:
+            raise ValueError(f'The model\'s `test_step` must return a "loss"; it returned {sorted(logs)}.')
+        return {name: float(value) for name, value in logs.items() if np.ndim(value) == 0}
+
+
+def _distortion(clock: RunClock, curve: LossCurve, strategy: ParameterServerStrategy | None) -> str | None:
+    if (
+        curve.statistics is not None
+        and curve.statistics["total"]["lost"]
+        and clock.schedule.clock == "simulated"
+    ):
+        return "A worker failed or exceeded `worker_timeout_seconds` during the simulation. Run it again."
+    shares_host = strategy is not None and runs_in_this_process(strategy.specification)
+    return clock.distortion(curve.snapshot_seconds, shares_host)
+
+
+def _set_rate(optimizer: keras.Optimizer, rate: float) -> None:
+    optimizers = compat.innermost_optimizers(optimizer)
+    if len(optimizers) > 1 or not isinstance(optimizers[0].learning_rate, keras.Variable):
+        raise ValueError(
+            "Argument `learning_rates` cannot replace a schedule or the rates of several optimizers. Give `model_fn` "
+            "a parameter `learning_rate`, and create them from it."
+        )
+    optimizers[0].learning_rate = rate
+
+
+def _check_separate(first: keras.Model, second: keras.Model) -> None:
+    """Raises if training one of two new models would change something that exists outside of it."""
+    if first is second:
+        raise ValueError("Argument `model_fn` returned the same model twice. Create a new one in each call.")
+    known = set(map(id, [*first.trainable_variables, *first.optimizer.variables]))
+    for variable in (*second.trainable_variables, *second.optimizer.variables):
+        if id(variable) in known:
+            raise ValueError(
+                f"The models of `model_fn` share the variable `{variable.path}`, which every run would overwrite. "
+                "Create trainable layers and the optimizer in `model_fn`, for example with `keras.models.clone_model` "
+                "and `set_weights`."
+            )
+
+
+def _build(model: keras.Model, dataset: tf.data.Dataset) -> None:
+    if not isinstance(model, keras.Model):
+        raise TypeError(f"Argument `model_fn` must return a Keras model; it returned {model!r}.")
+    if not model.compiled:
+        raise ValueError("Argument `model_fn` returned a model that is not compiled. Call `compile` in it.")
+    if not model.built:
+        features, _, _ = keras.utils.unpack_x_y_sample_weight(dataset.element_spec)
+        try:
+            model(tf.nest.map_structure(_symbolic, features))
+        except Exception as error:
+            raise ValueError(
+                "Argument `model_fn` returned a model without weights, and calling it on the first component of "
+                "`dataset` failed. Build the model in `model_fn`."
+            ) from error
+
+
+def _symbolic(spec: tf.TypeSpec) -> keras.KerasTensor:
+    return keras.KerasTensor(
+        (None, *spec.shape[1:]),
+        spec.dtype.name,
+        sparse=isinstance(spec, tf.SparseTensorSpec),
+        ragged=isinstance(spec, tf.RaggedTensorSpec),
+    )
