@@ -83,6 +83,9 @@ def connect_as_local_job(
             tasks[index].device_filters.extend(visible)
     local_job.start_local_server(server_def)
     server_def.ClearField("cluster_device_filters")
+    server_def.default_session_config.experimental.disable_thread_spinning = (
+        True  # The tasks share their cores.
+    )
     # Tasks that join through an update receive the functions that were traced earlier.
     update_cluster(server_def, {})
     _let_threads_run_while_functions_are_sent()
