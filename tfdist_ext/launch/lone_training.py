@@ -34,16 +34,26 @@ def install() -> None:
     is_restart = environment.variable(environment.RESTART_COUNT) not in (None, "0")
     if is_restart or environment.tf_config() is None or "tfdist_ext.scripts.task" in sys.modules:
         return
+    watch_leader()
+
+
+def watch_leader(explanation: str | None = None) -> None:
+    """Warns if this task leads several and trains without a strategy.
+
+    Args:
+        explanation: The cause and the remedy, if the program is not a script. The warning then waits for the exit.
+    """
     with contextlib.suppress(ValueError):  # The script may have replaced TF_CONFIG.
         cluster = resolve()
         if cluster.is_chief and cluster.world_size > 1:
-            watch = _Watch()
+            watch = _Watch(explanation)
             after_import.call("tensorflow", watch.observe_strategies)
             after_import.call("keras", watch.observe_fits)
 
 
 class _Watch:
-    def __init__(self) -> None:
+    def __init__(self, explanation: str | None = None) -> None:
+        self._explanation = explanation
         self._has_strategy = self._has_trained = False
         self._process = os.getpid()
 
@@ -67,7 +77,7 @@ class _Watch:
             if not self._has_trained:
                 self._has_trained = True
                 # A script may train a baseline alone before it creates its strategy.
-                if _mentions_strategies():
+                if self._explanation or _mentions_strategies():
                     process_exit.register(process_exit.Stage.STOP_WORK, self._report)
                 else:
                     self._report()
@@ -78,10 +88,11 @@ class _Watch:
     def _report(self) -> None:
         if not self._has_strategy and os.getpid() == self._process and process_exit.uncaught_error() is None:
             script = shlex.join(sys.argv) if sys.argv and sys.argv[0].endswith(".py") else "SCRIPT"
-            sys.stderr.write(
-                "[tfdist-ext] each worker trains a separate model, because the script creates no multi-worker "
-                f"strategy. To distribute a script without a strategy, use: tfdist-ext train {script}\n"
+            explanation = self._explanation or (
+                "the script creates no multi-worker strategy. To distribute a script without a strategy, use: "
+                f"tfdist-ext train {script}"
             )
+            sys.stderr.write(f"[tfdist-ext] each worker trains a separate model, because {explanation}\n")
 
 
 def _mentions_strategies() -> bool:

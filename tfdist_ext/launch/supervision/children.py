@@ -64,10 +64,10 @@ class RunningTask(Protocol):
 class Guard:
     """The process that kills the tasks if the launcher is killed; see guard.py."""
 
-    def __init__(self):
+    def __init__(self, scratch_dir: os.PathLike[str] | None = None):
         # Isolated and without site: it starts in some 15 ms and can import nothing of the user's.
         self._process = subprocess.Popen(
-            [sys.executable, "-I", "-S", guard_lib.__file__],
+            [sys.executable, "-I", "-S", guard_lib.__file__, *([scratch_dir] if scratch_dir else [])],
             stdin=subprocess.PIPE,
             start_new_session=True,
             text=True,

@@ -10,6 +10,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
+from typing import BinaryIO
 
 from tfdist_ext.cluster import elastic_launch
 from tfdist_ext.launch.supervision.children import Attachment
@@ -32,17 +33,21 @@ class Console:
 
     Args:
         hidden: Lines of standard error that begin like this are not shown.
+        streams: Replacements for standard output and standard error.
 
     Attributes:
         printers: They take the lines of standard output and standard error.
         leader: The task whose output passes through unchanged, or None.
     """
 
-    def __init__(self, hidden: re.Pattern[str] | None = None):
+    def __init__(
+        self, hidden: re.Pattern[str] | None = None, streams: tuple[BinaryIO, BinaryIO] | None = None
+    ):
+        stdout, stderr = streams or (sys.stdout.buffer, sys.stderr.buffer)
         self.printers: tuple[Printer, Printer] = (_Forward(self._add_output), _Forward(self._add_errors))
         self.leader: str | None = None
-        self._stdout = PrefixedPrinter(sys.stdout.buffer, on_loss=self.say)
-        self._stderr = PrefixedPrinter(sys.stderr.buffer, hidden=hidden)
+        self._stdout = PrefixedPrinter(stdout, on_loss=self.say)
+        self._stderr = PrefixedPrinter(stderr, hidden=hidden)
         self._messages = Messages()
         self._lock = threading.RLock()
 
@@ -145,10 +150,11 @@ class OneProcessConsole(Console):
 
     Args:
         can_change_leader: Whether another task can take over; see `elastic_launch.LEADER_MARK`.
+        streams: See `Console`.
     """
 
-    def __init__(self, can_change_leader: bool):
-        super().__init__()
+    def __init__(self, can_change_leader: bool, streams: tuple[BinaryIO, BinaryIO] | None = None):
+        super().__init__(streams=streams)
         self._messages = Messages(as_one_process=True)
         self._can_change_leader = can_change_leader
         self._assemblers: dict[str, LineAssembler] = collections.defaultdict(

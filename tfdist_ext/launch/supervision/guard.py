@@ -5,7 +5,7 @@ standard input and writes `+PID` for each task it starts and `-PID` for each tha
 ends, also by SIGKILL, the pipe closes, and the guard kills the process group of every task that is left: the
 task and all its children. (The kernel's own parent-death signal reaches no grandchildren, and setting it
 needs code between fork and exec, which is not safe beside threads.) What it cannot reach is a process that
-moved to a group of its own.
+moved to a group of its own. If tasks were left, it also deletes the directory that its optional argument names.
 """
 
 import os
@@ -26,6 +26,10 @@ def main() -> None:
             os.killpg(group, signal.SIGKILL)
         except OSError:
             continue
+    if groups and sys.argv[1:]:
+        import shutil
+
+        shutil.rmtree(sys.argv[1], ignore_errors=True)
 
 
 if __name__ == "__main__":

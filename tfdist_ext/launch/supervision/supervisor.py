@@ -77,6 +77,8 @@ class Supervisor:
         cpus_of: Returns the CPUs to which a task on this machine is pinned, or None.
         as_one_process: Whether the job reads like one process. The leader, which is the chief or else the first worker,
             gets standard input, and its output passes through. The others add only messages that it lacks.
+        console: Shows the output, in place of the console that `hidden` and `as_one_process` select.
+        scratch_dir: A directory to delete if this process is killed while tasks run.
     """
 
     _can_change_leader = False
@@ -93,6 +95,8 @@ class Supervisor:
         hidden: re.Pattern[str] | None = None,
         cpus_of: Callable[[Task], Collection[int] | None] = lambda task: None,
         as_one_process: bool = False,
+        console: Console | None = None,
+        scratch_dir: pathlib.Path | None = None,
     ):
         self._command = command
         self._plan = plan
@@ -106,7 +110,14 @@ class Supervisor:
         self._children: dict[Task, RunningTask] = {}
         self._has_lost_logs = False
         self._exits = ExitOrder()
-        self._console = OneProcessConsole(self._can_change_leader) if as_one_process else Console(hidden)
+        self._scratch_dir = scratch_dir
+        self._console = console or (
+            OneProcessConsole(self._can_change_leader) if as_one_process else Console(hidden)
+        )
+
+    def interrupt(self, signum: int) -> None:
+        """Stops the job as if this process had received a signal. Thread-safe."""
+        self._events.put(_Interrupted(signum))
 
     def run(self) -> int:
         """Starts the tasks and stays until none runs and none is to be started again.
@@ -127,7 +138,7 @@ class Supervisor:
             if signal.getsignal(signum) is not signal.SIG_IGN
             and threading.current_thread() is threading.main_thread()
         }
-        self._guard = Guard()
+        self._guard = Guard(self._scratch_dir)
         try:
             while True:
                 finish = self._run_attempt()
@@ -212,7 +223,7 @@ class Supervisor:
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         del frame
-        self._events.put(_Interrupted(signum))
+        self.interrupt(signum)
 
     def _start(self, task: Task) -> None:
         environment = self._environments[task]
