@@ -352,6 +352,27 @@ py_library(
     ],
 )
 
+# The part of launch/ that `tfdist_ext.notebook_launcher` needs. The rest imports the top of the package.
+py_library(
+    name = "local_launch",
+    srcs = glob([
+        "tfdist_ext/launch/__init__.py",
+        "tfdist_ext/launch/local_job.py",
+        "tfdist_ext/launch/lone_training.py",
+        "tfdist_ext/launch/notebook/*.py",
+        "tfdist_ext/launch/plan.py",
+        "tfdist_ext/launch/supervision/*.py",
+        "tfdist_ext/launch/tuning/__init__.py",
+        "tfdist_ext/launch/tuning/host.py",
+        "tfdist_ext/launch/tuning/settings.py",
+    ]),
+    deps = [
+        ":base",
+        ":cluster",
+        ":compat",
+    ],
+)
+
 # The names at the top of the package, loaded when they are first used.
 py_library(
     name = "tfdist_ext",
@@ -373,6 +394,7 @@ py_library(
         ":elastic",
         ":experimental",
         ":layers",
+        ":local_launch",
         ":memory",
         ":optimizers",
         ":placement",
@@ -388,7 +410,17 @@ py_library(
 
 py_library(
     name = "launch",
-    srcs = glob(["tfdist_ext/launch/**/*.py"]),
+    srcs = glob(["tfdist_ext/launch/**/*.py"], exclude = [
+        "tfdist_ext/launch/__init__.py",
+        "tfdist_ext/launch/local_job.py",
+        "tfdist_ext/launch/lone_training.py",
+        "tfdist_ext/launch/notebook/*.py",
+        "tfdist_ext/launch/plan.py",
+        "tfdist_ext/launch/supervision/*.py",
+        "tfdist_ext/launch/tuning/__init__.py",
+        "tfdist_ext/launch/tuning/host.py",
+        "tfdist_ext/launch/tuning/settings.py",
+    ]),
     visibility = ["//visibility:public"],
     deps = [
         ":base",
@@ -399,6 +431,7 @@ py_library(
         ":data",
         ":diagnostics",
         ":keras_seams",
+        ":local_launch",
         ":run_records",
         ":scripts",
         ":tfdist_ext",

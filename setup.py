@@ -75,6 +75,7 @@ setuptools.setup(
     python_requires=">=3.11",
     install_requires=[
         "absl-py>=1.4",
+        "cloudpickle>=3.0",
         "cryptography>=47.0",
         "keras>=3.15,<3.17",
         "numpy>=1.26",

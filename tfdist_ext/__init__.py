@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from tfdist_ext.errors import TPUUnavailableError as TPUUnavailableError
     from tfdist_ext.errors import UnsupportedReleaseError as UnsupportedReleaseError
     from tfdist_ext.errors import WorkersLostError as WorkersLostError
+    from tfdist_ext.launch.notebook.launcher import notebook_launcher as notebook_launcher
     from tfdist_ext.memory.estimate import MemoryEstimate as MemoryEstimate
     from tfdist_ext.memory.estimate import estimate_memory as estimate_memory
     from tfdist_ext.sharding.worker_layout import Layout as Layout
@@ -105,6 +106,7 @@ _HOMES = {
     "Layout": "sharding.worker_layout",
     "PipelineModel": "synchronous.pipeline.model",
     "TopK": "collectives",
+    "notebook_launcher": "launch.notebook.launcher",
 }
 __all__ = sorted(_HOMES)
 # Listed here so that `dir` and `hasattr` do not import TensorFlow.

@@ -128,11 +128,13 @@ class TaskFailedError(TfdistError, RuntimeError):
 
     Attributes:
         exit_code: Exit code of the first task to fail, or 128 + the signal number if a signal ended it.
+        task: That task, for instance `"worker:1"`. Only `notebook_launcher` sets it.
     """
 
-    def __init__(self, message: str, *, exit_code: int = 1):
+    def __init__(self, message: str, *, exit_code: int = 1, task: str = ""):
         super().__init__(message)
         self.exit_code = exit_code
+        self.task = task
 
 
 class CheckpointError(TfdistError, RuntimeError):

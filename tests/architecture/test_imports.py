@@ -17,23 +17,24 @@ def targets_of(rule):
 
 
 def read_build():
-    """Reads each py_library of the package: name to (patterns of its files, deps)."""
+    """Reads each py_library of the package: name to (its files, deps)."""
     libraries = {}
     for arguments in targets_of("py_library"):
         if "testonly" in arguments:
             continue
         sources = arguments["srcs"]
         patterns = ast.literal_eval(sources.args[0] if isinstance(sources, ast.Call) else sources)
+        files = {path for pattern in patterns for path in ROOT.glob(pattern)}
+        for keyword in sources.keywords if isinstance(sources, ast.Call) else ():
+            if keyword.arg == "exclude":
+                files -= {path for pattern in ast.literal_eval(keyword.value) for path in ROOT.glob(pattern)}
         deps = ast.literal_eval(arguments["deps"]) if "deps" in arguments else []
-        libraries[ast.literal_eval(arguments["name"])] = (patterns, {dep.removeprefix(":") for dep in deps})
+        libraries[ast.literal_eval(arguments["name"])] = (files, {dep.removeprefix(":") for dep in deps})
     return libraries
 
 
 LIBRARIES = read_build()
-FILES = {
-    name: {path for pattern in patterns for path in ROOT.glob(pattern)}
-    for name, (patterns, _) in LIBRARIES.items()
-}
+FILES = {name: files for name, (files, _) in LIBRARIES.items()}
 
 
 @functools.cache
@@ -78,7 +79,7 @@ def test_every_module_is_in_exactly_one_library():
 
 def test_every_folder_has_a_library_of_its_name():
     folders = {path.parent.name for path in PACKAGE.glob("*/*.py")}
-    assert folders == set(LIBRARIES) - {"base", "tfdist_ext"}
+    assert folders == set(LIBRARIES) - {"base", "local_launch", "tfdist_ext"}
 
 
 def test_every_folder_of_unit_tests_has_a_test_target():

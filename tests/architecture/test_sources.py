@@ -168,7 +168,17 @@ def test_nothing_deserializes_code(violations):
             if isinstance(node, ast.keyword) and node.arg == "allow_pickle" and node.value.value is not False:
                 yield node.arg, node.lineno
 
-    assert violations(rule) == []
+    # `notebook_launcher` exchanges a call and its result with its own child processes, through a private directory.
+    allowed = re.compile(r"launch/notebook/transfer\.py:\d+: (pickle(\.Unpickler)?|cloudpickle(\.Pickler)?)")
+    assert [line for line in violations(rule) if not allowed.fullmatch(line)] == []
+
+
+def test_only_the_notebook_launcher_imports_the_module_that_unpickles(violations):
+    def rule(tree):
+        return [found for found in imports_and_names(tree) if "launch.notebook.transfer" in found[0]]
+
+    assert violations(rule, exempt="launch/notebook/") == []
+    assert violations(rule)
 
 
 def test_the_environment_is_read_in_one_file(violations):

@@ -1,0 +1,118 @@
+"""Decides how TensorFlow and Keras objects and settings are copied between a notebook and its tasks."""
+
+from __future__ import annotations
+
+import functools
+import gc
+import types
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tfdist_ext.compat import process_copies
+
+_VARIABLES = (tf.Variable, keras.Variable)
+_OWNERS_OF_VARIABLES = (keras.Layer, keras.Optimizer, keras.Metric)
+
+
+def settings() -> Iterator[Callable[[], object]]:
+    """Yields functions that give another process the global Keras state of this thread."""
+    config = keras.config
+    yield functools.partial(config.set_floatx, config.floatx())
+    yield functools.partial(config.set_epsilon, config.epsilon())
+    yield functools.partial(config.set_image_data_format, config.image_data_format())
+    # A policy that equals `floatx` stays unset, so that the function can still change `floatx`.
+    if (policy := process_copies.dtype_policy()) is not None and policy.name != config.floatx():
+        yield functools.partial(config.set_dtype_policy, policy)
+    if not config.is_traceback_filtering_enabled():
+        yield config.disable_traceback_filtering
+    if (seed := process_copies.random_seed()) is not None:
+        yield functools.partial(keras.utils.set_random_seed, seed)
+    for name, value in keras.saving.get_custom_objects().items():
+        # Modules register their objects when a task imports them.
+        if getattr(value, "__module__", None) == "__main__":
+            yield functools.partial(_register, name, value)
+
+
+def problem_with_input(value: object, has_ps: bool) -> str | None:
+    """Returns why an object must not be sent to the tasks and what to do instead, or None."""
+    if isinstance(value, tf.distribute.Strategy):
+        return "a strategy belongs to one process. Create it inside the function."
+    if isinstance(value, tf.data.Dataset | tf.data.Iterator | tf.distribute.DistributedDataset):
+        return "a dataset belongs to one process. Create it inside the function, from NumPy arrays or files."
+    if has_ps and isinstance(value, tf.Tensor):
+        return (
+            "`ParameterServerStrategy` invalidates tensors that exist before it. Use a NumPy array instead."
+        )
+    if isinstance(value, (keras.Model, keras.random.SeedGenerator, *_VARIABLES)) or (
+        isinstance(value, _OWNERS_OF_VARIABLES) and value.variables
+    ):
+        return (
+            f"a copy of the `{type(value).__name__}` would be outside the strategy's scope, and would not be "
+            "distributed. Create or load it inside the function, under `strategy.scope()`. To keep its weights, pass "
+            "them as NumPy arrays, such as `model.get_weights()`."
+        )
+    return None
+
+
+def reduce_function(value: object) -> Any:
+    """Returns the pickle reduction of a `tf.function` without its graphs, or None for other objects."""
+    if isinstance(value, tf.types.experimental.PolymorphicFunction):
+        return process_copies.reduce_untraced(value)
+    return None
+
+
+def reduce_result(value: Any) -> Any:
+    """Returns the pickle reduction that detaches an object from its strategy, or None if it needs none.
+
+    Raises:
+        TypeError: The object is a strategy or a dataset.
+    """
+    if isinstance(value, tf.distribute.Strategy | tf.data.Dataset):
+        raise TypeError("strategies and datasets belong to one process")
+    if isinstance(value, _VARIABLES):
+        return np.asarray, (value.numpy(),)
+    if type(value) is keras.callbacks.History:
+        return (
+            type(value),
+            (),
+            {name: one for name, one in vars(value).items() if not isinstance(one, keras.Model)},
+        )
+    if isinstance(value, _OWNERS_OF_VARIABLES):
+        return _load, (_custom_objects(value), *value.__reduce__())
+    return None
+
+
+def _custom_objects(owner: object) -> dict[str, Any]:
+    """Returns the classes and functions that the configuration of a Keras object names, registered or not."""
+    config = repr(keras.saving.serialize_keras_object(owner))
+    found: dict[str, Any] = {}
+    pending, seen = [owner], {id(owner)}
+    for value in pending:
+        definition = value if isinstance(value, types.FunctionType) else type(value)
+        is_configurable = any("get_config" in vars(base) for base in type(value).__mro__)
+        if (is_configurable or definition is value) and not str(definition.__module__).startswith("keras."):
+            name = keras.saving.get_registered_name(definition)
+            if repr(name) in config:
+                found.setdefault(name, definition)
+        if is_configurable or isinstance(value, dict | list | tuple):
+            parts = {id(part): part for part in gc.get_referents(value) if id(part) not in seen}
+            pending += parts.values()
+            seen.update(parts)
+    return found
+
+
+def _register(name: str, value: object) -> None:
+    package, separator, own_name = name.partition(">")
+    if separator:
+        keras.saving.register_keras_serializable(package, own_name)(value)
+    else:
+        keras.saving.get_custom_objects()[name] = value
+
+
+def _load(custom_objects: dict[str, Any], load: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
+    with keras.saving.custom_object_scope(custom_objects):
+        return load(*arguments)

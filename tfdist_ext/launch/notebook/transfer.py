@@ -1,0 +1,228 @@
+"""Pickles a call for the tasks of `notebook_launcher`, and its result for the caller.
+
+This is the only module that unpickles. It reads two files, both in a private directory that the caller has created.
+
+The *definitions* of a call are the classes and functions in it. A result refers to them by index, because cloudpickle
+would otherwise replace the methods of the notebook's classes with copies that no longer see the notebook's globals.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dis
+import importlib
+import inspect
+import linecache
+import os
+import pathlib
+import pickle  # noqa: TID251
+import sys
+import types
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, BinaryIO
+
+import cloudpickle  # type: ignore[import-untyped]
+
+from tfdist_ext.errors import TaskFailedError, TfdistError
+
+_CALL, _RESULT = "call.pickle", "result.pickle"
+_RETURN_DATA = "Return plain data instead, such as `history.history` or `model.get_weights()`."
+
+
+def write_call(
+    directory: pathlib.Path, function: Callable[..., Any], args: Sequence[Any], has_ps: bool
+) -> list[Any]:
+    """Writes a call with the source of its cells and Keras' settings, and returns its definitions.
+
+    Raises:
+        TypeError: The call includes an object that cannot be sent.
+    """
+    keras_objects = _keras_objects()
+    settings = (
+        [one for one in keras_objects.settings() if not _error_of(one, _CallPickler, has_ps)]
+        if keras_objects
+        else []
+    )
+    with (directory / _CALL).open("wb") as file:
+        pickler = _CallPickler(file, has_ps)
+        try:
+            pickler.dump((function, args, settings))
+        except (OSError, MemoryError):
+            raise
+        except Exception as error:
+            raise TypeError(_explain(error, args, pickler.definitions, has_ps)) from None
+        definitions = list(pickler.definitions)
+        pickler.dump((definitions, pickler.sources))
+    return definitions
+
+
+def read_call(directory: pathlib.Path) -> tuple[Callable[..., Any], Sequence[Any], list[Any]]:
+    """Installs the caller's sources and settings, and returns the function, the arguments and the definitions."""
+    with (directory / _CALL).open("rb") as file:
+        unpickler = pickle.Unpickler(file)
+        function, args, settings = unpickler.load()
+        definitions, sources = unpickler.load()
+    for name, lines in sources.items():
+        # An entry without a modification time is never invalidated.
+        linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
+    for apply in settings:
+        apply()
+    return function, args, definitions
+
+
+def write_result(directory: pathlib.Path | None, result: object, definitions: list[Any]) -> None:
+    """Writes the leader's result. Other tasks pass no directory; they only take part in reading sharded variables.
+
+    Raises:
+        TypeError: The leader's result cannot be pickled.
+    """
+    with open(directory / _RESULT if directory else os.devnull, "wb") as file:
+        try:
+            _ResultPickler(file, definitions).dump(result)
+        except (OSError, MemoryError, TfdistError):
+            raise
+        except Exception as error:
+            if directory:
+                raise TypeError(
+                    f"The function's result, of type `{type(result).__name__}`, cannot be sent to the caller: "
+                    f"{str(error).rstrip('.')}. {_RETURN_DATA}"
+                ) from None
+
+
+def read_result(directory: pathlib.Path, definitions: list[Any]) -> Any:
+    """Returns the leader's result, or None if it exited without one.
+
+    Raises:
+        TaskFailedError: The result cannot be rebuilt in this process.
+    """
+
+    class Unpickler(pickle.Unpickler):
+        def persistent_load(self, index: int) -> Any:
+            return definitions[index]
+
+    if not (directory / _RESULT).exists():
+        return None
+    with (directory / _RESULT).open("rb") as file:
+        try:
+            return Unpickler(file).load()
+        except Exception as error:
+            raise TaskFailedError(
+                f"The function finished, but its result cannot be loaded; see the error above. {_RETURN_DATA}"
+            ) from error
+
+
+def _keras_objects() -> types.ModuleType | None:
+    """Returns the rules for TensorFlow and Keras objects, unless this process cannot have any."""
+    if "tensorflow" not in sys.modules:
+        return None
+    from tfdist_ext.launch.notebook import keras_objects
+
+    return keras_objects
+
+
+def _code_in_file(
+    file: str, create: Callable[..., types.CodeType], arguments: tuple[Any, ...]
+) -> types.CodeType:
+    """Rebuilds a code object with its file name, which recent versions of cloudpickle drop."""
+    return create(*arguments).replace(co_filename=file)
+
+
+class _UnsendableError(Exception):
+    """An object that must be created in the tasks. The message includes the remedy."""
+
+
+class _Pickler(cloudpickle.Pickler):
+    def __init__(self, file: BinaryIO):
+        super().__init__(file)
+        self._rules = _keras_objects()
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, types.CodeType):
+            return _code_in_file, (value.co_filename, *self.dispatch_table[types.CodeType](value))
+        # cloudpickle does not recognize lazy modules, such as that of `from tensorflow import keras`.
+        if isinstance(value, types.ModuleType) and type(value) is not types.ModuleType:
+            return importlib.import_module, (value.__name__,)
+        return (self._rules and self._rules.reduce_function(value)) or super().reducer_override(value)
+
+
+class _CallPickler(_Pickler):
+    def __init__(self, file: BinaryIO, has_ps: bool):
+        super().__init__(file)
+        self._has_ps = has_ps
+        self.definitions: list[Any] = []
+        self.sources: dict[str, list[str]] = {}
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, types.CodeType):
+            self.sources[value.co_filename] = linecache.getlines(value.co_filename)
+        elif isinstance(value, type | types.FunctionType):
+            self.definitions.append(value)
+        elif self._rules and (problem := self._rules.problem_with_input(value, self._has_ps)):
+            raise _UnsendableError(problem)
+        return super().reducer_override(value)
+
+
+class _DataPickler(_CallPickler):
+    """Skips definitions, so that an error is attributed to the variable that holds the object."""
+
+    def persistent_id(self, value: Any) -> int | None:
+        return 0 if isinstance(value, type | types.FunctionType) else None
+
+
+class _ResultPickler(_Pickler):
+    def __init__(self, file: BinaryIO, definitions: list[Any]):
+        super().__init__(file)
+        self._indices = {id(one): index for index, one in enumerate(definitions)}
+
+    def persistent_id(self, value: Any) -> int | None:
+        return self._indices.get(id(value))
+
+    def reducer_override(self, value: Any) -> Any:
+        reduced = self._rules and self._rules.reduce_result(value)
+        return reduced or super().reducer_override(value)
+
+
+def _error_of(value: object, pickler: type[_CallPickler], has_ps: bool) -> Exception | None:
+    with open(os.devnull, "wb") as nowhere:
+        try:
+            pickler(nowhere, has_ps).dump(value)
+        except Exception as error:
+            return error
+    return None
+
+
+def _explain(error: Exception, args: Sequence[Any], definitions: list[Any], has_ps: bool) -> str:
+    subject = "the function"
+    for name, value in _inputs(args, definitions):
+        if own := _error_of(value, _DataPickler, has_ps):
+            subject, error = name, own
+            break
+    remedy = "" if isinstance(error, _UnsendableError) else " Create it inside the function."
+    return f"Cannot send {subject} to the tasks: {str(error).rstrip('.')}.{remedy}"
+
+
+def _inputs(args: Sequence[Any], definitions: list[Any]) -> Iterator[tuple[str, object]]:
+    """Yields the arguments and the variables that copied definitions use, each with a description."""
+    yield from ((f"`args[{index}]`", value) for index, value in enumerate(args))
+    for one in definitions:
+        if one.__module__ != "__main__" and "<" not in one.__qualname__:
+            continue  # The tasks import it.
+        if isinstance(one, type):
+            used = {name: value for name, value in vars(one).items() if not name.startswith("_")}
+        else:
+            used = {name: one.__globals__.get(name) for name in _global_names(one.__code__)}
+            used |= {
+                name: parameter.default
+                for name, parameter in inspect.signature(one, follow_wrapped=False).parameters.items()
+            }
+            for name, cell in zip(one.__code__.co_freevars, one.__closure__ or (), strict=True):
+                with contextlib.suppress(ValueError):  # The variable is not assigned yet.
+                    used[name] = cell.cell_contents
+        yield from ((f"`{name}`, which `{one.__name__}` uses,", value) for name, value in used.items())
+
+
+def _global_names(code: types.CodeType) -> Iterator[str]:
+    yield from (one.argval for one in dis.get_instructions(code) if one.opname.endswith("_GLOBAL"))
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from _global_names(constant)
