@@ -11,7 +11,7 @@ import tensorflow as tf
 
 import tfdist_ext
 from tfdist_ext import checkpoint, notebook_launcher
-from tfdist_ext.launch.notebook import cell_job
+from tfdist_ext.launch.notebook import cell_job, transfer
 
 CELL = """\
 import numpy as np, tensorflow as tf, tfdist_ext
@@ -169,3 +169,12 @@ def test_an_interrupted_fit_saves(num_workers, num_ps, tmp_path, monkeypatch):
     finally:
         signal.signal(signal.SIGINT, previous)
     assert create(tf.distribute.get_strategy())[1].steps()[-1] >= 42
+
+
+def test_returning_a_model_without_get_config_warns(tmp_path):
+    class Scaled(keras.Model):
+        def __init__(self, scale=1.0, **kwargs):
+            super().__init__(**kwargs)
+
+    with pytest.warns(UserWarning, match=r"default values of \['scale'\]"):
+        transfer.write_result(tmp_path, Scaled(2.0), [Scaled])

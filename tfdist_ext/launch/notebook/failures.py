@@ -20,6 +20,7 @@ from tfdist_ext.launch.supervision.messages import Error
 _FRAME = re.compile(
     r'^(?P<indent> +)File "(?P<path>.*)", line (?P<line>\d+)(?P<rest>.*\n)(?P<source>\1 .*\n)?', re.MULTILINE
 )
+_EMPTY_TRACEBACK = re.compile(r"\ATraceback .*\n(?! )")
 _LAUNCHER_FRAME = re.compile(
     rf'^  File "(?:<string>", line 1, in <module>|{re.escape(os.path.dirname(__file__))}/.*)\n(?:    .*\n)*',
     re.MULTILINE,
@@ -74,4 +75,5 @@ def _for_cell(text: str) -> str:
             source = f"{found['indent']}  {line}\n"
         return f"{found['indent']}{place}, line {found['line']}{found['rest']}{source}"
 
-    return _FRAME.sub(frame, _LAUNCHER_FRAME.sub("", text)).rstrip()
+    text = _EMPTY_TRACEBACK.sub("", _LAUNCHER_FRAME.sub("", text))
+    return _FRAME.sub(frame, text).rstrip()

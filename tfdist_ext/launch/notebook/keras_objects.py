@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import gc
 import types
+import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -82,8 +83,20 @@ def reduce_result(value: Any) -> Any:
             {name: one for name, one in vars(value).items() if not isinstance(one, keras.Model)},
         )
     if isinstance(value, _OWNERS_OF_VARIABLES):
+        _warn_of_default_arguments(value)
         return _load, (_custom_objects(value), *value.__reduce__())
     return None
+
+
+def _warn_of_default_arguments(model: Any) -> None:
+    """Warns if Keras' automatic configuration is used for a model, where it ignores the constructor's arguments."""
+    if isinstance(model, keras.Model) and type(model).get_config is keras.Model.get_config:
+        if names := sorted(model.get_config().keys() - {"name", "trainable", "dtype"}):
+            warnings.warn(
+                f"`{type(model).__name__}` does not define `get_config`, so the returned model may be rebuilt with the "
+                f"default values of {names}. Define `get_config`, or return `model.get_weights()`.",
+                stacklevel=1,
+            )
 
 
 def _custom_objects(owner: object) -> dict[str, Any]:
