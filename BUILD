@@ -231,6 +231,7 @@ py_library(
         ":elastic",
         ":keras_seams",
         ":loop",
+        ":optimizers",
         ":placement",
         ":run_records",
         ":sharding",

@@ -50,7 +50,7 @@ LAUNCHER = [sys.executable, "-m", "tfdist_ext.launch.command", *"run --chief --w
 
 def test_datasets_that_are_older_than_the_cluster():
     program = """
-import keras, pytest, tensorflow as tf, tfdist_ext
+import keras, tensorflow as tf, tfdist_ext
 
 def make_model():
     model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
@@ -69,9 +69,8 @@ with tfdist_ext.ParameterServerStrategy(tfdist_ext.cluster.in_process(4)).scope(
 model.fit(plain, shuffle=False, verbose=0)
 assert int(model.optimizer.iterations) == 4
 policies = [tfdist_ext.Asynchronous()]
-with pytest.raises(ValueError, match="before the cluster started.*Pass a function"):
-    tfdist_ext.diagnostics.compare_policies(make_model, stale, policies)
-assert tfdist_ext.diagnostics.compare_policies(make_model, with_table, policies).runs[0].curve[-1].batches == 4
+for data in (stale, with_table):
+    assert tfdist_ext.diagnostics.compare_policies(make_model, data, policies).runs[0].curve[-1].batches == 4
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr[-3000:]

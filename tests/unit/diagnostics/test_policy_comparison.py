@@ -3,6 +3,7 @@
 import dataclasses
 import gc
 import json
+import random
 import types
 
 import keras
@@ -14,6 +15,7 @@ import tfdist_ext
 from tfdist_ext.diagnostics import PolicyComparison, PolicyRun, compare_policies
 from tfdist_ext.diagnostics.policies import loss_curve
 from tfdist_ext.diagnostics.policies.run import Point
+from tfdist_ext.diagnostics.policies.schedule import RunClock, Schedule
 
 STATISTICS = {
     "workers": {0: {"applied": 20}, 9: {"applied": 3}, 10: {"applied": 1}},
@@ -38,8 +40,8 @@ def cells(table):
 
 def test_the_table_has_the_median_and_range_of_the_seeds():
     assert cells(COMPARISON.table(0.5)) == [
-        ["a", "0.5", "1.5", "20", "0.4600 (0.4000 to 0.5200)", "0.01 (0 to 0.02)", "2 / 4 / 5", "3"],
-        ["one", "0.5", "1.5", "20", "0.4500", "0", "0 / 0 / 0", "0"],
+        ["a", "0.5", "0.5", "1.5", "20", "0.4600 (0.4000 to 0.5200)", "0.01 (0 to 0.02)", "2 / 4 / 5", "3"],
+        ["one", "0.5", "0.5", "1.5", "20", "0.4500", "0", "0 / 0 / 0", "0"],
     ]
     assert [row[1] for row in cells(COMPARISON.table(0.42))] == ["not always", "not reached"]
     assert json.loads(json.dumps(dataclasses.asdict(COMPARISON)))["runs"][0]["curve"][1] == [0.5, 10, 12, 0.5]
@@ -62,6 +64,22 @@ def make_model():
     model = keras.Sequential([keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
     model.compile(keras.optimizers.SGD(0.5), "mse")
     return model
+
+
+def make_scheduled(learning_rate):
+    model = make_model()
+    constant = keras.optimizers.schedules.ExponentialDecay(learning_rate, 1, 1.0)
+    model.compile(keras.optimizers.SGD(constant), "mse", metrics=["mae"])
+    return model
+
+
+def around(layer):
+    def make():
+        model = keras.Sequential([layer])
+        model.compile("sgd", "mse")
+        return model
+
+    return make
 
 
 def make_model_without_call():
@@ -117,9 +135,141 @@ def test_garbage_of_earlier_runs_is_freed_before_the_clock_starts(monkeypatch):
         (lambda: {"policies": [None, None]}, ValueError, "same name"),
         (lambda: {"straggler_factor": 10}, ValueError, "multiplies `step_seconds`"),
         (lambda: {"straggler_from": 50}, ValueError, "`straggler_from` must be .* received 50"),
+        (lambda: {"clock": "simulated"}, ValueError, "positive on the simulated clock"),
+        (lambda: {"learning_rates": {"one": 0.1}}, ValueError, "unknown label 'one'.*One device"),
+        (lambda: {"learning_rates": [0.1, -1]}, ValueError, "positive numbers"),
+        (lambda: {"model_fn": {}}, TypeError, "one for every label"),
+        (
+            lambda: {"model_fn": lambda: make_scheduled(0.1), "learning_rates": 0.2},
+            ValueError,
+            "replace a schedule",
+        ),
+        (lambda: {"model_fn": around(keras.layers.Dense(1))}, ValueError, "share the variable `.*kernel`"),
         (lambda: {"seeds": []}, ValueError, "`seeds`"),
     ],
 )
 def test_an_invalid_argument_is_named_before_training(change, error, message):
     with pytest.raises(error, match=message):
         compare_policies(**{"model_fn": make_model, "dataset": DATASET(), "policies": [None], **change()})
+
+
+def test_each_policy_keeps_its_best_rate_and_the_seeds_of_the_process_stay(capsys):
+    def draws():
+        return (
+            random.random(),
+            np.random.rand(),
+            float(tf.random.uniform([])),
+            float(keras.random.uniform([])),
+        )
+
+    keras.utils.set_random_seed(7)
+    expected = draws(), draws()
+    keras.utils.set_random_seed(7)
+    first = draws()
+    comparison = compare_policies(
+        {"set": make_model, "passed": make_scheduled},
+        DATASET,
+        {"set": None, "passed": None},
+        learning_rates={"set": [0.01, 0.7, 1e30], "passed": 0.7},
+        verbose=True,
+    )
+    after = draws()
+    assert (first, after) == expected
+    tuned, passed = comparison.runs
+    assert (tuned.learning_rate, passed.learning_rate) == (0.7, 0.7)
+    assert [one.learning_rate for one in comparison.discarded_runs] == [0.01, 1e30]
+    assert tuned.final_loss == pytest.approx(passed.final_loss)
+    assert passed.metrics["mae"][-1] == pytest.approx(
+        (passed.final_loss / np.mean(X**2)) ** 0.5 * X.mean(), rel=1e-5
+    )
+    assert "final mae" in comparison.table() and "4/4" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("limit", [1 << 20, 12], ids=["all snapshots", "three snapshots"])
+def test_the_wall_clock_evaluates_after_the_run(monkeypatch, limit):
+    slept, evaluated = [], []
+    monkeypatch.setattr(
+        loss_curve, "time", types.SimpleNamespace(perf_counter=lambda: sum(slept), sleep=slept.append)
+    )
+    monkeypatch.setattr(loss_curve, "_MAX_SNAPSHOT_BYTES", limit)
+
+    def evaluate(*args, **kwargs):
+        evaluated.append(sum(slept))
+        slept.append(100)
+        return {"loss": 1.0}
+
+    monkeypatch.setattr(keras.Sequential, "evaluate", evaluate)
+    (found,) = compare_policies(
+        make_model, DATASET(), [None], num_batches=8, step_seconds=2, clock="wall"
+    ).runs
+    assert evaluated[0] == found.curve[-1].seconds == 16 and len(found.curve) == min(8, limit // 4)
+    assert all(point.seconds == 2 * point.batches for point in found.curve)
+
+
+@pytest.mark.parametrize(
+    ("step", "compute", "apply", "copies", "note"),
+    [
+        (1.0, 0.05, 0.01, 0.1, None),
+        (1.0, 0.3, 0.01, 0.1, "too busy for `step_seconds=1`"),
+        (1.0, 0.05, 0.1, 0.1, "too busy"),
+        (1.0, 0.05, 0.01, 5.0, "Copying weights"),
+        (0.0, 0.05, 0.01, 0.1, "shared one process"),
+    ],
+)
+def test_distorted_wall_times_are_explained(step, compute, apply, copies, note):
+    clock = RunClock(Schedule(num_batches=40, clock="wall", step_seconds=step), 1, 4)
+    for reading in (50, *range(60, 69)):  # The second update is traced too.
+        clock.applied(4, reading)
+    clock.compute_seconds, clock.apply_seconds = [9, compute, compute], [9, apply, apply]
+    assert [clock.training_seconds(*point) for point in ((50, 4), (60, 8), (68, 40))] == [1, 2, 10]
+    found = clock.distortion(copies, shares_host=True)
+    assert note in found if note else found is None
+
+
+def seeded(label, losses, seconds=1.0, **fields):
+    def curve(loss):
+        return Point(0.9 * seconds, 1, 1, 9.0), Point(seconds, 2, 2, loss)
+
+    return tuple(
+        PolicyRun(label, seed, curve(loss), None, None, **fields) for seed, loss in enumerate(losses)
+    )
+
+
+@pytest.mark.parametrize(
+    ("other", "sentence"),
+    [
+        (seeded("b", [3.1, 4, 5]), "Lowest final loss: a."),
+        (seeded("b", [2.9, 4, 5]), "Lowest final loss: undecided between a and b."),
+        (seeded("b", [0.1, 0.2, np.nan]), "Lowest final loss: undecided"),
+        (seeded("b", [4, 5]), "No policy is ranked"),
+        (
+            seeded("b", [1, 2, 3], 0.5, num_workers=4),
+            "time to target: b.\n- Fewest worker-seconds to target: a.",
+        ),
+        (seeded("b", [1, 2, 3], 0.95), "time to target: undecided"),
+        (seeded("b", [7, 7, 7], 0.5), "time to target: undecided"),
+        (
+            seeded("b", [1, 2, 3], 0.5, distortion="Busy."),
+            "Times are not ranked, because they are distorted.\n- b: Busy.",
+        ),
+        (seeded("b", [1, 2, 3]), "Learning rates were not tuned"),
+    ],
+)
+def test_no_winner_is_named_within_the_spread(other, sentence):
+    comparison = PolicyComparison(seeded("a", [1, 2, 3]) + other)
+    assert sentence in comparison.summary(6) and sentence in comparison.table(6)._repr_markdown_()
+
+
+def test_a_best_rate_at_the_end_of_the_list_is_pointed_out():
+    best, lower, higher = (seeded("a", [1], learning_rate=rate) for rate in (0.2, 0.1, 0.4))
+    assert "a: The best learning rate is the highest one tried." in repr(PolicyComparison(best, lower))
+    assert PolicyComparison(best, lower + higher).summary() == ""
+
+
+def test_long_labels_fit_into_the_figure():
+    figure = PolicyComparison(tuple(run(str(tfdist_ext.BoundedStaleness(s)), 0.4) for s in range(9))).plot(
+        0.5
+    )
+    figure.draw_without_rendering()
+    for legend in figure.findobj(lambda artist: type(artist).__name__ == "Legend"):
+        assert all(figure.bbox.contains(*corner) for corner in legend.get_window_extent().corners())
