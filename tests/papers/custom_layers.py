@@ -176,7 +176,10 @@ class ResidualClassifier(keras.Model):
 
 def nested_function(inputs):
     """A residual block with dropout in a nested `tf.function`, batch normalization and `tf.nn.l2_loss` decay."""
-    return compiled(ResidualClassifier(), from_logits()), (inputs.features(), inputs.labels())
+    model = ResidualClassifier()
+    # If `fit` builds it on one device, Keras keeps a stateless trace of the function, which repeats one mask.
+    model(keras.Input((FEATURES,)))
+    return compiled(model, from_logits()), (inputs.features(), inputs.labels())
 
 
 class Prototypes(layers.Layer):
