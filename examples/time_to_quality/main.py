@@ -20,7 +20,7 @@ def main():
     parser = argparse.ArgumentParser("python -m examples.time_to_quality.main", description=__doc__)
     parser.add_argument("--workers", type=int, default=4, help="workers; the last one is slow")
     parser.add_argument("--slow-worker", default="10x", metavar="FACTORx", help="how many times slower it is")
-    parser.add_argument("--delay-ms", type=float, default=50.0, help="minimum step time of every worker")
+    parser.add_argument("--delay-ms", type=float, default=50.0, help="simulated time of a batch")
     parser.add_argument(
         "--pushes", "--sets", type=int, default=936, help="batches of 64 examples that each policy applies"
     )
@@ -69,7 +69,7 @@ def main():
     print(
         f"Target log-loss {target:.4f}; a perfect model has {clicks.Clicks().best_log_loss(NUM_TEST_ROWS):.4f}."
     )
-    print(comparison.table(target))
+    print(comparison.table(target), comparison.summary(target), sep="\n\n")
     if flags.plot is not None:
         comparison.plot(target).savefig(flags.plot, dpi=80)
 

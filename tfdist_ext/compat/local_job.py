@@ -96,6 +96,11 @@ def local_devices(kind: str | None = None) -> list[tf.config.LogicalDevice]:
     return [one for one in tf.config.list_logical_devices(kind) if one.name.partition("/device:")[0] == own]
 
 
+def all_local_devices() -> list[str]:
+    """Returns the names of this task's logical GPUs, or of its logical CPUs if it has none."""
+    return [device.name for device in local_devices("GPU") or local_devices("CPU")]
+
+
 def cluster_devices(kind: str) -> list[tf.DeviceSpec]:
     """Returns the devices of one type on all connected tasks, whether they are listed or not."""
     eager_context.ensure_initialized()

@@ -34,8 +34,6 @@ from tensorflow.python.eager import context as eager_context
 from tensorflow.python.framework import composite_tensor, indexed_slices, ops
 from tensorflow.python.ops import control_flow_v2_func_graphs
 
-from tfdist_ext.compat.local_job import local_devices
-
 CollectiveAllReduceExtended = collective_all_reduce_strategy.CollectiveAllReduceExtended
 MirroredExtended = mirrored_strategy.MirroredExtended
 CommunicationOptions = collective_util.Options
@@ -75,12 +73,6 @@ PerReplica = values.PerReplica
 SyncOnReadVariable = values.SyncOnReadVariable
 MirroredSaveable = values._MirroredSaveable
 CompositeTensor = composite_tensor.CompositeTensor
-
-
-def all_local_devices() -> list[str]:
-    """Returns the names of all logical GPUs of this process, or of its logical CPUs where there is none."""
-    devices = local_devices("GPU") or local_devices("CPU")
-    return [device.name for device in devices]
 
 
 def global_seed() -> int | None:

@@ -95,7 +95,7 @@ class SimulatedDriver(Driver):
         turn = (worker.index - dispatch.base_version) % len(self._threads.workers)
         with self._changed:
             due, job = self._due.pop(dispatch.push_id)
-            deliver = functools.partial(self._start, worker.index, job, arrive)
+            deliver: Callable[[], None] = functools.partial(self._start, worker.index, job, arrive)
             heapq.heappush(self._withheld, (due, turn, dispatch.push_id, deliver))
 
     def _has_step_or_ended(self) -> bool:
