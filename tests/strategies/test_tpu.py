@@ -54,7 +54,7 @@ class Crash(keras.callbacks.Callback):
     def on_train_batch_end(self, batch, logs=None):
         self._left -= 1
         if not self._left:
-            raise KeyboardInterrupt
+            raise InterruptedError
 
 
 def train(strategy, directory, crash_after=None):
@@ -66,7 +66,7 @@ def train(strategy, directory, crash_after=None):
     if crash_after is None:
         model.fit(state.dataset, epochs=3, callbacks=callbacks, shuffle=False, verbose=0)
     else:
-        with pytest.raises(KeyboardInterrupt):
+        with pytest.raises(InterruptedError):
             model.fit(
                 state.dataset,
                 epochs=3,

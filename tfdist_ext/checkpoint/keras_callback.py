@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import dataclasses
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -16,20 +17,24 @@ import keras
 from absl import logging
 
 from tfdist_ext import compat, errors
-from tfdist_ext.checkpoint import edits
+from tfdist_ext.checkpoint import edits, unfinished
 from tfdist_ext.checkpoint.fit_start import Start
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.format.failed_runs import why_failed
 from tfdist_ext.checkpoint.policies.keep_policies import metrics_of
+from tfdist_ext.checkpoint.resuming import FitStart
 from tfdist_ext.checkpoint.state import epoch_reading, fit_input, fit_numbers, log_files
 from tfdist_ext.checkpoint.state.callback_states import CallbackStates
 from tfdist_ext.checkpoint.state.epoch_reading import EpochReading
 from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinishedFit
+from tfdist_ext.checkpoint.state.input_rewind import InputRewind
 from tfdist_ext.checkpoint.state.model_settings import Settings
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.tensors import object_graph, weight_digests
+from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.loop import epochs
 from tfdist_ext.loop.callbacks import ParticipatingCallback
+from tfdist_ext.loop.interrupts import Interrupts
 from tfdist_ext.loop.participant import Logs, Participant, Stage
 
 _MANY_FITS = 10
@@ -39,7 +44,8 @@ class CheckpointCallback(ParticipatingCallback):
     """Restores at the beginning of `fit`, and saves between steps and at the ends of epochs.
 
     Create it with `TrainingCheckpointManager.keras_callback()`. It can be used in several `fit` calls; after a
-    restart, the completed calls are skipped.
+    restart, the completed calls are skipped. In a job of one process, a `KeyboardInterrupt` saves first, and the same
+    call then continues from there.
 
     Args:
         manager: The `TrainingCheckpointManager` that restores and saves.
@@ -82,10 +88,13 @@ class CheckpointedFit(Participant):
     Attributes:
         state: The state that is saved.
         states_class: Saves the other callbacks.
+        resumes_in_process: Whether an interrupt saves, and a call that raised is resumed when it is repeated.
     """
 
     stage = Stage.CHECKPOINTS
     states_class: type[CallbackStates] = CallbackStates
+    resumes_in_process = True
+    _interrupts: Interrupts
     _start: Start
     _reading: EpochReading
     _states: CallbackStates
@@ -100,6 +109,10 @@ class CheckpointedFit(Participant):
         self._num_passes_before = 0
         self._last_logs: Logs = None
         self._save_at_end: Callable[[], None] | None = None
+        self._resumes = self.resumes_in_process and not self._manager.leadership.is_elastic
+        self._unfinished: unfinished.UnfinishedFit | None = None
+        self._rewind: InputRewind | None = None
+        self._keeps_settings = False
 
     def exit_if_requested(self, *, may_save: bool) -> None:
         """Exits if SIGTERM has arrived; saves first if `may_save`, which requires being between two steps."""
@@ -115,6 +128,14 @@ class CheckpointedFit(Participant):
     @contextlib.contextmanager
     def beginning(self) -> Iterator[None]:
         """Restores the checkpoint of this call, and then goes to its step as if no `on_train_begin` had run."""
+        # Ctrl-C also ends the other processes of a job, without which the current step may never end.
+        is_alone = len(self._manager.participants.task_names) == 1 and not _has_remote_servers(self.state)
+        self._interrupts = Interrupts(self._list, self._note_failure, defers=self._resumes and is_alone)
+        with self._interrupts.watching(), self._beginning():
+            yield
+
+    @contextlib.contextmanager
+    def _beginning(self) -> Iterator[None]:
         manager, state, callbacks = self._manager, self.state, list(self._list.callbacks)
         _require_state_of(self._model, state)
         position = state.follow_fit()
@@ -131,13 +152,18 @@ class CheckpointedFit(Participant):
             "initial_epoch": compat.initial_epoch_argument(self._model),
             "epochs": self._params["epochs"],
         }
-        if fit_numbers.begin(state, manager.directory.path, manager.participants, **numbers):
+        if fit_numbers.begin(
+            state, manager.directory.path, manager.participants, resumes=self._resumes, **numbers
+        ):
             manager.resumer.begin_phase()
         pending, state.settings = edits.Edits(state, manager.participants), self.settings()
-        start = manager.resumer.begin_fit(self._params["epochs"], is_edited=pending.is_edited)
+        earlier = unfinished.of_model(self._model).get(manager.directory.path)
+        start = self._restore(pending, earlier, numbers["initial_epoch"])
         self._states = state.callbacks = self.states_class(
             callbacks, [self._callback], state.callback_baselines
         )
+        if earlier is not None and earlier.number == state.fit:
+            self._states.resume(earlier.callbacks)
         self._start = Start(
             state,
             manager.participants,
@@ -146,6 +172,8 @@ class CheckpointedFit(Participant):
             self._callback._continue_stopped,
             pending,
         )
+        if self._resumes:
+            self._rewind_input()
         self._start.before_callbacks(callbacks, dataset)
         yield
         self._states.begun(list(state.variable_objects().values()))
@@ -154,13 +182,71 @@ class CheckpointedFit(Participant):
         self.explain_start(self._start)
         self._start.release(self._reading)
 
+    def _restore(
+        self, pending: edits.Edits, earlier: unfinished.UnfinishedFit | None, first_epoch: int
+    ) -> FitStart:
+        """Restores the checkpoint of this call, and keeps the edits made since an earlier attempt raised."""
+        state, resumer = self.state, self._manager.resumer
+        resumption = None
+        if earlier and earlier.number == state.fit and state.calls.may_resume and not resumer.has_restored:
+            resumption = unfinished.Resumption(state, earlier)
+        start = resumer.begin_fit(self._params["epochs"], is_edited=pending.is_edited)
+        if earlier and resumption and start.restored is not None:
+            pending.is_edited = resumption.finish(start.restored)
+            if earlier.optimizer() is self._model.optimizer:
+                state.settings, self._keeps_settings = earlier.settings, True
+            return dataclasses.replace(start, is_explicit=True)
+        if earlier and start.restored is None and not start.is_skipped:
+            logging.warning(
+                "The previous `fit` did not finish and is not resumed, because %s. This call starts at epoch %d with "
+                "the weights that are already trained. To start over, create the model again and use a new directory.",
+                "it has no checkpoint" if resumption else "the model was compiled again, or the data or epochs differ",
+                first_epoch + 1,
+            )  # fmt: skip
+        return start
+
+    def _rewind_input(self) -> None:
+        state, fit = self.state, compat.RunningFit.current()
+        assert state.position is not None
+        validation_data = fit.validation_data if fit and state.fit_input else None
+        self._rewind = InputRewind(state.position, validation_data, (self._manager.directory.path, state.fit))
+        if self._start.restored is not None:
+            self._rewind.rewind()
+            self._num_passes_before = state.position.num_opened
+        if not self._start.is_complete:
+            self._rewind.mark()
+
+    def _note_failure(self) -> None:
+        compat.set_first_epoch(self._model, 0)
+        self._manager.ending.held = None
+        if self._unfinished is not None:
+            self._start.end_epoch()
+            # Reading from a server that has ended could block.
+            self._unfinished.note_failure(self.state, reads_variables=not _has_remote_servers(self.state))
+
+    def _stop_if_interrupted(self, *, is_saved: bool, logs: Logs = None) -> None:
+        """Saves and raises a deferred interrupt. Requires that every callback has processed the last step."""
+        if not self._interrupts.is_pending:
+            return
+        try:
+            if not is_saved:
+                self._manager.save(self.state.step, logs)
+            self._manager.end_fit()
+        except errors.CheckpointError as error:
+            logging.error("The interrupted `fit` could not be saved: %s", error)
+            raise KeyboardInterrupt from error
+        if self._unfinished is not None:
+            self._unfinished.saved_step = self.state.step
+        logging.warning("Stopped at step %d. Run the same `fit` again to continue.", self.state.step)
+        raise KeyboardInterrupt
+
     def settings(self) -> Settings:
         """Returns the settings with which the call starts."""
         return self.state.current_settings()
 
     def explain_start(self, start: Start) -> None:
         """Logs what the user must know about the start of the call."""
-        if start.restored is not None and self.state.settings is not None:
+        if start.restored is not None and self.state.settings is not None and not self._keeps_settings:
             self._manager.resumer.report_changes(self.state.settings, start.restored)
         start.explain()
 
@@ -175,6 +261,9 @@ class CheckpointedFit(Participant):
 
     def step_begins(self, step: int) -> None:
         """See `FitInput.step_begins`."""
+        if self._resumes and self._unfinished is None:
+            self._unfinished = unfinished.UnfinishedFit(self.state)
+            unfinished.of_model(self._model)[self._manager.directory.path] = self._unfinished
         if self.state.fit_input is not None:
             self.state.fit_input.step_begins()
 
@@ -208,12 +297,16 @@ class CheckpointedFit(Participant):
         if self._is_last_step(state.batch):
             state.step += num_steps
         else:
-            self._manager.save_if_due(state.step + num_steps)
+            self._stop_if_interrupted(is_saved=self._manager.save_if_due(state.step + num_steps))
 
     @contextlib.contextmanager
     def ending_epoch(self, epoch: int, logs: Logs) -> Iterator[None]:
         """Saves if that is due, after the last epoch, and after every epoch for `BestN`; never after a failure."""
-        yield
+        with self._interrupts.watching():
+            yield
+            self._end_epoch(epoch, logs)
+
+    def _end_epoch(self, epoch: int, logs: Logs) -> None:
         manager, state = self._manager, self.state
         self._start.end_epoch()
         self._require_tracked_input()
@@ -231,8 +324,9 @@ class CheckpointedFit(Participant):
             self._warn_of_missing_metrics(logs or {})
             if not manager.save_if_due(state.step, logs):  # It also acts on SIGTERM.
                 manager.save(state.step, logs)
+            self._stop_if_interrupted(is_saved=True)
         else:
-            manager.save_if_due(state.step, logs)
+            self._stop_if_interrupted(is_saved=manager.save_if_due(state.step, logs), logs=logs)
         manager.interrupted()
 
     def _finish(self, logs: Logs) -> None:
@@ -289,7 +383,24 @@ class CheckpointedFit(Participant):
 
     @contextlib.contextmanager
     def ending(self, logs: Logs) -> Iterator[Logs]:
-        """Saves what `on_train_end` changes, waits for the last save, and exits if SIGTERM has arrived."""
+        """Saves what `on_train_end` changes, waits for the last save, and acts on SIGTERM or an interrupt."""
+        manager = self._manager
+        with self._interrupts.watching():
+            with self._ending(logs) as final_logs:
+                yield final_logs
+            digests = weight_digests.of_model(self._model)
+            edits.settle(self._model, edits.TRAINED, digests)
+            manager.end_fit()
+            self._stop_if_interrupted(is_saved=True)
+        self._interrupts.close()
+        self._stop_if_interrupted(is_saved=True)  # One may have arrived since the last check.
+        fit_numbers.end(self.state, manager.directory.path, digests)
+        unfinished.of_model(self._model).pop(manager.directory.path, None)
+        if self._rewind is not None:
+            self._rewind.forget()
+
+    @contextlib.contextmanager
+    def _ending(self, logs: Logs) -> Iterator[Logs]:
         manager, state, start = self._manager, self.state, self._start
         compat.set_first_epoch(self._model, 0)
         if len(state.calls.finished) < state.fit:
@@ -308,10 +419,6 @@ class CheckpointedFit(Participant):
                 state.fit_input.close()
             self._has_final_state = start.restored is not None
             manager.ending.held = start.restored = None
-        digests = weight_digests.of_model(self._model)
-        edits.settle(self._model, edits.TRAINED, digests)
-        fit_numbers.end(state, manager.directory.path, digests)
-        manager.end_fit()
 
     @contextlib.contextmanager
     def _saving_the_end(self) -> Iterator[None]:
@@ -338,6 +445,11 @@ def _plain(logs: dict[str, Any]) -> dict[str, Any]:
         with contextlib.suppress(TypeError):
             kept[name] = plain_data.decode(plain_data.encode(value))
     return kept
+
+
+def _has_remote_servers(state: TrainingState) -> bool:
+    workers = getattr(state.strategy, "worker_threads", None)
+    return workers is not None and not runs_in_this_process(workers.specification)
 
 
 def _applied(model: keras.Model) -> int | None:

@@ -75,6 +75,11 @@ class Resumer:
         self._unusable: dict[str, str] = {}
         self._reported: set[str] = set()
 
+    @property
+    def has_restored(self) -> bool:
+        """Whether the program has restored the checkpoint from which the next `fit` continues."""
+        return self._explicit is not None
+
     def restore(self, step: int | None) -> Restored | None:
         """Restores a checkpoint at the request of the script."""
         state = self._state

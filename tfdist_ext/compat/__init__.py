@@ -325,7 +325,7 @@ from tfdist_ext.compat.remote import (
     update_cluster,
     whole_server_def,
 )
-from tfdist_ext.compat.running_fit import RunningFit, undistributed
+from tfdist_ext.compat.running_fit import RunningFit, remaining_hooks, undistributed
 from tfdist_ext.compat.sharded_variables import (
     CustomShardedVariable,
     current_component,
@@ -344,6 +344,7 @@ from tfdist_ext.compat.sharded_variables import (
     whole_shape,
     with_row_gradient,
 )
+from tfdist_ext.compat.shuffle_counters import set_shuffle_counter, shuffle_counter
 from tfdist_ext.compat.strategies import (
     CollectiveAllReduceExtended,
     CollectiveKeys,

@@ -21,7 +21,7 @@ element_from_tensors = structure.from_compatible_tensor_list
 class _ShuffleDataset(dataset_ops.UnaryUnchangedStructureDataset):
     """Shuffles another input with the seed generator of an existing shuffle, so that both count the same passes."""
 
-    def __init__(self, source: tf.data.Dataset, original: Any) -> None:
+    def __init__(self, source: tf.data.Dataset, original: Any, buffer_size: int | None = None) -> None:
         self._original = original  # Owns the generator.
         self._seed, self._seed2 = original._seed, original._seed2
         self._reshuffle_each_iteration = original._reshuffle_each_iteration
@@ -31,7 +31,7 @@ class _ShuffleDataset(dataset_ops.UnaryUnchangedStructureDataset):
         handle = nodes[shuffle.input[4]].attr["value"].tensor
         variant = tf.raw_ops.ShuffleDatasetV3(
             input_dataset=source._variant_tensor,
-            buffer_size=original._buffer_size,
+            buffer_size=buffer_size or original._buffer_size,
             seed=self._seed,
             seed2=self._seed2,
             seed_generator=tf.io.parse_tensor(handle.SerializeToString(), tf.resource),
@@ -53,6 +53,11 @@ _POSITIONAL = {
         tf.data.experimental.assert_cardinality(stage._expected_cardinality)
     ),
 }
+
+
+def empty_shuffle_like(stage: tf.data.Dataset) -> tf.data.Dataset:
+    """Returns an empty dataset that shares the seed generator of a shuffle."""
+    return _ShuffleDataset(tf.data.Dataset.range(0), stage, buffer_size=1)
 
 
 def is_positional_stage(stage: tf.data.Dataset) -> bool:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
+import traceback
+from collections.abc import Callable
 from typing import Any
 
 import keras
@@ -41,6 +44,18 @@ class RunningFit:
             frame = frame.f_back
         return None
 
+    def is_running(self) -> bool:
+        """Returns whether the call is on this thread's stack."""
+        return any(
+            frame.f_globals is vars(keras_trainer) and frame.f_locals.get("epoch_iterator") is self.epochs
+            for frame, _ in traceback.walk_stack(inspect.currentframe())
+        )
+
+    @property
+    def validation_epochs(self) -> Any:
+        """The epoch iterator of the validation data, or None before the first validation."""
+        return getattr(self._model, "_eval_epoch_iterator", None)
+
     def callback_params(self) -> dict[str, int | None]:
         """Returns the numbers of epochs and steps, which Keras does not give to a `CallbackList` of the caller."""
         return {"epochs": self._num_epochs, "steps": self.epochs.num_batches}
@@ -54,6 +69,24 @@ class RunningFit:
             shuffle=False,
             **self._arguments,
         )
+
+
+def remaining_hooks(error: BaseException, name: str) -> list[Callable[[], None]] | None:
+    """Returns the calls of a hook that a `CallbackList` omitted because a callback raised; None if they are unknown."""
+    calls: list[Callable[[], None]] | None = None
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        if frame.f_globals is vars(keras_trainer):  # The callback runs a loop of its own.
+            break
+        if frame.f_globals.get("__name__") != keras.callbacks.CallbackList.__module__:
+            continue
+        if frame.f_code.co_name.lstrip("_") != name:  # An asynchronous hook has raised earlier.
+            return None
+        if "callback" in (values := frame.f_locals):
+            members = values["self"].callbacks
+            arguments = [values[key] for key in ("epoch", "batch", "logs") if key in values]
+            later = members[members.index(values["callback"]) + 1 :]
+            calls = [*(functools.partial(getattr(one, name), *arguments) for one in later), *(calls or ())]
+    return calls
 
 
 def undistributed(dataset: Any) -> Any:

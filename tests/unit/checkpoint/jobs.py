@@ -7,8 +7,12 @@ import tensorflow as tf
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
 
 
+class Abort(KeyboardInterrupt):
+    """Ends `fit` at once and without a save, as a second Ctrl-C does."""
+
+
 class Interrupt(keras.callbacks.Callback):
-    """Ends a run as Ctrl-C would: at the end of its n-th step, at the begin of its n-th epoch, or before a batch."""
+    """Ends a run without a save: at the end of its n-th step, at the begin of its n-th epoch, or before a batch."""
 
     def __init__(self, steps=None, epochs=None, before_batch=None):
         super().__init__()
@@ -25,11 +29,11 @@ class Interrupt(keras.callbacks.Callback):
         if self._left[what] is not None:
             self._left[what] -= 1
             if not self._left[what]:
-                raise KeyboardInterrupt
+                raise Abort
 
     def on_train_batch_begin(self, batch, logs=None):
         if batch == self._before_batch:
-            raise KeyboardInterrupt
+            raise Abort
 
     def on_train_batch_end(self, batch, logs=None):
         self._count("steps")

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.unit.checkpoint.jobs import Abort
 from tfdist_ext.checkpoint import EverySteps, LatestN, TrainingCheckpointManager, TrainingState
 
 pytestmark = pytest.mark.ci
@@ -68,7 +69,7 @@ class Cut(keras.callbacks.Callback):
 
     def on_train_batch_begin(self, batch, logs=None):
         if not self._left:
-            raise KeyboardInterrupt
+            raise Abort
         self._left -= 1
 
 

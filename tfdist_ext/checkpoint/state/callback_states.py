@@ -9,6 +9,7 @@ it may come of what was restored.
 from __future__ import annotations
 
 import dataclasses
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -61,6 +62,19 @@ class Attributes:
 Baselines = dict[int, tuple[Any, Attributes]]
 
 
+@dataclasses.dataclass
+class LeftCallbacks:
+    """The callbacks of a `fit` that raised.
+
+    Attributes:
+        entries: For each, a weak reference, and its `Attributes.texts` before its first `fit` and after the exception.
+    """
+
+    entries: list[tuple[weakref.ref[Any], dict[str, bytes], dict[str, bytes]]] = dataclasses.field(
+        default_factory=list
+    )
+
+
 class CallbackStates:
     """The state of the callbacks of one `fit`.
 
@@ -84,6 +98,24 @@ class CallbackStates:
         self._begun = self._first
         self._watched = [one for one in callbacks if one not in own and not self.has_state_dict(one)]
         self._outside: dict[str, OutsideState] = {}
+        self._edits: dict[str, dict[str, bytes]] = {}
+
+    def left(self) -> LeftCallbacks:
+        """Records the callbacks after an exception."""
+        return LeftCallbacks(
+            [
+                (weakref.ref(one), self._first[name].texts, _attributes(one, self.is_saved_otherwise).texts)
+                for name, one in self._callbacks.items()
+            ]
+        )
+
+    def resume(self, left: LeftCallbacks) -> None:
+        """Makes `load` keep the attributes of reused callbacks that the program has changed since the exception."""
+        for reference, first, last in left.entries:
+            for name in (name for name, one in self._callbacks.items() if one is reference()):
+                now = _attributes(reference(), self.is_saved_otherwise).texts
+                self._first[name].texts = first
+                self._edits[name] = {key: text for key, text in now.items() if text != last.get(key)}
 
     def is_saved_otherwise(self, value: object) -> bool:
         """Returns whether a subclass saves the value of an attribute."""
@@ -149,6 +181,8 @@ class CallbackStates:
                 _set(callback, self._unchanged(name, own["state"]))
             if isinstance(callback, keras.callbacks.History):
                 deprecated.complete_history(callback.history)
+        for name, texts in self._edits.items():
+            _set(self._callbacks[name], {key: plain_data.loads(text) for key, text in texts.items()})
         return notes
 
     def _unchanged(self, name: str, saved: dict[str, Any]) -> dict[str, Any]:

@@ -31,6 +31,8 @@ class _LatestCall:
     pipeline: weakref.ref[Any]
     data: InputIdentity
     first_data: InputIdentity
+    first_range: tuple[int, int]
+    initial_epoch: int
     epochs: int
     step: int
     sample: list[str] | None = None
@@ -41,12 +43,19 @@ _latest: weakref.WeakKeyDictionary[keras.Model, dict[str, _LatestCall]] = weakre
 
 
 def begin(
-    state: TrainingState, directory: str, participants: Participants, *, initial_epoch: int, epochs: int
+    state: TrainingState,
+    directory: str,
+    participants: Participants,
+    *,
+    initial_epoch: int,
+    epochs: int,
+    resumes: bool,
 ) -> bool:
     """Sets `state.fit` for a call that starts. Runs on every worker.
 
     A call after one that raised takes its number, unless the model was compiled again. A new state for the same model
-    and directory counts as a restart of the script, unless the data or the model has changed.
+    and directory counts as a restart of the script, unless the data or the model has changed. With
+    `resumes`, a call that repeats one that raised may restore its checkpoint.
 
     Returns:
         Whether a new state has taken over the calls of an earlier one.
@@ -61,19 +70,33 @@ def begin(
         takes_over = _follows(
             latest, state, data, participants, 0 if initial_epoch else epochs - latest.epochs
         )
+        if latest.sample is None and latest.number > 1:  # Only the cell of a later phase runs again.
+            takes_over |= (
+                (initial_epoch, epochs) == (latest.initial_epoch, latest.epochs) != latest.first_range
+            )
         if takes_over:
             state.calls = latest.calls
             state.calls.may_resume |= latest.sample is None
     if latest is not None and latest.calls is state.calls:
         if latest.sample is None and latest.optimizer() is not model.optimizer and not takes_over:
             state.calls.finished += [None] * (latest.number - len(state.calls.finished))
+        elif latest.sample is None and resumes:
+            is_same = (
+                data.contents == latest.data.contents
+                and initial_epoch == latest.initial_epoch
+                and (epochs == latest.epochs or epochs > state.epoch)
+            )
+            if all(participants.gather(is_same, "repeated call", stream="restore")):
+                state.calls.may_resume = True
+                del state.calls.finished[latest.number - 1 :]
         if latest.state() is not state:
             state.step = latest.step
     state.fit = len(state.calls.finished) + 1
     _latest[model][directory] = _LatestCall(
         calls=state.calls, number=state.fit, state=weakref.ref(state), optimizer=weakref.ref(model.optimizer or model),
         pipeline=weakref.ref(pipeline), data=data, first_data=latest.first_data if latest and state.fit > 1 else data,
-        epochs=epochs, step=state.step,
+        first_range=latest.first_range if latest and state.fit > 1 else (initial_epoch, epochs),
+        initial_epoch=initial_epoch, epochs=epochs, step=state.step,
     )  # fmt: skip
     return takes_over
 

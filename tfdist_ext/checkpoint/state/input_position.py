@@ -207,6 +207,11 @@ class InputPosition:
         """Undoes `load`."""
         self._resume = self._layout = self._restored_layout = None
 
+    def rewind(self, passes: Sequence[int]) -> None:
+        """Returns to the moment at which `passes_since(0)` returned `passes`."""
+        self._asked, self.num_opened = list(passes), len(passes)
+        self._iterator, self.num_batches = None, 0
+
     def passes_since(self, num_opened: int) -> list[int]:
         """Returns the number of batches that were requested from each pass after the first `num_opened`."""
         self._note_local_reads()

@@ -20,8 +20,13 @@ Digests = dict[int, str]
 
 def of_model(model: keras.Model | None) -> Digests:
     """Returns the digests of the weights that exist and are in memory."""
+    return of_variables([] if model is None else model.weights)
+
+
+def of_variables(variables: Sequence[keras.Variable]) -> Digests:
+    """Like `of_model`, for any Keras variables."""
     scanner, found = row_changes.Scanner(), {}
-    for weight in [] if model is None else model.weights:
+    for weight in variables:
         stored = compat.stored_variable(weight)
         if stored is None or on_disk(weight) is not None:
             continue

@@ -22,8 +22,26 @@ _EXIT_SECONDS = 600.0
 _NICENESS = 15
 
 
+class _Thread(threading.Thread):
+    """A thread whose `join` can be interrupted. Before Python 3.13, that marks a running thread as stopped."""
+
+    def start(self) -> None:
+        self._has_ended = threading.Event()
+        super().start()
+
+    def run(self) -> None:
+        try:
+            super().run()
+        finally:
+            self._has_ended.set()
+
+    def join(self, timeout: float | None = None) -> None:
+        if self.is_alive() and self._has_ended.wait(timeout):
+            super().join()
+
+
 # By place the last job there, whichever writer of this process it came from.
-_last: dict[Hashable, threading.Thread] = {}
+_last: dict[Hashable, _Thread] = {}
 # Errors of jobs that no call has raised yet.
 _unheard: list[BaseException] = []
 os.register_at_fork(after_in_child=_unheard.clear)
@@ -64,7 +82,7 @@ class BackgroundWriter:
 
     def __init__(self, place: Hashable):
         self._place = place
-        self._thread: threading.Thread | None = None
+        self._thread: _Thread | None = None
         self._error: BaseException | None = None
 
     def submit(self, job: Callable[[], None], *, gives_way: bool = False) -> float:
@@ -83,7 +101,7 @@ class BackgroundWriter:
         waited = self.wait()
         process_exit.register(process_exit.Stage.FINISH_SAVES, _finish_saves)
         process_exit.register(process_exit.Stage.DECIDE_CODE, _fail_for_unheard_errors)
-        self._thread = threading.Thread(
+        self._thread = _Thread(
             target=self._run, args=(job, gives_way), name="checkpoint writer", daemon=False
         )
         self._thread.start()
@@ -123,7 +141,7 @@ class BackgroundWriter:
             logging.error("A checkpoint could not be saved: %s", error)
 
 
-def _join(thread: threading.Thread, timeout_seconds: float | None) -> None:
+def _join(thread: _Thread, timeout_seconds: float | None) -> None:
     started = time.monotonic()
     thread.join(_SAY_WAITING_AFTER_SECONDS if timeout_seconds is None else timeout_seconds)
     if thread.is_alive():
