@@ -85,6 +85,9 @@ class TrainFunction:
         before = self._driver
         if before is not None:
             before.leave()
+            if self._strategy.saved_ledger.has_restored:
+                # Their ledgers reserve the random streams of the steps that are now repeated.
+                before, self._drivers = None, {}
         reason, driver = None, None
         if may_loop and self._model.steps_per_execution > 1:
             reason = why_job_needs_chief(self._strategy, data)
