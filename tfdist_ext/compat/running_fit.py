@@ -83,9 +83,13 @@ def remaining_hooks(error: BaseException, name: str) -> list[Callable[[], None]]
             return None
         if "callback" in (values := frame.f_locals):
             members = values["self"].callbacks
-            arguments = [values[key] for key in ("epoch", "batch", "logs") if key in values]
+            keywords = {"logs": values["logs"]} if "batch" in values else {}
+            arguments = [values[key] for key in ("epoch", "batch", "logs") if key in values.keys() - keywords]
             later = members[members.index(values["callback"]) + 1 :]
-            calls = [*(functools.partial(getattr(one, name), *arguments) for one in later), *(calls or ())]
+            calls = [
+                *(functools.partial(getattr(one, name), *arguments, **keywords) for one in later),
+                *(calls or ()),
+            ]
     return calls
 
 
