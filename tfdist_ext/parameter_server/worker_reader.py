@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterator
 from typing import Any
 
-from tfdist_ext import errors
+from tfdist_ext import compat, errors
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 from tfdist_ext.keras_seams.difference_causes import RandomInput
@@ -39,6 +39,9 @@ class WorkerReader(Reader):
         """See `Reader`."""
         if isinstance(epochs.dataset, WorkerDataset):
             self._random_input.note(epochs, reads_further=False)
+            if type(epochs.data_adapter) is compat.KerasArrayDataAdapter:
+                # Otherwise workers find the end by a step that fails, which TensorFlow logs as aborted.
+                epochs.dataset.set_length(epochs.data_adapter.num_batches)
             epochs.dataset.skips_odd_passes = bool(
                 not epochs.steps_per_epoch and epochs.data_adapter.num_batches
             )

@@ -270,6 +270,11 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         """Batches of a pass over all shards, or None where that is not known."""
         return None if any(length is None for length in self.lengths) else sum(self.lengths)
 
+    def set_length(self, num_batches: int) -> None:
+        """Sets the length of a pipeline that the workers divide, if `tf.data` cannot infer it."""
+        if self.is_one_sequence and self.num_batches is None and self.fed_by_chief is None:
+            self.lengths = [len(range(i, num_batches, self.num_shards)) for i in range(self.num_shards)]
+
     @property
     def cardinality(self) -> int:
         """`num_batches`, or tf.data's INFINITE (-1) and UNKNOWN (-2)."""
