@@ -23,6 +23,15 @@ def test_runs_from_its_first_to_its_last_cell_and_draws(notebook):
     assert execution.has_plot(execution.execute(notebook, PIP_NO_INDEX="1"))
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["colab_tpu", "crash_and_resume"])
+def test_every_cell_can_run_twice(name):
+    sources = [cell.source for cell in execution.code_cells(execution.read(execution.NOTEBOOKS[name]))]
+    cells = [nbformat.v4.new_code_cell(source) for source in sources for _ in range(2)]
+    notebook = execution.execute(nbformat.v4.new_notebook(cells=cells), PIP_NO_INDEX="1")
+    assert execution.has_plot(notebook) and "nothing is left to train" not in execution.printed(notebook)
+
+
 def test_is_stored_with_the_outputs_of_its_current_code(notebook):
     nbformat.validate(notebook)
     assert notebook.metadata.get("code_digest") == execution.code_digest(notebook), REGENERATE
