@@ -32,6 +32,7 @@ from tfdist_ext.checkpoint.state.model_settings import Settings
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.tensors import object_graph, weight_digests
 from tfdist_ext.cluster.in_process import runs_in_this_process
+from tfdist_ext.contracts import savable
 from tfdist_ext.loop import epochs
 from tfdist_ext.loop.callbacks import ParticipatingCallback
 from tfdist_ext.loop.interrupts import Interrupts
@@ -448,8 +449,8 @@ def _plain(logs: dict[str, Any]) -> dict[str, Any]:
 
 
 def _has_remote_servers(state: TrainingState) -> bool:
-    workers = getattr(state.strategy, "worker_threads", None)
-    return workers is not None and not runs_in_this_process(workers.specification)
+    has_servers = savable(state.strategy).saved_ledger is not None
+    return has_servers and not runs_in_this_process(state.strategy.worker_threads.specification)
 
 
 def _applied(model: keras.Model) -> int | None:

@@ -10,7 +10,7 @@ import functools
 from typing import Any
 
 import tensorflow as tf
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError  # type: ignore[import-untyped]
 from tensorflow.core.framework import dataset_pb2, tensor_pb2
 
 from tfdist_ext.compat.dataset_sources import source_tensors
@@ -20,7 +20,7 @@ from tfdist_ext.compat.datasets import VariantDataset, dataset_nodes, dataset_ty
 _KEY = b"epoch_num_random_samples"
 _SAMPLES_PER_PASS = 2
 # Sharing the generator of a shuffle serializes its input, whereas its own iterator serializes each buffer slot.
-_MAX_INPUT_BYTES, _MAX_BUFFER_SIZE = 64 << 20, 100_000
+_MAX_INPUT_BYTES, _MAX_BUFFER_SIZE = 64 << 20, 60_000
 
 
 def shuffle_counter(stage: tf.data.Dataset) -> int | None:

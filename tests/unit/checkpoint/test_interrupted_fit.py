@@ -231,3 +231,23 @@ def test_a_shuffle_that_cannot_be_rewound_warns(tmp_path, caplog):
     job = Job(tmp_path, pipeline=hidden)
     job.fail([at(STEP, 7)])
     assert job.fit()[-1] == 15 and "cannot be rewound" in caplog.text
+
+
+@pytest.mark.full
+def test_ids_that_were_removed_between_the_calls_stay_removed(tmp_path):
+    def create(name):
+        job = Job(
+            tmp_path / name, pipeline=lambda _: shuffled(tf.data.Dataset.range(20).map(lambda i: (i, [1.0])))
+        )
+        table = tfdist_ext.layers.DynamicEmbedding(100, 1)
+        job.model = keras.Sequential([keras.Input((), dtype="int64"), table])
+        job.model.compile("adagrad", "mse")
+        job.new_manager()
+        return job, lambda: table.remove(np.arange(10))
+
+    whole, remove = create("whole")
+    expected = whole.fit([at(STEP, 7, remove)])
+    job, remove = create("job")
+    job.fail([at(STEP, 7)])
+    remove()
+    np.testing.assert_equal(job.fit(), expected)

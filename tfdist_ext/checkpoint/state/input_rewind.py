@@ -37,7 +37,7 @@ class InputRewind:
         self._position, self._call = position, call
         pipelines = [*pipelines_of(position.pipeline), *pipelines_of(validation_data)]
         nodes = [node for pipeline in pipelines for node in compat.dataset_nodes(pipeline)]
-        originals = dict.fromkeys(getattr(position_of(node), "plain", node) for node in nodes)
+        originals = dict.fromkeys(owner.plain if (owner := position_of(node)) else node for node in nodes)
         self._stages = [
             one for one in originals if compat.differs_by_pass(one) or compat.captures_datasets(one)
         ]
