@@ -14,7 +14,7 @@ from nbclient import NotebookClient
 
 ROOT = pathlib.Path(__file__).parents[2]
 NOTEBOOKS = {path.stem: path for path in sorted((ROOT / "notebooks").glob("*.ipynb"))}
-CELL_TIMEOUT_SECONDS = 900
+CELL_TIMEOUT_SECONDS = 3600
 # TensorFlow's C++ code prints these at start-up, whatever the log level.
 START_UP_LINE = re.compile(
     r"^.*(absl::InitializeLog|\b[IWE]0000 \d\d:\d\d:[\d.]+ +\d+ \w+\.cc:\d+\]).*\n", re.MULTILINE

@@ -6,10 +6,13 @@ server, so all clusters take their tasks from one pool that only grows.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import threading
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from tfdist_ext.cluster import environment
 from tfdist_ext.cluster.cpus import num_cpus
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.cluster.server import start_server
@@ -118,6 +121,17 @@ def runs_in_this_process(specification: ClusterSpecification) -> bool:
     )
 
 
+@contextlib.contextmanager
+def quiet_servers() -> Iterator[None]:
+    """Hides the native logs in which healthy servers report aborted calls, unless the user has set a log level."""
+    from tfdist_ext import compat
+
+    with contextlib.ExitStack() as stack:
+        if environment.variable(environment.NATIVE_LOG_LEVEL) is None:
+            stack.enter_context(compat.logging_native_errors_only())
+        yield
+
+
 def free_addresses(count: int) -> list[str]:
     """Returns loopback addresses on which nothing listens, and which no task has."""
     taken = {address for addresses in _pool.addresses.values() for address in addresses}
@@ -126,6 +140,7 @@ def free_addresses(count: int) -> list[str]:
     return [address for port in reserved.ports if (address := f"{_HOST}:{port}") not in taken][:count]
 
 
+@quiet_servers()
 def serve(cluster: tf.train.ClusterSpec, job: str, index: int) -> None:
     """Starts the server of a task unless it runs."""
     if (job, index) not in _pool.servers:

@@ -23,7 +23,13 @@ from tfdist_ext.cluster import (
     server,
     tunnel,
 )
-from tfdist_ext.cluster.in_process import free_addresses, max_tasks, runs_in_this_process, serve
+from tfdist_ext.cluster.in_process import (
+    free_addresses,
+    max_tasks,
+    quiet_servers,
+    runs_in_this_process,
+    serve,
+)
 from tfdist_ext.cluster.task_versions import check_task_versions
 from tfdist_ext.parameter_server.engine.first_calls import ON_FIRST_PS
 from tfdist_ext.parameter_server.engine.interrupts import interrupts_afterwards
@@ -155,6 +161,7 @@ def _visible_devices(*chief_jobs: str) -> dict[str, list[str]]:
     return {"worker": [ps, *leader], "ps": [ps, worker, *leader]}
 
 
+@quiet_servers()
 def _connect_as_local_job(cluster_spec: tf.train.ClusterSpec, chief: str) -> None:
     """Connects to the servers of this process. One more server keeps `/job:chief` a valid device."""
     serve(cluster_spec, chief, 0)
@@ -164,6 +171,7 @@ def _connect_as_local_job(cluster_spec: tf.train.ClusterSpec, chief: str) -> Non
         compat.connect_as_local_job(whole, _visible_devices(chief, compat.LOCAL_JOB), max_tasks())
 
 
+@quiet_servers()
 def _add_tasks(server_def: Any, cluster_spec: tf.train.ClusterSpec) -> None:
     """Connects to the tasks that `server_def` lacks, and adds them to it. Existing variables stay valid."""
     known = tf.train.ClusterSpec(server_def.cluster).as_dict()

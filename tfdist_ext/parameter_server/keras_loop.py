@@ -17,7 +17,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
-from tfdist_ext.cluster.in_process import runs_in_this_process
+from tfdist_ext.cluster.in_process import quiet_servers, runs_in_this_process
 from tfdist_ext.keras_seams import batching, building, difference_causes, differences, fit_events, patches
 from tfdist_ext.loop import batch_hooks
 from tfdist_ext.loop.epochs import ReadingParticipant
@@ -138,8 +138,10 @@ class _OnServers(ReadingParticipant):
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
+        is_local = runs_in_this_process(self._strategy.specification)
+        logs = quiet_servers() if is_local else contextlib.nullcontext()
         try:
-            with fit_events.reporting_end(), blaming_lost_servers(self._strategy):
+            with logs, fit_events.reporting_end(), blaming_lost_servers(self._strategy):
                 yield
         except BaseException:
             for reader in self._readers:

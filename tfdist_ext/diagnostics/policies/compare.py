@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import gc
+import io
 import itertools
 import math
 import random
@@ -17,6 +19,7 @@ import tensorflow as tf
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat
+from tfdist_ext.cluster.in_process import quiet_servers
 from tfdist_ext.diagnostics.policies.results import PolicyComparison
 from tfdist_ext.diagnostics.policies.run import PolicyRun
 from tfdist_ext.diagnostics.policies.schedule import Schedule
@@ -120,7 +123,7 @@ def compare_policies(
     trials = [(label, rate) for label in arguments for rate in rates[label]]
     progress = _progress_bar(len(seeds) * len(trials), verbose)
     runs: list[PolicyRun] = []
-    with _keeping_seeds():
+    with quiet_servers(), _keeping_seeds():
         for seed in seeds:
             for function, group in itertools.groupby(trials, lambda trial: model_fns[trial[0]]):
                 trainer = None
@@ -128,6 +131,7 @@ def compare_policies(
                     trainer = trainer or Trainer(function, rate, seed, dataset, validation)
                     runs.append(trainer.train(label, rate, create_strategy(label), schedule))
                     progress.add(1)
+        gc.collect()  # Frees the variables on the servers.
     return _with_best_rates(runs, rates)
 
 
@@ -153,7 +157,7 @@ def _keeping_seeds() -> Iterator[None]:
 
 def _progress_bar(num_runs: int, verbose: bool | None) -> keras.utils.Progbar:
     if verbose is None:
-        verbose = "ipykernel" in sys.modules or getattr(sys.stdout, "isatty", bool)()
+        verbose = "ipykernel" in sys.modules or (isinstance(sys.stdout, io.IOBase) and sys.stdout.isatty())
     bar = keras.utils.Progbar(num_runs, verbose=1 if verbose else 0, unit_name="run")
     bar.update(0)
     return bar

@@ -67,8 +67,7 @@ class Trainer:
             )
             # The callback ends the run. The last steps of an epoch would wait for the straggler.
             num_steps = 2 * num_steps + clock.num_workers
-        if not is_simulated:
-            gc.collect()  # Freeing the graphs of earlier runs takes seconds, in which it would block a worker's thread.
+        gc.collect()  # Freeing the graphs of earlier runs takes seconds, in which it would block a worker's thread.
         model.fit(
             self._dataset.repeat(), steps_per_epoch=num_steps, callbacks=[curve], shuffle=False, verbose=0
         )

@@ -34,6 +34,7 @@ _ALWAYS = (
     _header("I", "eager_service_impl") + r"SessionOptions.*\n(?:(?:  .*|\w+ \{|\}|\w+: \S+)\n)*\n?",
     _header("I", "port|grpc_server_lib|eager_service_impl|generator_dataset_op") + r".*\n",
     _header("IW", "op_kernel|local_rendezvous|destroy_tensor_handle_node") + _STATUS,
+    _header("I", "kernel_and_device") + _STATUS,
 )
 _CUDA_FILES = r"cudart_stub|cuda_(?:platform|driver|diagnostics|executor|dnn|fft|blas)|computation_placer"
 _WITHOUT_GPU = (
