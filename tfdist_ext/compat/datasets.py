@@ -200,9 +200,12 @@ def move_to_current_job(dataset: tf.data.Dataset) -> None:
 
     Connecting renames the local job, and TensorFlow places iterators and options on the device of their stage.
     """
+    if not (host := tf.config.list_logical_devices("CPU")[0].name).startswith("/job:"):
+        return
     for node in dataset_nodes(dataset):
         if node._variant_tensor.device.startswith("/job:localhost/"):
-            node._variant_tensor_attr = tf.raw_ops.Identity(input=node._variant_tensor)
+            with tf.device(host):
+                node._variant_tensor_attr = tf.raw_ops.Identity(input=node._variant_tensor)
 
 
 def dataset_type_name(dataset) -> str:

@@ -148,3 +148,29 @@ def with_tables(cluster, name):
 @pytest.mark.parametrize("name", ["CompensatedSGD", "CompensatedAdam"])
 def test_compensation_on_sharded_tables_equals_one_device(chief, name):
     np.testing.assert_allclose(*chief(with_tables, name=name), rtol=1e-10)
+
+
+def with_shared_augmentation(cluster):
+    make_model()
+    noise = keras.layers.GaussianNoise(0.5, seed=5)
+
+    def model_fn(metrics=None):
+        model = keras.Sequential([keras.Input((3,)), noise, keras.layers.Dense(1)])
+        model.compile("sgd", "mse", metrics=metrics, jit_compile=False)
+        return model
+
+    metrics = [keras.metrics.MeanAbsoluteError()]
+    with pytest.raises(ValueError, match="shared metric `mean_absolute_error`"):
+        compare(lambda: model_fn(metrics), tfdist_ext.Asynchronous(), cluster)
+
+    runs = [
+        compare(model_fn, policy, cluster, step_seconds=1)
+        for policy in (None, tfdist_ext.BoundedStaleness(0))
+    ]
+    return [run.final_loss for run in runs], noise.seed_generator.state.numpy().tolist()
+
+
+@pytest.mark.full
+def test_a_random_layer_from_outside_works_and_keeps_its_state(chief_of_four):
+    (expected, found), state = chief_of_four(with_shared_augmentation)
+    assert found == pytest.approx(expected, rel=1e-10) and state == [5, 0]

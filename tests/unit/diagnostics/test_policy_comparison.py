@@ -273,3 +273,16 @@ def test_long_labels_fit_into_the_figure():
     figure.draw_without_rendering()
     for legend in figure.findobj(lambda artist: type(artist).__name__ == "Legend"):
         assert all(figure.bbox.contains(*corner) for corner in legend.get_window_extent().corners())
+
+
+def test_metrics_with_default_names_have_one_column_for_all_seeds():
+    def model_fn():
+        model = make_model()
+        model.compile(
+            "sgd", "mse", metrics=[keras.metrics.FalseNegatives(0.9), keras.metrics.TrueNegatives(0.9)]
+        )
+        return model
+
+    comparison = compare_policies(model_fn, DATASET(), [None], seeds=[1, 2], num_batches=1)
+    first, second = comparison.runs
+    assert first.metrics == second.metrics and cells(comparison.table())[0][4:6] == ["11.0", "1.00"]

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import gc
 import io
 import itertools
 import math
 import random
+import re
 import statistics
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -132,7 +134,21 @@ def compare_policies(
                     runs.append(trainer.train(label, rate, create_strategy(label), schedule))
                     progress.add(1)
         gc.collect()  # Frees the variables on the servers.
-    return _with_best_rates(runs, rates)
+    return _with_best_rates([_with_names_of(runs[0], run) for run in runs], rates)
+
+
+def _with_names_of(first: PolicyRun, run: PolicyRun) -> PolicyRun:
+    """Undoes Keras' numbering of default names, which calls one metric `auc` in one model and `auc_3` in another."""
+
+    def key(name: str) -> tuple[str, list[int]]:
+        return re.sub(r"_\d+", "", name), list(map(int, re.findall(r"_(\d+)", name)))
+
+    names, own = sorted(first.metrics, key=key), sorted(run.metrics, key=key)
+    if [key(name)[0] for name in names] != [key(name)[0] for name in own]:
+        return run
+    return dataclasses.replace(
+        run, metrics={name: run.metrics[old] for name, old in zip(names, own, strict=True)}
+    )
 
 
 def _with_best_rates(runs: list[PolicyRun], rates: Mapping[str, list[float | None]]) -> PolicyComparison:

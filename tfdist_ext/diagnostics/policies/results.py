@@ -107,7 +107,7 @@ def _cells(runs: list[PolicyRun], target: float | None) -> dict[str, str]:
     cells["seconds"] = _spread((run.curve[-1].seconds for run in runs), ".1f")
     cells["updates"] = _spread((run.curve[-1].steps for run in runs), ".0f")
     cells["final loss"] = _spread((run.curve[-1].loss for run in runs), "#.4g")
-    for name in runs[0].metrics:
+    for name in (name for name in runs[0].metrics if all(name in run.metrics for run in runs)):
         cells[f"final {name}"] = _spread((run.metrics[name][-1] for run in runs), "#.3g")
     cells["largest rise"] = _spread((run.largest_rise for run in runs), ".2g")
     totals = [run.statistics["total"] for run in runs if run.statistics is not None]

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 import functools
 import gc
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import keras
@@ -18,7 +19,7 @@ from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.diagnostics.policies.loss_curve import LossCurve
 from tfdist_ext.diagnostics.policies.run import Point, PolicyRun
 from tfdist_ext.diagnostics.policies.schedule import RunClock, Schedule
-from tfdist_ext.keras_seams import differences
+from tfdist_ext.keras_seams import differences, known_code
 from tfdist_ext.parameter_server import stability
 from tfdist_ext.parameter_server.engine.paced_drivers import SimulatedDriver, SleepingDriver
 from tfdist_ext.parameter_server.strategy import ParameterServerStrategy
@@ -41,7 +42,9 @@ class Trainer:
         self._takes_rate = "learning_rate" in inspect.signature(model_fn).parameters
         self._copy = self._create(None, rate)
         self._initial_weights = self._copy.get_weights()
-        _check_separate(self._copy, self._create(None, rate))
+        self._shared = _shared_variables(self._copy, self._create(None, rate))
+        if self._shared:
+            self._evaluate(self._initial_weights)  # Traces the copy with its own variables.
 
     def train(
         self,
@@ -62,15 +65,17 @@ class Trainer:
         if strategy is not None or is_simulated:
             model.steps_per_execution = 1
         if strategy is not None:
+            _check_own_metrics(model, self._copy)
             strategy.extended.make_driver = functools.partial(
                 SimulatedDriver if is_simulated else SleepingDriver, clock
             )
             # The callback ends the run. The last steps of an epoch would wait for the straggler.
             num_steps = 2 * num_steps + clock.num_workers
         gc.collect()  # Freeing the graphs of earlier runs takes seconds, in which it would block a worker's thread.
-        model.fit(
-            self._dataset.repeat(), steps_per_epoch=num_steps, callbacks=[curve], shuffle=False, verbose=0
-        )
+        with _borrowing(self._shared, model.distribute_strategy):
+            model.fit(
+                self._dataset.repeat(), steps_per_epoch=num_steps, callbacks=[curve], shuffle=False, verbose=0
+            )
         if clock.num_applied < schedule.num_batches:
             raise ValueError(
                 f"Argument `dataset` ended after {clock.num_applied} batches under {label!r}. It must be repeatable."
@@ -136,18 +141,48 @@ def _set_rate(optimizer: keras.Optimizer, rate: float) -> None:
     optimizers[0].learning_rate = rate
 
 
-def _check_separate(first: keras.Model, second: keras.Model) -> None:
-    """Raises if training one of two new models would change something that exists outside of it."""
+def _shared_variables(first: keras.Model, second: keras.Model) -> list[keras.Variable]:
+    """Returns the variables that two new models have in common, such as those of adapted or frozen layers."""
     if first is second:
         raise ValueError("Argument `model_fn` returned the same model twice. Create a new one in each call.")
-    known = set(map(id, [*first.trainable_variables, *first.optimizer.variables]))
+    known = set(map(id, [*first.variables, *first.optimizer.variables]))
     for variable in (*second.trainable_variables, *second.optimizer.variables):
         if id(variable) in known:
+            raise _sharing_error(variable)
+    return [variable for variable in second.variables if id(variable) in known]
+
+
+def _check_own_metrics(model: keras.Model, other: keras.Model) -> None:
+    known = set(map(id, keras.tree.flatten(compat.metrics_given(other))))
+    for metric in keras.tree.flatten(compat.metrics_given(model)):
+        if isinstance(metric, keras.Metric) and id(metric) in known:
             raise ValueError(
-                f"The models of `model_fn` share the variable `{variable.path}`, which every run would overwrite. "
-                "Create trainable layers and the optimizer in `model_fn`, for example with `keras.models.clone_model` "
-                "and `set_weights`."
+                f"Workers cannot update the shared metric `{metric.name}`. Create it in `model_fn`."
             )
+
+
+def _sharing_error(variable: keras.Variable) -> ValueError:
+    return ValueError(
+        f"The models of `model_fn` share the variable `{variable.path}`, which every run would overwrite. Create "
+        "its layer or optimizer in `model_fn`, for example with `keras.models.clone_model` and `set_weights`."
+    )
+
+
+@contextlib.contextmanager
+def _borrowing(shared: list[keras.Variable], strategy: tf.distribute.Strategy) -> Iterator[None]:
+    """Gives the layers that exist outside of `model_fn` temporary variables in the scope of a run."""
+    pairs = [(variable, compat.stored(variable)) for variable in shared]
+    with contextlib.ExitStack() as stack:
+        with strategy.scope():
+            for variable, original in pairs:
+                stack.callback(compat.store_in, variable, original)
+                compat.store_in(
+                    variable, tf.Variable(original.numpy(), False, aggregation=original.aggregation)
+                )
+        yield
+        for variable, original in pairs:
+            if not known_code.is_seed(variable) and variable.numpy().tobytes() != original.numpy().tobytes():
+                raise _sharing_error(variable)
 
 
 def _build(model: keras.Model, dataset: tf.data.Dataset) -> None:
