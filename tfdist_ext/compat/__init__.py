@@ -269,7 +269,7 @@ from tfdist_ext.compat.lasting_scope import (
     ignore_late_configuration,
     run_as_without_scope,
 )
-from tfdist_ext.compat.local_job import LOCAL_JOB, all_local_devices, cluster_devices, is_standalone
+from tfdist_ext.compat.local_job import LOCAL_JOB, all_local_devices, can_keep_local_job, cluster_devices
 from tfdist_ext.compat.loop_classes import EpochIterator, use_epoch_iterator, wrap_callback_lists
 from tfdist_ext.compat.model_parallel import (
     accumulated_gradient,

@@ -41,6 +41,15 @@ def load() -> ctypes.CDLL:
     return library
 
 
+def address_in_capsule(capsule: object) -> ctypes.c_void_p:
+    """Returns the pointer that a Python capsule holds."""
+    api = ctypes.pythonapi
+    api.PyCapsule_GetName.argtypes, api.PyCapsule_GetName.restype = [ctypes.py_object], ctypes.c_char_p
+    api.PyCapsule_GetPointer.argtypes = [ctypes.py_object, ctypes.c_char_p]
+    api.PyCapsule_GetPointer.restype = ctypes.c_void_p
+    return ctypes.c_void_p(api.PyCapsule_GetPointer(capsule, api.PyCapsule_GetName(capsule)))
+
+
 def _not_applied(reason: str) -> errors.UnsupportedReleaseError:
     return errors.UnsupportedReleaseError(
         "The patches of `Context.add_c_function`, `Context.remove_function` and `_DefinedFunctionDeleter.__del__` "

@@ -128,7 +128,7 @@ def _let_threads_run_while_functions_are_sent() -> None:
     def call(function, argument) -> None:
         status = ctypes.c_void_p(library.TF_NewStatus())
         try:
-            function(_address_in_capsule(context._handle), argument, status)
+            function(c_api.address_in_capsule(context._handle), argument, status)
             if code := library.TF_GetCode(status):
                 message = library.TF_Message(status).decode(errors="replace")
                 raise tf.compat.v1.errors.exception_type_from_error_code(code)(None, None, message)
@@ -176,14 +176,6 @@ def _let_threads_run_while_constants_are_sent() -> None:
         return convert_to_eager_tensor
 
     patches.replace(constant_op, "convert_to_eager_tensor", making_them_here)
-
-
-def _address_in_capsule(capsule) -> ctypes.c_void_p:
-    api = ctypes.pythonapi
-    api.PyCapsule_GetName.argtypes, api.PyCapsule_GetName.restype = [ctypes.py_object], ctypes.c_char_p
-    api.PyCapsule_GetPointer.argtypes = [ctypes.py_object, ctypes.c_char_p]
-    api.PyCapsule_GetPointer.restype = ctypes.c_void_p
-    return ctypes.c_void_p(api.PyCapsule_GetPointer(capsule, api.PyCapsule_GetName(capsule)))
 
 
 def whole_server_def():

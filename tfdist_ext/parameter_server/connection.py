@@ -61,7 +61,9 @@ def require_one_cluster(specification: ClusterSpecification) -> None:
         RuntimeError: This process is connected to another one.
     """
     if runs_in_this_process(specification) and (
-        compat.is_standalone() if _connection is None else runs_in_this_process(_connection.specification)
+        compat.can_keep_local_job()
+        if _connection is None
+        else runs_in_this_process(_connection.specification)
     ):
         return
     if _connection is not None and _connection.specification != specification:
@@ -140,7 +142,7 @@ def connect(specification: ClusterSpecification, cluster_spec, chief: str, proto
         # If TensorFlow keeps its GPUs, the chief would take the memory that the workers of its host need.
         environment.set_variable(environment.GPU_GROWTH, "true")
     with interrupts_afterwards() if runs_in_this_process(specification) else contextlib.nullcontext():
-        if runs_in_this_process(specification) and compat.is_standalone():
+        if runs_in_this_process(specification) and compat.can_keep_local_job():
             _connect_as_local_job(cluster_spec, chief)
             _own_gpus.update(idle_gpus.keep_needed_gpu(specification, computes=True))
         else:

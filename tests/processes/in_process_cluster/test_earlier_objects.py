@@ -1,9 +1,7 @@
 """What a process had before an in-process cluster stays usable, through clusters of several sizes."""
 
-import pytest
 
-
-def outlive_clusters(directory, changes_config):
+def outlive_clusters(directory):
     import keras
     import numpy as np
     import tensorflow as tf
@@ -37,13 +35,10 @@ def outlive_clusters(directory, changes_config):
     baseline = create(tf.distribute.get_strategy())
     first, devices = train(baseline), tf.config.list_logical_devices()
     writer = tf.summary.create_file_writer(directory)
-    if changes_config:
-        tf.config.optimizer.set_experimental_options({"layout_optimizer": False})
-        normalization = keras.layers.Normalization(
-            mean=normalization.mean[0], variance=normalization.variance[0]
-        )
+    # TensorFlow would replace its devices, after which the baseline's step counter stops.
+    tf.config.optimizer.set_experimental_options({"layout_optimizer": False})
     models, firsts = [], []
-    for shape in [(2, 1)] if changes_config else [(2, 1), (3, 2), (1, 1)]:
+    for shape in [(2, 1), (3, 2), (1, 1)]:
         strategy = tfdist_ext.ParameterServerStrategy(
             in_process(*shape), update_policy=tfdist_ext.BoundedStaleness(0)
         )
@@ -63,9 +58,8 @@ def outlive_clusters(directory, changes_config):
         )
         np.testing.assert_allclose(train(create(kind())), first, rtol=1e-9)
     baseline.save_weights(f"{directory}/baseline.weights.h5")
-    if not changes_config:
-        with writer.as_default():
-            assert tf.summary.scalar("loss", 1.0, step=0)
+    with writer.as_default():
+        assert tf.summary.scalar("loss", 1.0, step=0)
 
     @tf.function
     def on_chief(value):
@@ -76,12 +70,10 @@ def outlive_clusters(directory, changes_config):
     return list(map(str, lookup.get_vocabulary()[:3])), lookup(["b", "x"]).numpy().tolist()
 
 
-@pytest.mark.parametrize("changes_config", [False, pytest.param(True, marks=pytest.mark.full)])
-def test_models_adapted_layers_and_datasets_survive(worker_pool, tmp_path, changes_config):
+def test_models_adapted_layers_and_datasets_survive(worker_pool, tmp_path):
     (found,) = worker_pool.run(
         outlive_clusters,
         directory=str(tmp_path),
-        changes_config=changes_config,
         timeout_seconds=600,
         num_workers=1,
         fresh=True,
