@@ -108,8 +108,10 @@ class TransferredBytes:
 
     def add_to(self, counts: dict) -> None:
         """Adds `bytes_pulled` and `bytes_pushed` to what `Statistics.as_dict` returned."""
+        # A checkpoint can have counts of workers that this cluster lacks.
+        pulled, pushed = dict(enumerate(self.pulled)), dict(enumerate(self.pushed))
         for index, of_worker in counts["workers"].items():
-            of_worker.update(bytes_pulled=self.pulled[index], bytes_pushed=self.pushed[index])
+            of_worker.update(bytes_pulled=pulled.get(index, 0), bytes_pushed=pushed.get(index, 0))
         counts["total"].update(bytes_pulled=sum(self.pulled), bytes_pushed=sum(self.pushed))
 
 
