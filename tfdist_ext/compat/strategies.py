@@ -186,7 +186,12 @@ def let_slurm_have_no_gpus(resolver) -> None:
 def local_task() -> tuple[str, int] | None:
     """Returns type and index of this process' task in the cluster it is connected to, or None."""
     server = eager_context.context().get_server_def()
-    return None if server is None else (server.job_name, server.task_index)
+    if server is None:
+        return None
+    # The chief of an in-process cluster keeps its local job name; its own `chief` task has the same host.
+    hosts = {job.name: job.tasks.get(0, "").rpartition(":")[0] for job in server.cluster.job}
+    is_chief = server.job_name == "localhost" and hosts.get("chief") == hosts["localhost"] == "127.0.0.1"
+    return "chief" if is_chief else server.job_name, server.task_index
 
 
 def parts_of(value: tf.Variable | sharded_variable.ShardedVariable) -> list[tf.Variable]:

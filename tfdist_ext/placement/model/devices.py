@@ -47,7 +47,8 @@ def long_device(device: str) -> str:
 def all_devices() -> list[str]:
     """Returns the short names of all logical CPUs, GPUs and TPUs that this process reaches."""
     kinds = ("GPU", "TPU", "CPU")
-    return [short_device(device.to_string()) for kind in kinds for device in compat.cluster_devices(kind)]
+    names = (short_device(device.to_string()) for kind in kinds for device in compat.cluster_devices(kind))
+    return list(dict.fromkeys(names))
 
 
 def local_devices() -> list[str]:
