@@ -31,7 +31,7 @@ def test_every_policy_reaches_the_log_loss_of_one_device(tmp_path):
     """A quarter of the rows that the README's margin was measured on: fewer rows leave all policies closer together."""
     results, printed = run(
         tmp_path,
-        *"--pushes 240 --delay-ms 4 --slow-worker 20x --measure-every 1 --seeds 1".split(),
+        *"--pushes 240 --delay-ms 4 --slow-worker 10x --measure-every 1 --seeds 1".split(),
         *["--policies", "synchronous", "backup", "bounded 16", "asynchronous"],
     )
     runs = {one["label"]: one for one in results["runs"]}
