@@ -30,7 +30,7 @@ class Snapshot:
 class LossCurve(keras.callbacks.Callback):
     """Takes snapshots of the weights, and stops training after the scheduled batches.
 
-    The simulated clock stands still in callbacks, so its snapshots are evaluated at once. The wall clock never stops,
+    The simulated clock is paused in callbacks, so its snapshots are evaluated at once. The wall clock never stops,
     and its snapshots wait for the end of the run.
 
     Args:
