@@ -10,6 +10,10 @@ if TYPE_CHECKING:
 
 _Node = TypeVar("_Node", bound=Hashable)
 
+# Operations whose outputs share the memory of their inputs, and operations that need no values.
+VIEWS = ("ExpandDims", "Identity", "IdentityN", "Reshape", "Squeeze", "StopGradient")
+USES_ONLY_SHAPE = ("OnesLike", "Rank", "Shape", "ShapeN", "Size", "ZerosLike")
+
 
 def reachable(
     roots: Iterable[_Node], neighbors: Callable[[_Node], Iterable[_Node]], excluded: Container[_Node] = ()

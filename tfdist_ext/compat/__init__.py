@@ -145,6 +145,7 @@ from tfdist_ext.compat.graphs import (
     STATEFUL_RANDOM,
     FuncGraph,
     FunctionGroup,
+    captured_as,
     captured_variables,
     collected_graphs,
     concrete_graphs,
@@ -161,10 +162,12 @@ from tfdist_ext.compat.graphs import (
     math_operations,
     may_be_stateful,
     no_rows,
+    observer_of_trace,
     owning_dataset_functions,
     ragged_math,
     registered_flops,
     replace_input,
+    request_device,
     return_early,
     run_after,
     stateful_random_operations,
@@ -216,7 +219,6 @@ from tfdist_ext.compat.keras_models import (
     layers_of,
     loss_of_batch,
     metrics_given,
-    new_keras_layers,
     set_keras_mask,
     set_stateless_scope,
     store_in,
@@ -233,6 +235,7 @@ from tfdist_ext.compat.keras_optimizers import (
     decays,
     having_shape,
     is_updating_by,
+    name_scope_caller,
     optimizer_adding_variable,
     optimizer_key,
     replaced,
@@ -305,6 +308,18 @@ from tfdist_ext.compat.operations import (
 )
 from tfdist_ext.compat.ordering import explicit_order, order_by_device
 from tfdist_ext.compat.patches import TensorFlowTrainer, replace, replace_property
+from tfdist_ext.compat.pinned_layers import (
+    access_in_place,
+    device_memory_limits,
+    enclose_deferred_creation,
+    enclose_layer,
+    has_sublayers,
+    move_if_unused,
+    observing_new_layers,
+    own_weights,
+    read_table_without_copies,
+    skip_gradient_reduction,
+)
 from tfdist_ext.compat.pipelines import (
     SplitFunction,
     aggregate_added_loss,
@@ -400,7 +415,11 @@ from tfdist_ext.compat.strategies import (
     variable_policy_mapping,
 )
 from tfdist_ext.compat.tracebacks import shorten_tracebacks
-from tfdist_ext.compat.unallocated_models import UnallocatedVariable, isolated_keras_state
+from tfdist_ext.compat.unallocated_models import (
+    MAX_READABLE_ELEMENTS,
+    UnallocatedVariable,
+    isolated_keras_state,
+)
 from tfdist_ext.compat.variable_initialization import constant_of, initial_constant
 from tfdist_ext.compat.versions import KERAS_LOGS_OUTPUTS_BY_ROWS, check_versions
 from tfdist_ext.compat.worker_contexts import close_worker_context, is_context_aborted, reach_workers_through

@@ -7,7 +7,7 @@ import functools
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import tensorflow as tf
@@ -34,6 +34,8 @@ STATEFUL_RANDOM = frozenset(
     }
 )  # fmt: skip
 _EARLY = "_returns_early"  # Attribute of a graph.
+_OBSERVER = "_observer_of_operations"  # Likewise.
+_Observer = TypeVar("_Observer", bound=Callable[[tf.Operation], None])
 _Api = Callable[..., tf.Tensor]
 
 FuncGraph = func_graph.FuncGraph
@@ -270,6 +272,8 @@ def tracing_inner_functions_anew() -> Iterator[None]:
 def _on_chosen_device(original):
     def finish_operation(self, op, *args, **kwargs):
         original(self, op, *args, **kwargs)
+        if observe := getattr(_outermost_function(self), _OBSERVER, None):
+            observe(op)
         for device_of in reversed(getattr(_making, "deciders", ())):
             device = device_of(op)
             if device:
@@ -281,6 +285,36 @@ def _on_chosen_device(original):
 @functools.cache
 def _let_devices_be_chosen() -> None:
     patches.replace(ops.Graph, "_create_op_helper", _on_chosen_device)
+
+
+def _outermost_function(graph: tf.Graph) -> tf.Graph:
+    while isinstance(graph, FuncGraph) and isinstance(graph.outer_graph, FuncGraph):
+        graph = graph.outer_graph
+    return graph
+
+
+def observer_of_trace(create: Callable[[], _Observer]) -> _Observer:
+    """Returns a function that receives each further operation of the outermost trace; it is created once for each."""
+    _let_devices_be_chosen()
+    graph = _outermost_function(ops.get_default_graph())
+    if not hasattr(graph, _OBSERVER):
+        setattr(graph, _OBSERVER, create())
+    return getattr(graph, _OBSERVER)
+
+
+def captured_as(placeholder: tf.Tensor) -> tf.Tensor | None:
+    """Returns the outer tensor that a function has captured as a placeholder, or None for an argument."""
+    captures = placeholder.graph.function_captures
+    keys = (key for key, inner in reversed(captures.by_val_internal.items()) if inner is placeholder)
+    return captures.by_val_external.get(next(keys, None))
+
+
+def request_device(op: tf.Operation, device: str) -> bool:
+    """Sets the device of an operation, unless it has one or is tied to another operation; returns whether it did."""
+    is_free = not (op.device or op._colocation_code_locations or op.type == "Placeholder")
+    if is_free:
+        op._set_device_from_string(device)
+    return is_free
 
 
 def _returning_early(original):

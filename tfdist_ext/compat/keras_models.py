@@ -228,39 +228,3 @@ def build_from_batch(model, symbolic_batch) -> None:
         model._symbolic_build(data_batch=symbolic_batch)
     else:
         model._maybe_symbolic_build(data_batch=symbolic_batch)
-
-
-_new_layers = threading.local()
-
-
-def _making_watched(original):
-    def make_layer(cls, *args, **kwargs):
-        layer = original(cls, *args, **kwargs)
-        found = getattr(_new_layers, "found", None)
-        if found is not None:
-            found.append(layer)
-        return layer
-
-    return make_layer
-
-
-@functools.cache
-def _watch_new_layers() -> None:
-    patches.replace(keras.layers.Layer, "__new__", _making_watched)
-
-
-@contextlib.contextmanager
-def new_keras_layers() -> Iterator[list]:
-    """Lists the Keras layers that this thread makes meanwhile, those of an inner block apart.
-
-    Yields:
-        The layers, some of them before their constructor has run.
-    """
-    _watch_new_layers()
-    before = getattr(_new_layers, "found", None)
-    found: list = []
-    _new_layers.found = found
-    try:
-        yield found
-    finally:
-        _new_layers.found = before

@@ -67,10 +67,16 @@ def slot_lists(optimizer: keras.Optimizer) -> list[Sequence[object]]:
     ]
 
 
+def name_scope_caller() -> object:
+    """Returns the layer, optimizer or metric that opened the innermost Keras name scope, if any."""
+    scopes = global_state.get_global_attribute("name_scope_stack")
+    return scopes[-1].caller if scopes else None
+
+
 def optimizer_adding_variable() -> keras.Optimizer | None:
     """Returns the optimizer whose `add_variable` is running, if any."""
-    scopes = global_state.get_global_attribute("name_scope_stack")
-    return scopes[-1].caller if scopes and isinstance(scopes[-1].caller, KerasBaseOptimizer) else None
+    caller: Any = name_scope_caller()
+    return caller if isinstance(caller, KerasBaseOptimizer) else None
 
 
 def warn_of_missing_gradients(optimizer, variables) -> None:

@@ -129,7 +129,7 @@ TABLE: tuple[Patch, ...] = (
         TensorFlowTrainer, "evaluate predict train_on_batch test_on_batch predict_on_batch", "self, x, ...",
         "Likewise.",
     ),
-    Patch(BaseOptimizer, "build", "self, variables", "A sharded optimizer divides its variables over workers."),
+    Patch(BaseOptimizer, "build", "self, variables", "Slots are sharded, or placed beside a pinned weight."),
     Patch(
         BaseOptimizer, "add_variable_from_reference", "self, reference_variable, name, initializer",
         "A sharded optimizer creates only this worker's part of a slot.",

@@ -10,10 +10,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.graph_walk import producers, reachable
-
-_VIEWS = ("ExpandDims", "Identity", "IdentityN", "Reshape", "Squeeze", "StopGradient")
-_USES_ONLY_SHAPE = ("OnesLike", "Rank", "Shape", "ShapeN", "Size", "ZerosLike")
+from tfdist_ext.graph_walk import USES_ONLY_SHAPE, VIEWS, producers, reachable
 
 
 def _num_bytes(tensor: tf.Tensor) -> int:
@@ -54,8 +51,8 @@ class Activations:
                 self._batched.add(op)
         kept = {}
         for op in graph.get_operations()[len(self._forward) :]:
-            for tensor in () if op.type in _USES_ONLY_SHAPE else op.inputs:
-                while tensor.op.type in _VIEWS:
+            for tensor in () if op.type in USES_ONLY_SHAPE else op.inputs:
+                while tensor.op.type in VIEWS:
                     tensor = tensor.op.inputs[tensor.value_index]
                 if tensor.op in self._batched:
                     kept[tensor.name] = tensor

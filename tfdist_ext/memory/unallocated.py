@@ -6,18 +6,13 @@ import collections
 import contextlib
 import functools
 import math
-import random
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import keras
-import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
-
-# Layers such as `Normalization` read their non-trainable weights while they are built.
-_MAX_READABLE_ELEMENTS = 2**16
 
 
 class Unallocated(NamedTuple):
@@ -32,7 +27,7 @@ class Unallocated(NamedTuple):
 def building(build_model: Callable[[], keras.Model], inputs: Any, batch_size: int) -> Iterator[Unallocated]:
     """Yields the model, and afterwards restores the global state that determines names and initial values."""
     created: dict[int, tf.Variable] = {}
-    max_elements = _MAX_READABLE_ELEMENTS
+    max_elements = compat.MAX_READABLE_ELEMENTS
 
     def create(next_creator: Callable[..., tf.Variable], **arguments: Any) -> tf.Variable:
         if callable(arguments["initial_value"]) and arguments.get("shape") and arguments.get("dtype"):
@@ -41,9 +36,7 @@ def building(build_model: Callable[[], keras.Model], inputs: Any, batch_size: in
         variable = next_creator(**arguments)
         return created.setdefault(id(variable), variable)
 
-    with contextlib.ExitStack() as stack, compat.isolated_keras_state(), tf.variable_creator_scope(create):
-        stack.callback(random.setstate, random.getstate())
-        stack.callback(np.random.set_state, np.random.get_state())
+    with compat.isolated_keras_state(), tf.variable_creator_scope(create):
         try:
             model = build_model()
         except tf.errors.FailedPreconditionError as error:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from tfdist_ext.placement.graph.operations import Edge as Edge
     from tfdist_ext.placement.graph.operations import Operation as Operation
     from tfdist_ext.placement.graph.operations import OperationGraph as OperationGraph
+    from tfdist_ext.placement.layers.placing import place_model as place_model
     from tfdist_ext.placement.model.machine import Device as Device
     from tfdist_ext.placement.model.machine import Link as Link
     from tfdist_ext.placement.model.machine import Machine as Machine
@@ -54,6 +55,7 @@ _HOMES = {
     "largest_first": "servers.variables",
     "no_retracing": "apply.retracing",
     "on": "apply.scope",
+    "place_model": "layers.placing",
     "placement_table": "servers.variable_placers",
     "plan": "apply.pinning",
     "plan_graph": "planners",

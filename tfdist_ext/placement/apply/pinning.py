@@ -9,6 +9,7 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.placement.apply.matching import matched_devices
 from tfdist_ext.placement.apply.plans import Plan
 from tfdist_ext.placement.graph import trace
 from tfdist_ext.placement.graph.assignment import call_prefix
@@ -106,14 +107,15 @@ def apply_plan(function, plan: Plan):
 
     Args:
         function: tf.function or Python function, as planned.
-        plan: What `plan` returned, for arguments of the same structure; their shapes may differ.
+        plan: What `plan` returned, for arguments of the same structure; their shapes may differ. An operation that
+            only a later trace has, such as one for a partial batch, runs beside its inputs.
 
     Returns:
         A tf.function. When it is traced, each operation is checked.
 
     Raises:
-        ValueError: A device of the plan does not exist; when traced: an operation is not in the plan, or is not
-            where the plan says.
+        ValueError: A device of the plan does not exist; when traced: the plan belongs to another function, or an
+            operation is not where the plan says.
         TypeError: `function` cannot be traced again.
 
     Example:
@@ -171,7 +173,13 @@ def _traced_as_planned(called, plan: Plan, args, kwargs):
     # A function that has made its variables is traced once for each call from here on.
     called.get_concrete_function(*args_specs, **kwargs_specs)
     concrete = tf.function(looked_at, autograph=False).get_concrete_function(args_specs, kwargs_specs)
-    devices = _devices_by_origin(concrete, plan, seen)
+    traced, prefix = trace.graph_of(concrete), call_prefix(concrete.graph)
+    matched = matched_devices(traced.graph, prefix, plan.devices)
+    devices = {
+        (seen.number_of(graph), name): long_device(matched[path])
+        for path, (graph, name) in traced.origins.items()
+        if path in matched
+    }
     numbered = _Numbered()
 
     def put(op) -> str | None:
@@ -179,7 +187,9 @@ def _traced_as_planned(called, plan: Plan, args, kwargs):
 
     with compat.devices_of_new_operations(put):
         outputs = called(*args, **kwargs)
-    _check(tf.compat.v1.get_default_graph(), plan)
+    _check(
+        tf.compat.v1.get_default_graph(), {path.removeprefix(prefix): one for path, one in matched.items()}
+    )
     return outputs
 
 
@@ -189,26 +199,11 @@ def _spec_of(value):
     return tf.type_spec_from_value(value)
 
 
-def _devices_by_origin(concrete, plan: Plan, seen: _Numbered) -> dict[tuple[int, str], str]:
-    prefix = call_prefix(concrete.graph)
-    found = {}
-    for path, (graph, name) in trace.graph_of(concrete).origins.items():
-        if path.startswith(prefix) and prefix:
-            path = path.removeprefix(prefix)
-            if path not in plan.devices:
-                raise ValueError(
-                    f"Argument `plan` must be a plan of this function; it has no entry for the operation {path!r}. "
-                    "Recreate the plan with example arguments of this structure."
-                )
-            found[seen.number_of(graph), name] = long_device(plan.devices[path])
-    return found
-
-
-def _check(graph, plan: Plan) -> None:
+def _check(graph, devices: Mapping[str, str]) -> None:
     """Raises an error for the first operation that is not where the plan says."""
     prefix = call_prefix(graph)
     for path, one in trace.graph_of(graph).graph.operations.items():
-        planned = plan.devices.get(path.removeprefix(prefix))
+        planned = devices.get(path.removeprefix(prefix))
         device = one.requested or one.pinned
         if path.startswith(prefix) and device != planned and one.kind not in ("Enter", "Exit"):
             raise ValueError(

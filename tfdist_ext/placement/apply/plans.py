@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
 
 from tfdist_ext import format_versions
 from tfdist_ext.placement.graph.operations import OperationGraph
@@ -119,13 +120,13 @@ def first_excess(schedule: Schedule, machine: Machine) -> tuple[str, int] | None
     for device in machine.devices:
         excess = schedule.peak_bytes[device.name] - device.memory_bytes
         if excess > 0:
-            return device.name, int(excess)
+            return device.name, math.ceil(excess)
     return None
 
 
-def infeasible(name: str, partial: PartialSchedule) -> InfeasiblePlacementError:
-    """Returns the error for an operation that fits nowhere: it names the device with the smallest shortfall."""
-    missing = {device: partial.missing_bytes(name, device) for device in partial.free_at}
+def infeasible(name: str, partial: PartialSchedule, devices: Sequence[str]) -> InfeasiblePlacementError:
+    """Returns the error for an operation that fits on none of its devices; it names the smallest shortfall."""
+    missing = {device: partial.missing_bytes(name, device) for device in devices}
     device = min(missing, key=lambda one: missing[one])
     return InfeasiblePlacementError(
         f"Operation {name!r} fits on no device: {device} comes closest, and is {missing[device]:,} bytes too small. "

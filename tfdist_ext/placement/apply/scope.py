@@ -10,7 +10,9 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.placement.model.devices import long_device, require_device, short_device
+from tfdist_ext.placement.apply import pins
+from tfdist_ext.placement.apply.owners import Owner
+from tfdist_ext.placement.model.devices import default_device, long_device, require_device, short_device
 
 
 class on:
@@ -21,8 +23,10 @@ class on:
     precedence. Layers created in the block stay pinned wherever they are called. When a tf.function is traced, the
     device of every operation in the block is verified.
 
-    The gradient of a pinned layer or function is pinned only if its tape is inside the block too; otherwise use
-    `apply_plan` for the whole step.
+    A pinned layer also keeps its later weights (LoRA, quantization), their optimizer slots and their updates on the
+    device, and in a tf.function such as the step of `fit`, its backward pass. Keras does not compile a model with XLA
+    if one of its layers is pinned to a device other than the default. The gradient of a pinned function is pinned only
+    if its tape is inside the block too; otherwise use `apply_plan` for the whole step.
 
     Runs on: one process, or the chief of a cluster, whose devices can be named.
 
@@ -92,36 +96,38 @@ def pin_layer(layer, device: str) -> None:
             f"Layer {layer.name!r} has variables that are not on {device}, such as {elsewhere[0]!r}; existing "
             "variables cannot be moved. Pin the layer before it is built."
         )
-    _wrap(layer, device)
+    for one in compat.layers_of(layer):
+        owner = pins.owner_of_layer(one)
+        if one is layer or owner is None or owner.follower:  # `place_model` yields to an explicit choice.
+            _pin(one, device)
 
 
-def _wrap(layer, device: str) -> None:
-    for method in ("build", "call"):
-        setattr(layer, method, _inside(getattr(layer, method), device))
-
-
-def _inside(method, device: str):
-    @functools.wraps(method)
-    def pinned(*args, **kwargs):
-        with on(device):
-            return method(*args, **kwargs)
-
-    pinned.__dict__["device"] = device
-    return pinned
+def _pin(layer: keras.Layer, device: str) -> None:
+    pins.pin(layer, Owner(device), functools.partial(_pinning, device))
+    if device != default_device():  # XLA cannot use the variables of another device.
+        vars(layer)["supports_jit"] = False
 
 
 def _pinning(device: str) -> contextlib.ExitStack:
     """Enters all that pins, and returns what leaves it."""
+    created: list[tuple[keras.Layer, Owner | None]] = []
+
+    def pin_new(layer: keras.Layer) -> None:
+        _pin(layer, device)
+        created.append((layer, pins.owner_of_layer(layer)))
+
+    def finish(failure: object, *_: object) -> None:
+        for layer, owner in created:
+            if pins.owner_of_layer(layer) is not owner:  # An inner block takes precedence.
+                continue
+            if failure is None:
+                _pin(layer, device)  # The constructor has reset its attributes.
+            else:
+                pins.pin(layer, None)
+
     with contextlib.ExitStack() as stack:
-        layers = stack.enter_context(compat.new_keras_layers())
-
-        def pin_layers(failure, *_) -> None:
-            # A layer that was pinned by itself stays where it was pinned.
-            for layer in layers if failure is None else ():
-                if not hasattr(layer.call, "device"):
-                    _wrap(layer, device)
-
-        stack.push(pin_layers)
+        stack.enter_context(compat.observing_new_layers(pin_new))
+        stack.push(finish)
         if tf.inside_function():
             stack.enter_context(_pinned_operations(long_device(device)))
         stack.enter_context(tf.device(long_device(device)))

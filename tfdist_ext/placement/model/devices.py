@@ -6,6 +6,8 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 
+HOST = "CPU:0"
+
 
 def short_device(device: str | None) -> str:
     """Returns a device as `CPU:1` where it is of this process, else as TensorFlow writes it; "" for none.

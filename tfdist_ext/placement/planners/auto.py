@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import math
 from collections.abc import Callable
 
 from tfdist_ext.placement.apply.plans import (
@@ -119,8 +120,8 @@ def _require_memory(plan: Plan, machine: Machine) -> None:
         missing = plan.peak_bytes[device.name] - device.memory_bytes
         if missing > 0:
             raise InfeasiblePlacementError(
-                f"The placement by {plan.method} does not fit: {device.name} is {int(missing):,} bytes too small at "
-                "its peak. Give it more memory (`memory_bytes`), add a device, or make the model smaller.",
+                f"The placement by {plan.method} does not fit: {device.name} is {math.ceil(missing):,} bytes too "
+                "small at its peak. Give it more memory (`memory_bytes`), add a device, or make the model smaller.",
                 device=device.name,
-                missing_bytes=int(missing),
+                missing_bytes=math.ceil(missing),
             )

@@ -37,13 +37,10 @@ class Choices:
             InfeasiblePlacementError: There is none.
         """
         fixed = self._fixed.get(self._graph.group_of(name))
-        fits = [
-            device
-            for device in ([fixed] if fixed is not None else self._names)
-            if not self.partial.missing_bytes(name, device)
-        ]
+        allowed = [fixed] if fixed is not None else self._names
+        fits = [device for device in allowed if not self.partial.missing_bytes(name, device)]
         if not fits:
-            raise infeasible(name, self.partial)
+            raise infeasible(name, self.partial, allowed)
         return fits
 
     def place(self, name: str, device: str, start: float | None = None) -> float:

@@ -7,11 +7,13 @@ import time
 from collections.abc import Collection, Mapping
 from typing import Any
 
+import keras
 import tensorflow as tf
 
 from tfdist_ext.placement.graph import trace
 from tfdist_ext.placement.graph.assignment import assigned_devices
 from tfdist_ext.placement.graph.expectation import expected_placement
+from tfdist_ext.placement.layers.reporting import report_of
 from tfdist_ext.placement.model.devices import all_devices, local_devices, short_device
 from tfdist_ext.placement.model.machine import Device, Machine
 from tfdist_ext.placement.model.schedule import Schedule, simulate, transfers
@@ -35,7 +37,8 @@ def explain(
     Runs on: one process. The function runs, with its side effects, only if `assigned` or `measure` is set.
 
     Args:
-        function: tf.function, ConcreteFunction, or Python function, which is traced.
+        function: tf.function, ConcreteFunction, or Python function, which is traced. For a model from `place_model`
+            without further arguments, the report has the planned training step, with layers as its operations.
         *args: Example arguments: tensors, arrays or specs.
         machine: Devices with their speeds, and links; None: the local devices with rough figures.
         assigned: Whether to ask TensorFlow where it puts each operation: a fresh copy of the function is run once.
@@ -57,6 +60,12 @@ def explain(
         >>> report.device_of("MatMul"), report.cut_bytes
         ('CPU:0', 0)
     """
+    if isinstance(function, keras.Model) and not args and not kwargs:
+        if machine or assigned or measure or assume_batch:
+            raise ValueError(
+                "The plan of a model takes no options. Pass them to `explain(model.train_step, batch)`."
+            )
+        return report_of(function)
     concrete = trace.concrete_function_of(function, args, kwargs)
     traced = trace.graph_of(concrete, assume_batch=assume_batch)
     machine = machine or local_machine()

@@ -88,6 +88,8 @@ class Report:
         colocations: Messages about requests or moves that separate an operation from its variable.
         suggestions: The largest gain first.
         notes: Messages about missing information.
+        layers: For a model from `place_model`, the ranges of layers with weights and their devices.
+        memory: For such a model, the estimated memory of each device and its limit.
     """
 
     function: str
@@ -103,6 +105,8 @@ class Report:
     colocations: tuple[str, ...] = ()
     suggestions: tuple[Suggestion, ...] = ()
     notes: tuple[str, ...] = ()
+    layers: tuple[str, ...] = ()
+    memory: tuple[str, ...] = ()
 
     @property
     def predicted_seconds(self) -> float:
@@ -137,6 +141,9 @@ class Report:
             )
         if len(self.devices) > _MOST_DEVICES:
             lines.append(f"and {len(self.devices) - _MOST_DEVICES} more devices")
+        lines += _section("memory", self.memory, _MOST_DEVICES + 1) + _section(
+            "layers", self.layers, _MOST_TRANSFERS
+        )
         transfers = sorted(self.transfers, key=lambda transfer: -transfer.num_bytes)
         lines += _section("crosses", [describe(transfer) for transfer in transfers], _MOST_TRANSFERS)
         path = " > ".join(self.schedule.critical_path[-8:])

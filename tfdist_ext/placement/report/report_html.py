@@ -38,6 +38,8 @@ def page(report: Any) -> str:
     if report.transfers:
         parts += ["<h2>What crosses</h2>", _transfers(report)]
     for title, lines in (
+        ("Memory", report.memory),
+        ("Layers", report.layers),
         ("Try", [f"{one.text} ({1e3 * one.gain_seconds:.3f} ms)" for one in report.suggestions]),
         ("Apart from its variable", report.apart),
         ("Put elsewhere by TensorFlow", report.soft_placement),

@@ -1,0 +1,1 @@
+"""Plans and applies the placement of a Keras model, layer by layer."""
