@@ -5,9 +5,11 @@ import os
 import subprocess
 import sys
 
+import keras
+import numpy as np
 import pytest
 
-from benchmarks import placement
+from benchmarks import place_model, placement
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
@@ -38,3 +40,16 @@ def test_it_runs_and_writes_the_fields(tmp_path):
         == set(placement.PLACEMENTS)
     )
     assert min(prediction["measured_seconds"].values()) > 0
+
+
+@pytest.mark.full
+def test_place_model_is_compared_with_an_even_split():
+    def model_fn():
+        model = keras.Sequential(
+            [keras.Input((64,)), *map(keras.layers.Dense, [64, 64, 64, 2, 64, 64, 64, 64, 64, 64])]
+        )
+        model.compile("adam", "mse")
+        return model
+
+    result = place_model.measure(model_fn, (np.ones((8, 64), "float32"),) * 2, ["CPU:0", "CPU:1"])
+    assert max(result["planned_bytes"]) <= result["limit_bytes"] and result["predicted_over_even_split"] <= 1

@@ -21,7 +21,7 @@ class Block(layers.Layer):
         return self.norms[1](x + self.dropout(self.feed_forward(x)))
 
 
-def transformer(width=64, depth=2):
+def transformer(width=128, depth=2):
     blocks = [Block(width) for _ in range(depth)]
     head = [layers.GlobalAveragePooling1D(), layers.Dense(1)]
     return keras.Sequential([keras.Input((6,), dtype="int32"), layers.Embedding(100, width), *blocks, *head])
@@ -49,7 +49,7 @@ def recurrent():
         layers.GRU(64, return_sequences=True),
         layers.Bidirectional(layers.SimpleRNN(64)),
     ]
-    return keras.Sequential([layers.Embedding(100, 64, mask_zero=True), *stack, layers.Dense(1)])
+    return keras.Sequential([layers.Embedding(100, 64), *stack, layers.Dense(1)])
 
 
 class Lazy(keras.Model):

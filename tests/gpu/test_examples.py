@@ -11,6 +11,7 @@ from examples.crash_and_resume import train_test as crash_and_resume
 from examples.custom_loop import train_test as custom_loop
 from examples.digits import train_test as digits
 from examples.large_model import train_test as large_model
+from examples.placement import train_test as placement
 from examples.time_to_quality import train_test as time_to_quality
 from tfdist_ext.launch import demo
 
@@ -62,6 +63,11 @@ def test_click_ranking(gpus):
 def test_large_model(gpus, tmp_path):
     with gpus.environment(2):
         large_model.test_each_epoch_under_another_method(tmp_path)
+
+
+def test_placement(gpus, tmp_path):
+    with gpus.environment(2):
+        placement.test_example(tmp_path)
 
 
 def test_time_to_quality(gpus, tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
@@ -114,11 +115,14 @@ def read_table_without_copies(
 
 def move_if_unused(variable: keras.Variable, device: str) -> None:
     """Recreates a variable on a device, unless a traced function or other code refers to its `tf.Variable`."""
-    if weakref.getweakrefcount(variable._value):  # Graphs hold weak references.
-        return
-    old = weakref.ref(variable._value)
+    old = variable._value
     with tf.init_scope(), tf.device(device):
-        variable._initialize(tf.identity(variable._value))
+        variable._initialize(tf.identity(old))
+    # A graph holds only the handle, and the variable weakly.
+    if sys.getrefcount(old.handle) != sys.getrefcount(variable._value.handle):
+        variable._value = old
+        return
+    old = weakref.ref(old)
     if old() is not None:
         variable._value = old()
 

@@ -314,3 +314,29 @@ def test_one_way_to_say_which_machine():
     with pytest.raises(ValueError, match="`machine` must not be given together with"):
         plan(lambda x: x, [tf.ones([])], devices=["CPU:0"], machine=machine)
     assert set(plan(lambda x: x + 1.0, [tf.ones([])], machine=machine).devices.values()) == {"CPU:0"}
+
+
+@pytest.mark.parametrize("optimizer", short(["sgd"], ["sgd", "adam"]))
+def test_a_plan_survives_the_traces_of_fit(optimizer, sums_as_written):
+    x, weights = np.random.default_rng(0).normal(size=(6, 3, 4)).astype("float32"), []
+    for is_planned in False, True:
+        keras.utils.set_random_seed(1)
+        model = keras.Sequential([keras.Input((3, 4)), keras.layers.Dense(8, "tanh"), keras.layers.Dense(4)])
+        model.compile(optimizer, "mse")
+        if is_planned:
+            wanted = scattered(tf.function(model.train_step), [(tf.constant(x[:4]),) * 2], seed=1)
+            model.train_step = apply_plan(model.train_step, wanted)
+        model.fit(x, x, batch_size=4, verbose=0)
+        weights.append(model.get_weights())
+    np.testing.assert_equal(*weights)
+    rows = explain(model.train_step, (tf.TensorSpec([None, 3, 4]),) * 2).operations
+    assert [row.device for row in rows if row.kind.startswith("Tanh")] == [
+        device for name, device in wanted.devices.items() if name.endswith(("Tanh", "TanhGrad"))
+    ]
+
+
+def test_a_full_device_is_named_although_another_has_room():
+    table = tf.Variable(tf.ones([1000]))
+    with pytest.raises(InfeasiblePlacementError) as failure:
+        plan(lambda: tf.gather(table, 0), memory_bytes={"CPU:0": 3000})
+    assert (failure.value.device, failure.value.missing_bytes) == ("CPU:0", 1000)

@@ -5,6 +5,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests.tiers import short
 from tfdist_ext.placement import explain, on
 
 
@@ -138,3 +139,51 @@ def test_a_failure_inside_leaves_nothing_pinned():
     layer.build((None, 1))
     assert layer.kernel.value.device.endswith("CPU:0")
     assert keras.layers.Dense(2)(tf.ones([1, 1])).device.endswith("CPU:0")
+
+
+@pytest.mark.parametrize("remat", short([None], [None, "full"]))
+def test_a_layer_keeps_its_slots_gradients_and_update(remat):
+    class Dense(keras.layers.Dense):
+        def call(self, x):  # Rematerialization takes no keyword arguments.
+            return super().call(x)
+
+    with keras.RematScope(remat):
+        layer = on("CPU:1")(Dense(50, kernel_regularizer="l2", name="pinned"))
+    model = keras.Sequential([keras.layers.Dense(40), layer, keras.layers.Dense(3)])
+    model.build((None, 3))
+    optimizer = keras.optimizers.AdamW(global_clipnorm=1.0, use_ema=True)
+    model.compile(keras.optimizers.LossScaleOptimizer(optimizer), "mse")
+    report = explain(model.train_step, (tf.ones([2, 3]),) * 2)
+    assert all(device_of(slot.value) == ("pinned" in slot.path) for slot in optimizer.variables)
+    products = [row for row in report.operations if row.kind == "MatMul"]
+    assert len(products) >= 8 and all((row.device == "CPU:1") == ("pinned" in row.name) for row in products)
+    assert max(one.num_bytes for one in report.transfers) == 2 * 50 * 4  # The output; no kernel crosses.
+
+
+def test_weights_that_a_layer_creates_later():
+    class Nested(keras.Layer):
+        def __init__(self):
+            super().__init__()
+            self.inner = keras.layers.Dense(3)
+
+        def call(self, x):
+            return self.inner(x)
+
+    layer = on("CPU:1")(Nested())
+    layer(keras.Input((4,)))  # Keras creates the values after its shape inference.
+    layer.inner.quantize("int8")
+    layer.inner.enable_lora(2)
+    assert len(layer.weights) == 5 and {device_of(one.value) for one in layer.weights} == {1}
+    assert places(lambda x: layer.inner(x), tf.ones([2, 4]))["MatMul"] == {"CPU:1"}
+
+
+@pytest.mark.parametrize("user", [None, "function", "reference"])
+def test_the_step_count_joins_the_weights_unless_it_is_in_use(user):
+    layer, optimizer = on("CPU:1")(keras.layers.Dense(1)), keras.optimizers.SGD()
+    layer.build((None, 1))
+    variable = optimizer.iterations.value if user == "reference" else optimizer.iterations
+    read = tf.function(lambda: variable + 0)
+    if user == "function":
+        read()
+    optimizer.apply([tf.ones_like(one) for one in layer.weights], layer.weights)
+    assert read() == 1 and device_of(optimizer.iterations.value) == (user is None)

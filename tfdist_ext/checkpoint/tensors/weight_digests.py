@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 
 import keras
@@ -52,4 +53,5 @@ def comparable(now: Digests, saved: Sequence[str]) -> Digests:
 def _of_part(part: tf.Variable, scanner: row_changes.Scanner) -> str:
     if server_of(part.device) and (part.shape.num_elements() or 0) * part.dtype.size > SLICE_BYTES:
         return fingerprints.of_tensor(scanner.digest(part))
-    return fingerprints.of_tensor(compat.read_without_copy(part))
+    with contextlib.nullcontext() if server_of(part.device) else tf.device(part.device):
+        return fingerprints.of_tensor(compat.read_without_copy(part))

@@ -48,14 +48,14 @@ class Owner:
         vars(variable)[_OWNER] = vars(variable.handle)[_OWNER] = self
 
     @contextlib.contextmanager
-    def tracing(self) -> Iterator[None]:
+    def tracing(self, is_update: bool = False) -> Iterator[None]:
         """Owns the operations of a block that has its own name scope, and later their gradients."""
         if not tf.inside_function():
             yield
             return
         graph, trace = tf.compat.v1.get_default_graph(), compat.observer_of_trace(_Trace)
         trace.scopes[graph.get_name_scope()] = self
-        trace.blocks.append((graph, self))
+        trace.blocks.append((graph, _Label(self, _Role.STATE if is_update else _Role.ACTIVATION)))
         try:
             yield
         finally:
@@ -88,7 +88,8 @@ class _Trace:
 
     def __init__(self) -> None:
         self.scopes: dict[str, Owner] = {}
-        self.blocks: list[tuple[tf.Graph, Owner]] = []
+        self.blocks: list[tuple[tf.Graph, _Label]] = []
+        self._last_updates: dict[tuple[tf.Graph, str], tf.Operation] = {}
         self._labels: dict[tf.Operation, _Label] = {}
 
     def __call__(self, op: tf.Operation) -> None:
@@ -99,6 +100,16 @@ class _Trace:
         self._labels[op] = _Label(owner, role, len(self._labels))
         if owner is not None:
             self._assign(op, owner)
+            if owner.follower and owner.device.startswith("GPU") and role is not _Role.ACTIVATION:
+                self._order_update(op, owner.device)
+
+    def _order_update(self, op: tf.Operation, device: str) -> None:
+        """Updates one weight after another. TensorFlow would allocate the temporary tensors of all at once."""
+        is_large = any(tensor.dtype.is_floating and tensor.shape.rank != 0 for tensor in op.inputs)
+        if is_large and not GRADIENT_SCOPE.match(op.name):
+            if earlier := self._last_updates.get((op.graph, device)):
+                compat.run_after(op, earlier)
+            self._last_updates[op.graph, device] = op
 
     def _classify(self, op: tf.Operation) -> tuple[Owner | None, _Role]:
         if op.inputs and op.inputs[0].dtype == tf.resource and "PartitionedCall" not in op.type:
@@ -106,12 +117,14 @@ class _Trace:
                 return owner, _Role.ACTIVATION if "Gather" in op.type else _Role.STATE
             return None, _Role.ACTIVATION
         if self.blocks:
-            return self.blocks[-1][1], _Role.ACTIVATION
+            return self.blocks[-1][1][:2]
         if in_gradient := GRADIENT_SCOPE.match(op.name):
             scope = op.name[in_gradient.end() :]
             while scope := scope.rpartition("/")[0]:
                 if scope in self.scopes:
                     return self.scopes[scope], _Role.GRADIENT
+        if op.type == "ZerosLike" and "While" in op.inputs[0].op.type:  # The gradient of an unused output.
+            return self._label_of(op.inputs[0]).owner, _Role.GRADIENT
         if op.type in ("If", "StatelessIf"):  # Its branches can contain the updates of all layers.
             return None, _Role.ACTIVATION
         return self._follow_inputs(op, bool(in_gradient))
@@ -125,7 +138,7 @@ class _Trace:
         source = state or activation or gradient
         if source is None:
             return None, _Role.ACTIVATION if compat.may_be_stateful(op.type) else _Role.CONSTANT
-        role = _Role.GRADIENT if in_gradient or gradient else (activation or source).role
+        role = _Role.GRADIENT if gradient or (in_gradient and activation) else (activation or source).role
         follower = source.owner and source.owner.follower
         if state:  # With an activation, other code is using the layer's weights.
             return source.owner if follower or not activation else None, role

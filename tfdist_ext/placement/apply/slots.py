@@ -68,7 +68,7 @@ def _adapt(optimizer: keras.Optimizer, weights: list[Any]) -> None:
     def update_step(gradient: Any, variable: Any, learning_rate: Any) -> None:
         if (owner := _owner_of(variable)) is None:
             return update(gradient, variable, learning_rate)
-        with tf.name_scope("update"), owner.device_scope(), owner.tracing():
+        with tf.name_scope("update"), owner.device_scope(), owner.tracing(is_update=True):
             return update(gradient, variable, learning_rate)
 
     vars(optimizer).update(

@@ -40,7 +40,7 @@ def expected_placement(traced: trace.Traced, there: Collection[str] = ()) -> dic
     expected: dict[str, str] = {}
     for name, one in graph.operations.items():
         made = [edge.producer for edge in graph.incoming(name) if not edge.is_control]
-        follows = one.kind in _BESIDE_INPUT or (one.kind in ("Enter", "Exit") and made)
+        follows = made and one.kind in (*_BESIDE_INPUT, "Enter", "Exit")
         device = requests[name] or tied.get(one.group)
         if device is None and one.kind in ("Enter", "Exit") and one.group in expected:
             device = expected[one.group]

@@ -109,7 +109,13 @@ def dry_run(model_fn: Callable[[], keras.Model], batch: Any) -> DryRun:
             raise ValueError("`model_fn` must create a new model: existing weights cannot be moved.")
         require_new(model.optimizer)
         before = len(layers), len(model.weights)
-        step = trace.graph_of(traced_step(model, batch))
+        try:
+            concrete = traced_step(model, batch)
+        except (AttributeError, TypeError, ValueError) as error:
+            raise ValueError(
+                f"The training step failed on `batch`, which must have the inputs and targets that `fit` gets: {error}"
+            ) from error
+    step = trace.graph_of(concrete)
     return DryRun(model, layers, step, before != (len(layers), len(model.weights)))
 
 

@@ -68,7 +68,10 @@ def plan_layers(
             if not _excess(alone, machine):
                 return alone
             ranges = completed(contiguous.place(part, chosen), "contiguous")
-            candidates = [(ranges.predicted_seconds / _MIN_GAIN, ranges)]
+            even = completed(
+                contiguous.place_evenly(part, chosen), "even"
+            )  # It can overlap more of the updates.
+            candidates = [(one.predicted_seconds / _MIN_GAIN, one) for one in (ranges, even)]
             reserve = max((unit.temporaries for unit in inside), default=0)
             for method, reserved in (("heft", 0), ("auto", 0), ("auto", reserve)) if may_fit else ():
                 with contextlib.suppress(InfeasiblePlacementError):

@@ -37,7 +37,7 @@ class Units:
         self._by_label: dict[str, Unit] = {}
         self.of_layer: dict[LayerKey, tuple[Unit, Unit]] = {}
         operations = run.step.graph.operations
-        backward = set(itertools.dropwhile(lambda name: not GRADIENT_SCOPE.match(name), operations))
+        backward = set(itertools.dropwhile(lambda name: not _is_gradient(run.step.graph, name), operations))
         counts: collections.Counter[str] = collections.Counter()
         for key, layer in run.layers.items():
             if (owner := pins.owner_of_layer(layer)) and owner.follower and "built" in vars(layer):
@@ -103,6 +103,11 @@ class Units:
                 tables[unit] += size
         for unit, size in tables.items():
             unit.is_table = 2 * size > unit.weights and not unit.pinned
+
+
+def _is_gradient(graph: OperationGraph, name: str) -> bool:
+    """Returns whether an operation computes a gradient, unlike those that differentiation adds to a forward loop."""
+    return bool(GRADIENT_SCOPE.match(name)) and any("float" in edge.dtype for edge in graph.outgoing(name))
 
 
 def _uses(graph: OperationGraph, variable: str, backward: set[str]) -> set[str]:

@@ -47,6 +47,18 @@ def place(graph: OperationGraph, machine: Machine) -> dict[str, str]:
     return {name: device_of[graph.group_of(name)] for name in graph.operations}
 
 
+def place_evenly(graph: OperationGraph, machine: Machine) -> dict[str, str]:
+    """Returns the device of each operation if all ranges have the same number of groups."""
+    free = [group for group in graph.groups if graph.pinned_device_of(group) is None]
+    devices = machine.devices
+    device_of = {group: devices[index * len(devices) // len(free)].name for index, group in enumerate(free)}
+    return {
+        name: graph.pinned_device_of(group) or device_of[group]
+        for group, names in graph.groups.items()
+        for name in names
+    }
+
+
 def _cuts(graph: OperationGraph, machine: Machine, groups: list[str]) -> tuple[np.ndarray, np.ndarray]:
     """Returns the bytes and the seconds of what crosses a cut before each group, in both directions."""
     position = {name: index for index, group in enumerate(groups) for name in graph.groups[group]}

@@ -69,7 +69,7 @@ class _Parts:
             group = self._graph.group_of(name)
             share = min(len(self._devices) - 1, int(done / total * len(self._devices))) if total else 0
             device = self._graph.pinned_device_of(group) or self._devices[share]
-            if held[device] + self._resident[group] > self._memory[device]:
+            if group in self._positions and held[device] + self._resident[group] > self._memory[device]:
                 device = max(self._devices, key=lambda one: self._memory[one] - held[one])
             held[device] += self._resident[group]
             placed.update(dict.fromkeys(self._graph.groups[group], device))
