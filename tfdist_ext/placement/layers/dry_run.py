@@ -67,6 +67,9 @@ def leading(owner: Owner, follower: Owner) -> Owner:
 
 def traced_step(model: keras.Model, batch: Any) -> Any:
     """Returns the `ConcreteFunction` of a training step. Tracing it builds the model and its optimizer."""
+    inputs = batch[0] if isinstance(batch, tuple) else batch
+    if isinstance(model, keras.Sequential) and not model.built and isinstance(inputs, tf.TensorSpec):
+        model.build(tuple(inputs.shape))  # `Normalization` would keep tensors of this trace.
     return tf.function(lambda data: model.train_step(data)).get_concrete_function(batch)
 
 
