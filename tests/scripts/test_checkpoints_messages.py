@@ -169,6 +169,16 @@ def test_training_that_is_left_alone(tmp_path, warned):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize(("folder", "epochs"), [("", [0, 1]), ("model-1", [1])])
+def test_stock_checkpoints_are_restored_only_from_the_folder_of_a_model(tmp_path, warned, folder, epochs):
+    (old := network()).fit(X, Y, verbose=0)
+    tf.train.CheckpointManager(tf.train.Checkpoint(model=old), tmp_path / folder, 1).save()
+    trained = []
+    run(lambda *_: trained.extend(network().fit(X, Y, epochs=2, verbose=0).epoch), tmp_path)
+    assert trained == epochs and len(warned("left to the script")) == (not folder)
+
+
+@pytest.mark.full
 def test_many_calls_keep_a_bounded_number_of_checkpoints(tmp_path, warned, monkeypatch):
     monkeypatch.setattr(model_checkpoints, "MIN_FINAL_STATES", 1)
     monkeypatch.setattr(model_checkpoints, "MAX_FINAL_STATES", 2)

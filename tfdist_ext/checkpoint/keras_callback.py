@@ -30,6 +30,7 @@ from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinishedFit
 from tfdist_ext.checkpoint.state.input_rewind import InputRewind
 from tfdist_ext.checkpoint.state.model_settings import Settings
 from tfdist_ext.checkpoint.state.training_state import TrainingState
+from tfdist_ext.checkpoint.stock import fit_position
 from tfdist_ext.checkpoint.tensors import object_graph, weight_digests
 from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.contracts import savable
@@ -174,12 +175,14 @@ class CheckpointedFit(Participant):
             pending,
         )
         if self._resumes:
-            self._rewind_input()
+            self._rewind_input(start)
         self._start.before_callbacks(callbacks, dataset)
         yield
         self._states.begun(list(state.variable_objects().values()))
         manager.leadership.lock_if_elastic_leader(manager)
         self._start.after_callbacks(self._reading)
+        if start.is_stock:
+            fit_position.go_to(state, self._params)
         self.explain_start(self._start)
         self._start.release(self._reading)
 
@@ -197,7 +200,7 @@ class CheckpointedFit(Participant):
             if earlier.optimizer() is self._model.optimizer:
                 state.settings, self._keeps_settings = earlier.settings, True
             return dataclasses.replace(start, is_explicit=True)
-        if earlier and start.restored is None and not start.is_skipped:
+        if earlier and start.restored is None and not (start.is_skipped or start.is_stock):
             logging.warning(
                 "The previous `fit` did not finish and is not resumed, because %s. This call starts at epoch %d with "
                 "the weights that are already trained. To start over, create the model again and use a new directory.",
@@ -206,12 +209,12 @@ class CheckpointedFit(Participant):
             )  # fmt: skip
         return start
 
-    def _rewind_input(self) -> None:
+    def _rewind_input(self, start: FitStart) -> None:
         state, fit = self.state, compat.RunningFit.current()
         assert state.position is not None
         validation_data = fit.validation_data if fit and state.fit_input else None
         self._rewind = InputRewind(state.position, validation_data, (self._manager.directory.path, state.fit))
-        if self._start.restored is not None:
+        if start.restored is not None or start.is_stock:
             self._rewind.rewind()
             self._num_passes_before = state.position.num_opened
         if not self._start.is_complete:

@@ -134,6 +134,8 @@ class TrainingCheckpointManager:
     def restore_or_initialize(self, step: int | None = None) -> Restored | None:
         """Restores the newest intact checkpoint, if there is one.
 
+        If the directory has only checkpoints of a `tf.train.CheckpointManager`, it restores the latest of those.
+
         Runs on: every worker, after the model is created and before the first step.
 
         Args:
@@ -172,6 +174,8 @@ class TrainingCheckpointManager:
         self._join()
         if not self.leadership.is_elastic:
             joining.require_own(self.participants, self.directory.path, self)
+            if self.participants.index == 0:  # A kill or an earlier release may have left it out of date.
+                self.directory.publish()
         return self.resumer.restore_once() if restores else None
 
     def _join(self) -> None:

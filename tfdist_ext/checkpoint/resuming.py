@@ -19,6 +19,7 @@ from tfdist_ext.checkpoint.state import fit_numbers, resumed_input
 from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinishedFit, Place, Record
 from tfdist_ext.checkpoint.state.model_settings import Settings
 from tfdist_ext.checkpoint.state.training_state import TrainingState
+from tfdist_ext.checkpoint.stock import files, takeover
 from tfdist_ext.checkpoint.tensors import names, object_graph
 from tfdist_ext.checkpoint.workers.participants import Participants
 
@@ -33,6 +34,7 @@ class FitStart:
         record: The call's record, if it had finished.
         warnings: What a user of the checkpoint callback must know about a skipped call.
         is_explicit: Whether the script had restored the checkpoint, so that its later edits are kept.
+        is_stock: Whether the variables and the step come from a `tf.train.Checkpoint`. `restored` is then None.
     """
 
     restored: Restored | None = None
@@ -40,6 +42,7 @@ class FitStart:
     record: Record = None
     warnings: tuple[str, ...] = ()
     is_explicit: bool = False
+    is_stock: bool = False
 
 
 class Resumer:
@@ -71,6 +74,7 @@ class Resumer:
         self.sees_directory: list[bool] = []
         self._on_restored = on_restored
         self._explicit: Restored | None = None
+        self._has_taken_over = self._has_looked_for_stock = False
         self._step: int | None = None
         self._unusable: dict[str, str] = {}
         self._reported: set[str] = set()
@@ -89,7 +93,9 @@ class Resumer:
             state.settings = settings
         if restored is None:
             pending.resolve(None, extends=False)
-            return None
+            restored = self._take_over()
+            self._has_taken_over = restored is not None
+            return restored
         lost = pending.resolve(
             restored.python, extends=restored.python.get("ends_fit", False), is_requested=True
         )
@@ -99,6 +105,13 @@ class Resumer:
         # The script may change the settings before a later call, and an evaluator needs only some of them.
         if pending.event == edits.CREATED and restored.python["fit"] <= 1:
             self.report_changes(settings, restored)
+        return restored
+
+    def _take_over(self) -> Restored | None:
+        restored = takeover.restore(self._state, self._participants, self._directory)
+        if restored is not None:
+            self._on_restored(restored.step)
+            edits.settle(self._state.model, edits.RESTORED)
         return restored
 
     def report_changes(self, settings: Settings, restored: Restored) -> None:
@@ -161,7 +174,7 @@ class Resumer:
 
     def restore_once(self) -> Restored | None:
         """Restores the newest checkpoint, unless this process has restored or saved one."""
-        if self._explicit is None and self._state.calls.may_resume:
+        if self._explicit is None and self._state.calls.may_resume and not self._has_taken_over:
             return self.restore(None)
         if self._explicit is not None:
             is_edited = edits.Edits(self._state, self._participants).is_edited
@@ -172,7 +185,7 @@ class Resumer:
     def forget_restore(self) -> None:
         """Notes that the state has moved past all that was restored."""
         self._explicit = self._step = self._state.calls.ahead = None
-        self._state.calls.may_resume = False
+        self._state.calls.may_resume = self._has_taken_over = False
         edits.training(self._state.model)
 
     def begin_phase(self) -> None:
@@ -191,6 +204,8 @@ class Resumer:
         if place is None and calls.may_resume:
             place = calls.ahead or self._newest()
         is_first_skip, calls.ahead = calls.ahead is None, None
+        if place is None and number == 1 and calls.may_resume:
+            return FitStart(is_stock=self._has_taken_over or self._take_over() is not None)
         if place is None or (place.fit < number and (place.fit or number > 1)):
             saved = explicit.python["input"] if explicit and state.dataset is not None else None
             if explicit is not None and saved is not None:
@@ -295,6 +310,9 @@ class Resumer:
         restored = restoring.restore(self._state, self._participants, selection, self._saves, fit=fit)
         if restored is not None:
             self._on_restored(restored.step)
+            if self._participants.index == 0 and not self._has_looked_for_stock:
+                self._has_looked_for_stock = True
+                files.warn_of_ignored(self._directory)
         return restored
 
     def _newest(self) -> Place | None:

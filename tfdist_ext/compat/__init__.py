@@ -30,6 +30,7 @@ from tfdist_ext.compat.checkpoints import (
     next_layers_with_weights,
     object_graph,
     operation_seeds,
+    parse_checkpoint_state,
     outlasts_a_sampled_input,
     read_for_saving,
     restore_from_values,

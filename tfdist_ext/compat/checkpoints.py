@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import keras
 import tensorflow as tf
+from google.protobuf import text_format
 from keras.src.layers.preprocessing import index_lookup
 from keras.src.utils import naming
 from tensorflow.core.protobuf import tensor_bundle_pb2, trackable_object_graph_pb2
@@ -16,6 +17,7 @@ from tensorflow.python.eager import context as eager_context
 from tensorflow.python.ops import stateful_random_ops
 from tensorflow.python.trackable import base as trackable_base
 from tensorflow.python.trackable import data_structures
+from tensorflow.python.training import checkpoint_state_pb2
 from tensorflow.python.training.saving import saveable_object
 
 from tfdist_ext.compat.strategies import DistributedVariable, ShardedVariable, SyncOnReadVariable
@@ -32,6 +34,8 @@ generated_name = naming.to_snake_case
 class GraphEdges:
     """Names of the edges that Keras and TensorFlow give to an object graph."""
 
+    ROOT = "root"
+    SAVE_COUNTER = "save_counter"
     OPERATIONS = "_operations"
     OPTIMIZER_VARIABLES = "_variables"
     TRAINED_VARIABLES = "_trainable_variables"
@@ -74,6 +78,15 @@ def object_graph(root) -> tuple[dict[str, tuple[Any, Any]], Any, list[Any]]:
         for key, value in tensors.items():
             values[key] = (trackable, value)
     return values, proto, traversal[0]
+
+
+def parse_checkpoint_state(text: bytes) -> Any:
+    """Returns the `CheckpointState` in a file `checkpoint`, or None if it names no checkpoint."""
+    try:
+        state = text_format.Merge(text.decode(), checkpoint_state_pb2.CheckpointState())
+    except (text_format.ParseError, UnicodeError):
+        return None
+    return state if state.model_checkpoint_path else None
 
 
 def trained_variables(optimizer: keras.Optimizer) -> list[Any]:

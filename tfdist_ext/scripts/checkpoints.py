@@ -21,6 +21,8 @@ from tfdist_ext.checkpoint.format import layout
 from tfdist_ext.checkpoint.keras_callback import CheckpointCallback
 from tfdist_ext.checkpoint.policies.save_policies import EverySeconds, EverySteps, SavePolicy
 from tfdist_ext.checkpoint.state.python_objects import reshuffles
+from tfdist_ext.checkpoint.stock import files
+from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.checkpoint.tensors import names
 from tfdist_ext.checkpoint.workers import participants
 from tfdist_ext.cluster import resolve
@@ -133,6 +135,12 @@ class _Script:
             try:
                 if task not in self._folders:
                     self._folders[task] = model_identity.read_folders(self._directory, task)
+                    if not self._folders[task] and files.state_of(open_directory(self._directory)):
+                        self.warnings.once(
+                            f"{self._directory} holds checkpoints of `tf.train.CheckpointManager`, which are left to "
+                            "the script. If it does not restore them, training starts from the beginning. To continue "
+                            "from them, copy them to `model-1` in a new directory, and pass that to `--checkpoints`."
+                        )
                 choice = list(model_choice.choose(identity, self._folders[task], self._taken))
             except errors.CheckpointError as error:
                 failure = error

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from absl import logging
 
-from tfdist_ext.checkpoint.format import chains
+from tfdist_ext.checkpoint.format import chains, state_file
 from tfdist_ext.checkpoint.format.draft import BUNDLE_DATA, Draft, checksum_of_file
 from tfdist_ext.checkpoint.format.file_system import (
     FileSystem,
@@ -104,6 +104,39 @@ class Directory(abc.ABC):
             keep_attempts: Attempts that are known to be alive.
         """
 
+    @abc.abstractmethod
+    def names(self) -> list[str]:
+        """Lists all files and folders at the top level."""
+
+    @abc.abstractmethod
+    def read_state_file(self) -> bytes | None:
+        """Returns the content of TensorFlow's state file: None if it is missing, and empty if it is a directory."""
+
+    @abc.abstractmethod
+    def _write_state_file(self, text: bytes | None) -> None:
+        """Replaces that file atomically, or removes it."""
+
+    def _update_state_file(self, without: str | None = None) -> None:
+        old = self.read_state_file()
+        if (new := state_file.updated(old, self._stored, without)) != old:
+            self._write_state_file(new)
+
+    def _stored(self) -> list[CheckpointRecord]:
+        """Lists the checkpoints that have reached the location."""
+        return self.records()
+
+    def publish(self) -> bool:
+        """Points TensorFlow's state file at the newest full checkpoint, or warns and returns False. Needs the lock."""
+        try:
+            self._update_state_file()
+        except Exception as error:  # noqa: BLE001 - every store has its own errors
+            logging.warning(
+                "%s/%s could not be updated, so `tf.train.latest_checkpoint` is out of date until the next save: %s",
+                self.path, state_file.NAME, error,
+            )  # fmt: skip
+            return False
+        return True
+
     def check(
         self, record: CheckpointRecord, *, deep: bool = False, known: Problems | None = None
     ) -> str | None:
@@ -182,7 +215,8 @@ class CheckpointDirectory(Directory):
 
     def begin(self, step: int, attempt: str | None = None) -> Draft:
         """See `Directory`."""
-        draft = Draft(self._file_system, self.path, step, new_attempt() if attempt is None else attempt)
+        attempt = new_attempt() if attempt is None else attempt
+        draft = Draft(self._file_system, self.path, step, attempt, self.publish)
         try:
             make_folders(self._file_system, self.path)
             self._file_system.make_folder(draft.folder)
@@ -193,7 +227,7 @@ class CheckpointDirectory(Directory):
     def records(self) -> list[CheckpointRecord]:
         """See `Directory`. A missing directory holds no checkpoints."""
         for _ in range(_MOST_LOOKS):
-            names = [name for name in self._names() if (parse_name(name) or ("",))[0] == COMMITTED]
+            names = [name for name in self.names() if (parse_name(name) or ("",))[0] == COMMITTED]
             read = [read_record(self._file_system, self.path, name) for name in names]
             found = [record for record in read if record is not None]
             # What was deleted after the names were listed was replaced by something that is not among them.
@@ -223,6 +257,7 @@ class CheckpointDirectory(Directory):
     def delete(self, record: CheckpointRecord) -> None:
         """See `Directory`."""
         try:
+            self._update_state_file(without=record.name)
             delete_folder(self._file_system, self.path, os.path.basename(record.path))
         except OSError as error:
             raise explain(error, self.path) from error
@@ -236,6 +271,7 @@ class CheckpointDirectory(Directory):
     def set_aside(self, record: CheckpointRecord) -> None:
         """See `Directory`."""
         try:
+            self._update_state_file(without=record.name)
             set_folder_aside(self._file_system, self.path, os.path.basename(record.path))
         except OSError as error:
             raise explain(error, self.path) from error
@@ -246,12 +282,13 @@ class CheckpointDirectory(Directory):
     def sweep(self, *, older_than_seconds: float = 3600.0, keep_attempts: Collection[str] = ()) -> list[str]:
         """See `Directory`. Also removes replaced checkpoints, but never links or files with other names."""
         removed = [
-            name for name in self._names() if self._is_leftover(name, older_than_seconds, keep_attempts)
+            name for name in self.names() if self._is_leftover(name, older_than_seconds, keep_attempts)
         ]
         replaced = {os.path.basename(record.path) for record in self._replaced()}
         for name in [*removed, *sorted(replaced)]:
             try:
                 if name in replaced:
+                    self._update_state_file(without=name)
                     delete_folder(self._file_system, self.path, name)
                 else:
                     remove_tree(self._file_system, os.path.join(self.path, name))
@@ -265,7 +302,21 @@ class CheckpointDirectory(Directory):
                 )
         return [*removed, *sorted(replaced)]
 
-    def _names(self) -> list[str]:
+    def read_state_file(self) -> bytes | None:
+        """See `Directory`."""
+        path = os.path.join(self.path, state_file.NAME)
+        try:
+            return b"" if os.path.isdir(path) else self._file_system.read(path)
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except OSError as error:
+            raise CheckpointError(f"{path} cannot be read: {error.strerror}.", path=self.path) from error
+
+    def _write_state_file(self, text: bytes | None) -> None:
+        state_file.write(self._file_system, self.path, text)
+
+    def names(self) -> list[str]:
+        """See `Directory`."""
         try:
             return self._file_system.list_folder(self.path)
         except FileNotFoundError:

@@ -7,7 +7,7 @@ import dataclasses
 import hashlib
 import os
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from absl import logging
 
@@ -37,6 +37,7 @@ class Draft:
         directory: The checkpoint directory.
         step: Of the checkpoint.
         attempt: Of the save.
+        publish: Called after the commit. Returns whether the checkpoints that it replaces may be deleted.
 
     Attributes:
         step: Of the checkpoint.
@@ -44,7 +45,15 @@ class Draft:
         folder: Where the files go until the commit.
     """
 
-    def __init__(self, file_system: FileSystem, directory: str, step: int, attempt: str):
+    def __init__(
+        self,
+        file_system: FileSystem,
+        directory: str,
+        step: int,
+        attempt: str,
+        publish: Callable[[], bool] = lambda: True,
+    ):
+        self._publish = publish
         self.step = step
         self.attempt = attempt
         self.folder = os.path.join(directory, folder_name(DRAFT, step, attempt))
@@ -135,8 +144,9 @@ class Draft:
             self._file_system.fsync_folder(self._directory)
         # Only now that the new one is durable.
         committed = CheckpointRecord(step=self.step, path=target, attempt=self.attempt, manifest=manifest)
-        for record in chains.replaced(committed, others):
-            self._delete(record)
+        if self._publish():
+            for record in chains.replaced(committed, others):
+                self._delete(record)
         return committed
 
     @contextlib.contextmanager

@@ -4,6 +4,7 @@
     DIR/.draft-0000000500-3f9a1c2e/        one that is being written, by one or several tasks
     DIR/.deleted-0000000500-3f9a1c2e/      one that is being removed
     DIR/not-finite-0000000500-3f9a1c2e/    one that was set aside: a run failed, and these weights were not finite
+    DIR/checkpoint                         names the newest full checkpoint for TensorFlow; see `state_file.py`
 
 The number is the step. The letters are the *attempt*, a random token that the chief makes for each save and tells
 the others. With the attempt in the name a step that is saved again never stands in the way of its predecessor:

@@ -24,7 +24,7 @@ from typing import Any
 from absl import logging
 
 from tfdist_ext import events
-from tfdist_ext.checkpoint.format import chains, owner_lock
+from tfdist_ext.checkpoint.format import chains, owner_lock, state_file
 from tfdist_ext.checkpoint.format.directory import (
     CheckpointDirectory,
     Directory,
@@ -130,11 +130,18 @@ class StoreDirectory(Directory):
         owner_lock.confirm(self.path)
         # The manifest commits the checkpoint.
         put(FILE_NAME)
+        self.publish()
         with self._optional_cleanup():
             stored = self._stored()
             for other in chains.replaced(record, [*stored, *self._waiting.records()]):
                 if other in stored:
                     self._remove(other.name)
+
+    def _write_state_file(self, text: bytes | None) -> None:
+        if text is None:
+            self._store.remove(state_file.NAME)
+        else:
+            self._store.put(state_file.NAME, text)
 
     # --- reading ---------------------------------------------------------------------------------------------------
     def records(self) -> list[CheckpointRecord]:
@@ -148,6 +155,19 @@ class StoreDirectory(Directory):
         # The links of a chain are read from one folder.
         waiting = [self._as_fetched(record) if record.bases else record for record in waiting]
         return sorted([*stored, *waiting], key=age_order)
+
+    def names(self) -> list[str]:
+        """See `Directory`."""
+        return sorted({name.partition("/")[0] for name in self._sizes()})
+
+    def read_state_file(self) -> bytes | None:
+        """See `Directory`."""
+        try:
+            return self._store.get(state_file.NAME)
+        except IsADirectoryError:
+            return b""
+        except Exception as error:
+            raise self._unreadable(error) from error
 
     def _as_fetched(self, record: CheckpointRecord) -> CheckpointRecord:
         return dataclasses.replace(record, path=os.path.join(self._fetched, record.name))
@@ -313,6 +333,7 @@ class StoreDirectory(Directory):
             owner_lock.confirm(self.path)
             text = self._store.get(f"{name}/{FILE_NAME}")
             if text is not None:
+                self._update_state_file(without=name)
                 self._store.put(f"{name}/{SET_ASIDE}.json", text)
                 self._store.remove(f"{name}/{FILE_NAME}")
 
@@ -356,6 +377,7 @@ class StoreDirectory(Directory):
 
     def _remove(self, name: str) -> None:
         owner_lock.confirm(self.path)
+        self._update_state_file(without=name)
         # Without its manifest it is none: whoever looks meanwhile sees all of it, or nothing.
         self._store.remove(f"{name}/{FILE_NAME}")
         for one in self._store.sizes():

@@ -64,7 +64,7 @@ def with_parts(matched: Mapping[str, str], keys: Collection[str]) -> dict[str, s
     """Returns what was matched, by the keys of the tensors.
 
     A lookup table has one key in the graph of objects and a tensor for each end of it: `table` is `table-keys` and
-    `table-values`.
+    `table-values`. The tensor of an `ITERATOR` is `ITERATOR_STATE`.
 
     Args:
         matched: What `matched` returned.
@@ -72,9 +72,9 @@ def with_parts(matched: Mapping[str, str], keys: Collection[str]) -> dict[str, s
     """
     found = {key: saved for key, saved in matched.items() if key in keys}
     for key in keys:
-        owner, dash, part = key.rpartition("-")
-        if key not in found and dash and owner in matched:
-            found[key] = f"{matched[owner]}-{part}"
+        for owner, separator, part in map(key.rpartition, "-_"):
+            if key not in found and owner in matched:
+                found[key] = matched[owner] + separator + part
     return found
 
 
@@ -91,6 +91,19 @@ def children_at(graph: Any, path: str) -> dict[str, int]:
             return {}
         children = {child.local_name: child.node_id for child in graph.nodes[children[name]].children}
     return children
+
+
+def with_save_counter(graph: Any) -> Any:
+    """Returns a graph with the object that `tf.train.Checkpoint.restore` creates and expects to find.
+
+    It has no value, so readers that compare values do not see it.
+    """
+    if GraphEdges.SAVE_COUNTER in children_at(graph, ""):
+        return graph
+    extended = copy.deepcopy(graph)
+    extended.nodes[0].children.add(local_name=GraphEdges.SAVE_COUNTER, node_id=len(graph.nodes))
+    extended.nodes.add().has_checkpoint_values.value = True  # Otherwise TensorFlow skips it.
+    return extended
 
 
 def without(graph: Any, paths: Collection[str]) -> Any:

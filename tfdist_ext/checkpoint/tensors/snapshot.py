@@ -86,9 +86,8 @@ class Snapshot:
         """
         entries = [part for entry in self.entries for part in entry.slices()]
         if self.graph is not None:
-            entries.append(
-                Entry(compat.OBJECT_GRAPH_KEY, "", tf.constant(self.graph.SerializeToString(), tf.string))
-            )
+            text = object_graph.with_save_counter(self.graph).SerializeToString()
+            entries.append(Entry(compat.OBJECT_GRAPH_KEY, "", tf.constant(text, tf.string)))
         with EarlyFlush(prefix):
             return server_tensors.write(prefix, entries)
 
@@ -166,8 +165,8 @@ class VariableList:
                 [weight for weight in one.layer.weights if weight.name.startswith("lora_")]
             )
         }
-        described = {contents.NAMES: self._contents.names, contents.LORA_SCALES: scales}
-        return {**self._contents.paths, **{entry: json.dumps(value) for entry, value in described.items()}}
+        described = {contents.NAMES: self.described.names, contents.LORA_SCALES: scales}
+        return {**self.described.paths, **{entry: json.dumps(value) for entry, value in described.items()}}
 
     @functools.cached_property
     def layers(self) -> dict[int, naming.NamedLayer]:
@@ -180,7 +179,8 @@ class VariableList:
         return [one for one in self.layers.values() if isinstance(one.layer, vocabularies.LAYERS)]
 
     @functools.cached_property
-    def _contents(self) -> contents.Contents:
+    def described(self) -> contents.Contents:
+        """The description of these variables for matching."""
         found = {key: getattr(trackable, "path", None) for key, (trackable, _) in self._values.items()}
         paths = {key: path for key, path in found.items() if isinstance(path, str)}
         names = naming.names_of_values(self.graph, self._objects, self.layers)
@@ -212,7 +212,7 @@ class VariableList:
         """Describes a file, which was saved with the given `paths()`, and these variables, for matching."""
         saved = contents.Contents(saved_graph(prefix), saved_specs(prefix), path_of, {})
         model_name = next((one.layer.name for one in self.layers.values() if not one.name), "")
-        return contents.comparable(saved, self._contents, model_name, naming.known_classes())
+        return contents.comparable(saved, self.described, model_name, naming.known_classes())
 
     def specs(self) -> dict[str, tuple[str, tuple[int, ...]] | None]:
         """Returns dtype and shape by key, None where nobody knows before reading."""
@@ -303,8 +303,8 @@ class VariableList:
         others: dict[int, tuple[Any, dict[str, str]]] = {}
         found = {key: source_of(one) for key, one in object_graph.with_parts(sources, self._values).items()}
         wanted = {key: saved_key for key, saved_key in found.items() if saved_key is not None}
-        for keys in self._contents.maps if dynamic_table.exists() else ():
-            if keys.entries in wanted and specs[wanted[keys.entries]] != self._contents.specs[keys.entries]:
+        for keys in self.described.maps if dynamic_table.exists() else ():
+            if keys.entries in wanted and specs[wanted[keys.entries]] != self.described.specs[keys.entries]:
                 saved = {
                     key: slices[wanted.pop(key)] for key in (*keys.weights, *keys.slots) if key in wanted
                 }

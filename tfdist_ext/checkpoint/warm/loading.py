@@ -17,10 +17,11 @@ from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.selection import Selection
 from tfdist_ext.checkpoint.state.held_variables import held_variables
+from tfdist_ext.checkpoint.stock import files
 from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.checkpoint.tensors import saved_vocabularies, vocabularies
 from tfdist_ext.checkpoint.tensors.snapshot import VariableList
-from tfdist_ext.checkpoint.warm import changed_ids, renaming
+from tfdist_ext.checkpoint.warm import changed_ids, renaming, stock_names
 from tfdist_ext.checkpoint.warm.plan import Plan
 from tfdist_ext.checkpoint.warm.report import WarmStartReport
 from tfdist_ext.checkpoint.workers import participants, save_part
@@ -47,8 +48,10 @@ def warm_start(
 
     Args:
         model: A built Keras model.
-        directory: The directory or `fsspec` URL of a `TrainingCheckpointManager`. It is only read.
-        step: The checkpoint to load; None for the newest intact one.
+        directory: The directory or `fsspec` URL of a `TrainingCheckpointManager` or a `tf.train.CheckpointManager`.
+            It is only read.
+        step: The checkpoint to load; None for the newest intact one. For a `tf.train.CheckpointManager`, the number in
+            its name.
         rename: Maps names in the checkpoint to names in the model: layers, or paths such as "tower/hidden". The
             name "" stands for the whole model.
         exclude: Names or patterns (`"head"`, `"tower/*/bias"`) of the model's layers and variables that keep their
@@ -87,6 +90,20 @@ def warm_start(
     variables = variables_of(model)
     optimizers = compat.innermost_optimizers(model.optimizer) if slots else []
 
+    def complete(plan: Plan, withheld: Mapping[str, str]) -> None:
+        plan.add_weights(exclude, withheld)
+        plan.add_adapters(variables.paths())
+        if slots:
+            keys = set(variables.keys_of(model.optimizer.variables))
+            plan.add_slots(keys, any(map(compat.has_schedule, optimizers)))
+
+    def load_stock(bundle: files.Bundle) -> None:
+        nonlocal report
+        plan = stock_names.plan_for(bundle, model, variables, rename)
+        complete(plan, {})
+        variables.assign(bundle.prefix, plan.sources, merges=plan.merges)
+        report = plan.report(files.number_of(bundle.path))
+
     def load(record: CheckpointRecord) -> WarmStartReport:
         prefix = os.path.join(record.path, save_part.SHARED)
         paths = save_part.decode_python(pathlib.Path(record.path, save_part.python_file(0)).read_bytes())[
@@ -102,18 +119,22 @@ def warm_start(
             variables, [one for one in differences if one not in unadapted], saved
         )
         plan.warnings += warnings
-        plan.add_weights(exclude, withheld)
-        plan.add_adapters(variables.paths())
-        if slots:
-            keys = set(variables.keys_of(model.optimizer.variables))
-            plan.add_slots(keys, any(map(compat.has_schedule, optimizers)))
+        complete(plan, withheld)
         with saved_vocabularies.loading(unadapted, model, strategy):
             variables.assign(prefix, plan.sources, merges=plan.merges)
         return plan.report(record.step)
 
     workers, opened = participants.of_strategy(strategy), open_directory(directory)
     servers_read = isinstance(strategy, tf.distribute.ParameterServerStrategy)
-    report = Selection(workers, opened, _who_sees(workers, opened), step).read(load, holds=not servers_read)
+    report: WarmStartReport | None = None
+    with files.opened(workers, opened, step) as bundle:
+        if bundle is not None:
+            files.together(workers, lambda: load_stock(bundle))
+        else:
+            selection = Selection(workers, opened, _who_sees(workers, opened), step)
+            report = selection.read(load, holds=not servers_read)
+            if workers.index == 0 and step is None:
+                files.warn_of_ignored(opened)
     if report is None:
         raise errors.CheckpointError(
             f"There is no checkpoint in {opened.path} to warm-start from. Pass the directory that the earlier run "

@@ -1,0 +1,1 @@
+"""Reads the directories of `tf.train.CheckpointManager`, and never changes their files."""
