@@ -1,5 +1,6 @@
 """A job that TensorFlow alone trained for two epochs continues on a cluster, and equals the uninterrupted run."""
 
+import functools
 import shutil
 import subprocess
 import sys
@@ -9,11 +10,12 @@ import numpy as np
 import pytest
 
 import tfdist_ext
-from tests.tiers import short
 from tests.unit.checkpoint import stock_jobs
 from tfdist_ext import errors
 from tfdist_ext.checkpoint import TrainingCheckpointManager, TrainingState
+from tfdist_ext.layers import ShardedEmbedding
 
+pytestmark = pytest.mark.full
 # Only the order of sums differs: some units of 1e-16 in each of 12 steps, which Adam can amplify by 1 / epsilon.
 TOLERANCE = 1e-9
 
@@ -39,7 +41,7 @@ def continued(directory, kind):
     else:
         strategy = tfdist_ext.MultiWorkerMirroredStrategy()
         directory += "-other" * ("own disks" in kind and strategy.process_group.rank)
-        table = tfdist_ext.embeddings.ShardedEmbedding if "sharded" in kind else table
+        table = functools.partial(ShardedEmbedding, shard_over_workers=True) if "sharded" in kind else table
         rows += kind == "mismatch"
     keras.utils.set_random_seed(1)
     with strategy.scope():
@@ -56,7 +58,7 @@ def continued(directory, kind):
 KINDS = ["workers", "workers with own disks", "sharded workers", "servers", "sharded servers"]
 
 
-@pytest.mark.parametrize("kind", short(["workers with own disks"], KINDS))
+@pytest.mark.parametrize("kind", KINDS)
 def test_it_equals_the_uninterrupted_run(worker_pool, stock, tmp_path, kind):
     directory = str(shutil.copytree(stock, tmp_path / "run"))
     where = {"num_workers": 1, "fresh": True} if "servers" in kind else {"num_workers": 2}
@@ -66,7 +68,6 @@ def test_it_equals_the_uninterrupted_run(worker_pool, stock, tmp_path, kind):
     assert all((tmp_path / "run" / path.name).read_bytes() == path.read_bytes() for path in stock.iterdir())
 
 
-@pytest.mark.full
 def test_all_workers_report_a_mismatch(worker_pool, stock, tmp_path):
     directory = str(shutil.copytree(stock, tmp_path / "run"))
     for message in worker_pool.run(continued, num_workers=2, directory=directory, kind="mismatch"):

@@ -270,6 +270,13 @@ def test_warm_start_keeps_the_order_of_unnamed_layers(tmp_path):
         warm_start(chain(None, None), tmp_path)
 
 
+def test_warm_start_from_a_model_that_was_built_in_a_function(tmp_path):
+    tf.function(old := keras.Sequential([Dense(2, name="fc"), Dense(2, name="fc_1")]))(tf.ones([1, 2]))
+    save(tmp_path, model=old)
+    warm_start(model := chain("fc", "fc_1"), tmp_path)
+    np.testing.assert_equal(model.get_weights(), old.get_weights())
+
+
 def test_a_copied_directory_with_absolute_paths_and_an_object_store(tmp_path):
     prefix = save(tmp_path / "old", model=(old := stepped(network())))
     (tmp_path / "old/checkpoint").write_text(f'model_checkpoint_path: "{prefix}"\n')

@@ -25,7 +25,7 @@ def go_to(state: TrainingState, params: dict[str, Any]) -> None:
     """
     fit = compat.RunningFit.current()
     assert fit is not None and state.position is not None
-    epochs, reading = fit.epochs, state.position.reading
+    epochs = fit.epochs
     size, length = epochs.steps_per_execution, epochs.data_adapter.num_batches
     limit = math.ceil(max(0, epochs.steps_per_epoch or 0) / size) * size
     steps = limit or params["steps"] or length
@@ -69,7 +69,7 @@ def go_to(state: TrainingState, params: dict[str, Any]) -> None:
     if not is_python:
         _load(state, epochs.dataset, passes, num_batches)
     compat.set_first_epoch(state.model, epoch)
-    state.epoch, state.batch, reading.first_step = epoch, batch, batch
+    state.epoch, state.batch, state.position.reading.first_step = epoch, batch, batch
     logging.warning(
         "`fit` continues after %d epochs and %d steps, %s.%s",
         epoch, batch, reason, " The input starts at its first batch." * starts_over,

@@ -49,7 +49,7 @@ class Graph:
     def paths(self) -> dict[str, str]:
         """Returns the Keras path of each value as far as it is known, possibly with underscores for slashes.
 
-        TensorFlow's name for a weight that `fit` built lacks its layer, but the names of its slots have it.
+        TensorFlow's name for a weight that was built lazily can lack its layer, but the names of its slots have it.
         """
         found = dict(self.names)
         for node in self.optimizers:
@@ -123,6 +123,7 @@ def conflicts(saved: Graph, here: Contents, pairs: Collection[tuple[str, str]]) 
             if not stored.endswith(f"_{re.split('[/_]', own)[-1]}_"):
                 found.append(f"the slot `{own}` is `{paths[source]}` in the checkpoint")
         elif key in here.names:
+            stored = stored.removesuffix(f"{paths[source].rpartition('/')[2]}_")
             given = [f"_{part}_" for part in names.explicit(here.names[key][:-1]) if part in own.split("/")]
             unconfirmed[key] = next((part for part in given if part not in stored), ""), stored
     return found + _moved(here, {key: one for key, one in unconfirmed.items() if one[0]})

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat, errors, events
+from tfdist_ext import errors, events
 from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.restoring import Restored
 from tfdist_ext.checkpoint.state.training_state import TrainingState
@@ -95,7 +94,7 @@ class _Plan:
             if change := matching.spec_change(self._stored.specs.get(source), own.specs.get(key)):
                 yield f"{own.text(key) or object_graph.short(key)}: {change}"
         paired = {node for node, _ in self._pairs}
-        # The root also holds the other keywords, of which only those with sublayers can belong to the model.
+        # A model that is the root also has the other keywords, such as `step`, as children.
         beside = {node for node in saved.edges[0].values() if node in saved.keys} - paired
         unused = saved.below(paired, beside | (saved.optimizers - paired)) - set(self.sources.values())
         missing = self._here.names.keys() - self.sources.keys() - self._never_saved()
@@ -151,7 +150,7 @@ class _Plan:
         raise errors.CheckpointMismatchError(
             f"The `tf.train.Checkpoint` {self._path} does not match the program, so nothing was restored:\n"
             + "".join(f"  {line}\n" for line in problems)
-            + f"{advice} To load only what matches, call `tfdist_ext.checkpoint.warm_start` and save to a new directory."
+            + f"{advice} To load only what matches, call `warm_start` and save to a new directory."
         )
 
     def _keywords(self) -> Iterator[tuple[str, set[str]]]:

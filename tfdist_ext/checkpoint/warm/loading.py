@@ -89,6 +89,7 @@ def warm_start(
             model.optimizer.build(model.trainable_variables)
     variables = variables_of(model)
     optimizers = compat.innermost_optimizers(model.optimizer) if slots else []
+    report: WarmStartReport | None = None
 
     def complete(plan: Plan, withheld: Mapping[str, str]) -> None:
         plan.add_weights(exclude, withheld)
@@ -126,7 +127,6 @@ def warm_start(
 
     workers, opened = participants.of_strategy(strategy), open_directory(directory)
     servers_read = isinstance(strategy, tf.distribute.ParameterServerStrategy)
-    report: WarmStartReport | None = None
     with files.opened(workers, opened, step) as bundle:
         if bundle is not None:
             files.together(workers, lambda: load_stock(bundle))

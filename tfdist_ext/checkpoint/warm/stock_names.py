@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import keras
 
@@ -27,6 +27,7 @@ def plan_for(bundle: Bundle, model: keras.Model, variables: VariableList, rename
     """
     stored, own = variables.beside(bundle.prefix, {})[0], variables.described
     saved, here = graphs.Graph(stored.graph), graphs.Graph(own.graph)
+    saved.names = _without_suffixes(saved.names, {one.layer.name for one in variables.layers.values()})
     chosen = {name: node for name, node in saved.edges[0].items() if rename.get(name) == ""}
     candidates = chosen or graphs.model_candidates(saved, here)
     if len(set(candidates.values())) > 1:
@@ -90,6 +91,16 @@ def plan_for(bundle: Bundle, model: keras.Model, variables: VariableList, rename
     return plan
 
 
+def _without_suffixes(paths: Mapping[str, str], known: Collection[str]) -> dict[str, str]:
+    """Undoes that tracing renames the layer `dense_1` to `dense_1_1` if `dense` exists. `known` names stay."""
+    parts = {part for path in paths.values() for part in path.split("/")}
+    original = {f"{part}_1_1": f"{part}_1" for part in parts if f"{part}_1" not in parts}
+    return {
+        key: "/".join(part if part in known else original.get(part, part) for part in path.split("/"))
+        for key, path in paths.items()
+    }
+
+
 def _saved_names(saved: graphs.Graph, root: int, model_name: str) -> tuple[dict[str, Name], dict[str, str]]:
     """Returns by key the names of a model's weights, and the names that users gave to their layers."""
     routes: dict[int, Name] = {root: ()}
@@ -114,7 +125,7 @@ def _saved_names(saved: graphs.Graph, root: int, model_name: str) -> tuple[dict[
     classes, named, layers = naming.known_classes(), {}, {}
     for key, route in weights.items():
         scope, path = saved.names[key].rpartition("/")[0], names.of_path(saved.names[key], classes)
-        # A weight that `fit` built is named after the model alone.
+        # A weight that a subclass built in its first call is named after that subclass alone.
         has_layer = len(owners[scope]) == 1 and scope not in ("", model_name)
         if has_layer and not names.is_generated(path[-2]):
             layers[key] = path[-2]
