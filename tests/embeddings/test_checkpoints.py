@@ -121,7 +121,7 @@ def test_a_failed_save_raises_on_all_workers_and_commits_nothing(run, tmp_path, 
     for message in run(programs.fail_second_save, folder=f"{tmp_path}/{folder}", fault=fault, rank=rank):
         assert "Step 2 was not saved" in message
     assert [record.step for record in CheckpointDirectory(tmp_path / "0").records()] == [1, 3]
-    assert len(list((tmp_path / "0").iterdir())) == 2
+    assert len({path.name for path in (tmp_path / "0").iterdir()} - {"checkpoint"}) == 2
 
 
 def test_all_workers_learn_of_a_non_finite_shard(run, tmp_path):

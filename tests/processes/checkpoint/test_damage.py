@@ -176,7 +176,9 @@ def assert_harmless(job, path, error, newest=2):
     assert error.path == str(path)
     assert job.is_at(3) and job.state.step == 3
     # The job that writes here has its name in `.owner`.
-    assert set(os.listdir(path)) - {".owner"} == {folder_of(path, step).name for step in range(1, newest + 1)}
+    assert set(os.listdir(path)) - {".owner", "checkpoint"} == {
+        folder_of(path, step).name for step in range(1, newest + 1)
+    }
     again = Job(path)
     assert again.checkpoints.restore_or_initialize().step == newest and again.is_at(newest)
     job.checkpoints.directory = CheckpointDirectory(path)
@@ -186,7 +188,9 @@ def assert_harmless(job, path, error, newest=2):
 
 @pytest.mark.parametrize("error_number", short(list(ERRORS)[:1], ERRORS))
 @pytest.mark.parametrize("asynchronous", [True, False])
-def test_a_disk_that_is_full_or_read_only_is_told_once_and_harms_nothing(path, error_number, asynchronous):
+def test_a_disk_that_is_full_or_read_only_is_told_once_and_harms_nothing(
+    path, error_number, asynchronous, caplog
+):
     """Each of the calls of a save fails in turn."""
     dry_run = shutil.copytree(path, path.with_name("dry run"))
     watched = WatchedFileSystem()
@@ -194,15 +198,20 @@ def test_a_disk_that_is_full_or_read_only_is_told_once_and_harms_nothing(path, e
     job.checkpoints.restore_or_initialize()
     watched.calls.clear()
     job.run(3)
-    num_calls = len(watched.calls)
+    num_calls = len(watched.calls) - 4  # The others update TensorFlow's state file after the commit.
     assert num_calls >= 9  # A folder, two files written, three and two folders made durable, the commit.
-    for number in range(num_calls):
+    for number in range(len(watched.calls)):
         directory = shutil.copytree(path, path.with_name(f"{number}"))
         job = Job(directory)
         job.checkpoints.restore_or_initialize()
         job.checkpoints.directory = CheckpointDirectory(
             directory, file_system=failing_at(number, error_number)
         )
+        if number >= num_calls:
+            job.run(3)
+            assert job.checkpoints.steps() == [1, 2, 3]
+            assert caplog.text.count(f"{directory}/checkpoint could not be updated") == 1
+            continue
         with pytest.raises(errors.CheckpointError, match=ERRORS[error_number]) as caught:
             job.run(3, wait=not asynchronous)
             job.checkpoints.wait()

@@ -29,7 +29,7 @@ def gcs(monkeypatch, tmp_path):
 
 def test_fit_saves_through_an_outage_and_another_host_restores(gcs, monkeypatch, tmp_path):
     Job(URL).fit({1: lambda: setattr(gcs, "is_down", True), 3: lambda: setattr(gcs, "is_down", False)})
-    assert len({name.split("/")[1] for name in gcs.objects}) == 1
+    assert len({name.split("/")[1] for name in gcs.objects} - {"checkpoint"}) == 1
     monkeypatch.setenv("TFDIST_EXT_SPILL", str(tmp_path / "elsewhere"))
     job = Job(URL)
     assert job.manager.restore_or_initialize().step == job.weight == NUM_STEPS

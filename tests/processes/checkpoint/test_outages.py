@@ -95,7 +95,8 @@ def test_fit_outlasts_the_failure_of_each_operation(s3, url, stored_steps, tmp_p
     job = Job(url)
     job.fit({1: fail, 3: recover})
     assert job.weight == NUM_STEPS and stored_steps() == [NUM_STEPS]
-    assert len({name.partition("/")[0] for name in FsspecStore(url).sizes()}) == 1
+    (folder,) = {name.partition("/")[0] for name in FsspecStore(url).sizes()} - {"checkpoint"}
+    assert folder in FsspecStore(url).get("checkpoint").decode()
 
 
 def test_the_first_save_postpones_its_sweep(s3, url, stored_steps):

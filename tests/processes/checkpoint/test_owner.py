@@ -76,7 +76,7 @@ def test_h6_the_lock_ends_with_training_and_with_the_manager(tmp_path):
     first.wait()
     assert ".owner" in os.listdir(tmp_path)
     del second
-    assert sorted(name[:10] for name in os.listdir(tmp_path)) == ["checkpoint"] * 3
+    assert sorted(name[:11] for name in os.listdir(tmp_path)) == ["checkpoint", *["checkpoint-"] * 3]
 
 
 def lock_of(directory, **changes):

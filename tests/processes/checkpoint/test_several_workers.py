@@ -53,7 +53,7 @@ def count_rows(directory, epochs, interrupt=None, directory_of_worker=None):
 
 def test_c12_all_workers_save_to_one_path(worker_pool, tmp_path):
     worker_pool.run(count_rows, num_workers=2, directory=str(tmp_path), epochs=1)
-    (first, second) = sorted(os.listdir(tmp_path))
+    (first, second) = sorted(set(os.listdir(tmp_path)) - {"checkpoint"})
     assert first.startswith("checkpoint-0000000005-") and second.startswith("checkpoint-0000000006-")
     # The chief's variables, and what each worker has of its own.
     assert sorted(os.listdir(tmp_path / second)) == [
@@ -108,7 +108,7 @@ def restore_damaged(directory):
 
 def test_c14_a_missing_file_is_named_on_every_worker(worker_pool, tmp_path):
     worker_pool.run(count_rows, directory=str(tmp_path), epochs=1)
-    for folder in tmp_path.iterdir():
+    for folder in tmp_path.glob("checkpoint-*"):
         (folder / "worker-00001.json").unlink()
     facts = worker_pool.run(restore_damaged, directory=str(tmp_path))
     for fact in facts:
@@ -162,7 +162,7 @@ def clocks_differ(directory):
 
 def test_workers_whose_clocks_differ_save_at_the_same_steps(worker_pool, tmp_path):
     counts = worker_pool.run(clocks_differ, directory=str(tmp_path))
-    assert counts[0] == counts[1] == len(os.listdir(tmp_path)) >= 2
+    assert counts[0] == counts[1] == len(set(os.listdir(tmp_path)) - {"checkpoint"}) >= 2
 
 
 def stock_loop(directory, steps):

@@ -70,7 +70,7 @@ def test_f14_weights_that_overflow_before_the_loss_does_are_set_aside(tmp_path, 
     jobs.fit(first, overflow, keras.callbacks.TerminateOnNaN(), epochs=1)
     # Saved after four steps, when the loss was still finite.
     assert first.steps() == [2, 3]
-    (aside,) = [name for name in os.listdir(tmp_path) if not name.startswith("checkpoint-")]
+    (aside,) = [name for name in os.listdir(tmp_path) if name.partition("-")[0] != "checkpoint"]
     assert aside.startswith("not-finite-0000000004-")
     assert "step 4" in warnings[0] and "step 3" in warnings[0]
     second, seen = manager(tmp_path, data()), jobs.Seen()
