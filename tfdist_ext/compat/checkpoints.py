@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import keras
 import tensorflow as tf
-from google.protobuf import text_format
+from google.protobuf import text_format  # type: ignore[import-untyped]
 from keras.src.layers.preprocessing import index_lookup
 from keras.src.utils import naming
 from tensorflow.core.protobuf import tensor_bundle_pb2, trackable_object_graph_pb2
