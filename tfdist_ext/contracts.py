@@ -150,9 +150,11 @@ class SourcedDataset:
     Attributes:
         source_datasets: The user's `tf.data.Dataset` objects in this process; empty if they are unknown.
         is_one_sequence: Whether the workers together read the batches of one dataset, in its order.
+        distribute_alike: Distributes another pipeline in place of the only source, or None.
     """
 
     source_datasets: Sequence[Any] = ()
+    distribute_alike: Callable[[Any], Any] | None = None
     is_one_sequence = True
 
     @property

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -14,8 +15,8 @@ from tfdist_ext import compat
 from tfdist_ext.checkpoint import edits, restoring
 from tfdist_ext.checkpoint.format.failed_runs import weights_not_finite
 from tfdist_ext.checkpoint.resuming import FitStart
-from tfdist_ext.checkpoint.state import log_files, resumed_input
-from tfdist_ext.checkpoint.state.epoch_reading import EpochReading
+from tfdist_ext.checkpoint.state import early_checks, log_files, resumed_input
+from tfdist_ext.checkpoint.state.epoch_reading import EpochReading, read_reproducibly
 from tfdist_ext.checkpoint.state.held_state import HeldState
 from tfdist_ext.checkpoint.state.input_changes import InputDescription
 from tfdist_ext.checkpoint.state.training_state import TrainingState
@@ -88,7 +89,9 @@ class Start:
             callbacks: Of the call.
             dataset: What the call iterates over.
         """
-        self._dataset = dataset
+        assert self._state.position is not None
+        saved_input = None if self._is_skipped else self._python.get("input")
+        self._dataset = read_reproducibly(self._state.position, dataset, saved_input)
         if self.restored is not None:
             if self._extends and not self._keeps_edits:
                 restoring.restore_edited_end(self._state, self.restored)
@@ -112,7 +115,11 @@ class Start:
         if self.is_complete:
             self._held = HeldState(self._state) if self._keeps_edits and "after_end" in self._python else None
             self._skip_epochs(dataset)
-        elif self.restored is not None:
+            return
+        has_epochs = compat.initial_epoch_argument(self._model) < self._epochs
+        early_checks.before_training(self._state, will_save=has_epochs)
+        reading.on_first_step = functools.partial(early_checks.after_first_step, self._state, will_save=True)
+        if self.restored is not None:
             self._resume(reading, dataset)
 
     def restore_end(self) -> None:

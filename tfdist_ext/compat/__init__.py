@@ -46,6 +46,7 @@ from tfdist_ext.compat.cpu_runtime import (
     uses_onednn,
 )
 from tfdist_ext.compat.dataset_adapters import AdapterCalls, PyDatasetAdapter
+from tfdist_ext.compat.dataset_copies import ordered_stage
 from tfdist_ext.compat.dataset_seeds import (
     has_no_seed,
     is_unseeded_random,
@@ -104,6 +105,7 @@ from tfdist_ext.compat.datasets import (
     differs_by_pass,
     draws_while_it_is_read,
     drops_remainder,
+    is_unordered,
     move_to_current_job,
     next_element,
     ordered_options,

@@ -23,6 +23,7 @@ class _ShuffleDataset(dataset_ops.UnaryUnchangedStructureDataset):
 
     def __init__(self, source: tf.data.Dataset, original: Any, buffer_size: int | None = None) -> None:
         self._original = original  # Owns the generator.
+        self._buffer_size = original._buffer_size
         self._seed, self._seed2 = original._seed, original._seed2
         self._reshuffle_each_iteration = original._reshuffle_each_iteration
         graph = tf.compat.v1.GraphDef.FromString(serialized_graph(original).numpy())

@@ -78,9 +78,9 @@ def differs_by_pass(node) -> bool:
     """Whether a step by itself does something else each time its dataset is opened."""
     if getattr(node, "_rerandomize", None) or draws_while_it_is_read(node):
         return True
-    return getattr(node, "_seed", None) is not None and bool(
-        getattr(node, "_reshuffle_each_iteration", False)
-    )
+    # TensorFlow Datasets passes None, which selects the operation's default, True.
+    reshuffles = getattr(node, "_reshuffle_each_iteration", False)
+    return getattr(node, "_seed", None) is not None and (reshuffles is None or bool(reshuffles))
 
 
 def draws_while_it_is_read(node) -> bool:
@@ -135,13 +135,17 @@ def ordered_options(serialized: bytes) -> bytes:
     return options.SerializeToString()
 
 
+def is_unordered(stage: tf.data.Dataset, is_default_ordered: bool) -> bool:
+    """Returns whether a parallel stage may reorder elements, given the `deterministic` option of its pipeline."""
+    return _deterministic(stage) in (("false",) if is_default_ordered else ("false", "default"))
+
+
 def unordered_steps(dataset) -> list[str]:
     """Returns the types of the steps, also of datasets that functions make, that may give elements in any order."""
-    unordered = dataset.options().deterministic is False
+    is_default_ordered = dataset.options().deterministic is not False
     steps = []
     for node in dataset_nodes(dataset):
-        own = _deterministic(node)
-        if own == "false" or (unordered and own == "default"):
+        if is_unordered(node, is_default_ordered):
             steps.append(dataset_type_name(node))
         for function in dataset_functions(node):
             definition = function.graph.as_graph_def(add_shapes=False)

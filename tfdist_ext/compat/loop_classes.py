@@ -91,6 +91,10 @@ class EpochIterator(keras_trainer.TFEpochIterator):
         """The distributed dataset."""
         return self._distributed_dataset
 
+    @dataset.setter
+    def dataset(self, dataset: Any) -> None:
+        self._distributed_dataset = dataset
+
     @property
     def open_pass(self) -> Any:
         """The iterator that the next epoch continues if `steps_per_epoch` is set, or None."""

@@ -133,6 +133,7 @@ class ParameterServerExtended(compat.ParameterServerExtended):
         else:
             distributed = WorkerDataset.from_dataset(dataset, num_workers, predicts)
         distributed.source_datasets = [dataset]
+        distributed.distribute_alike = lambda other: self._experimental_distribute_dataset(other, options)
         return self._owned(distributed)
 
     def _distribute_datasets_from_function(self, dataset_fn, options):

@@ -127,8 +127,7 @@ class _State(TrainingState):
         reports = trial_reports.saved(() if self.callbacks is None else self.callbacks.given)
         return super().python_state() | {trial_reports.KEY: reports}
 
-    def require_complete(self) -> list[Piece]:
-        pieces = self.pieces()
+    def require(self, pieces: list[Piece]) -> list[Piece]:
         for piece in pieces:
             if not piece.captured:
                 kind, _, name = piece.name.partition("/")

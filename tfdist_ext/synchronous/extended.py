@@ -352,6 +352,7 @@ class SynchronousExtended(_Extended):
         if self.follows_leaders_input and not self.may_have_sharded_input():
             distributed = leaders_batches.follow(dataset, distributed, self._container_strategy())
         distributed.source_datasets = [dataset]
+        distributed.distribute_alike = lambda other: self._experimental_distribute_dataset(other, options)
         distributed.fetch_to_device = options is not None and options.experimental_fetch_to_device
         return distributed
 

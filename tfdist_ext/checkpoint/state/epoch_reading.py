@@ -32,6 +32,7 @@ class EpochReading:
         doubts_length: Whether `batches_of_pass` was restored for input that may have grown unnoticed.
         on_begin: Called when the first step is about to be read, after all `on_epoch_begin`; or None.
         on_step_end: Called with a number of steps when they are done and all callbacks have been told; or None.
+        on_first_step: Called once, when the first step has run; or None.
         reopening: Returns a context in which an interrupted pass is opened and read up to its position.
     """
 
@@ -43,6 +44,7 @@ class EpochReading:
         self.first_step = 0
         self.on_begin: Any = None
         self.on_step_end: Any = None
+        self.on_first_step: Callable[[], None] | None = None
         self.reopening: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self._untold_steps = 0
         self._executions = Executions(applied)
@@ -136,6 +138,9 @@ class EpochReading:
         self.position.take(num_steps)
         self.step += num_steps
         self._untold_steps += num_steps
+        if (action := self.on_first_step) is not None:
+            self.on_first_step = None
+            action()
 
     def _left(self, epochs, iterator) -> int | None:
         """Returns the batches that the pass has left, or None where nobody knows."""
@@ -204,6 +209,18 @@ def track_from_now(epochs: Epochs, position: InputPosition) -> None:
     """Keeps a position up to date with a loop that has not begun to read."""
     position.distributed_by_keras = epochs.dataset
     epochs.reader = _TrackedReader(epochs.reader, position)
+
+
+def read_reproducibly(position: InputPosition, dataset: Any, saved: dict[str, Any] | None) -> Any:
+    """Replaces the `dataset` of the starting `fit` if `InputOrder` requires it, and returns what the call reads."""
+    fit = compat.RunningFit.current()
+    if fit is None or fit.epochs.dataset is not dataset or not position.order.is_copied:
+        return dataset
+    epochs = fit.epochs
+    epochs.dataset = position.reproducible(epochs.data_adapter.get_tf_dataset(), saved, epochs.distribute)
+    epochs.reader.attach(epochs)
+    position.distributed_by_keras = None
+    return epochs.dataset
 
 
 def track(reader: Reader, data: object) -> Reader:

@@ -36,17 +36,18 @@ class FitInput:
 
     Args:
         current_epoch: Returns the epoch of the training state.
+        strategy: See `InputOrder`.
 
     Attributes:
         position: The position in the training data, counted from the start of the call.
         is_python: Whether the training data is a `PyDataset` or a generator.
     """
 
-    def __init__(self, current_epoch: Callable[[], int]) -> None:
+    def __init__(self, current_epoch: Callable[[], int], strategy: tf.distribute.Strategy | None) -> None:
         fit = self._fit = compat.RunningFit.current()
         assert fit is not None
         epochs: Epochs = fit.epochs
-        self.position = InputPosition(pipeline_of(epochs), REPLAY, current_epoch)
+        self.position = InputPosition(pipeline_of(epochs), REPLAY, current_epoch, strategy)
         track_from_now(epochs, self.position)
         self.is_python = isinstance(epochs.given, _PYTHON_DATA)
         self._calls: list[Call] = []

@@ -129,7 +129,7 @@ class _Walk:
             self.transformations.append(sorted(map(fingerprints.of_bytes, contents or [])))
         tensors = compat.source_tensors(node)
         for tensor in tensors:
-            self._add_source(tensor)
+            self._add_source(tensor, tensors)
         if (file := compat.saved_dataset_file(node)) is not None:
             self._add_files([file])
         of_inputs = [self.visit(source, readers | {kind}) for source in compat.reader_inputs(node)]
@@ -150,9 +150,12 @@ class _Walk:
         for settings in map(compat.dataset_settings, compat.dataset_nodes(source)):
             self.seeds += [settings[name] for name in ("seed", "seed2") if name in settings]
 
-    def _add_source(self, tensor: tf.Tensor) -> None:
+    def _add_source(self, tensor: tf.Tensor, components: list[tf.Tensor]) -> None:
         if tensor.dtype == tf.string and self.reads_files:
-            self._add_files(tf.reshape(tensor, [-1]).numpy().tolist())
+            # TensorFlow Datasets lists the base name of each file beside its path.
+            self._add_files(
+                _strings(tensor), are_paths=not any(_are_suffixes(tensor, one) for one in components)
+            )
         elif tensor.dtype == tf.variant and tensor.shape.rank:  # Ragged or sparse examples.
             numbers = range(0, len(tensor), -(-len(tensor) // _NUM_SAMPLED_EXAMPLES) or 1)
             self.data += [len(tensor), *(_of_tensor(tf.io.serialize_tensor(tensor[n])) for n in numbers)]
@@ -165,23 +168,35 @@ class _Walk:
             rows = tf.gather(tensor, tf.range(0, len(tensor), -(-len(tensor) // _NUM_SAMPLED_EXAMPLES)))
             self.examples.append([row.tobytes().hex() for row in tf.fingerprint(rows).numpy()])
 
-    def _add_files(self, names: list[bytes]) -> None:
+    def _add_files(self, names: list[bytes], *, are_paths: bool = True) -> None:
         """Identifies local files by relative name and a sample of the contents, so that a copy is unchanged."""
         sampled = names[:: max(1, -(-len(names) // _NUM_SAMPLED_FILES))]
         found = list(map(_sample, sampled))
         samples = [one and one[:2] for one in found]
         folder = b"" if None in found else os.fsencode(os.path.commonprefix(names)).rpartition(b"/")[0]
         relative = fingerprints.of_bytes(b"\0".join(name.removeprefix(folder) for name in names))
-        self.num_files += len(names)
+        self.num_files += len(names) * are_paths
         self.files.append(_digest([relative, samples]))
         self.file_times += [one[2] for one in found if one]
-        self.has_unread_files |= None in found
+        self.has_unread_files |= are_paths and None in found
 
     def _add_function(self, graph: tf.Graph) -> None:
         self.transformations.append(_of_function(graph))
         self.data += map(_of_tensor, graph.external_captures)
         self.uses_resources |= any(tensor.dtype == tf.resource for tensor in graph.external_captures)
         self.is_opaque |= _is_opaque(graph)
+
+
+def _strings(tensor: tf.Tensor) -> list[bytes]:
+    return tf.reshape(tensor, [-1]).numpy().tolist()
+
+
+def _are_suffixes(names: tf.Tensor, paths: tf.Tensor) -> bool:
+    if names is paths or paths.dtype != tf.string or names.shape != paths.shape:
+        return False
+    return all(
+        path.endswith(b"/" + name) for name, path in zip(_strings(names), _strings(paths), strict=True)
+    )
 
 
 def _of_all_examples(source: tf.Tensor) -> list[object]:

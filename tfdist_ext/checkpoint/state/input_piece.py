@@ -7,7 +7,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.format.manifest import Piece
 from tfdist_ext.checkpoint.state.input_position import REPLAY, InputPosition
-from tfdist_ext.checkpoint.state.pass_order import not_in_an_iterator, pipelines_of
+from tfdist_ext.checkpoint.state.pass_order import not_in_an_iterator
 
 _HOW = {
     REPLAY: "replay: the passes that were opened and the batches that were read",
@@ -29,7 +29,7 @@ def input_piece(position: InputPosition | None) -> Piece:
             "`shuffle`, `repeat` and `cache` before passing the dataset to TrainingState"
         )
     else:
-        reasons = (_why_not(pipeline, position.how) for pipeline in pipelines_of(position.pipeline))
+        reasons = (_why_not(pipeline, position.how) for pipeline in position.order.pipelines)
         why = next(filter(None, reasons), None)
     if why is None and position is not None:
         return Piece(name="input", captured=True, reason=_HOW[position.how])
@@ -39,7 +39,10 @@ def input_piece(position: InputPosition | None) -> Piece:
 def _why_not(pipeline: tf.data.Dataset, how: str) -> str | None:
     unordered = compat.unordered_steps(pipeline)
     if unordered:
-        return f"{unordered[0]} may give its elements in another order each time; set deterministic=True"
+        return (
+            f"{unordered[0]} may give its elements in another order each time; set deterministic=True, or with "
+            "TensorFlow Datasets pass read_config=tfds.ReadConfig(shuffle_seed=...)"
+        )
     if how == REPLAY:
         unseeded = compat.unseeded_steps(pipeline)
         return (

@@ -22,6 +22,7 @@ from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.state import earlier_passes
 from tfdist_ext.checkpoint.state.input_changes import InputDescription
 from tfdist_ext.checkpoint.state.input_description import describe
+from tfdist_ext.checkpoint.state.input_order import InputOrder
 from tfdist_ext.checkpoint.state.pass_order import (
     Skipping,
     changes_pass_order,
@@ -43,6 +44,7 @@ class InputPosition:
         dataset: `tf.data.Dataset`, or a distributed dataset of a strategy.
         how: "replay" or "iterator".
         current_epoch: Returns the epoch of the training state.
+        strategy: See `InputOrder`.
 
     Attributes:
         dataset: The dataset for the user's loop or for `fit`; iterating over it counts.
@@ -60,7 +62,13 @@ class InputPosition:
         distributed_by_keras: What the latest Keras loop iterates over, until a `fit` has taken it.
     """
 
-    def __init__(self, dataset, how: str = REPLAY, current_epoch: Callable[[], int] = int):
+    def __init__(
+        self,
+        dataset,
+        how: str = REPLAY,
+        current_epoch: Callable[[], int] = int,
+        strategy: tf.distribute.Strategy | None = None,
+    ):
         if how not in (REPLAY, ITERATOR):
             raise ValueError(
                 f'Argument `input_position` must be "{REPLAY}" or "{ITERATOR}"; received {how!r}.'
@@ -85,6 +93,11 @@ class InputPosition:
         self.num_readings = 0
         self.distributed_by_keras: Any = None
         self._current_epoch = current_epoch
+        self._strategy = strategy
+        self._order: InputOrder | None = None
+        # The seed of the copy that training reads, and the number of passes before its first one.
+        self._seeding: list[int] | None = None
+        self._dataset_of_loop: Any = None
         self._epoch_of_pass = 0
         self._description: InputDescription | None = None
         self._iterator: Any = None
@@ -126,6 +139,24 @@ class InputPosition:
         return self._description
 
     @property
+    def order(self) -> InputOrder:
+        """The reproducible form of the pipeline."""
+        self._order = self._order or InputOrder(self.pipeline, self._strategy, may_seed=self.how == REPLAY)
+        return self._order
+
+    def reproducible(
+        self, dataset: Any, saved: dict[str, Any] | None, distribute: Callable[[Any], Any] | None = None
+    ) -> Any:
+        """Returns `InputOrder.copy` for a loop that starts, or that continues from a `saved` result of `state`."""
+        if self.order.takes_seed and saved and saved.get("seeding"):
+            self._seeding = saved["seeding"]
+            self.rewind(saved["asked"][: saved["seeding"][1]])
+        elif self.order.takes_seed:
+            is_shared = distribute is not None or isinstance(dataset, SourcedDataset)
+            self._seeding = [self.order.new_seed(is_shared=is_shared), self.num_opened]
+        return self.order.copy(dataset, self._seeding[0] if self._seeding else None, distribute)
+
+    @property
     def has_conflicting_pipelines(self) -> bool:
         """Whether earlier passes used transformations whose effect on the order cannot be replayed."""
         return self._has_several_pipelines and self._has_reordering_pipeline
@@ -136,7 +167,7 @@ class InputPosition:
 
     def _follow(self, pipeline: tf.data.Dataset) -> None:
         self.pipeline = pipeline
-        self._description = None
+        self._description = self._order = self._seeding = self._dataset_of_loop = None
         self._variables = captured_variables([*pipelines_of(self.plain), *pipelines_of(pipeline)])
         self.how = self.requested_how
         if self.how == ITERATOR and (reason := why_replay_is_needed(pipeline)):
@@ -162,6 +193,7 @@ class InputPosition:
             "num_opened": self.num_opened,
             "num_batches": self.num_batches,
             "layout": self._layout,
+            "seeding": self._seeding,
             "asked": list(self._asked),
             "leases": self._iterator.leases_state() if of_workers else None,
             "variables_at_first_opening": self._at_first_opening or {},
@@ -278,6 +310,12 @@ class InputPosition:
             self._note_reader(dataset)
             if self.pipeline is not dataset:
                 self._follow(dataset)
+            if self.order.is_copied:
+                if self._dataset_of_loop is None or self._resume is not None:
+                    self._dataset_of_loop = self.reproducible(
+                        dataset, self._resume[0] if self._resume else None
+                    )
+                dataset = self._dataset_of_loop
         if self.on_first_pass is not None:
             self.on_first_pass()
             self.on_first_pass = None
@@ -378,8 +416,9 @@ class InputPosition:
     def count_opening(self) -> None:
         """Counts an iterator that somebody else opened on the dataset."""
         earlier_passes.run_postponed(self.pipeline)
-        self.num_opened += 1
-        self._asked.append(0)
+        if self._seeding is None:  # A copy with its own seed is not affected.
+            self.num_opened += 1
+            self._asked.append(0)
 
     def _open_within(self, dataset, state: dict[str, Any], restore_iterator):
         """Opens the pass that was being read, where it was."""

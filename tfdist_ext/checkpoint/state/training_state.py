@@ -86,8 +86,12 @@ class TrainingState:
             strategy or getattr(model, "distribute_strategy", None) or tf.distribute.get_strategy()
         )
         self.allow_missing = (allow_missing,) if isinstance(allow_missing, str) else tuple(allow_missing)
+        # A program that does without the input position keeps its pipeline as it is.
+        self._input_strategy = None if object_graph.matches("input", self.allow_missing) else self.strategy
         self.position = (
-            None if dataset is None else InputPosition(dataset, input_position, lambda: self.epoch)
+            None
+            if dataset is None
+            else InputPosition(dataset, input_position, lambda: self.epoch, self._input_strategy)
         )
         self.dataset = None if self.position is None else self.position.dataset
         self.step = self.epoch = self.batch = self.fit = 0
@@ -131,7 +135,7 @@ class TrainingState:
     def follow_fit(self) -> InputPosition:
         """Returns the position of the `fit` that is starting. Without a dataset, each call has its own."""
         if self.position is None or self.dataset is None:
-            self.fit_input = FitInput(lambda: self.epoch)
+            self.fit_input = FitInput(lambda: self.epoch, self._input_strategy)
             self.position = self.fit_input.position
         return self.position
 
@@ -381,8 +385,15 @@ class TrainingState:
             Piece(name=name, captured=True, reason="its variables")
             for name in sorted([*self._trackables, *self._variable_owners])
         ]
-        pieces += self._objects_pieces()
-        pieces.append(input_piece(self.position))
+        return pieces + self.lasting_pieces() + self.changing_pieces()
+
+    def changing_pieces(self) -> list[Piece]:
+        """Returns the pieces for which each step can change whether they are captured."""
+        return self._objects_pieces() + ([] if self.callbacks is None else self.callbacks.pieces())
+
+    def lasting_pieces(self) -> list[Piece]:
+        """Returns the pieces of the input, the traced step and the strategy."""
+        pieces = [input_piece(self.position)]
         operations = random_streams.stateful_operations(getattr(self.model, "train_function", None))
         pieces += [
             Piece(
@@ -393,8 +404,6 @@ class TrainingState:
             )
             for name in operations
         ]
-        if self.callbacks is not None:
-            pieces += self.callbacks.pieces()
         for name, reason in savable(self.strategy).not_saved.items():
             pieces.append(Piece(name=name, captured=False, reason=reason))
         return pieces
@@ -405,13 +414,19 @@ class TrainingState:
         Raises:
             CheckpointIncompleteError: Required state cannot be captured; the message lists it.
         """
-        pieces = self.pieces()
-        missing = [
+        return self.require(self.pieces())
+
+    def missing(self, pieces: list[Piece]) -> list[Piece]:
+        """Returns the pieces that are neither captured nor allowed to be missing."""
+        return [
             piece
             for piece in pieces
             if not piece.captured and not object_graph.matches(piece.name, self.allow_missing)
         ]
-        if missing:
+
+    def require(self, pieces: list[Piece]) -> list[Piece]:
+        """Like `require_complete`, for some of the pieces."""
+        if missing := self.missing(pieces):
             lines = "\n  ".join(f"{piece.name}: {piece.reason}" for piece in missing)
             names = ", ".join(repr(piece.name) for piece in missing)
             raise errors.CheckpointIncompleteError(
