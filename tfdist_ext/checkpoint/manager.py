@@ -23,6 +23,7 @@ from tfdist_ext.checkpoint.policies.save_decision import SaveDecision
 from tfdist_ext.checkpoint.policies.save_policies import EverySteps, SavePolicy
 from tfdist_ext.checkpoint.restoring import Restored
 from tfdist_ext.checkpoint.resuming import Resumer
+from tfdist_ext.checkpoint.state import early_checks
 from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinalStates
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.stores.opening import open_directory
@@ -110,6 +111,7 @@ class TrainingCheckpointManager:
             "num_saves": 0, "blocking_seconds": 0.0, "waited_seconds": 0.0, "persist_seconds": 0.0, "num_bytes": 0,
         }  # fmt: skip
         self._stop = preemption.StopRequest(savable(state.strategy).follow_stops) if stop_on_sigterm else None
+        self._custom_loop = early_checks.CustomLoop(state, self._stop.listen if self._stop else None)
         self.participants = state.participants
         self._asynchronous = asynchronous and not self.participants.reads_together
         self._writer = BackgroundWriter((self.directory.path, self.participants.index))
@@ -151,12 +153,8 @@ class TrainingCheckpointManager:
         self._writer.wait()
         self._join()
         # SIGTERM is deferred only once training begins: a process that only restores would never act on it.
-        if (
-            self._stop is not None
-            and self.state.position is not None
-            and not evaluator_name(self.state.strategy)
-        ):
-            self.state.position.on_first_pass = self._stop.listen
+        if self.state.position is not None and not evaluator_name(self.state.strategy):
+            self.state.position.on_first_pass = self._custom_loop.pass_begins
         return self.resumer.restore(step)
 
     def begin_fit(self, *, restores: bool = True) -> Restored | None:
@@ -220,6 +218,7 @@ class TrainingCheckpointManager:
         if self._stop is not None and savable(self.state.strategy).begins_pause():
             reason = reason or "training pauses until workers return"
         if reason is None:
+            self._custom_loop.step_ended(self._lock_directory)
             return False
         logging.info("Saving step %d: %s.", step, reason)
         self._save(metrics)
@@ -385,16 +384,17 @@ class TrainingCheckpointManager:
         self.statistics["blocking_seconds"] += now - started
         self.statistics["waited_seconds"] += waited
 
+    def _lock_directory(self) -> None:
+        if self.participants.index == 0 and self.leadership.is_writer:
+            # A store that has never worked is probably misconfigured; a later failure is an outage.
+            task, has_saved = self.participants.task_names[0], self.statistics["num_saves"] > 0
+            owner_lock.hold(self.directory.path, task, self, self.leadership.new_lock, may_defer=has_saved)
+
     def _part(self, *, blocks: bool) -> tuple[save_part.Part, list[Piece], Exception | None]:
         """Returns what this worker brings, the completeness report, and what is wrong with either."""
         failure = None
         try:
-            if self.participants.index == 0:
-                # A store that has never worked is probably misconfigured; a later failure is an outage.
-                task, has_saved = self.participants.task_names[0], self.statistics["num_saves"] > 0
-                owner_lock.hold(
-                    self.directory.path, task, self, self.leadership.new_lock, may_defer=has_saved
-                )
+            self._lock_directory()
         except Exception as error:
             if len(self.participants.task_names) == 1:
                 raise
