@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import tensorflow as tf
-from tensorflow.python.ops import gen_dataset_ops
+from tensorflow.python.ops import gen_dataset_ops, gen_experimental_dataset_ops
 
 from tfdist_ext.compat.dataset_stages import is_positional_stage, rebuild_stage, zipped_element
 from tfdist_ext.compat.datasets import dataset_functions, dataset_type_name
@@ -20,6 +20,7 @@ from tfdist_ext.compat.datasets import dataset_functions, dataset_type_name
 _OPERATIONS = {
     "_FilterDataset": gen_dataset_ops.filter_dataset,
     "_FlatMapDataset": gen_dataset_ops.flat_map_dataset,
+    "_GroupByWindowDataset": gen_experimental_dataset_ops.group_by_window_dataset,
     "_InterleaveDataset": gen_dataset_ops.interleave_dataset,
     "_MapDataset": gen_dataset_ops.map_dataset,
     "_ParallelBatchDataset": gen_dataset_ops.parallel_batch_dataset,
@@ -50,23 +51,31 @@ def ordered_stage(stage: Any, inputs: Sequence[Any], seed: int | None = None) ->
             )
         case "_UnbatchDataset":
             return type(stage)(source)
+        case "_RestructuredDataset":
+            return type(stage)(source, stage.element_spec)
         case "_ConcatenateDataset":
             return source.concatenate(inputs[1])
         case "_ZipDataset":
             return tf.data.Dataset.zip(zipped_element(stage, list(inputs)))
     if is_positional_stage(stage) or name == "_BatchDataset":
         return rebuild_stage(stage, source)
-    if name not in _OPERATIONS:
+    if name not in (*_OPERATIONS, "_DenseToRaggedDataset"):
         raise NotImplementedError(name)
     twin = copy.copy(stage)
     twin.__dict__ = {key: value for key, value in vars(stage).items() if "tfdist" not in key}
     twin._input_dataset = source
+    if name == "_DenseToRaggedDataset":
+        twin._variant_tensor_attr = ordered_stage(stage._mapped_dataset, inputs)._variant_tensor
+        return twin
     if name.startswith("_Parallel"):
         twin._deterministic = "true"
     values = {key.removeprefix("_"): value for key, value in vars(twin).items()}
     values |= {"input_dataset": source._variant_tensor, "name": None, **stage._common_args}
     for function in dataset_functions(stage):
         values |= {"f": function, "predicate": function, "other_arguments": function.captured_inputs}
+    for key in values.keys() & {"key_func", "reduce_func", "window_size_func"}:
+        function = values[key].function
+        values |= {key: function, f"{key}_other_arguments": function.captured_inputs}
     parameters = inspect.signature(_OPERATIONS[name]).parameters
     twin._variant_tensor_attr = _OPERATIONS[name](**{key: values[key] for key in parameters if key in values})
     return twin

@@ -15,11 +15,17 @@ _SELECT_BY_POSITION = ("_ShardDataset", "_SkipDataset", "_TakeDataset", "_ZipDat
 
 def takes_seed(pipeline: tf.data.Dataset) -> bool:
     """Returns whether the passes over a pipeline differ, and only because of unseeded shuffles."""
-    stages = list(compat.dataset_nodes(pipeline))
+    stages = list(compat.dataset_nodes(pipeline, compat.reader_inputs))
     varying = [one for one in stages if compat.differs_by_pass(one) or compat.captures_datasets(one)]
-    return bool(varying) and all(
-        _is_shuffle(one) and not any(map(compat.dataset_settings(one).get, ("seed", "seed2")))
-        for one in varying
+    graphs = (function.graph for one in stages for function in compat.dataset_functions(one))
+    nodes = (node for graph in graphs for op in graph.get_operations() for node in compat.nested_nodes(op))
+    return (
+        bool(varying)
+        and all(
+            _is_shuffle(one) and not any(map(compat.dataset_settings(one).get, ("seed", "seed2")))
+            for one in varying
+        )
+        and not any(map(compat.is_unseeded_random, nodes))
     )
 
 
@@ -39,7 +45,7 @@ def copy_of(pipeline: tf.data.Dataset, seed: int | None) -> tf.data.Dataset:
         stage = given if (position := position_of(given)) is None else position.plain
         if id(stage) in copies:
             return copies[id(stage)]
-        inputs = list(map(visit, before := compat.dataset_inputs(stage)))
+        inputs = list(map(visit, before := compat.reader_inputs(stage)))
         own_seed = next(seeds) if seed is not None and compat.differs_by_pass(stage) else None
         if inputs == before and own_seed is None and not compat.is_unordered(stage, is_default_ordered):
             return given

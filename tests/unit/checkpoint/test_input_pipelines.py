@@ -83,10 +83,12 @@ def test_a_distributed_dataset_resumes_with_the_same_examples(tmp_path, package,
     assert read("resumed", 4) + read("resumed", 13) + read("resumed") == read("whole")
 
 
-def test_an_unseeded_shuffle_in_a_distributed_dataset_is_rejected():
+def test_an_unseeded_shuffle_in_a_dataset_function_is_rejected():
     tf.random.set_seed(None)
     strategy = tfdist_ext.MirroredStrategy(["CPU:0", "CPU:1"])
-    dataset = strategy.experimental_distribute_dataset(tf.data.Dataset.range(8).shuffle(8).batch(4))
+    dataset = strategy.distribute_datasets_from_function(
+        lambda _: tf.data.Dataset.range(8).shuffle(8).batch(4)
+    )
     with pytest.raises(tfdist_ext.CheckpointIncompleteError, match="give it a seed"):
         TrainingState(dataset=dataset).require_complete()
 

@@ -209,7 +209,8 @@ def without_a_seed(make):
     ],
 )
 def test_f20_a_step_whose_order_differs_each_time_is_named(make, step):
-    (piece,) = [one for one in TrainingState(None, make()).pieces() if one.name == "input"]
+    # `ignore_errors` prevents a reproducible copy.
+    (piece,) = [one for one in TrainingState(None, make().ignore_errors()).pieces() if one.name == "input"]
     assert not piece.captured
     assert re.search(step, piece.reason), piece.reason
 

@@ -167,7 +167,9 @@ class Remembers(keras.callbacks.Callback):
 def test_all_that_is_not_captured_is_named_at_once(tmp_path):
     model = keras.Sequential([keras.Input((3,)), Stateful(), keras.layers.Dense(1)])
     model.compile("sgd", "mse")
-    unseeded = tf.data.Dataset.from_tensor_slices((np.zeros((8, 3)), np.zeros((8, 1)))).shuffle(8).batch(4)
+    unseeded = tf.data.Dataset.from_tensor_slices((np.zeros((8, 3)), np.zeros((8, 1))))
+    unseeded = unseeded.shuffle(8, reshuffle_each_iteration=False).batch(4)
+    model.fit(unseeded, verbose=0)  # Traces the step.
     # set_random_seed gave it one; a program that seeds nothing has none.
     unseeded._input_dataset._seed = unseeded._input_dataset._seed2 = tf.constant(0, tf.int64)
     checkpoints = jobs.manager(tmp_path, model, unseeded)

@@ -151,9 +151,13 @@ class CallbackStates:
         """Returns the state by name of the callback, as plain data."""
         return {name: self._state_of(name) for name in self._callbacks}
 
+    def attribute_pieces(self) -> list[Piece]:
+        """Like `pieces`, without the state outside the callbacks, which shows only during training."""
+        return [self._piece(name, callback) for name, callback in self._callbacks.items()]
+
     def pieces(self) -> list[Piece]:
         """Says of each callback whether it can be saved as it is now."""
-        pieces = {name: self._piece(name, callback) for name, callback in self._callbacks.items()}
+        pieces = dict(zip(self._callbacks, self.attribute_pieces(), strict=True))
         for name, outside in list(self._outside.items()):
             if changed := ", ".join(f"`{one}`" for one in outside.changed()):
                 reason = f"it uses {changed}, which can change while training; keep that in an attribute of a callback"

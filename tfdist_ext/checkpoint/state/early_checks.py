@@ -51,10 +51,10 @@ def before_training(state: TrainingState, *, will_save: bool) -> None:
     Raises:
         CheckpointIncompleteError: The caller `will_save`, and that cannot succeed.
     """
-    lasting, changing = state.lasting_pieces(), []
+    lasting, changing = state.lasting_pieces(), state.callbacks.attribute_pieces() if state.callbacks else []
     # A `state_dict` may use attributes that the first step creates. Each save checks it again.
     with contextlib.suppress(Exception):
-        changing = state.changing_pieces()
+        changing += state.objects_pieces()
     with contextlib.nullcontext() if will_save and state.missing(lasting) else _as_warning():
         state.require(lasting + changing)
     if state.callbacks is not None:

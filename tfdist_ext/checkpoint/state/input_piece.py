@@ -44,7 +44,10 @@ def _why_not(pipeline: tf.data.Dataset, how: str) -> str | None:
             "TensorFlow Datasets pass read_config=tfds.ReadConfig(shuffle_seed=...)"
         )
     if how == REPLAY:
-        unseeded = compat.unseeded_steps(pipeline)
+        # `TextLineDataset` does not list the dataset of its file names as an input.
+        sources = [one for one in compat.dataset_nodes(pipeline) if not compat.dataset_inputs(one)]
+        parts = [pipeline, *(names for one in sources for names in compat.reader_inputs(one))]
+        unseeded = [step for part in parts for step in compat.unseeded_steps(part)]
         return (
             f"{unseeded[0]} generates different random numbers in every process; give it a seed, or call "
             "keras.utils.set_random_seed(...) before the dataset is created"

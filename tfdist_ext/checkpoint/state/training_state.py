@@ -385,11 +385,8 @@ class TrainingState:
             Piece(name=name, captured=True, reason="its variables")
             for name in sorted([*self._trackables, *self._variable_owners])
         ]
-        return pieces + self.lasting_pieces() + self.changing_pieces()
-
-    def changing_pieces(self) -> list[Piece]:
-        """Returns the pieces for which each step can change whether they are captured."""
-        return self._objects_pieces() + ([] if self.callbacks is None else self.callbacks.pieces())
+        pieces += self.objects_pieces() + self.lasting_pieces()
+        return pieces + ([] if self.callbacks is None else self.callbacks.pieces())
 
     def lasting_pieces(self) -> list[Piece]:
         """Returns the pieces of the input, the traced step and the strategy."""
@@ -435,7 +432,7 @@ class TrainingState:
             )
         return pieces
 
-    def _objects_pieces(self) -> list[Piece]:
+    def objects_pieces(self) -> list[Piece]:
         """Says of the objects with a `state_dict` whether it can be written as it is now."""
         pieces = []
         for name in sorted(self._stateful):
