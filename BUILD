@@ -24,6 +24,7 @@ py_library(
         "tfdist_ext/html_page.py",
         "tfdist_ext/keras_import.py",
         "tfdist_ext/lazy.py",
+        "tfdist_ext/operating_system.py",
         "tfdist_ext/process_exit.py",
         "tfdist_ext/releases.py",
     ],

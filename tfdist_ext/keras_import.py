@@ -7,11 +7,14 @@ import importlib
 import sys
 from typing import Any
 
+from tfdist_ext import operating_system
+
 
 def _implementation() -> Any:
     """Returns the module that implements the API, or None on other backends."""
     if sys.modules["keras"].backend.backend() != "tensorflow":
         return None
+    operating_system.require_posix("`keras.distribution` on TensorFlow")
     return importlib.import_module("tfdist_ext.scripts.keras_distribution")
 
 

@@ -23,6 +23,8 @@ from collections.abc import Callable
 from types import CodeType, FrameType, TracebackType
 from typing import Any, NoReturn
 
+from tfdist_ext import operating_system
+
 Action = Callable[[], object]
 
 # Python's hook, and the one that Ubuntu puts in front of it.
@@ -348,7 +350,7 @@ def _forget_parent() -> None:
 
 _ancestors: list[_Process] = []
 _entry_point = _find_entry_point(sys._getframe())
-os.register_at_fork(after_in_child=_forget_parent)
+operating_system.after_fork(_forget_parent)
 try:
     # This runs before Python waits for threads and calls exit handlers, which may print further errors.
     threading._register_atexit(_note_end_of_program)  # type: ignore[attr-defined]

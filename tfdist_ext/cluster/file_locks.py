@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import time
 from collections.abc import Iterator
 
 from absl import logging
 
-from tfdist_ext import errors
+from tfdist_ext import errors, operating_system
+
+if operating_system.IS_POSIX:
+    import fcntl
 
 # A lock ends with its process, so this bounds only the wait for one that hangs.
 TIMEOUT_SECONDS = 7 * 24 * 3600.0
@@ -25,7 +27,7 @@ def locked(path: str) -> Iterator[bool]:
         StartupTimeoutError: Another process did not release the lock.
     """
     try:
-        descriptor = _acquire(path)
+        descriptor = _acquire(path) if operating_system.IS_POSIX else None
     except errors.StartupTimeoutError:
         raise
     except OSError as error:

@@ -64,7 +64,7 @@ def starting(addresses: Iterable[str], own: Iterable[str]) -> Iterator[int]:
         ports = {proxy.server_port}
     else:
         bypass_proxies(addresses)
-        if not all(map(is_loopback, addresses)):
+        if sys.platform != "linux" or not all(map(is_loopback, addresses)):
             warn_that_servers_listen_everywhere()
             yield 0
             return

@@ -18,6 +18,7 @@ from typing import Any
 
 from absl import logging
 
+from tfdist_ext import operating_system
 from tfdist_ext.cluster import environment, gpus, launchers, mpi_session, rank_cpus
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.cluster.specification import ClusterSpecification, Task
@@ -69,6 +70,7 @@ def join(launch: launchers.Launch | None, timeout_seconds: float | None = None) 
         ImportError: mpi4py or the MPI library is missing.
         StartupTimeoutError: A rank did not start in time.
     """
+    operating_system.require_posix()
     global current
     if current is None:
         launcher = launch.launcher if launch else None

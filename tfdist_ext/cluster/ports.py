@@ -9,6 +9,8 @@ import socket
 import sys
 from collections.abc import Container
 
+from tfdist_ext import operating_system
+
 _EPHEMERAL_RANGE = pathlib.Path("/proc/sys/net/ipv4/ip_local_port_range")
 _FIRST_PORT = 10_000
 _MAX_TRIES = 2_000
@@ -37,6 +39,7 @@ class ReservedPorts:
     def __init__(
         self, num_ports: int, *, chooser: random.Random | None = None, excluded: Container[int] = ()
     ):
+        operating_system.require_posix()
         chooser = chooser or random.SystemRandom()
         self._excluded = excluded
         self.ports: list[int] = []

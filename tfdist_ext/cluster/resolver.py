@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from absl import logging
 
+from tfdist_ext import operating_system
 from tfdist_ext.cluster import environment as environment_lib
 from tfdist_ext.cluster import launchers, mpirun, slurm
 from tfdist_ext.cluster.addresses import is_loopback
@@ -73,6 +74,8 @@ def resolve_workers(cluster_resolver: Any, uses_mpi: bool, timeout_seconds: floa
             cluster = mpirun.join(None, timeout_seconds)
         if not cluster.members:
             _warn_once(launchers.separate_copies())
+    if cluster.world_size > 1:
+        operating_system.require_posix()
     mpirun.adapt_without_joining()
     if cluster.world_size == 1 and cluster.task.type != "evaluator":
         if (launch is not None and launch.min_size > 1) or slurm.is_several_tasks():
@@ -121,6 +124,7 @@ def _warn_once(message: str | None) -> None:
 
 def resolve_for_parameter_servers(cluster_resolver: Any) -> ClusterSpecification:
     """Like `resolve`, but a resolver without a task makes this process the coordinator, as in TensorFlow."""
+    operating_system.require_posix()
     if cluster_resolver is None or isinstance(cluster_resolver, ClusterSpecification):
         return resolve(cluster_resolver)
     return _from_tf_resolver(cluster_resolver, may_coordinate=True)

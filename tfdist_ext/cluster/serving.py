@@ -15,7 +15,7 @@ import threading
 import time
 from typing import Any, NoReturn
 
-from tfdist_ext import process_exit
+from tfdist_ext import operating_system, process_exit
 from tfdist_ext.cluster import completion, environment, idle_gpus, protection
 from tfdist_ext.cluster.addresses import split_address, words_if_elsewhere
 from tfdist_ext.cluster.control import TOKEN, Command, Control, Release, ShutdownNotice, StopPoll
@@ -298,6 +298,7 @@ def serve_until_chief_ends(
         >>> if specification.task.type in ("ps", "worker"):  # doctest: +SKIP
         ...     sys.exit(serve_until_chief_ends(specification))
     """
+    operating_system.require_posix()
     chief = _chief_of(specification)
     secret = protection.required_secret(protect_traffic, cluster_secret)
     task, is_worker = specification.task, specification.task.type == "worker"

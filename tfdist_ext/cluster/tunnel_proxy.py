@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import resource
 import select
 import signal
 import socket
@@ -242,6 +241,8 @@ def main(
 ) -> None:
     """Serves until the process `parent` ends. The three arguments after it are inherited file descriptors."""
     # Signals to the task's process group must not end the proxy: the task still saves and sends notices.
+    import resource  # Windows lacks it.
+
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(signum, signal.SIG_IGN)
     # Each connection takes two descriptors here.

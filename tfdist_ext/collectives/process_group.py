@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from tfdist_ext import errors, process_exit
+from tfdist_ext import errors, operating_system, process_exit
 from tfdist_ext.collectives import algorithms, arithmetic, flags
 from tfdist_ext.collectives.buffer_pool import BufferPool
 from tfdist_ext.collectives.exchange import AllToAll, Broadcast
@@ -165,6 +165,7 @@ class ProcessGroup:
             group.hellos = [dict(identity.hello)]
             return group
         received = BufferPool(max_buffers_of_a_size=12, max_bytes=32 << 20)
+        operating_system.require_posix()
         mesh = Mesh(
             addresses,
             identity,

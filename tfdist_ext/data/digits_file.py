@@ -14,6 +14,8 @@ import tempfile
 
 import numpy as np
 
+from tfdist_ext import operating_system
+
 MAX_PIXEL = 16
 NUM_IMAGES = {"train": 1_437, "test": 360}
 _TEST_EVERY = 5
@@ -71,6 +73,8 @@ def cache_directory() -> pathlib.Path:
     Raises:
         PermissionError: Somebody else owns the folder of that name.
     """
+    if not operating_system.IS_POSIX:  # Windows has a temporary directory for each user.
+        return pathlib.Path(tempfile.gettempdir(), "tfdist_ext")
     directory = pathlib.Path(tempfile.gettempdir(), f"tfdist_ext-{os.getuid()}")
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     found = directory.lstat()

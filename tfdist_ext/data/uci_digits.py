@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import fcntl
 import os
 import pathlib
 from collections.abc import Iterator
@@ -16,7 +15,11 @@ from typing import Any
 import numpy as np
 import tensorflow_datasets as tfds
 
+from tfdist_ext import operating_system
 from tfdist_ext.data import digits_file
+
+if operating_system.IS_POSIX:
+    import fcntl
 
 _CITATION = """\
 @misc{alpaydin1998optical,
@@ -106,7 +109,7 @@ def _one_at_a_time(directory: Any) -> Iterator[None]:
     TensorFlow Datasets writes elsewhere and renames at the end, so that readers never see half a data set;
     but of two writers the second one's rename fails.
     """
-    if "://" in os.fspath(directory):
+    if "://" in os.fspath(directory) or not operating_system.IS_POSIX:
         yield  # An object store has no locks; there, prepare once before starting the workers.
         return
     local = pathlib.Path(directory)

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Sequence
 
 import tfdist_ext
+from tfdist_ext import errors, operating_system
 
 # Name, module, one line of help.
 _SUBCOMMANDS = (
@@ -68,6 +69,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         hint = f" Did you mean {close[0]!r}?" if close else ""
         sys.stderr.write(f"tfdist-ext: unknown subcommand {name!r}.{hint}\n\n{_help()}")
         return 2
+    if name in ("demo", "run", "selftest", "train", "tune"):
+        try:
+            operating_system.require_posix()
+        except errors.TfdistError as error:
+            sys.stderr.write(f"tfdist-ext: {error}\n")
+            return 2
     return importlib.import_module(modules[name]).main(rest)
 
 

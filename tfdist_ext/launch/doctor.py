@@ -156,7 +156,8 @@ def diagnose(
                 "in every task, unless the script passes `cluster_secret`.",
             )
     elif cluster.has_parameter_servers and not remote:
-        facts.append(f"All addresses are loopback. {listeners.LOOPBACK_ONLY}")
+        reach = listeners.LOOPBACK_ONLY if sys.platform == "linux" else SERVERS_LISTEN_EVERYWHERE
+        facts.append(f"All addresses are loopback. {reach}")
     elif cluster.has_parameter_servers:
         facts.append(f"Addresses reach beyond this machine. {SERVERS_LISTEN_EVERYWHERE}")
     elif has_secret:

@@ -8,7 +8,6 @@ The workers remain children of the supervisor, so signals, logs and restarts wor
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import importlib.util
 import pathlib
 import shutil
@@ -18,9 +17,13 @@ import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 
+from tfdist_ext import operating_system
 from tfdist_ext.cluster import Task, environment, mpirun
 from tfdist_ext.launch import mpi_rank
 from tfdist_ext.launch.plan import JobShape
+
+if operating_system.IS_POSIX:
+    import fcntl
 
 Plan = Callable[[JobShape, int], dict[Task, dict[str, str]]]
 

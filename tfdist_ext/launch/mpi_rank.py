@@ -7,7 +7,6 @@ command.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import pathlib
@@ -27,6 +26,8 @@ _TIMEOUT_SECONDS = 60.0
 
 def offer(path: pathlib.Path) -> None:
     """Offers this rank until the launcher releases its lock, which it also does if it is killed."""
+    import fcntl  # Windows lacks it.
+
     listener = socket.socket(socket.AF_UNIX)
     # The launcher waits for the name, which must not appear before the socket accepts connections.
     listener.bind(f"{path}.new")

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from tfdist_ext import operating_system
 from tfdist_ext.cluster import Task, gpus
 from tfdist_ext.errors import StartupTimeoutError, TaskFailedError
 from tfdist_ext.launch.plan import (
@@ -89,6 +90,7 @@ def run(
     Example:
         >>> history = run(train, workers=4, resources={"CPU": 2})  # doctest: +SKIP
     """
+    operating_system.require_posix()
     import ray
 
     if elastic is not None and not (isinstance(elastic, (tuple, list)) and len(elastic) == 2):

@@ -13,6 +13,7 @@ import threading
 import time
 from typing import Any
 
+from tfdist_ext import operating_system
 from tfdist_ext.testing import messages
 from tfdist_ext.testing.forked_process import START_SECONDS, ForkedProcess
 
@@ -36,6 +37,7 @@ class WorkerProcess:
     """
 
     def __init__(self, *, num_devices: int = 1, num_threads: int = 1):
+        operating_system.require_posix()
         self.num_devices = num_devices
         self.lines: collections.deque[str] = collections.deque(maxlen=_NUM_LINES)
         # Held by whoever reads or adds lines; notified by the thread that hears the worker.

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
-import resource
 
 from absl import logging
 
-from tfdist_ext import errors
+from tfdist_ext import errors, operating_system
 from tfdist_ext.transport import topology
+
+if operating_system.IS_POSIX:
+    import resource
 
 # A connection in each direction, and the descriptors that ZeroMQ uses for a socket and its monitor.
 _PER_PEER = 5

@@ -18,6 +18,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from tfdist_ext import operating_system
+
 _NUMBERS = tuple(map(int, signal.valid_signals()))
 _handlers: dict[int, Callable[[int, FrameType | None], Any]] = {}
 # `signal` also replaces the native handler and its flags, which `faulthandler`, `asyncio` or a C library may have set.
@@ -87,4 +89,4 @@ def _deliver(first: tuple[int, FrameType | None], *others: tuple[int, FrameType 
             _deliver(*others)
 
 
-os.register_at_fork(after_in_child=_restore)
+operating_system.after_fork(_restore)

@@ -31,6 +31,13 @@ def test_only_a_cluster_that_leaves_the_machine_stays_open_and_warns(other, devi
     assert (addresses.SERVERS_LISTEN_EVERYWHERE in caplog.text) == (not device)
 
 
+def test_macos_warns_before_a_local_server_starts(caplog):
+    addresses.warn_that_servers_listen_everywhere.cache_clear()
+    own = ["127.0.0.1:1"]
+    with mock.patch("sys.platform", "darwin"), mock.patch.dict(os.environ), listeners.starting(own, own):
+        assert addresses.SERVERS_LISTEN_EVERYWHERE in caplog.text
+
+
 def test_a_listener_that_cannot_be_restricted_is_reported(caplog):
     addresses.warn_that_servers_listen_everywhere.cache_clear()
     with socket.create_server(("127.0.0.1", 0)) as opened, mock.patch.dict(os.environ):

@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from tfdist_ext import operating_system
 from tfdist_ext.cluster import environment
 from tfdist_ext.launch.local_job import LocalJob
 from tfdist_ext.launch.notebook import cell_job, failures, task, transfer
@@ -66,6 +67,7 @@ def notebook_launcher(
     Example:
         >>> history = tfdist_ext.notebook_launcher(train, args=(x, y), num_workers=2)  # doctest: +SKIP
     """
+    operating_system.require_posix()
     _check_call(function, args)
     for name, number, least in (("num_workers", num_workers, 1), ("num_ps", num_ps, 0)):
         if not isinstance(number, numbers.Integral) or isinstance(number, bool) or number < least:

@@ -12,16 +12,19 @@ import selectors
 import signal
 import subprocess
 import sys
-import termios
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Protocol
 
+from tfdist_ext import operating_system
 from tfdist_ext.cluster.environment import INPUT_RECORD
 from tfdist_ext.launch.supervision import guard as guard_lib
 from tfdist_ext.launch.supervision import native_logs
 from tfdist_ext.launch.supervision.output import LineAssembler, LogFile, Printer
+
+if operating_system.IS_POSIX:
+    import termios
 
 NUM_LAST_LINES = 20
 _PROGRESS_SECONDS = 10.0

@@ -31,7 +31,6 @@ from tfdist_ext.launch.supervision.exit_order import Blame, ExitOrder
 from tfdist_ext.launch.supervision.output import LogFile, Printer
 from tfdist_ext.launch.supervision.restarts import FailedAttempt, GroupRestarts, RestartRules
 
-_FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _OUTPUT_SECONDS = 2.0
 # Python notices a signal that comes in the moment before a wait only when the wait is over.
 _LONGEST_WAIT_SECONDS = 0.5
@@ -134,7 +133,7 @@ class Supervisor:
         # What was ignored at the start (`nohup`, a shell's `&`) stays ignored, here and in the tasks, which inherit it.
         previous = {
             signum: signal.signal(signum, self._on_signal)
-            for signum in _FORWARDED
+            for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
             if signal.getsignal(signum) is not signal.SIG_IGN
             and threading.current_thread() is threading.main_thread()
         }
