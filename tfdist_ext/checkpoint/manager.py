@@ -12,7 +12,7 @@ from typing import Any
 
 from absl import logging
 
-from tfdist_ext import errors, events
+from tfdist_ext import errors, events, operating_system
 from tfdist_ext.checkpoint import edits, save_job
 from tfdist_ext.checkpoint.format import failed_runs, layout, owner_lock
 from tfdist_ext.checkpoint.format.manifest import Piece
@@ -93,6 +93,7 @@ class TrainingCheckpointManager:
         stop_on_sigterm: bool = True,
         incremental: bool = False,
     ):
+        operating_system.require_posix("`TrainingCheckpointManager`")
         for name, value, kind, example in (
             ("state", state, TrainingState, "TrainingState(model, dataset)"),
             ("save", save, (SavePolicy, type(None)), "EverySteps(500)"),

@@ -15,7 +15,7 @@ import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat, errors
+from tfdist_ext import compat, errors, operating_system
 from tfdist_ext.checkpoint.export import building
 from tfdist_ext.checkpoint.export.bundle import BundleWriter
 from tfdist_ext.checkpoint.export.served_table import TABLE_DTYPES, ServedTable
@@ -90,6 +90,7 @@ def export_model(
         >>> served.serve([3, 5]).shape
         TensorShape([2, 4])
     """
+    operating_system.require_posix("`export_model`")
     _check_arguments(model, os.fspath(destination), table_dtype, step, input_signature, rename)
     if not _is_leader(compat.strategy_of(model) or tf.distribute.get_strategy()):
         logging.info("Not exporting to %s, because this worker is not the leader.", destination)

@@ -9,6 +9,7 @@ import shutil
 import stat
 import tempfile
 
+from tfdist_ext import operating_system
 from tfdist_ext.cluster import environment
 from tfdist_ext.errors import CheckpointError
 
@@ -27,6 +28,7 @@ def own_spill(url: str) -> str:
     Raises:
         CheckpointError: It is somebody else's.
     """
+    operating_system.require_posix("Using checkpoints at a URL")
     base = environment.variable(environment.SPILL) or os.path.join(
         tempfile.gettempdir(), f"tfdist_ext-spill-{os.getuid()}"
     )

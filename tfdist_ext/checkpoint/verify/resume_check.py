@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from tfdist_ext import operating_system
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.cluster import environment
 from tfdist_ext.cluster.ports import ReservedPorts
@@ -84,6 +85,7 @@ def verify_resume(
         report = tfdist_ext.checkpoint.verify_resume(make_state, k=7, n=5)
         assert report.is_exact, report.first_difference
     """
+    operating_system.require_posix("`verify_resume`")
     if k < 1 or n < 1:
         raise ValueError(f"Arguments `k` and `n` must be at least 1; received {k} and {n}. Try k=5, n=5.")
     with tempfile.TemporaryDirectory(prefix="verify-resume-") as folder:

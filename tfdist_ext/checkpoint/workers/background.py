@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable
 
 from absl import logging
 
-from tfdist_ext import errors, process_exit
+from tfdist_ext import errors, operating_system, process_exit
 from tfdist_ext.cluster import control, outcome, shutdown
 
 _SAY_WAITING_AFTER_SECONDS = 5.0
@@ -44,7 +44,7 @@ class _Thread(threading.Thread):
 _last: dict[Hashable, _Thread] = {}
 # Errors of jobs that no call has raised yet.
 _unheard: list[BaseException] = []
-os.register_at_fork(after_in_child=_unheard.clear)
+operating_system.after_fork(_unheard.clear)
 
 
 def _finish_saves() -> None:
