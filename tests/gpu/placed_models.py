@@ -4,6 +4,8 @@ import keras
 import numpy as np
 from keras import layers
 
+from tfdist_ext.layers import DynamicEmbedding
+
 BATCH_SIZE, NUM_EXAMPLES = 8, 21
 NUM_ROWS, WIDTH = 50_000, 16
 
@@ -27,9 +29,9 @@ def transformer(width=128, depth=2):
     return keras.Sequential([keras.Input((6,), dtype="int32"), layers.Embedding(100, width), *blocks, *head])
 
 
-def ranker(**options):
+def ranker(table=layers.Embedding, **options):
     ids = keras.Input((6,), dtype="int32")
-    rows = layers.Embedding(NUM_ROWS, WIDTH, name="table", **options)(ids)
+    rows = table(NUM_ROWS, WIDTH, name="table", **options)(ids)
     products = keras.ops.matmul(rows, keras.ops.swapaxes(rows, 1, 2))
     return keras.Model(ids, layers.Dense(1)(layers.Dense(8, "tanh")(layers.Flatten()(products))))
 
@@ -38,7 +40,9 @@ def convolutional():
     ids = keras.Input((6,), dtype="int32")
     x = layers.Embedding(100, 64)(ids)
     for _ in range(4):
-        y = layers.Conv1D(64, 3, padding="same", kernel_regularizer="l2", kernel_constraint="max_norm")(x)
+        y = layers.Conv1D(
+            64, 3, padding="same", use_bias=False, kernel_regularizer="l2", kernel_constraint="max_norm"
+        )(x)
         x = x + layers.Dropout(0.2)(layers.ReLU()(layers.BatchNormalization()(y)))
     return keras.Model(ids, layers.Dense(1)(layers.Flatten()(x)))
 
@@ -71,6 +75,7 @@ MODELS = {
     "transformer": transformer,
     "ranker": ranker,
     "regularized ranker": lambda: ranker(embeddings_regularizer="l2"),
+    "dynamic ranker": lambda: ranker(DynamicEmbedding),
     "convolutional": convolutional,
     "recurrent": recurrent,
     "lazy": Lazy,

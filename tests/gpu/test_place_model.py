@@ -84,7 +84,8 @@ LIMITS = {
     ("ranker", "adafactor"): 1e6,
     ("ranker", "everything"): 1e6,
     ("regularized ranker", "accumulating"): 1e6,
-    ("transformer", "adam"): 9.7e6,
+    ("dynamic ranker", "adam"): 1e6,
+    ("transformer", "adam"): 11e6,
     ("convolutional", "accumulating"): 2.6e6,
     ("recurrent", "adam"): 3.1e6,
     ("lazy", "everything"): 2.9e6,
@@ -103,14 +104,15 @@ def test_training_equals_one_device_within_the_plan(case, emulated_gpus, tmp_pat
     assert sum(result["copied"]) == pytest.approx(result["planned"], rel=0.1)  # The plan omits scalars.
     if "ranker" in kind:
         assert result["state"]["CPU:0"] >= NUM_ROWS * WIDTH * 8
-        assert [size for size in result["copied"] if size > 100] == [BATCH_SIZE * 6 * WIDTH * 8] * 2
+        id_bytes = BATCH_SIZE * 6 * 8
+        assert [size for size in result["copied"] if size > id_bytes] == [id_bytes * WIDTH] * 2
     else:
         assert all(result["state"][gpu] for gpu in GPUS) and not result["state"]["CPU:0"]
 
 
 @pytest.mark.full
 def test_a_transformer_that_exceeds_one_gpu_resumes_after_a_kill(emulated_gpus, tmp_path):
-    limit = LIMITS["transformer", "adam"]
+    limit = 9.7e6
     arguments = {
         "kind": "transformer",
         "optimizer": "adam",

@@ -1,5 +1,7 @@
 """`place_model` spreads a model over logical CPUs, changes no result, and harms nothing that existed before."""
 
+import functools
+
 import keras
 import numpy as np
 import pytest
@@ -57,6 +59,10 @@ def test_a_placed_model_equals_the_plain_one_and_saves_without_its_devices(tmp_p
     assert devices_of(loaded.optimizer.variables)[::2] == DEVICES
     for one, other in zip(*(m.weights + m.optimizer.variables for m in (model, loaded)), strict=True):
         np.testing.assert_array_equal(one, other)
+    saved = (tmp_path / "model.keras").read_bytes()
+    with pytest.raises(ValueError, match="save the model after `place_model`"):
+        place_model(lambda: create().save(tmp_path / "model.keras"), BATCH, DEVICES)
+    assert (tmp_path / "model.keras").read_bytes() == saved
     model.compile("sgd", "mse")
     assert "have changed" in str(explain(model))
 
@@ -72,6 +78,7 @@ def test_a_model_that_fits_stays_on_the_first_device_except_for_pinned_layers():
 
 def test_the_error_names_the_layer_and_the_missing_bytes_before_anything_is_allocated():
     def huge():  # 256 TiB.
+        keras.utils.clear_session(free_memory=False)
         return compiled(
             layers.Dense(2**23), layers.Dense(2**23, name="wide"), layers.Dense(64), optimizer="sgd"
         )
@@ -100,6 +107,9 @@ def test_layers_and_optimizers_from_outside_stay_usable():
 
 
 def test_a_function_that_changes_between_calls_is_refused():
+    cached = functools.cache(lambda: layers.Dense(64))
+    with pytest.raises(ValueError, match="must not cache its layers"):
+        place_model(lambda: compiled(cached(), optimizer="sgd"), BATCH, DEVICES)
     depths = iter([1, 2])
     with pytest.raises(ValueError, match="same layers and weights in each call"):
         place_model(lambda: compiled(*(layers.Dense(64) for _ in range(next(depths)))), BATCH, DEVICES)

@@ -64,7 +64,7 @@ class Owner:
 
 def owner_of(variable: object) -> Owner | None:
     """Returns the owner of a `tf.Variable` or its handle."""
-    return vars(variable).get(_OWNER) if hasattr(variable, "__dict__") else None
+    return vars(variable).get(_OWNER) if isinstance(variable, (tf.Variable, tf.Tensor)) else None
 
 
 class _Role(enum.Enum):

@@ -79,19 +79,20 @@ def is_plain(function) -> bool:
     return callable(function) and not traced
 
 
-def graph_of(concrete, *, assume_batch: int | None = None) -> Traced:
+def graph_of(concrete, *, assume_batch: int | None = None, variables: Iterable[tf.Variable] = ()) -> Traced:
     """Flattens a ConcreteFunction.
 
     Args:
         concrete: `ConcreteFunction`, or a FuncGraph.
         assume_batch: Size that an unknown first dimension counts as; None leaves such tensors without a size.
+        variables: Further variables, which the function may use only through their handles.
 
     Returns:
         The graph and what could not be known.
     """
     flattening = _Flattening(assume_batch)
     is_compiled = compat.is_compiled_function(concrete)
-    return flattening.run(getattr(concrete, "graph", concrete), row_outputs(concrete), is_compiled)
+    return flattening.run(getattr(concrete, "graph", concrete), row_outputs(concrete), is_compiled, variables)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -131,8 +132,10 @@ class _Flattening:
         self._compiled: list[tuple[str, list[str]]] = []
         self._ignored: dict[str, str] = {}
 
-    def run(self, graph, row_outputs: set[int], is_compiled: bool) -> Traced:
-        handles = {id(variable.handle): variable for variable in graph.variables}
+    def run(
+        self, graph, row_outputs: set[int], is_compiled: bool, variables: Iterable[tf.Variable]
+    ) -> Traced:
+        handles = {id(variable.handle): variable for variable in (*variables, *graph.variables)}
         outside = {internal.name: external for external, internal in graph.captures}
         sources: dict[str, _Source] = {}
         for tensor in graph.inputs:

@@ -102,11 +102,22 @@ def dry_run(model_fn: Callable[[], keras.Model], batch: Any) -> DryRun:
             variable = (_Discarding if is_large and is_lazy else next_creator)(**arguments)
         return created.setdefault(id(variable), variable)
 
+    def prepare(layer: keras.Layer | None) -> None:
+        # `clear_session` replaces the graph, and with it the variable creators.
+        if tf.executing_eagerly() and (graph := tf.compat.v1.get_default_graph()) not in graphs:
+            graphs.append(graph)
+            creators.enter_context(tf.variable_creator_scope(create))
+        if isinstance(layer, keras.Model):  # Saving would truncate the file before it fails.
+            vars(layer).update(dict.fromkeys(("save", "save_weights", "export", "fit"), _refuse))
+
+    graphs: list[tf.Graph] = []
     with (
         compat.isolated_keras_state(),
         pinning_new_layers(lambda _: leading(provisional(), provisional())) as layers,
-        tf.variable_creator_scope(create),
+        contextlib.ExitStack() as creators,
+        compat.observing_new_layers(prepare),
     ):
+        prepare(None)
         model = _model_of(model_fn)
         if not any(layer is model for layer in layers.values()):
             raise ValueError("`model_fn` must create a new model: existing weights cannot be moved.")
@@ -118,7 +129,7 @@ def dry_run(model_fn: Callable[[], keras.Model], batch: Any) -> DryRun:
             raise ValueError(
                 f"The training step failed on `batch`, which must have the inputs and targets that `fit` gets: {error}"
             ) from error
-    step = trace.graph_of(concrete)
+    step = trace.graph_of(concrete, variables=created.values())
     return DryRun(model, layers, step, before != (len(layers), len(model.weights)))
 
 
@@ -127,6 +138,10 @@ class _Discarding(compat.UnallocatedVariable):
 
     def assign(self, *args: Any, **kwargs: Any) -> Any:
         return self if tf.executing_eagerly() else super().assign(*args, **kwargs)
+
+
+def _refuse(*args: Any, **kwargs: Any) -> None:
+    raise tf.errors.FailedPreconditionError(None, None, "The weights have no values.")
 
 
 def _model_of(model_fn: Callable[[], keras.Model]) -> keras.Model:

@@ -180,6 +180,8 @@ def _created(
 
 
 def _verify(model: keras.Model, planned: list[tuple[tf.TensorShape, str | None]]) -> None:
+    if any(isinstance(compat.stored(weight), compat.UnallocatedVariable) for weight in model.weights):
+        raise ValueError("`model_fn` must not cache its layers: those of its first call have no values.")
     if [weight.shape for weight in model.weights] != [shape for shape, _ in planned]:
         raise ValueError("`model_fn` must create the same layers and weights in each call.")
     for weight, (_, device) in zip(model.weights, planned, strict=True):
