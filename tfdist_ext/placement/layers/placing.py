@@ -49,7 +49,7 @@ def place_model(
         model_fn: Creates and compiles the model. It is called twice, first with weights that have no values: it may
             load weights, but not read them.
         batch: The largest training batch, such as `(x[:32], y[:32])`. Only shapes and dtypes are used, so
-            `tf.TensorSpec`s work too.
+            a `tf.TensorSpec` can replace each array.
         devices: Names such as `["GPU:0", "GPU:1"]`.
         memory_bytes: The limit for each of `devices`, or limits by device name. The default is 85% of a GPU's free
             memory, and no limit for a CPU.
