@@ -47,7 +47,7 @@ def test_state_that_can_still_change_is_a_warning(tmp_path, caplog):
 
     manager = jobs.manager(tmp_path, jobs.linear(), save=RARELY)
     jobs.fit(manager, Holds(), StartsLate(), epochs=1)
-    assert manager.steps() == [10]
+    assert manager.steps() == [10] and "A `state_dict` raised" in caplog.text
 
 
 def test_a_custom_loop_is_warned(tmp_path, caplog):

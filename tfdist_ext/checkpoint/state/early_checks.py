@@ -52,13 +52,12 @@ def before_training(state: TrainingState, *, will_save: bool) -> None:
         CheckpointIncompleteError: The caller `will_save`, and that cannot succeed.
     """
     lasting, changing = state.lasting_pieces(), state.callbacks.attribute_pieces() if state.callbacks else []
-    # A `state_dict` may use attributes that the first step creates. Each save checks it again.
-    with contextlib.suppress(Exception):
+    with _reading_state():
         changing += state.objects_pieces()
     with contextlib.nullcontext() if will_save and state.missing(lasting) else _as_warning():
         state.require(lasting + changing)
     if state.callbacks is not None:
-        with contextlib.suppress(Exception):
+        with _reading_state():
             saved = state.callbacks.state()
             with _as_warning():
                 plain_data.dumps(saved, "callbacks")
@@ -71,6 +70,15 @@ def after_first_step(state: TrainingState, *, will_save: bool) -> None:
     if state.position is not None:
         with _as_warning():
             save_part.iterator_snapshot(state.position.iterator_to_save())
+
+
+@contextlib.contextmanager
+def _reading_state() -> Iterator[None]:
+    """Logs the failure of a `state_dict`, which may need attributes that only the first step creates."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - user code
+        logging.warning("Unless this changes, the first save will fail. A `state_dict` raised %r.", error)
 
 
 @contextlib.contextmanager
