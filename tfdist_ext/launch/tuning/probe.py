@@ -36,11 +36,21 @@ class _Readable:
         self.real, self._scratch, self._marker = real, scratch, marker
 
     def __getattr__(self, name: str) -> Any:
-        if name not in ("check", "has", "is_local", "look", "newest_first", "path", "records"):
+        if name not in (
+            "check",
+            "has",
+            "is_local",
+            "look",
+            "names",
+            "newest_first",
+            "path",
+            "read_state_file",
+            "records",
+        ):
             raise AttributeError(name)
         if self._scratch.records():
             return getattr(self._scratch, name)
-        if name == "check":
+        if name == "check" or (name == "names" and self.real.read_state_file()):  # Ours, or TensorFlow's.
             self._marker.touch()
         return getattr(self.real, name)
 
