@@ -285,6 +285,7 @@ py_library(
     name = "layers",
     srcs = glob(["tfdist_ext/layers/**/*.py"]),
     deps = [
+        ":collectives",
         ":compat",
         ":keras_seams",
         ":sharding",

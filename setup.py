@@ -28,6 +28,8 @@ PARQUET = ["fsspec>=2024.10", "pyarrow>=15.0"]
 MPI = ["mpi4py>=4.1"]
 # keras-hub 0.32 imports neither with Keras 3.16 nor with tokenizers 1. The last two load `hf://` presets.
 HUB = ["keras-hub>=0.32,<0.33", "keras>=3.15,<3.16", "tokenizers<1", "huggingface_hub", "safetensors"]
+# Compiled loops for embedding tables on CPUs.
+KERNELS = ["numba>=0.61"]
 RAY = ["ray[train]>=2.40"]
 # TensorFlow Datasets imports importlib_resources for MovieLens without asking for it.
 EXAMPLES = ["importlib_resources>=6.0", "matplotlib>=3.8"]
@@ -50,6 +52,7 @@ TEST_TOOLS = [
     *S3,
     *RAY,
     *PARQUET,
+    *KERNELS,
     *MPI,
     "mpich>=4.3",
     # What the tests hold against what this package writes: Kubernetes' schemas, a server of S3, Perfetto.
@@ -93,6 +96,7 @@ setuptools.setup(
         "mpi": MPI,
         "ray": RAY,
         "parquet": PARQUET,
+        "kernels": KERNELS,
         "hub": HUB,
         "examples": EXAMPLES,
         "notebooks": NOTEBOOKS,

@@ -15,8 +15,18 @@ from keras import layers, ops
 
 import tfdist_ext
 from benchmarks import fit_programs
-from benchmarks.scaling.workloads import NUM_DENSE, TABLE_WIDTH, WORKLOADS, Feature, Pacer, clicks
+from benchmarks.scaling.workloads import (
+    COLLECTIONS,
+    NUM_DENSE,
+    TABLE_RUNS,
+    TABLE_WIDTH,
+    WORKLOADS,
+    Feature,
+    Pacer,
+    clicks,
+)
 from tfdist_ext.cluster import environment
+from tfdist_ext.layers import EmbeddingCollection, FeatureConfig, TableConfig
 
 _Job = tuple[keras.Model, tf.data.Dataset]
 _random = np.random.default_rng(0)
@@ -161,6 +171,27 @@ def _images(from_records: bool, batch_size: int, folder: str) -> _Job:
     return _classifier(*stack), data
 
 
+def _collection(features: Sequence[Feature], raw_ids: bool) -> keras.Layer:
+    named = {f"C{index}": feature for index, feature in enumerate(features)}
+    return EmbeddingCollection(
+        {name: TableConfig(one.rows, TABLE_WIDTH, raw_ids=raw_ids) for name, one in named.items()},
+        {name: FeatureConfig(name, columns=one.length) for name, one in named.items()},
+        concatenate=True,
+    )
+
+
+def _stacked_by_hand(features: Sequence[Feature], ids: keras.KerasTensor) -> list[keras.KerasTensor]:
+    sizes, _, lengths = np.array(features).T
+    table = tfdist_ext.layers.ShardedEmbedding(int(sizes.sum()), TABLE_WIDTH, shard_over_workers=True)
+    shifted, found = ids + (sizes.cumsum() - sizes).repeat(lengths), []
+    for length in np.unique(lengths):
+        rows = table(
+            ops.take(shifted, np.flatnonzero(lengths.repeat(lengths) == length).reshape(-1, length), 1)
+        )
+        found.append(layers.Flatten()(ops.sum(rows, 2) if length > 1 else rows))
+    return found
+
+
 def _ranking(features: Sequence[Feature], kind: str, batch_size: int, folder: str) -> _Job:
     *inputs, labels = clicks(features)
     ids, dense = keras.Input(inputs[0].shape[1:], dtype="int64"), keras.Input((NUM_DENSE,))
@@ -173,7 +204,15 @@ def _ranking(features: Sequence[Feature], kind: str, batch_size: int, folder: st
         rows = layers.Embedding(feature.rows, TABLE_WIDTH)(own)
         return ops.sum(rows, 1) if combiner else rows
 
-    x = layers.Concatenate()([*map(look_up, features), dense])
+    if kind == "stacked":
+        found = _stacked_by_hand(features, ids)
+    else:
+        found = (
+            [_collection(features, kind == "raw")(ids)]
+            if kind in COLLECTIONS
+            else list(map(look_up, features))
+        )
+    x = layers.Concatenate()([*found, dense])
     model = keras.Model(
         (ids, dense), layers.Dense(1)(layers.Dense(256, "relu")(layers.Dense(512, "relu")(x)))
     )
@@ -218,7 +257,7 @@ def main(name: str, kind: str, folder: str, bytes_per_pack: str = "0") -> None:
     """Trains until the benchmark ends this process."""
     traffic: dict[str, float] = {}
     strategy = tf.distribute.get_strategy()
-    if kind in ("synchronous", "sharded", "lab"):
+    if kind in ("synchronous", "lab", *TABLE_RUNS):
         _count_traffic(traffic)
         options = tf.distribute.experimental.CommunicationOptions(int(bytes_per_pack))
         strategy = tfdist_ext.MultiWorkerMirroredStrategy(None, options, insecure=kind == "lab")
@@ -230,6 +269,8 @@ def main(name: str, kind: str, folder: str, bytes_per_pack: str = "0") -> None:
         strategy = tfdist_ext.ParameterServerStrategy(update_policy=tfdist_ext.BoundedStaleness(8))
     elif kind == "stock":
         strategy = fit_programs.make_strategy("stock")
+    if kind == "no-numba":
+        os.environ[environment.KERNELS] = "0"
     keras.utils.set_random_seed(1)
     job = JOBS.get(name) or functools.partial(_ranking, WORKLOADS[name].features, kind)
     num_batches = 2 if kind == "both" else strategy.num_replicas_in_sync

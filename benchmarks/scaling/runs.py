@@ -8,7 +8,7 @@ import importlib.util
 import os
 
 from benchmarks.scaling.tasks import Ranks, Task, command
-from benchmarks.scaling.workloads import WORKLOADS
+from benchmarks.scaling.workloads import TABLE_RUNS, WORKLOADS
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.launch import mpi
 from tfdist_ext.launch.tuning.host import Host
@@ -37,7 +37,11 @@ RUNS = {
     "synchronous": Run("tfdist_ext, synchronous"),
     "mpi": Run("tfdist_ext, MPI", package="mpi4py"),
     "elastic": Run("tfdist_ext, elastic"),
-    "sharded": Run("tfdist_ext, sharded tables"),
+    "collection": Run("tfdist_ext, collection", package="numba"),
+    "no-numba": Run("tfdist_ext, collection without Numba"),
+    "raw": Run("tfdist_ext, collection with raw IDs"),
+    "sharded": Run("tfdist_ext, a layer per feature"),
+    "stacked": Run("tfdist_ext, one table stacked by hand"),
     "servers": Run("tfdist_ext, parameter servers"),
     "stock": Run("Stock TensorFlow"),
     "torch": Run("PyTorch, 1 core", 1, "torch"),
@@ -49,7 +53,7 @@ RUNS = {
 def is_available(name: str, kind: str) -> bool:
     """Returns whether a run is installed and applies to a workload."""
     workload, package = WORKLOADS[name], RUNS[kind].package
-    omitted = ("both", "limit", "stock") if workload.table_rows else ("sharded", "torchrec")
+    omitted = ("both", "limit", "stock") if workload.table_rows else (*TABLE_RUNS, "torchrec")
     if kind in omitted or (package == "torch" and not workload.has_torch):
         return False
     if kind == "mpi":

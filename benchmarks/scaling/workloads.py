@@ -16,6 +16,9 @@ PREFIX = "RESULT "
 # Steps that are not timed after a pause, during which prefetch buffers have filled.
 WARMUP_STEPS = 8
 NUM_TABLES, TABLE_WIDTH, NUM_DENSE = 26, 16, 13
+COLLECTIONS = ("collection", "no-numba", "raw")
+# Our runs that only ranking workloads have.
+TABLE_RUNS = (*COLLECTIONS, "sharded", "stacked")
 
 
 class Feature(NamedTuple):

@@ -59,6 +59,7 @@ KEEP_FREED_MEMORY = "TFDIST_EXT_KEEP_FREED_MEMORY"
 # Defaults for `jit_compile` and `bytes_per_pack`. Launchers set them from a settings file.
 XLA = "TFDIST_EXT_XLA"
 BUCKET_BYTES = "TFDIST_EXT_BUCKET_BYTES"
+KERNELS = "TFDIST_EXT_KERNELS"
 
 
 def tf_config(environ: Mapping[str, str] | None = None) -> str | None:
@@ -150,6 +151,11 @@ def prefers_xla(environ: Mapping[str, str] | None = None) -> bool | None:
         ValueError: The value is not 1, true, 0, false or empty.
     """
     return _is_on(XLA, environ) if (variable(XLA, environ) or "").strip() else None
+
+
+def uses_kernels() -> bool:
+    """Returns whether embedding tables may use Numba, which TFDIST_EXT_KERNELS=0 prevents."""
+    return not (variable(KERNELS) or "").strip() or _is_on(KERNELS, None)
 
 
 def bucket_bytes(environ: Mapping[str, str] | None = None) -> int | None:

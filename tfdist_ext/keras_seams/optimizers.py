@@ -14,8 +14,9 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import fused_updates, optimizer_calls
 from tfdist_ext.keras_seams.hooks import hooks_of, hooks_outside_of_replicas, is_synchronous
-from tfdist_ext.sharding import row_update, sparse_gradients
+from tfdist_ext.sharding import members, row_update, sparse_gradients
 from tfdist_ext.sharding.dynamic import table as dynamic_table
+from tfdist_ext.sharding.kernels import update as compiled_update
 from tfdist_ext.sharding.storage import Storage, storage_of, to_rows
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.capture import Application
@@ -47,16 +48,17 @@ def apply(optimizer, gradients, variables, method: str = "apply") -> None:
 
 @contextlib.contextmanager
 def _by_rows(optimizer: keras.Optimizer, gradients: Sequence[Any], variables: Any) -> Iterator[Sequence[Any]]:
-    """Yields the gradients to apply. Sparse ones update only their rows, if synchronous or beside a dynamic table."""
+    """Yields the gradients to apply. Sparse ones update only their rows, if synchronous or beside raw IDs or stacks."""
     strategy = tf.distribute.get_strategy()
     variables = compat.variables_of(optimizer) if variables is None else variables
     storages = list(map(storage_of, variables))
-    tables = [storage for storage in storages if storage.has_keys]
+    is_alone = compat.is_one_device(strategy)
+    tables = [one for one in storages if one.has_keys or (is_alone and members.members_of(one.variable))]
     if not (is_synchronous(strategy) or tables) or compat.is_updating_by(optimizer):
         yield gradients
         return
     if tables:
-        if not (is_synchronous(strategy) or compat.is_one_device(strategy)):
+        if not (is_synchronous(strategy) or is_alone):
             raise NotImplementedError(
                 f"Workers cannot apply the gradients of `{tables[0].name}` themselves. Train with `model.fit`, or "
                 "with `tfdist_ext.ClusterCoordinator`."
@@ -68,8 +70,12 @@ def _by_rows(optimizer: keras.Optimizer, gradients: Sequence[Any], variables: An
             pairs = zip(gradients, variables, strict=True)
             gradients = [sparse_gradients.summed(g) if sparse_gradients.is_summed(v) else g for g, v in pairs]
         if any(isinstance(gradient, tf.IndexedSlices) for gradient in gradients):
+            # Any other graph may be saved, or run in another process.
+            try_update = compiled_update.try_update if is_synchronous(strategy) else lambda *_: False
             stack.enter_context(
-                row_update.updating_shards_and_rows(optimizer, lambda _, gradient: [gradient])
+                row_update.updating_shards_and_rows(
+                    optimizer, lambda _, gradient: [gradient], try_update=try_update
+                )
             )
         yield gradients
     sparse_gradients.report_dense_updates(optimizer, gradients, variables)
@@ -215,7 +221,9 @@ def _intercepting(name: str, bind: Callable[[keras.Optimizer], _Method]) -> _Met
     def method(self: keras.Optimizer, /, *args: object, **kwargs: object) -> object:
         strategy = tf.distribute.get_strategy()
         is_foreign = replica_state.current_replica() is None and hooks_of(strategy) is None
-        if is_foreign and not (dynamic_table.exists() and compat.is_one_device(strategy)):
+        if is_foreign and not (
+            (dynamic_table.exists() or members.exists()) and compat.is_one_device(strategy)
+        ):
             return bind(self)(*args, **kwargs)
         return _call_under_strategy(self, name, bind(self), args, kwargs)
 

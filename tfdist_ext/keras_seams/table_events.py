@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import posixpath
 import time
 from collections.abc import Iterator
 
@@ -46,12 +47,15 @@ class TableEvents(Participant):
         self._due = time.monotonic() + _INTERVAL_SECONDS
         for table in tables_among(self._model.weights if exists() and self._model is not None else []):
             totals = ShardedValue.of(table.maps[0].totals)
-            counts = table.counts_of(
-                np.concatenate([compat.current_component(one).numpy() for one in totals.shards])
+            by_table = table.counts_of(
+                np.concatenate([compat.current_component(one).numpy() for one in totals.shards]),
+                np.concatenate(list(map(table.partitions_in, range(len(totals.shards))))),
             )
-            num_parts = len(totals.layout.shard_sizes) // len(totals.shards)
-            events.emit(
-                "table_counted", table=table.name, part=totals.indices[0], num_parts=num_parts, **counts
-            )
-            if counts["rejections"] > self._rejections.setdefault(table.name, counts["rejections"]):
-                table.warn_of_rejections()
+            num_parts, members = len(totals.layout.shard_sizes) // len(totals.shards), table.members
+            for own, counts in zip(members.names, by_table, strict=True):
+                name = posixpath.join(members.layer, own)
+                events.emit(
+                    "table_counted", table=name, part=totals.indices[0], num_parts=num_parts, **counts
+                )
+                if counts["rejections"] > self._rejections.setdefault(name, counts["rejections"]):
+                    table.warn_of_rejections()

@@ -1,5 +1,7 @@
 """Keras layers whose variables are sharded across tasks."""
 
+from tfdist_ext.layers.collection.configs import FeatureConfig, TableConfig
+from tfdist_ext.layers.collection.layer import EmbeddingCollection
 from tfdist_ext.layers.dynamic_embedding import DynamicEmbedding
 from tfdist_ext.layers.sharded_embedding import ShardedEmbedding
 from tfdist_ext.layers.tensor_parallel import (
@@ -12,8 +14,11 @@ from tfdist_ext.layers.tensor_parallel import (
 __all__ = [
     "ColumnParallelDense",
     "DynamicEmbedding",
+    "EmbeddingCollection",
+    "FeatureConfig",
     "HeadParallelAttention",
     "RowParallelDense",
     "ShardedEmbedding",
+    "TableConfig",
     "VocabularyParallelEmbedding",
 ]

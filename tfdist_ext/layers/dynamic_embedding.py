@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import functools
 import numbers
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
 
 import keras
 import numpy as np
@@ -26,6 +26,30 @@ from tfdist_ext.sharding.layout import Partitions
 
 # Larger partitions fill more evenly, and smaller ones are cheaper to evict from and divide better over tasks.
 _PARTITION_ROWS = 2048
+
+
+def partitioned(capacity: int) -> tuple[int, int]:
+    """Returns the rows of a table, and its number of partitions."""
+    count = max(1, capacity // _PARTITION_ROWS)
+    return -(-capacity // count) * count, count
+
+
+class Division(NamedTuple):
+    """How the variables of a layer are divided into tables and partitions.
+
+    Attributes:
+        num_rows: All rows.
+        partitions: The partitions.
+        seeds: One seed, or a column with that of each partition.
+        table_rows: The rows of a table, from which an initializer derives its scale.
+        stacked: The number of tables if they are a stack, else empty.
+    """
+
+    num_rows: int
+    partitions: Partitions
+    seeds: int | np.ndarray
+    table_rows: int
+    stacked: Sequence[int] = ()
 
 
 @keras.saving.register_keras_serializable(package="tfdist_ext")
@@ -121,10 +145,10 @@ class DynamicEmbedding(keras.Layer):
                 "`shard_over_workers=True` to the layer or `shard_weights=True` to the strategy."
             )
         index.release_abandoned()
-        partitions = Partitions(max(1, self.capacity // _PARTITION_ROWS))
-        shape = (-(-self.capacity // partitions.count) * partitions.count, self.output_dim)
+        num_rows, partitions, seed, table_rows, stacked = self._division()
+        shape = (num_rows, self.output_dim)
         initial_rows = keys.InitialRows.like(
-            self.embeddings_initializer, shape, tf.as_dtype(self.variable_dtype)
+            self.embeddings_initializer, (table_rows, self.output_dim), tf.as_dtype(self.variable_dtype)
         )
 
         def sharded(initializer: Any) -> TableInitializer:
@@ -138,18 +162,25 @@ class DynamicEmbedding(keras.Layer):
                 add((partitions.count, len(Total)), sharded(totals), name=f"{name}_totals"),
             )
 
-        zeros, seed = sharded(keras.initializers.Zeros()), keys.seed_of(self.embeddings_initializer)
+        zeros = sharded(keras.initializers.Zeros())
         disk_table.expect_table(InitialValue(zeros, shape, self.variable_dtype, self.name))
         rows = self.add_weight(shape, zeros, name="embeddings", autocast=False)
-        self.fallback = self.add_weight(shape[1:], "zeros", name="fallback", autocast=False)
+        self.fallback = self.add_weight((*stacked, self.output_dim), "zeros", name="fallback", autocast=False)
         stacked_update.mark_stackable(self.fallback)
         maps = [add_map(name) for name in MAP_NAMES[: 1 + (self.min_count > 1)]]
         # TensorFlow's checkpoints and SavedModels find variables through attributes.
         self._table_variables = [rows, *tf.nest.flatten(maps)]
         self._table = DynamicTable(
-            self.path or self.name, rows, maps, Rules(self.min_count, self.eviction, initial_rows)
+            self.path or self.name,
+            rows,
+            maps,
+            Rules(self.min_count, self.eviction, initial_rows, bool(stacked)),
         )
         (sparse_gradients.mark_lazy if self.lazy else sparse_gradients.mark_summed)(rows)
+
+    def _division(self) -> Division:
+        num_rows, count = partitioned(self.capacity)
+        return Division(num_rows, Partitions(count), keys.seed_of(self.embeddings_initializer), num_rows)
 
     @tf.autograph.experimental.do_not_convert
     def call(self, inputs: Any, weights: Any = None, training: bool | None = None) -> Any:
@@ -226,7 +257,7 @@ class DynamicEmbedding(keras.Layer):
 
         Runs on: every worker if the table is sharded over workers.
         """
-        return self._built_table().counts_of(np.asarray(self._table.maps[0].totals))
+        return self._built_table().counts_of(np.asarray(self._table.maps[0].totals))[0]
 
     def _built_table(self) -> DynamicTable:
         if not self.built:

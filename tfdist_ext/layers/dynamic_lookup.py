@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 
 import keras
@@ -30,27 +31,52 @@ def rows_of(table: DynamicTable, fallback: keras.Variable, ids: tf.Tensor, admit
         return rows.in_shape_of(ids, functools.partial(_frozen_rows, table, fallback, admits))
     if (stand_in := _stand_in(table, ids)) is not None:
         return stand_in + fallback
+
+    def flat_rows(flat: tf.Tensor) -> tf.Tensor:
+        lookup = Lookup(
+            storage_of(table.variable), flat, fallback=tf.convert_to_tensor(fallback), admits=admits
+        )
+        return _with_gradient(table, lookup, _find(lookup))
+
+    return rows.in_shape_of(ids, flat_rows)
+
+
+def stacked_rows(
+    table: DynamicTable, fallbacks: keras.Variable, keys: tf.Tensor, admits: bool
+) -> tuple[tf.Tensor, tf.Tensor]:
+    """Like `rows_of` for a vector of stacked keys. Returns some rows, and the position of each key's among them."""
+    if compat.stored(table.variable) is None or compat.is_inferring_shapes():
+        return ids_lib.zero_rows(table.variable, keys), tf.range(tf.size(keys))
+    if table.frozen is not None or replica_state.is_trial() or trace.current() is not None:
+        own = tf.gather(
+            fallbacks * 1, keys_lib.tables_in_stack(keys)
+        )  # The product makes the gradient dense.
+        return rows_of(table, own, keys, admits), tf.range(tf.size(keys))
+    lookup = Lookup(storage_of(table.variable), keys, admits=admits)
+    found = _find(dataclasses.replace(lookup, fallback=tf.zeros(fallbacks.shape[1:], fallbacks.dtype)))
+    values = _with_gradient(table, lookup, Found(found.rows, indices=found.indices))
+    is_missing = tf.cast(found.targets == tf.size(found.targets, tf.int64), tf.int64)
+    places = tf.cast(found.targets + is_missing * keys_lib.tables_in_stack(found.indices), tf.int32)
+    return tf.concat([values, fallbacks * 1], 0), tf.gather(places, found.places)
+
+
+def _with_gradient(table: DynamicTable, lookup: Lookup, found: Found) -> tf.Tensor:
     if compat.is_exporting():
         compat.export_with(table.maps[0].totals, _IndexLoader(table))
-    storage, replica = storage_of(table.variable), replica_state.current_replica()
+    replica = replica_state.current_replica()
     is_watched = table.variable.trainable and disk_table.reader_of(table.variable) is None
     # A tape cannot watch a mirrored variable in cross-replica context.
     is_watched &= not (
         is_synchronous(tf.distribute.get_strategy()) and tf.distribute.in_cross_replica_context()
     )
-    is_local = not storage.exchanges_rows and (replica is None or replica.pulled is None)
-
-    def flat_rows(flat: tf.Tensor) -> tf.Tensor:
-        lookup = Lookup(storage, flat, fallback=tf.convert_to_tensor(fallback), admits=admits)
-        return rows.rows_of(lookup, _find(lookup), is_watched, is_local and not tf.executing_eagerly())
-
-    return rows.in_shape_of(ids, flat_rows)
+    is_local = not lookup.table.exchanges_rows and (replica is None or replica.pulled is None)
+    return rows.rows_of(lookup, found, is_watched, is_local and not tf.executing_eagerly())
 
 
 def contains(table: DynamicTable, ids: tf.Tensor) -> tf.Tensor:
     """Returns whether each int64 ID has a row."""
     if table.frozen is not None:
-        return tf.reshape(table.frozen.find(tf.reshape(ids, [-1]))[1], tf.shape(ids))
+        return tf.reshape(table.frozen.find(table.keys_of(tf.reshape(ids, [-1])))[1], tf.shape(ids))
     fallback = tf.zeros(table.variable.shape[1:], table.variable.dtype)
     found = _find(Lookup(storage_of(table.variable), tf.reshape(ids, [-1]), fallback=fallback))
     is_known = found.targets < tf.size(found.targets, tf.int64)
@@ -71,7 +97,7 @@ class _IndexLoader(tf.saved_model.experimental.TrackableResource):
         return tf.raw_ops.MutexV2()  # Unused: operations address the hash tables by name.
 
     def _initialize(self) -> None:
-        contains(self._table, tf.zeros([1], tf.int64))
+        contains(self._table, tf.constant([tf.int64.min]))  # In a stack, this is a key of the first table.
 
 
 def _frozen_rows(table: DynamicTable, fallback: keras.Variable, admits: bool, ids: tf.Tensor) -> tf.Tensor:
@@ -81,7 +107,7 @@ def _frozen_rows(table: DynamicTable, fallback: keras.Variable, admits: bool, id
             f"`{table.name}` is called with `training=True`, but an export cannot admit IDs. Call the layer with "
             "`training=False`, or set its `trainable` to False."
         )
-    found, is_known = table.frozen.find(ids)
+    found, is_known = table.frozen.find(table.keys_of(ids))
     return tf.where(is_known[:, None], found, fallback)
 
 

@@ -34,7 +34,7 @@ def assign(table: DynamicTable, ids: tf.Tensor, vectors: Any) -> None:
             f"Argument `vectors` must have shape {shape}, one row for each ID; received {vectors.shape}."
         )
     vectors, ids = vectors.reshape(-1, shape[-1]), tf.reshape(ids, [-1])
-    keys, firsts, places = np.unique(keys_lib.keys_of(ids), return_index=True, return_inverse=True)
+    keys, firsts = distinct_assignments(table.keys_of(ids).numpy(), vectors)
     chunks, digest = _chunks(table, keys), zlib.crc32(keys.data)
 
     def values_of(chunk: slice) -> np.ndarray:
@@ -47,12 +47,6 @@ def assign(table: DynamicTable, ids: tf.Tensor, vectors: Any) -> None:
                 f"Argument `vectors` must be finite in {values.dtype}; row {firsts[chunk][~is_finite][0]} is not."
             )
         digest = zlib.crc32(values.tobytes(), digest)
-    (repeats,) = np.nonzero(firsts[places] != np.arange(len(places)))
-    if len(differing := repeats[(vectors[repeats] != vectors[firsts[places[repeats]]]).any(1)]):
-        raise ValueError(
-            f"Argument `ids` has the same ID at positions {firsts[places[differing[0]]]} and {differing[0]}, with "
-            "different vectors. Remove one of them."
-        )
     _require_same_on_workers(table, "assign", digest)
     _require_room(table, keys, chunks)
     slots = _slots(table)
@@ -61,38 +55,53 @@ def assign(table: DynamicTable, ids: tf.Tensor, vectors: Any) -> None:
     table.journal.add(digest, assign, ids, vectors)
 
 
+def distinct_assignments(ids: np.ndarray, vectors: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Returns the ascending distinct IDs and a position of each. Raises a `ValueError` if one has two vectors."""
+    distinct, firsts, places = np.unique(ids, return_index=True, return_inverse=True)
+    (repeats,) = np.nonzero(firsts[places] != np.arange(len(places)))
+    if len(differing := repeats[(vectors[repeats] != vectors[firsts[places[repeats]]]).any(1)]):
+        raise ValueError(
+            f"Argument `ids` has the same ID at positions {firsts[places[differing[0]]]} and {differing[0]}, with "
+            "different vectors. Remove one of them."
+        )
+    return distinct, firsts
+
+
 def remove(table: DynamicTable, ids: tf.Tensor) -> None:
     """See `DynamicEmbedding.remove`."""
     _require_outside_of_steps(table, "remove")
-    keys, slots = np.unique(keys_lib.keys_of(ids)), _slots(table)
+    keys, slots = np.unique(table.keys_of(ids)), _slots(table)
     _require_same_on_workers(table, "remove", digest := zlib.crc32(keys.data))
     for chunk in _chunks(table, keys):
         editing.remove(table, keys[chunk], slots)
     table.journal.add(digest, remove, ids)
 
 
-def items(table: DynamicTable, batch_size: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+def items(
+    table: DynamicTable, batch_size: int, rows: range | None = None
+) -> Iterator[tuple[np.ndarray, np.ndarray]]:
     """See `DynamicEmbedding.items`."""
     _require_outside_of_steps(table, "items")
-    num_rows, entries = table.variable.shape[0], table.maps[0].entries
-    for start in range(0, num_rows, batch_size):
-        keys = _read(entries, np.arange(start, min(start + batch_size, num_rows)))[:, KEY]
+    rows, entries = rows or range(table.variable.shape[0]), table.maps[0].entries
+    for start in rows[::batch_size]:
+        keys = read(entries, np.arange(start, min(start + batch_size, rows.stop)))[:, KEY]
         (used,) = np.nonzero(keys != keys_lib.EMPTY)
         if len(used):
-            vectors = _read(table.variable, start + used)
+            vectors = read(table.variable, start + used)
             # A parameter server may have given a row to another ID meanwhile.
-            is_kept = _read(entries, start + used)[:, KEY] == keys[used]
-            yield keys_lib.ids_of(keys[used][is_kept]), vectors[is_kept]
+            is_kept = read(entries, start + used)[:, KEY] == keys[used]
+            yield table.ids_of(keys[used][is_kept]), vectors[is_kept]
 
 
-def _read(variable: keras.Variable, rows: np.ndarray) -> np.ndarray:
-    read = disk_table.reader_of(variable) or compat.current_component(compat.stored(variable)).sparse_read
-    return read(tf.constant(rows)).numpy()
+def read(variable: keras.Variable, rows: np.ndarray) -> np.ndarray:
+    """Returns rows of a variable, wherever it is."""
+    gather = disk_table.reader_of(variable) or compat.current_component(compat.stored(variable)).sparse_read
+    return gather(tf.constant(rows)).numpy()
 
 
 def _chunks(table: DynamicTable, keys: np.ndarray) -> list[slice]:
     """Divides ascending keys between partitions, so that no chunk evicts the keys of another."""
-    partitions = keys_lib.partition_of(keys, table.num_partitions)
+    partitions = table.partition_of(keys)
     step = rows_per_chunk(table.variable.shape, tf.as_dtype(table.variable.dtype))
     starts = np.unique(np.searchsorted(partitions, partitions[::step]))
     return list(itertools.starmap(slice, itertools.pairwise([*starts, len(keys)])))
@@ -105,19 +114,21 @@ def _slots(table: DynamicTable) -> Slots:
 
 
 def _require_room(table: DynamicTable, keys: np.ndarray, chunks: list[slice]) -> None:
-    room = np.full(table.num_partitions, table.variable.shape[0] // table.num_partitions)
+    room = table.partition_sizes
     needs_room = np.ones(len(keys), bool)
     if table.rules.eviction is None:
         room -= np.asarray(table.maps[0].totals)[:, Total.OCCUPIED]
         for chunk in chunks:
             needs_room[chunk] = ~dynamic_lookup.contains(
-                table, tf.constant(keys_lib.ids_of(keys[chunk]))
+                table, tf.constant(table.ids_of(keys[chunk]))
             ).numpy()
-    needed = np.bincount(keys_lib.partition_of(keys[needs_room], len(room)), minlength=len(room))
+    needed = np.bincount(table.partition_of(keys[needs_room]), minlength=len(room))
     if excess := np.maximum(needed - room, 0).sum():
+        members, index = table.members, keys_lib.tables_in_stack(keys)[0] * table.rules.is_stacked
+        argument = "input_dim" if table.rules.is_stacked else "capacity"
         raise ValueError(
-            f"`{table.name}` has no room for {excess} of the {len(keys)} IDs, so none was assigned. Increase "
-            f"`capacity` ({table.variable.shape[0]}) to 1.2 times the number of IDs"
+            f"`{members.names[index]}` has no room for {excess} of the {len(keys)} IDs, so none was assigned. Increase "
+            f"`{argument}` ({members.sizes[index]}) to 1.2 times the number of IDs"
             + (", or `remove` others first." if table.rules.eviction is None else ".")
         )
 

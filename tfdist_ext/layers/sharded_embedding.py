@@ -88,10 +88,12 @@ class ShardedEmbedding(keras.layers.Embedding, ids.StrictIds):
             self.build()
             self.set_weights(weights if isinstance(weights, list) and len(weights) == 1 else [weights])
 
+    def _table_initializer(self) -> TableInitializer:
+        return TableInitializer(self.embeddings_initializer, self.num_shards, self.shard_over_workers)
+
     def build(self, input_shape=None):
         """See `keras.layers.Layer`."""
-        initializer = TableInitializer(self.embeddings_initializer, self.num_shards, self.shard_over_workers)
-        shape = (self.input_dim, self.output_dim)
+        initializer, shape = self._table_initializer(), (self.input_dim, self.output_dim)
         disk_table.expect_table(InitialValue(initializer, shape, self.variable_dtype, self.name))
         with compat.replaced(self, embeddings_initializer=initializer):
             super().build(input_shape)

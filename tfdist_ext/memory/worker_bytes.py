@@ -22,6 +22,7 @@ from tfdist_ext.sharding import optimizer_plan
 from tfdist_ext.sharding.dynamic import index
 from tfdist_ext.sharding.dynamic.table import tables_among
 from tfdist_ext.sharding.layout import Partitions, RowLayout
+from tfdist_ext.sharding.members import members_of
 from tfdist_ext.sharding.variable import resized
 from tfdist_ext.sharding.worker_layout import FOR_ANY_MODEL, Layout
 from tfdist_ext.synchronous import sharded_optimizer
@@ -90,8 +91,9 @@ class WorkerBytes:
         return _Split(axis or 0, [size * one for one in holds for size in sizes], over)
 
     def _held_elements(self, weight: keras.Variable) -> np.ndarray:
-        if count := self._num_partitions.get(id(weight)):
-            rows = Partitions(count).layout(weight.shape[0], self._num_copies).shard_sizes
+        count, members = self._num_partitions.get(id(weight), 0), members_of(weight)
+        if count or (members and id(weight) in self._tables):
+            rows = (members or Partitions(count)).layout(weight.shape[0], self._num_copies).shard_sizes
             return np.array(rows)[:, None] * weight.shape[1]
         if id(weight) in self._tables:
             rows = RowLayout.interleaved(weight.shape[0], self._num_copies).shard_sizes

@@ -18,6 +18,7 @@ from tfdist_ext.parameter_server.executions.loops import Loops
 from tfdist_ext.parameter_server.program.round_spans import RoundSpans
 from tfdist_ext.parameter_server.program.train_program import TrainProgram
 from tfdist_ext.parameter_server.whole_step import WholeStepProgram
+from tfdist_ext.sharding.members import members_of
 from tfdist_ext.step_analysis.draw_plan import DrawPlan
 from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.step_check import check
@@ -152,7 +153,10 @@ def _note_differences(model: keras.Model, verdict: Verdict) -> None:
     if not verdict.needs_whole_batch and batch_statistics.has_local_statistics(model):
         differences.note("`BatchNormalization` uses the statistics of each worker's batch", remedy)
     if any(
-        isinstance(layer, keras.layers.Embedding) and layer.trainable for layer in compat.layers_of(model)
+        isinstance(layer, keras.layers.Embedding)
+        and layer.trainable
+        and not members_of(compat.table_of(layer))
+        for layer in compat.layers_of(model)
     ):
         repeated_ids.note_summed(model.optimizer, remedy)
 

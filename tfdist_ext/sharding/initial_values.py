@@ -6,11 +6,12 @@ exactly the values that the row has in the whole table on a CPU, so they do not 
 
 from __future__ import annotations
 
+import bisect
 import dataclasses
 import functools
 import inspect
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import keras
@@ -46,6 +47,22 @@ class TableInitializer:
     def __call__(self, shape: tuple[int, ...], dtype: str | None = None) -> Any:
         """Returns the whole initial value."""
         return self.initializer(shape, dtype=dtype)
+
+
+@dataclasses.dataclass(eq=False)
+class StackedInitializer:
+    """Gives consecutive tables with so many rows the values that each would have as a variable of its own."""
+
+    initializers: Sequence[Callable[..., Any]]
+    sizes: Sequence[int]
+
+    def __call__(self, shape: tuple[int, ...], dtype: str) -> tf.Tensor:
+        """Returns the whole initial value."""
+        whole = InitialValue(self, shape, dtype, "embeddings")
+        if whole.is_large and tf.executing_eagerly():  # Concatenating would double the memory.
+            return whole.shard(RowLayout.contiguous(shape[:1]), 0)
+        pairs = zip(self.initializers, self.sizes, strict=True)
+        return tf.concat([tf.cast(one((size, *shape[1:]), dtype=dtype), dtype) for one, size in pairs], 0)
 
 
 class InitialValue:
@@ -102,6 +119,8 @@ class InitialValue:
     @functools.cached_property
     def _rows(self) -> _Rows | None:
         initializer, dtype, rest = self._initializer, self.dtype, self.shape[1:]
+        if isinstance(initializer, StackedInitializer):
+            return _stacked_rows(initializer, rest, dtype, self.path)
         if dtype in (tf.float16, tf.float32, tf.float64):
             if distribution := distribution_of(initializer, self.shape):
                 seed = compat.stateless_seed(initializer.seed)
@@ -119,12 +138,40 @@ class InitialValue:
         )
         return None
 
+    def reader(self) -> _Rows:
+        """Returns a function of a first row and a number of rows. It holds the whole value if that is necessary."""
+        if self.is_constant:
+            return lambda _, size: tf.fill([size, *self.shape[1:]], self._initializer((), self.dtype.name))
+        if self.is_large and self._rows is not None:
+            return self._rows
+        whole = tf.cast(self(), self.dtype)
+        return lambda start, size: whole[start : start + size]
+
     def _partition(self, start: int, size: int) -> tf.Tensor:
         shape, offset = (size, *self.shape[1:]), (start, *[0] * len(self.shape[1:]))
         rows = self._initializer(
             self.shape, dtype=self.dtype.name, partition_shape=shape, partition_offset=offset
         )
         return tf.ensure_shape(tf.convert_to_tensor(rows, self.dtype), shape)
+
+
+def _stacked_rows(stacked: StackedInitializer, rest: tuple[int, ...], dtype: tf.DType, path: str) -> _Rows:
+    bounds = np.cumsum([0, *stacked.sizes]).tolist()
+
+    @functools.lru_cache(maxsize=1)
+    def reader(index: int) -> _Rows:
+        return InitialValue(
+            stacked.initializers[index], (stacked.sizes[index], *rest), dtype.name, path
+        ).reader()
+
+    def rows(start: int, size: int) -> tf.Tensor:
+        parts = []
+        for index in range(bisect.bisect_right(bounds, start) - 1, bisect.bisect_left(bounds, start + size)):
+            first, end = max(start, bounds[index]), min(start + size, bounds[index + 1])
+            parts.append(reader(index)(first - bounds[index], end - first))
+        return tf.concat(parts, 0)
+
+    return rows
 
 
 def _is_scalar_constant(initializer: Any) -> bool:

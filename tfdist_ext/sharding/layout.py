@@ -11,7 +11,7 @@ import numpy as np
 from tfdist_ext.sharding.optimizer_plan import even_sizes
 
 # Blocks of a multiple of this many rows start on 64-byte boundaries, where TensorFlow slices without copying.
-_ALIGNED_ROWS = 32
+ALIGNED_ROWS = 32
 
 
 class Block(NamedTuple):
@@ -67,8 +67,8 @@ class RowLayout:
         such a round. Their size doubles after each round, so a shard has a logarithmic number of them.
         """
         order = [*range(num_shards), *reversed(range(num_shards))]
-        runs, size, left = [], _ALIGNED_ROWS, num_rows
-        while size := min(size, left // len(order) // _ALIGNED_ROWS * _ALIGNED_ROWS):
+        runs, size, left = [], ALIGNED_ROWS, num_rows
+        while size := min(size, left // len(order) // ALIGNED_ROWS * ALIGNED_ROWS):
             runs += [(shard, size) for shard in order]
             left -= size * len(order)
             size *= 2
@@ -88,7 +88,7 @@ class RowLayout:
     def blocks_of(self, shard: int, max_rows: int | None = None) -> Iterator[Block]:
         """Yields the blocks of a shard in order, with those above `max_rows` split."""
         step = max(1, self.num_rows if max_rows is None else max_rows)
-        step = step // _ALIGNED_ROWS * _ALIGNED_ROWS or step
+        step = step // ALIGNED_ROWS * ALIGNED_ROWS or step
         for owner, start, offset, size in self.blocks:
             for done in range(0, size if owner == shard else 0, step):
                 yield Block(shard, start + done, offset + done, min(step, size - done))

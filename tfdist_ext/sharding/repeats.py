@@ -1,99 +1,131 @@
-"""Finds the distinct IDs of a batch once, for both its lookups and its gradient."""
+"""Validates and deduplicates IDs, and sums the rows of repeated ones, on the host."""
 
 from __future__ import annotations
 
-import dataclasses
+import math
+from typing import NamedTuple
 
 import numpy as np
 
-from tfdist_ext.collectives.buffer_pool import BufferPool
+from tfdist_ext.collectives.buffer_pool import ALIGNMENT_BYTES
+from tfdist_ext.sharding import kernels
 
-# Only aligns, so that TensorFlow does not copy results. Their sizes change from step to step.
-_aligned = BufferPool(max_buffers_of_a_size=0)
+# Fewer IDs do not repay the time that loading the kernels takes.
+MIN_COMPILED_IDS = 4096
 
 
-@dataclasses.dataclass(frozen=True, eq=False)
-class Repeats:
-    """The relation between some IDs and the distinct ones among them.
+class Distinct(NamedTuple):
+    """The distinct IDs of some tables.
 
     Attributes:
-        firsts: The first position of each distinct ID.
-        places: For each position, the index of its ID in `firsts`.
-        others: All other positions. Those of one ID ascend.
-
-    Example:
-        >>> repeats = Repeats.of(np.array([7, 3, 7, 7]))
-        >>> repeats.firsts, repeats.places
-        (array([1, 0]), array([1, 0, 1, 1]))
-        >>> repeats.sum(np.array([[1.0], [2.0], [3.0], [4.0]])).ravel()
-        array([2., 8.])
+        values: Those of the first table, then those of the second, and so on.
+        counts: Their number for each table.
+        places: For each of the given IDs, its int32 position in `values`.
     """
 
-    firsts: np.ndarray
+    values: np.ndarray
+    counts: np.ndarray
     places: np.ndarray
-    others: np.ndarray
 
-    @classmethod
-    def of(cls, ids: np.ndarray) -> Repeats:
-        """Returns the repeats of non-negative int64 IDs. The distinct ones are in ascending order."""
-        bits = len(ids).bit_length()
-        if int(ids.max(initial=0)).bit_length() + bits < 64:
-            # Sorting values is several times faster than sorting positions.
-            packed = ids << bits
-            packed |= np.arange(len(ids))
-            packed.sort()
-            order, ids = packed & (1 << bits) - 1, packed >> bits
-        else:
-            order = ids.argsort(kind="stable")
-            ids = ids.take(order)
-        return cls._of_sorted(order, ids[1:] != ids[:-1])
 
-    @classmethod
-    def of_keys(cls, tables: np.ndarray, keys: np.ndarray) -> Repeats:
-        """Like `of`, for pairs of a table and any int64 key."""
-        order = keys.argsort()
-        ranks = np.zeros(len(keys), np.int64)
-        ranks[order[1:]] = (np.diff(keys.take(order)) != 0).cumsum()
-        return cls.of(tables * len(keys) + ranks)
+def wrapped(
+    ids: np.ndarray, limits: np.ndarray, lengths: np.ndarray
+) -> tuple[np.ndarray, tuple[int, int] | None]:
+    """Brings runs of int64 IDs into the ranges of their tables. Negative ones count from the end.
 
-    @classmethod
-    def none(cls, count: int) -> Repeats:
-        """Returns the repeats of IDs that are all taken as distinct."""
-        return cls(np.arange(count), np.arange(count), np.arange(0))
+    Returns:
+        The IDs, and the run and the value of the first invalid one if there is any.
+    """
+    ends, is_filled = lengths.cumsum(), lengths > 0
+    largest = np.maximum.reduceat(ids.view(np.uint64), (ends - lengths)[is_filled])
+    if (largest < limits[is_filled].view(np.uint64)).all():
+        return ids, None
+    limits = limits.repeat(lengths)
+    invalid = np.flatnonzero((ids < -limits) | (ids >= limits))
+    return ids % limits, next(((int(ends.searchsorted(i, "right")), int(ids[i])) for i in invalid), None)
 
-    @classmethod
-    def _of_sorted(cls, order: np.ndarray, differs: np.ndarray) -> Repeats:
-        is_first = np.concatenate([np.ones(min(len(order), 1), bool), differs])
-        places = np.empty_like(order)
-        places[order] = is_first.cumsum() - 1
-        return cls(order.take(np.flatnonzero(is_first)), places, order.take(np.flatnonzero(~is_first)))
 
-    def reordered(self, order: np.ndarray) -> Repeats:
-        """Returns these repeats with the distinct IDs in another order."""
-        inverse = np.empty_like(order)
-        inverse[order] = np.arange(len(order))
-        return Repeats(self.firsts.take(order), inverse.take(self.places), self.others)
+def distinct(ids: np.ndarray, tables: np.ndarray, lengths: np.ndarray) -> Distinct:
+    """Deduplicates int64 IDs, given the table and the length of each of their runs.
 
-    def sum(self, rows: np.ndarray) -> np.ndarray:
-        """Returns the sum of the rows of each distinct ID, added in the order of their positions."""
-        sums = take(rows, self.firsts)
-        if len(self.others):
-            target, terms = _in_pairs(sums), _in_pairs(rows.take(self.others, 0))
-            width = target.shape[1]
-            # `add.at` is fast only for vectors.
-            places = (self.places.take(self.others) * width)[:, None] + np.arange(width)
-            with np.errstate(over="ignore", invalid="ignore"):  # Loss scaling overflows on purpose.
-                np.add.at(target.reshape(-1), places.reshape(-1), terms.reshape(-1))
+    Example:
+        >>> distinct(np.array([7, 3, 7, 7]), tables=np.array([1, 0, 1]), lengths=np.array([1, 2, 1]))
+        Distinct(values=array([3, 7, 7]), counts=array([2, 1]), places=array([2, 0, 1, 2], dtype=int32))
+    """
+    if lengths.sum() != len(ids) or lengths.min() < 0:
+        raise ValueError(f"Runs of lengths {lengths} do not divide {len(ids)} IDs.")
+    totals, places = np.bincount(tables, lengths).astype(np.int64), aligned((len(ids),), np.int32)
+    if len(ids) >= MIN_COMPILED_IDS and (loops := kernels.load()):
+        ends, values, counts = lengths.cumsum(), np.empty(len(ids), np.int64), np.zeros_like(totals)
+        runs = np.stack([tables, ends - lengths, ends], 1)[tables.argsort(kind="stable")]
+        loops.distinct(ids, runs, totals, np.full(4 * totals.max() + 2, -1, np.int32), values, places, counts)
+        return Distinct(values[: counts.sum()], counts, places)
+    # Sorting values that end with their positions is several times faster than sorting positions.
+    ranks, bits = ids, len(ids).bit_length()
+    free_bits = 63 - bits - len(totals).bit_length()
+    if int(ids.view(np.uint64).max(initial=0)) >> free_bits:
+        ranks = np.unique(ids, return_inverse=True)[1]
+        if int(ranks.max()) >> free_bits:
+            raise ValueError(
+                f"{len(ids)} IDs of {len(totals)} tables in one step require `tfdist_ext[kernels]`."
+            )
+    packed = ((tables << free_bits).repeat(lengths) | ranks) << bits | np.arange(len(ids))
+    packed.sort()
+    order, packed = packed & (1 << bits) - 1, packed >> bits
+    is_first = np.concatenate([np.ones(min(len(ids), 1), bool), packed[1:] != packed[:-1]])
+    places[order], firsts = is_first.cumsum(dtype=np.int32) - 1, np.flatnonzero(is_first)
+    return Distinct(
+        ids.take(order.take(firsts)), np.diff(firsts.searchsorted(totals.cumsum()), prepend=0), places
+    )
+
+
+def sum_rows(
+    rows: np.ndarray,
+    sources: np.ndarray | None,
+    targets: np.ndarray,
+    count: int,
+    factors: np.ndarray | None = None,
+) -> np.ndarray:
+    """Returns `count` sums. For each `i` in order, `factors[i] * rows[sources[i]]` is added to sum `targets[i]`.
+
+    Without `sources`, each row is used once.
+
+    Example:
+        >>> sum_rows(np.array([[1.0], [2.0], [4.0]]), None, np.array([2, 0, 2]), 3).ravel()
+        array([2., 0., 5.])
+    """
+    sums, width = aligned((count, rows.shape[1]), rows.dtype), rows.shape[1]
+    if len(targets) >= MIN_COMPILED_IDS and rows.dtype.name in kernels.DTYPES and (loops := kernels.load()):
+        sources = np.arange(len(rows), dtype=np.int32) if sources is None else sources
+        factors = np.empty(0, rows.dtype) if factors is None else factors
+        loops.sum_rows(rows, sources, targets, factors, sums, np.zeros(count, bool))
         return sums
+    with np.errstate(over="ignore", invalid="ignore"):  # Loss scaling overflows on purpose.
+        rows = rows if sources is None else rows.take(sources, 0)
+        rows = rows if factors is None else rows * factors[:, None]
+        positions, firsts = np.arange(len(rows)), np.full(count, len(rows))
+        np.minimum.at(firsts, targets, positions)
+        if len(rows):
+            rows.take(firsts, 0, sums, "clip")
+        sums[firsts == len(rows)] = 0
+        others = np.flatnonzero(firsts.take(targets) != positions)
+        # `add.at` is fast only for vectors. Complex numbers halve the additions, and change none.
+        is_paired = rows.dtype.name in kernels.DTYPES and width % 2 == 0
+        dtype, width = (np.dtype(f"c{2 * rows.itemsize}"), width // 2) if is_paired else (rows.dtype, width)
+        places = targets.take(others)[:, None] * np.int64(width) + np.arange(width)
+        np.add.at(
+            sums.reshape(-1).view(dtype), places.reshape(-1), rows.take(others, 0).reshape(-1).view(dtype)
+        )
+    return sums
 
 
 def take(rows: np.ndarray, positions: np.ndarray) -> np.ndarray:
-    """Returns the rows at valid positions, in memory that TensorFlow can use without a copy."""
-    result = _aligned.take(len(positions) * rows.shape[1], rows.dtype).reshape(len(positions), rows.shape[1])
-    return rows.take(positions, 0, result, "clip")  # The default mode writes to a temporary array.
+    """Returns the rows at valid positions."""
+    # The default mode writes to a temporary array.
+    return rows.take(positions, 0, aligned((len(positions), rows.shape[1]), rows.dtype), "clip")
 
 
-def _in_pairs(rows: np.ndarray) -> np.ndarray:
-    """Views float rows as complex numbers, which halves the number of additions and changes none."""
-    is_paired = rows.dtype in (np.float32, np.float64) and rows.shape[1] % 2 == 0
-    return rows.view(f"c{2 * rows.itemsize}") if is_paired else rows
+def aligned(shape: tuple[int, ...], dtype: np.typing.DTypeLike) -> np.ndarray:
+    """Returns an uninitialized array that TensorFlow can use without a copy."""
+    raw = np.empty(math.prod(shape) * np.dtype(dtype).itemsize + ALIGNMENT_BYTES, np.uint8)
+    return np.ndarray(shape, dtype, raw, -raw.ctypes.data % ALIGNMENT_BYTES)

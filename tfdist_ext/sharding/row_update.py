@@ -27,7 +27,9 @@ NOT_ELEMENTWISE = tuple(
 
 
 @contextlib.contextmanager
-def updating_shards_and_rows(optimizer, gradients_of, has_distinct_rows: bool = False):
+def updating_shards_and_rows(
+    optimizer, gradients_of, has_distinct_rows: bool = False, try_update=lambda *_: False
+):
     """Lets `optimizer.apply` handle sharded variables and touched rows.
 
     Args:
@@ -35,6 +37,7 @@ def updating_shards_and_rows(optimizer, gradients_of, has_distinct_rows: bool = 
         gradients_of: Function of a Keras variable and of the gradient that reached the update step; returns one
             gradient for each shard, with local rows.
         has_distinct_rows: Whether no sparse gradient repeats a row, which allows faster writes.
+        try_update: Takes the optimizer, a sparse `Target` and the learning rate. Returns whether it has applied it.
     """
 
     def update(original, gradients, variables, learning_rate):
@@ -59,10 +62,10 @@ def updating_shards_and_rows(optimizer, gradients_of, has_distinct_rows: bool = 
                 continue
             for index, part in enumerate(gradients_of(variable, gradient)):
                 target = stacked_update.Target(variable, index, part)
-                if by_rows:
-                    with_rows.append(target)
-                else:
+                if not by_rows:
                     stacked_update.update_shard(optimizer, target, learning_rate)
+                elif not try_update(optimizer, target, learning_rate):
+                    with_rows.append(target)
         stacked_update.update_rows(optimizer, with_rows, learning_rate, has_distinct_rows)
 
     def decay(original, variables):

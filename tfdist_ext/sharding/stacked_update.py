@@ -13,6 +13,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.sharding import slots, sparse_gradients
+from tfdist_ext.sharding.members import members_of
 from tfdist_ext.sharding.stacking import Parts, grouped, joined
 from tfdist_ext.sharding.variable import is_sharded, shards_of
 
@@ -196,7 +197,10 @@ def update_rows(
         with tf.device(stack.parts_of(variable)[0][0].device):
             scope = _RowScope(stack, is_distinct(stack.targets[0]))
             run_rule(optimizer, scope, joined([one.gradient.values for one in stack.targets]), variable, rate)
-            if isinstance(compat.stored(variable), compat.DistributedVariable) and not compat.is_compiling():
+            is_read_whole = isinstance(compat.stored(variable), compat.DistributedVariable) or (
+                not tf.distribute.has_strategy() and any(members_of(one.variable) for one in stack.targets)
+            )
+            if is_read_whole and not compat.is_compiling():
                 # After a sparse access TensorFlow copies a variable on every read, also in Keras' next lookup.
                 is_short = all(id(target.variable) in _vectors for target in stack.targets)
                 for part in () if is_short else scope.accessed:

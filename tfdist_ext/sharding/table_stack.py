@@ -8,39 +8,25 @@ from typing import Generic, NamedTuple, TypeVar
 
 import numpy as np
 
-from tfdist_ext.sharding.dynamic.keys import partition_of
+from tfdist_ext.sharding import repeats
+from tfdist_ext.sharding.dynamic.keys import partition_in_stack, partition_of
 from tfdist_ext.sharding.layout import RowLayout
-from tfdist_ext.sharding.repeats import Repeats
 
 _T = TypeVar("_T")
 
 
 class Routed(NamedTuple):
-    """Distinct IDs in the order of their shards.
+    """Distinct IDs in the order of their shards, and within each in the order of their tables.
 
     Attributes:
-        repeats: Their relation to the IDs of the batch.
-        rows: What their shards pass to `unstack`.
-        sizes: Their number for each shard.
-    """
-
-    repeats: Repeats
-    rows: np.ndarray
-    sizes: np.ndarray
-
-
-class Unstacked(NamedTuple):
-    """Distinct IDs of one shard in the order of their tables.
-
-    Attributes:
-        repeats: Their relation to the IDs that the shard has received.
         rows: Their rows in the tables' shards, or their keys.
-        counts: Their number for each table.
+        counts: Their number for each shard and table.
+        places: For each ID of the batch, its position in `rows`.
     """
 
-    repeats: Repeats
     rows: np.ndarray
     counts: np.ndarray
+    places: np.ndarray
 
 
 class _Latest(Generic[_T]):
@@ -65,77 +51,75 @@ class TableStack:
 
     Attributes:
         route: Takes the valid, non-negative int64 IDs of all tables and their number for each. Returns `Routed`.
-        unstack: Takes a shard and the rows that were routed to it. Returns `Unstacked`.
+        merge: Takes the joined `rows` and `counts` that a shard has received from all workers. Returns `Distinct`.
 
     Example:
         >>> stack = TableStack([RowLayout.contiguous([2, 2]), RowLayout.contiguous([1, 3])])
         >>> routed = stack.route(np.array([3, 0, 3, 2]), np.array([3, 1]))
-        >>> routed.rows, routed.sizes
-        (array([0, 1, 3]), array([1, 2]))
-        >>> stack.unstack(1, routed.rows[1:])[1:]
-        (array([1, 1]), array([1, 1]))
+        >>> routed.rows.tolist(), routed.counts.tolist(), routed.places.tolist()
+        ([0, 1, 1], [[1, 0], [1, 1]], [1, 0, 1, 2])
     """
 
     def __init__(self, layouts: Sequence[RowLayout]):
-        runs = ((block.shard, block.size) for layout in layouts for block in layout.blocks)
-        self._layout = layouts[0] if len(layouts) == 1 else RowLayout(len(layouts[0].shard_sizes), runs)
         self._sizes = np.array([layout.num_rows for layout in layouts], np.int64)
-        self._starts = self._sizes.cumsum() - self._sizes
-        shard_sizes = np.array([layout.shard_sizes for layout in layouts], np.int64).T
-        self._shard_starts = shard_sizes.cumsum(1) - shard_sizes
+        self._starts, self._tables = self._sizes.cumsum() - self._sizes, np.arange(len(layouts))
+        self._num_shards = len(layouts[0].shard_sizes)
+        # For each block of each table: its first row in the stack, its place in `Routed.counts`, and its shift.
+        self._firsts = np.concatenate([one.starts + self._starts[i] for i, one in enumerate(layouts)])
+        self._cells = np.concatenate([one.owners * len(layouts) + i for i, one in enumerate(layouts)])
+        self._shifts = np.concatenate([one.shifts for one in layouts])
         self.route: Callable[..., Routed] = _Latest(self._route)
-        self.unstack: Callable[..., Unstacked] = _Latest(self._unstack)
+        self.merge: Callable[..., repeats.Distinct] = _Latest(self._merge)
 
-    def wrapped(self, ids: np.ndarray, counts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Returns IDs for `route`, of which negative ones count from the end, and the positions of invalid ones."""
-        limits = self._sizes.repeat(counts)
-        if (ids.view(np.uint64) < limits.view(np.uint64)).all():
-            return ids, np.arange(0)
-        return ids % limits, np.flatnonzero((ids < -limits) | (ids >= limits))
+    def wrapped(self, ids: np.ndarray, counts: np.ndarray) -> tuple[np.ndarray, tuple[int, int] | None]:
+        """See `repeats.wrapped`."""
+        return repeats.wrapped(ids, self._sizes, counts)
 
     def _route(self, ids: np.ndarray, counts: np.ndarray) -> Routed:
-        stacked = ids + self._starts.repeat(counts)
-        repeats = Repeats.of(stacked)
-        return self._by_shard(repeats, *self._layout.locate(stacked.take(repeats.firsts)))
+        values, counts, places = repeats.distinct(ids, self._tables, counts)
+        blocks = self._blocks_of(values, counts)
+        routed = self._by_shard(values + self._shifts.take(blocks), blocks)
+        return Routed(routed.rows, routed.counts, routed.places.take(places))
 
-    def _by_shard(self, repeats: Repeats, owners: np.ndarray, rows: np.ndarray) -> Routed:
-        count = len(self._shard_starts)
+    def _blocks_of(self, rows: np.ndarray, counts: np.ndarray) -> np.ndarray:
+        return self._firsts.searchsorted(rows + self._starts.repeat(counts), "right") - 1
+
+    def _by_shard(self, rows: np.ndarray, blocks: np.ndarray) -> Routed:
         # NumPy sorts integers of up to 16 bits in linear time.
-        order = owners.astype(np.min_scalar_type(count)).argsort(kind="stable")
-        return Routed(repeats.reordered(order), rows.take(order, 0), np.bincount(owners, minlength=count))
+        owners = (self._cells // len(self._tables)).astype(np.min_scalar_type(self._num_shards))
+        order, places = owners.take(blocks).argsort(kind="stable"), np.empty(len(rows), np.int32)
+        places[order] = np.arange(len(rows), dtype=np.int32)
+        counts = np.bincount(self._cells.take(blocks), minlength=self._num_shards * len(self._tables))
+        return Routed(rows.take(order), counts.reshape(self._num_shards, -1), places)
 
-    def _unstack(self, shard: int, rows: np.ndarray) -> Unstacked:
-        repeats, starts = Repeats.of(rows), self._shard_starts[shard]
-        distinct = rows.take(repeats.firsts)
-        counts = np.diff(distinct.searchsorted(starts), append=len(distinct))
-        return Unstacked(repeats, distinct - starts.repeat(counts), counts)
+    def _merge(self, rows: np.ndarray, counts: np.ndarray) -> repeats.Distinct:
+        return repeats.distinct(rows, np.tile(self._tables, len(counts) // len(self._tables)), counts)
 
 
 class KeyStack(TableStack):
-    """A stack of dynamic tables, given the layouts of their partitions. A pair of a table and a key is a row."""
+    """A stack of dynamic tables, given the layouts of their partitions and their `Storage.stacked_partitions`."""
 
-    def wrapped(self, ids: np.ndarray, counts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    def __init__(self, layouts: Sequence[RowLayout], stacked: Sequence[Sequence[int]]):
+        super().__init__(layouts)
+        self._stacked = [np.array(counts) for counts in stacked if counts]
+        self._blocks = self._firsts.searchsorted(np.arange(self._sizes.sum()), "right") - 1
+
+    def wrapped(self, ids: np.ndarray, counts: np.ndarray) -> tuple[np.ndarray, None]:
         """See `TableStack`. Any key is valid."""
-        return ids, np.arange(0)
+        return ids, None
 
     def _route(self, ids: np.ndarray, counts: np.ndarray) -> Routed:
-        partitions = partition_of(ids, self._sizes.repeat(counts)) + self._starts.repeat(counts)
-        pairs = np.stack([np.arange(len(counts)).repeat(counts), ids], 1)
+        if self._stacked:
+            partitions = np.concatenate(
+                list(map(partition_in_stack, np.split(ids, counts.cumsum()), self._stacked))
+            )
+        else:
+            partitions = partition_of(ids, self._sizes.repeat(counts))
         # The keys of a table are distinct already.
-        return self._by_shard(Repeats.none(len(ids)), self._owners.take(partitions), pairs)
-
-    @functools.cached_property
-    def _owners(self) -> np.ndarray:
-        return self._layout.locate(np.arange(self._layout.num_rows))[0]
-
-    def _unstack(self, shard: int, rows: np.ndarray) -> Unstacked:
-        tables, keys = np.ascontiguousarray(rows.T)
-        repeats = Repeats.of_keys(tables, keys)
-        counts = np.bincount(tables.take(repeats.firsts), minlength=len(self._sizes))
-        return Unstacked(repeats, keys.take(repeats.firsts), counts)
+        return self._by_shard(ids, self._blocks.take(partitions + self._starts.repeat(counts)))
 
 
 @functools.lru_cache(maxsize=64)
-def stack_of(*layouts: RowLayout, by_keys: bool = False) -> TableStack:
-    """Returns the stack of some tables, which their lookups and their gradients share."""
-    return (KeyStack if by_keys else TableStack)(layouts)
+def stack_of(layouts: tuple[RowLayout, ...], stacked: tuple[tuple[int, ...], ...] | None) -> TableStack:
+    """Returns the stack of some tables, which their lookups and their gradients share. Fixed ones have no `stacked`."""
+    return TableStack(layouts) if stacked is None else KeyStack(layouts, stacked)

@@ -10,39 +10,18 @@ import tensorflow as tf
 import tfdist_ext
 from tfdist_ext.sharding import sparse_gradients
 from tfdist_ext.sharding.layout import RowLayout
-from tfdist_ext.sharding.repeats import Repeats
 from tfdist_ext.sharding.row_update import updating_shards_and_rows
 from tfdist_ext.sharding.stacking import Parts, joined
 from tfdist_ext.sharding.table_stack import TableStack
-
-
-@pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
-@pytest.mark.parametrize(("size", "limit", "width"), [(0, 1, 2), (1, 1, 1), (500, 40, 3), (500, 2**62, 4)])
-def test_repeated_rows_are_added_in_order(size, limit, width, dtype):
-    random = np.random.default_rng(0)
-    ids = random.choice(random.integers(limit, size=30), size)
-    rows, repeats = random.random((size, width)).astype(dtype), Repeats.of(ids)
-    distinct, places = np.unique(ids, return_inverse=True)
-    expected = np.zeros((len(distinct), width), dtype)
-    for place, row in zip(places, rows, strict=True):
-        expected[place] += row
-    np.testing.assert_array_equal(ids[repeats.firsts], distinct)
-    np.testing.assert_array_equal(repeats.places, places)
-    np.testing.assert_array_equal(repeats.sum(rows), expected)
-
-
-def test_a_key_is_distinct_in_each_table():
-    tables, keys = np.array([1, 0, 1, 0, 0]), np.array([5, 5, 5, -(2**63), 2**63 - 1])
-    assert Repeats.of_keys(tables, keys).places.tolist() == [3, 1, 3, 0, 2]
 
 
 def test_a_routing_is_reused_only_for_the_same_ids():
     stack, ids = TableStack([RowLayout.contiguous([2, 2])] * 2), np.array([3, 0, 3])
     first = stack.route(ids, np.array([2, 1]))
     assert stack.route(ids.copy(), np.array([2, 1])) is first
-    assert stack.route(ids, np.array([1, 2])).rows.tolist() == [2, 1, 3]
+    assert stack.route(ids, np.array([1, 2])).counts.tolist() == [[0, 1], [1, 1]]
     ids[0] = 1
-    assert stack.route(ids, np.array([1, 2])).rows.tolist() == [1, 2, 3]
+    assert stack.route(ids, np.array([1, 2])).counts.tolist() == [[1, 1], [0, 1]]
 
 
 def test_joining_undoes_only_a_whole_split_of_a_stack():

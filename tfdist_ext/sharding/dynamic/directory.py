@@ -60,14 +60,18 @@ class Directory:
         self.maps = Maps(handles)
         self.totals = self.maps.totals()
 
-    def seeds(self, keys: Keys) -> tf.Tensor:
-        """Returns the seed of each key's table."""
-        return tf.gather(self.maps.of_shards(self.totals, Total.SEED), keys.parts.owners())
+    def seeded(self, keys: Keys) -> tuple[tf.Tensor, tf.Tensor]:
+        """Returns the arguments of `InitialRows`: each key within its table, and the seed of that table."""
+        return self.maps.within_table(keys.values), tf.gather(
+            self.totals[:, Total.SEED], self._partitions(keys)
+        )
+
+    def _partitions(self, keys: Keys) -> tf.Tensor:
+        return self.maps.partitions_of(keys.values, keys.parts.owners())
 
     def has_room(self, keys: Keys) -> tf.Tensor:
         """Returns whether the partition of each key has a free row."""
-        partitions = self.maps.partitions_of(keys.values, keys.parts.owners())
-        return tf.gather(self.totals[:, Total.OCCUPIED] < self.maps.sizes, partitions)
+        return tf.gather(self.totals[:, Total.OCCUPIED] < self.maps.sizes, self._partitions(keys))
 
     def check(self, keys: Keys, rows: tf.Tensor) -> Found:
         """Completes the result of `Maps.find`."""
@@ -138,11 +142,11 @@ class Directory:
         with tf.control_dependencies([maps.commit(values[:0], rows[:0], shards[:0], totals)]):
             return tf.identity(rows)
 
-    def _steps(self, shards: tf.Tensor) -> tf.Tensor:
-        return tf.gather(self.maps.of_shards(self.totals, Total.STEP) + 1, shards)
+    def _steps(self, partitions: tf.Tensor) -> tf.Tensor:
+        return tf.gather(self.totals[:, Total.STEP] + 1, partitions)
 
     def _count(self, keys: Keys, found: Found, counts: tf.Tensor) -> None:
-        known, scores = positions_of(found.is_known), counts * ONCE + self._steps(keys.parts.owners())
+        known, scores = positions_of(found.is_known), counts * ONCE + self._steps(self._partitions(keys))
         entries = tf.gather(tf.stack([keys.values, scores, found.order], 1), known)
         self.maps.write(tf.gather(found.rows, known), keys.parts.among(known), entries)
 
@@ -173,7 +177,7 @@ class Directory:
         rows = turns + maps.gather(turns, parts)[:, ORDER]
         # Reading waits for the eviction, so no lookup finds an evicted key in a row that has been reset.
         with tf.control_dependencies([tf.group(prepare(Keys(keys, parts), rows))]):
-            scores = (tf.gather(base, partitions) + 1) * ONCE + self._steps(shards)
+            scores = (tf.gather(base, partitions) + 1) * ONCE + self._steps(partitions)
         written = maps.write(rows, parts, tf.stack([keys, scores, maps.gather(rows, parts)[:, ORDER]], 1))
         changes = digests_of(keys, rows - first_rows, partitions, count)
         columns[Total.EVICTIONS] += columns[Total.OCCUPIED] - occupied
@@ -198,7 +202,7 @@ class Directory:
         numbers = tf.range(tf.reduce_max(size))
         entries = maps.gather(firsts + tf.minimum(numbers, size - 1), Parts.of_owners(shards, maps.count))
         scores = entries[:, :, SCORE]
-        is_in_step = tf.equal(tf.bitwise.bitwise_and(scores, ONCE - 1), self._steps(shards)[:, None])
+        is_in_step = tf.equal(tf.bitwise.bitwise_and(scores, ONCE - 1), self._steps(full))
         ranks = tf.where(is_in_step | (numbers >= size), tf.int64.max, ranks_of(scores, eviction))
         wanted = tf.clip_by_value(tf.gather(needed, full), size // EVICTION_FRACTION, size)
         # Free rows rank lowest, and there are fewer of them than wanted, so all of them are among these.

@@ -11,7 +11,6 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.sharding.dynamic import index, shards
 from tfdist_ext.sharding.dynamic.directory import Directory, Keys
-from tfdist_ext.sharding.dynamic.keys import partition_of
 from tfdist_ext.sharding.dynamic.maps import Handles, scatter
 from tfdist_ext.sharding.dynamic.shared import shared
 from tfdist_ext.sharding.dynamic.table import DynamicTable
@@ -54,14 +53,13 @@ def _copies(part: tf.Variable) -> Sequence[tf.Variable]:
     return part.values if isinstance(part, compat.DistributedVariable) else [part]
 
 
-def _divided(table: DynamicTable, keys: np.ndarray) -> Iterator[tuple[shards.Shard, slice]]:
+def _divided(table: DynamicTable, keys: np.ndarray) -> Iterator[tuple[shards.Shard, np.ndarray]]:
     """Yields shards without keys too, so that the totals do not depend on the number of shards."""
-    partitions = partition_of(keys, table.num_partitions)
+    partitions = table.partition_of(keys)
     for position, part in enumerate(shards_of(table.variable)):
         for number in range(len(_copies(part)) if part.shape[0] else 0):
             shard = _Copy(table, position, number)
-            _, first, count, *_ = shard.geometry()
-            yield shard, slice(*np.searchsorted(partitions, [first, first + count]))
+            yield shard, np.isin(partitions, shard.partitions())
 
 
 def _arguments(

@@ -6,8 +6,6 @@ from typing import NamedTuple
 
 import tensorflow as tf
 
-from tfdist_ext.sharding.dynamic.keys import keys_of
-
 
 class FrozenTable(NamedTuple):
     """The ascending keys of a table, and the row of each."""
@@ -15,9 +13,8 @@ class FrozenTable(NamedTuple):
     keys: tf.Tensor
     rows: tf.Tensor
 
-    def find(self, ids: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
-        """Returns a row for each of a vector of int64 IDs, and whether that is the ID's."""
-        keys = keys_of(ids)
+    def find(self, keys: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+        """Returns a row for each of a vector of keys, and whether that is the key's."""
         if not self.keys.shape[0]:
             return tf.zeros([tf.size(keys), self.rows.shape[1]], self.rows.dtype), tf.zeros_like(
                 keys, tf.bool

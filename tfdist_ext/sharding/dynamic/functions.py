@@ -25,6 +25,7 @@ class Rules(NamedTuple):
     min_count: int
     eviction: str | None
     initial_rows: keys_lib.InitialRows
+    is_stacked: bool = False
 
 
 @shared
@@ -58,7 +59,7 @@ def completed(
     if candidates:
         due = tf.gather(due, positions_of(candidates[0].find(every.take(due)).counts + 1 >= rules.min_count))
     new = every.take(due)
-    initial = rules.initial_rows(new.values, ids.seeds(new))
+    initial = rules.initial_rows(*ids.seeded(new))
     return tf.raw_ops.InplaceUpdate(
         x=tf.concat([values, tf.cast(is_known, values.dtype)[:, None] * KNOWN], 1),
         i=tf.cast(due, tf.int32),
@@ -98,7 +99,7 @@ def updated(
 
         def reset(admitted: Keys, rows: tf.Tensor) -> list[tf.Operation]:
             initial, own = (
-                rules.initial_rows(admitted.values, ids.seeds(admitted)),
+                rules.initial_rows(*ids.seeded(admitted)),
                 admitted.parts.split(rows),
             )
             values = [

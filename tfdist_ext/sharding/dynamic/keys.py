@@ -18,7 +18,11 @@ _NUM_RESERVED = 4
 # The constants of SplitMix64 (Steele et al., "Fast Splittable Pseudorandom Number Generators", 2014).
 _INCREMENT, _ROUNDS = 0x9E3779B97F4A7C15, ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB))
 
-_Keys = TypeVar("_Keys", tf.Tensor, np.ndarray)
+# In a stack of tables, the first byte of a key is its table, and the other bits identify the ID.
+MAX_STACKED, _ID_BITS = 256, 56
+_ID_MASK = 2**_ID_BITS - 1
+
+Keys = TypeVar("Keys", tf.Tensor, np.ndarray)
 
 
 def as_integers(ids: tf.Tensor) -> tf.Tensor:
@@ -44,10 +48,54 @@ def ids_of(keys: np.ndarray) -> np.ndarray:
     return (value - np.uint64(_INCREMENT)).view(np.int64)
 
 
-def partition_of(keys: _Keys, num_partitions: int | _Keys) -> _Keys:
+def partition_of(keys: Keys, num_partitions: int | Keys) -> Keys:
     """Returns the partition of each key. A partition is a range of keys, so sorted keys have sorted partitions."""
-    shift = np.right_shift if isinstance(keys, np.ndarray) else tf.bitwise.right_shift
-    return shift((shift(keys, 32) + 2**31) * num_partitions, 32)
+    return _shifted((_shifted(keys, 32) + 2**31) * num_partitions, 32)
+
+
+def stacked_keys(ids: tf.Tensor, tables: tf.Tensor) -> tf.Tensor:
+    """Returns the keys of int64 IDs in the tables of a stack.
+
+    In one table, the function is injective on each range of `2**56` IDs around a multiple of `2**56`, except that four
+    IDs avoid the reserved keys. These ranges overlap at pseudorandom offsets.
+    """
+    value, mask = tf.bitcast(ids, tf.uint64), _unsigned(_ID_MASK)
+    ranges = tf.bitwise.right_shift(value + _unsigned(2 ** (_ID_BITS - 1)), _unsigned(_ID_BITS))
+    value += (ranges + _unsigned(1)) * _unsigned(_INCREMENT)
+    for _, factor in _ROUNDS:
+        value = tf.bitwise.bitwise_and(value * _unsigned(factor), mask)
+        value = tf.bitwise.bitwise_xor(value, tf.bitwise.right_shift(value, _unsigned(_ID_BITS // 2)))
+    clipped = tf.minimum(tf.maximum(tf.bitcast(value, tf.int64), 1), _ID_MASK + 1 - _NUM_RESERVED)
+    return clipped + (tables - MAX_STACKED // 2) * 2**_ID_BITS
+
+
+def ids_in_stack(keys: np.ndarray) -> np.ndarray:
+    """Inverts `stacked_keys`, into the range around 0."""
+    value = keys.view(np.uint64)
+    for _, factor in reversed(_ROUNDS):
+        value = value & np.uint64(_ID_MASK)
+        value = (value ^ (value >> np.uint64(_ID_BITS // 2))) * np.uint64(pow(factor, -1, 2**64))
+    return (value - np.uint64(_INCREMENT)).view(np.int64) * MAX_STACKED // MAX_STACKED
+
+
+def tables_in_stack(keys: Keys) -> Keys:
+    """Returns the table of each result of `stacked_keys`."""
+    return _shifted(keys, _ID_BITS) + MAX_STACKED // 2
+
+
+def within_table(keys: Keys) -> Keys:
+    """Returns stacked keys without their tables, in the same order, for `partition_of` and `InitialRows`."""
+    return (keys - _shifted(keys, _ID_BITS) * 2**_ID_BITS - 2 ** (_ID_BITS - 1)) * MAX_STACKED
+
+
+def partition_in_stack(keys: Keys, counts: np.ndarray) -> Keys:
+    """Like `partition_of` for stacked keys, given the number of each table's partitions."""
+    take, tables = np.take if isinstance(keys, np.ndarray) else tf.gather, tables_in_stack(keys)
+    return partition_of(within_table(keys), take(counts, tables)) + take(counts.cumsum() - counts, tables)
+
+
+def _shifted(keys: Keys, bits: int) -> Keys:
+    return keys >> bits if isinstance(keys, np.ndarray) else tf.bitwise.right_shift(keys, bits)
 
 
 class InitialRows(NamedTuple):

@@ -50,8 +50,8 @@ class Handles(NamedTuple):
         totals: That of its totals.
         indices: Its hash table.
         mutexes: What excludes concurrent changes of it. Empty if there are none.
-        geometry: For each shard: the rows of a partition, its first partition, its number of partitions, that of its
-            whole table, and the buckets of its hash table.
+        geometry: For each shard and each of its 1 or `MAX_STACKED` tables: the rows of a partition, the table's first
+            partition in the shard, their number there, that in the whole table, and the buckets of the hash table.
     """
 
     entries: Sequence[tf.Tensor]
@@ -75,26 +75,32 @@ class Maps:
 
     def __init__(self, handles: Handles):
         self._handles, self.count = handles, len(handles.entries)
-        geometry = tf.ensure_shape(handles.geometry, [self.count, 5])
-        sizes, firsts, num_own, self._num_partitions, self._num_buckets = tf.unstack(geometry, axis=1)
-        self._partitions, self._starts = Parts(num_own), tf.cumsum(num_own, exclusive=True)
-        self._shifts, self.shard_of = self._starts - firsts, self._partitions.owners()
-        self.sizes = tf.gather(sizes, self.shard_of)
-        numbers = tf.range(tf.size(self.sizes, tf.int64)) - tf.gather(self._starts, self.shard_of)
-        self.first_rows = numbers * self.sizes
+        self._num_tables, geometry = (
+            handles.geometry.shape[1],
+            tf.ensure_shape(handles.geometry, [self.count, None, 5]),
+        )
+        sizes, firsts, num_own, self._num_partitions, _ = tf.unstack(tf.reshape(geometry, [-1, 5]), axis=1)
+        self._partitions, self._num_buckets = Parts(tf.reduce_sum(geometry[:, :, 2], 1)), geometry[:, 0, 4]
+        self._shifts, self.shard_of = tf.cumsum(num_own, exclusive=True) - firsts, self._partitions.owners()
+        self.sizes = tf.gather(sizes, Parts(num_own).owners())
+        rows, starts = (tf.cumsum(one, exclusive=True) for one in (self.sizes, self._partitions.lengths))
+        self.first_rows = rows - tf.gather(rows, tf.gather(starts, self.shard_of))
+
+    def within_table(self, keys: tf.Tensor) -> tf.Tensor:
+        """Returns keys in a form that does not depend on the other tables of their variable."""
+        return keys if self._num_tables == 1 else keys_lib.within_table(keys)
 
     def partitions_of(self, keys: tf.Tensor, shards: tf.Tensor) -> tf.Tensor:
         """Returns the partition of each key, given its shard."""
-        own = keys_lib.partition_of(keys, tf.gather(self._num_partitions, shards))
-        return own + tf.gather(self._shifts, shards)
+        tables = shards
+        if self._num_tables > 1:
+            tables = shards * self._num_tables + tf.cast(keys_lib.tables_in_stack(keys), shards.dtype)
+        own = keys_lib.partition_of(self.within_table(keys), tf.gather(self._num_partitions, tables))
+        return own + tf.gather(self._shifts, tables)
 
     def totals(self) -> tf.Tensor:
         """Reads the totals of all partitions."""
         return joined([_read(handle, len(Total)) for handle in self._handles.totals])
-
-    def of_shards(self, totals: tf.Tensor, column: Total) -> tf.Tensor:
-        """Returns a total that all partitions of a shard have in common."""
-        return tf.gather(totals[:, column], self._starts)
 
     def find(self, keys: tf.Tensor, parts: Parts) -> tf.Tensor:
         """Returns a row for each key, which is right if the key is in the map. The caller checks that."""

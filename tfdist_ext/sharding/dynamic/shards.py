@@ -13,10 +13,11 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.sharding import disk_table, sparse_gradients
 from tfdist_ext.sharding.dynamic import functions, index
+from tfdist_ext.sharding.dynamic.keys import MAX_STACKED
 from tfdist_ext.sharding.dynamic.maps import Handles
 from tfdist_ext.sharding.dynamic.table import DynamicTable
 from tfdist_ext.sharding.stacking import Parts, joined
-from tfdist_ext.sharding.variable import ShardedValue, is_sharded
+from tfdist_ext.sharding.variable import is_sharded
 
 # The slots of an optimizer with their initial values; None for that of the row.
 Slots = Sequence[tuple[keras.Variable, float | None]]
@@ -40,14 +41,24 @@ class Shard:
         """Returns this shard of one of the table's variables or slots."""
         return compat.current_component(compat.parts_of(compat.stored(variable))[self._position])
 
-    def geometry(self) -> list[int]:
-        """Returns a row of `Handles.geometry`."""
-        table, first, num_rows = self.table, 0, self.rows.shape[0]
-        if num_rows < table.maps[0].entries.shape[0]:
-            sharded = ShardedValue.of(table.maps[0].totals)
-            first = next(sharded.layout.blocks_of(sharded.indices[self._position])).start
-        size = table.maps[0].entries.shape[0] // table.num_partitions
-        return [size, first, num_rows // size, table.num_partitions, index.num_buckets(num_rows)]
+    def partitions(self) -> np.ndarray:
+        """Returns the numbers of its partitions."""
+        # While a SavedModel is traced, one variable stands for all shards.
+        is_whole = self.rows.shape[0] == self.table.maps[0].entries.shape[0]
+        return np.arange(self.table.num_partitions) if is_whole else self.table.partitions_in(self._position)
+
+    def geometry(self) -> np.ndarray:
+        """Returns its part of `Handles.geometry`."""
+        members, own = self.table.members, self.partitions()
+        bounds = members.bounds(members.count)
+        places = own.searchsorted(bounds)
+        firsts, buckets = (
+            own.take(places[:-1], mode="clip") - bounds[:-1],
+            index.num_buckets(self.rows.shape[0]),
+        )
+        columns = members.sizes // members.units, firsts, np.diff(places), members.units, buckets
+        missing = MAX_STACKED - len(firsts) if self.table.rules.is_stacked else 0
+        return np.pad(np.stack(np.broadcast_arrays(*columns), 1), [[0, missing], [0, 0]])
 
     def gather(self, rows: tf.Tensor) -> tf.Tensor:
         """Returns the values of rows."""
@@ -157,7 +168,7 @@ def _on_their_task(shard: Shard) -> contextlib.AbstractContextManager[object]:
 
 def maps_of(shards: Sequence[Shard], is_updating: bool = False) -> list[Handles]:
     """Returns the resources of each map of some shards, on the current device."""
-    geometry, results = tf.constant([shard.geometry() for shard in shards], tf.int64), []
+    geometry, results = tf.constant(np.stack([shard.geometry() for shard in shards]), tf.int64), []
     for same in zip(*(shard.table.maps for shard in shards), strict=True):
         entries = [shard.part(one.entries) for shard, one in zip(shards, same, strict=True)]
         totals = [shard.part(one.totals).handle for shard, one in zip(shards, same, strict=True)]

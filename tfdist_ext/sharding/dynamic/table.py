@@ -17,6 +17,7 @@ from tfdist_ext.sharding.dynamic import keys as keys_lib
 from tfdist_ext.sharding.dynamic.frozen import FrozenTable
 from tfdist_ext.sharding.dynamic.journal import Journal
 from tfdist_ext.sharding.dynamic.maps import Total
+from tfdist_ext.sharding.members import Members, members_of
 from tfdist_ext.sharding.variable import ShardedValue, locate
 
 MAP_NAMES = ("ids", "candidates")
@@ -68,6 +69,38 @@ class DynamicTable:
         return self.maps[0].totals.shape[0]
 
     @property
+    def members(self) -> Members:
+        """The tables of an `EmbeddingCollection` that it holds, or else itself as the only one."""
+        num_rows = self.maps[0].entries.shape[0]
+        return members_of(self.variable) or Members.of("", [self.name], [num_rows], [self.num_partitions])
+
+    def keys_of(self, ids: tf.Tensor) -> tf.Tensor:
+        """Returns the keys of int64 IDs. The IDs of a stack are keys already."""
+        return ids if self.rules.is_stacked else keys_lib.keys_of(ids)
+
+    def ids_of(self, keys: np.ndarray) -> np.ndarray:
+        """Inverts `keys_of`."""
+        return keys if self.rules.is_stacked else keys_lib.ids_of(keys)
+
+    def partition_of(self, keys: keys_lib.Keys) -> keys_lib.Keys:
+        """Returns the partition of each key."""
+        if self.rules.is_stacked:
+            return keys_lib.partition_in_stack(keys, self.members.units)
+        return keys_lib.partition_of(keys, self.num_partitions)
+
+    def partitions_in(self, position: int) -> np.ndarray:
+        """Returns the numbers of the partitions in one of the addressable shards."""
+        sharded = ShardedValue.of(self.maps[0].totals)
+        return np.flatnonzero(
+            sharded.layout.locate(np.arange(self.num_partitions))[0] == sharded.indices[position]
+        )
+
+    @property
+    def partition_sizes(self) -> np.ndarray:
+        """The rows of each partition."""
+        return (self.members.sizes // self.members.units).repeat(self.members.units)
+
+    @property
     def not_by_keys_message(self) -> str:
         """The error for a gradient that is dense, or has row numbers."""
         return (
@@ -81,27 +114,38 @@ class DynamicTable:
         sharded = ShardedValue.of(self.maps[0].totals)
         if (count := len(sharded.layout.shard_sizes)) == 1:
             return [gradient]
-        owners, _ = locate(sharded.layout, keys_lib.partition_of(gradient.indices, self.num_partitions))
+        owners, _ = locate(sharded.layout, self.partition_of(gradient.indices))
         values, keys = (tf.dynamic_partition(x, owners, count) for x in (gradient.values, gradient.indices))
         return [
             tf.IndexedSlices(values[index], keys[index], gradient.dense_shape) for index in sharded.indices
         ]
 
-    def counts_of(self, totals: np.ndarray) -> dict[str, int]:
-        """Returns the statistics of some partitions."""
-        capacity = len(totals) * self.maps[0].entries.shape[0] // self.num_partitions
-        return {"capacity": capacity} | {one.name.lower(): int(totals[:, one].sum()) for one in _REPORTED}
+    def counts_of(
+        self, totals: np.ndarray, partitions: np.ndarray | slice = slice(None)
+    ) -> list[dict[str, int]]:
+        """Returns the statistics of each of `members`, given the totals of some partitions."""
+        names, values = (
+            ["capacity", *(one.name.lower() for one in _REPORTED)],
+            np.zeros((self.num_partitions, 5), np.int64),
+        )
+        values[partitions] = np.column_stack([self.partition_sizes[partitions], totals[:, list(_REPORTED)]])
+        sums = np.add.reduceat(values, self.members.bounds(self.num_partitions)[:-1])
+        return [dict(zip(names, own, strict=True)) for own in sums.tolist()]
 
     def warn_of_rejections(self) -> None:
         """Warns, once, that IDs have found no room."""
         if not self._has_warned:
             self._has_warned = True
             is_full = self.rules.eviction is None
+            subject, size = f"Embedding table `{self.name}`", f"`capacity` ({self.maps[0].entries.shape[0]})"
+            if self.rules.is_stacked:
+                subject = f"A table of `{self.members.layer}`"
+                size = "`input_dim` of the tables with rejections in the layer's `statistics()`"
             logging.warning(
-                "Embedding table `%s` %s, so some IDs get no row and use the fallback row. Increase `capacity` (%d)%s.",
-                self.name,
+                "%s %s, so some IDs get no row and use the fallback row. Increase %s%s.",
+                subject,
                 "is full" if is_full else "is too small for the IDs of one batch",
-                self.maps[0].entries.shape[0],
+                size,
                 ', or pass `eviction="age"`' if is_full else "",
             )
 

@@ -53,7 +53,10 @@ def rows_of(lookup: Lookup, found: Found, is_watched: bool, in_function: bool = 
         return [own, tf.squeeze(of_fallback, [0])]
 
     def as_gradient(values: tf.Tensor) -> tf.IndexedSlices:
-        indices = lookup.ids % variable.shape[0] if found.indices is None else _own(found.indices, variable)
+        if found.indices is not None:
+            indices = _own(found.indices, variable)
+        else:
+            indices = lookup.ids % variable.shape[0] if lookup.problem is None else tf.identity(lookup.ids)
         return tf.IndexedSlices(values, indices, tf.constant(list(variable.shape), indices.dtype))
 
     source = lookup.table.value if is_watched else None

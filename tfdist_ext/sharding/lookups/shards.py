@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 import tensorflow as tf
 
-from tfdist_ext.sharding.dynamic.keys import partition_of
+from tfdist_ext.sharding.dynamic.keys import partition_in_stack, partition_of
 from tfdist_ext.sharding.lookups.stacks import Request
 from tfdist_ext.sharding.stacking import Parts, grouped, joined
 from tfdist_ext.sharding.storage import Storage, TableShard
@@ -68,7 +68,11 @@ class ShardRouting:
         owners = [numbers[index, owner] for index, layout in enumerate(layouts) for owner in layout.owners]
         whole, table_of = joined(ids), Parts.of(ids).owners()
         limits = tf.gather(sizes, table_of)
-        rows = partition_of(whole, limits) if tables[0].has_keys else tf.cast(whole, tf.int64)
+        if tables[0].stacked_partitions:
+            counts = [np.array(table.stacked_partitions) for table in tables]
+            rows = joined(list(map(partition_in_stack, ids, counts)))
+        else:
+            rows = partition_of(whole, limits) if tables[0].has_keys else tf.cast(whole, tf.int64)
         # An invalid index of a gradient stays in its own table, whose update rejects it.
         rows = tf.maximum(tf.minimum(rows, limits - 1), 0)
         block = tf.searchsorted(starts, rows + tf.gather(firsts, table_of), "right") - 1
@@ -81,7 +85,7 @@ class ShardRouting:
 def read_here(requests: Sequence[Request]) -> list[tf.Tensor]:
     """The `Fetch` of tables whose shards the current graph can read directly."""
     results = []
-    for tables, ids, states in requests:
+    for tables, ids, states, _ in requests:
         routing, found = ShardRouting(tables, ids), []
         shards = [TableShard(tables[index], position, states[index]) for index, position in routing.shards]
         for same in grouped(shard.device for shard in shards):

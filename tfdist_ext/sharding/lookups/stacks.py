@@ -9,7 +9,6 @@ from typing import NamedTuple
 import tensorflow as tf
 
 from tfdist_ext.sharding import ids as ids_lib
-from tfdist_ext.sharding.dynamic import keys as keys_lib
 from tfdist_ext.sharding.dynamic.functions import DUE, KNOWN
 from tfdist_ext.sharding.stacking import Parts, grouped, joined, positions_of
 from tfdist_ext.sharding.storage import Storage, stacks_among
@@ -25,6 +24,7 @@ class Lookup:
         state: The result of `Storage.mark`, or empty to read in program order.
         fallback: For a dynamic table, the row of IDs that have none.
         admits: For a dynamic table, whether the IDs that are due have their initial rows.
+        problem: If the layer has validated the IDs: a string with the error that all workers raise, or an empty one.
     """
 
     table: Storage
@@ -32,6 +32,7 @@ class Lookup:
     state: Sequence[tf.Tensor] = ()
     fallback: tf.Tensor | None = None
     admits: bool = False
+    problem: tf.Tensor | None = None
 
 
 class Found(NamedTuple):
@@ -53,11 +54,12 @@ class Found(NamedTuple):
 
 
 class Request(NamedTuple):
-    """The tables of a stack, each with its IDs or keys and its `Lookup.state`."""
+    """The tables of a stack, each with its IDs or keys and its `Lookup.state`; and any `Lookup.problem`s."""
 
     tables: Sequence[Storage]
     ids: Sequence[tf.Tensor]
     states: Sequence[Sequence[tf.Tensor]]
+    problems: Sequence[tf.Tensor]
 
 
 # Returns, for each request, the joined results of `Storage.read` for its IDs.
@@ -115,7 +117,8 @@ class _Stack:
         return list(map(Found, Parts.of([lookup.ids for lookup in self._lookups]).split(rows)))
 
     def _request(self, ids: Sequence[tf.Tensor]) -> Request:
-        return Request(self._tables, ids, [own[0].state for own in self._by_table])
+        problems = [lookup.problem for lookup in self._lookups if lookup.problem is not None]
+        return Request(self._tables, ids, [own[0].state for own in self._by_table], problems)
 
 
 class _DistinctRows(_Stack):
@@ -185,4 +188,4 @@ class _Keys(_DistinctRows):
         )
 
     def _indices_of(self, ids: tf.Tensor, parts: Parts) -> tf.Tensor:
-        return keys_lib.keys_of(ids)
+        return self._tables[0].keys_of(ids)

@@ -110,6 +110,15 @@ class Storage:
         """The layout from which the shard of an ID follows."""
         return layout_of(self.value)
 
+    def keys_of(self, ids: tf.Tensor) -> tf.Tensor:
+        """Returns the keys of int64 IDs, if it `has_keys`. All tables of a stack have the same function."""
+        raise NotImplementedError
+
+    @property
+    def stacked_partitions(self) -> tuple[int, ...]:
+        """If its keys are `stacked_keys`, the number of partitions of each table that they name; else empty."""
+        return ()
+
     def mark(self) -> list[tf.Tensor]:
         """Returns tensors that wait for the updates that have been traced so far, and for which later ones wait."""
         raise NotImplementedError

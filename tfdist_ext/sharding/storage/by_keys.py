@@ -64,6 +64,15 @@ class ByKeys(RowsOnServers):
         """See `Storage`. Its rows are the partitions."""
         return layout_of(self.table.maps[0].totals)
 
+    def keys_of(self, ids: tf.Tensor) -> tf.Tensor:
+        """See `Storage`."""
+        return self.table.keys_of(ids)
+
+    @property
+    def stacked_partitions(self) -> tuple[int, ...]:
+        """See `Storage`."""
+        return tuple(self.table.members.units.tolist()) if self.table.rules.is_stacked else ()
+
     def mark(self) -> list[tf.Tensor]:
         """See `Storage`."""
         variables = self.table.variable, self.table.maps[0].totals

@@ -16,6 +16,7 @@ from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.graph_walk import producers, reachable
 from tfdist_ext.keras_seams import batch_statistics, optimizers, repeated_ids
+from tfdist_ext.sharding.members import members_of
 from tfdist_ext.sharding.storage import storage_of, storages_of
 from tfdist_ext.synchronous import local_devices
 from tfdist_ext.synchronous.gradients.routes import Finish, Largest, Route, Step, Term
@@ -71,6 +72,8 @@ class GradientPath:
 
     def _note_summed_ids(self, terms: Iterable[Term]) -> None:
         for term in terms if self._optimizer is not None else ():
+            if members_of(term.variable):  # One device sums them too.
+                continue
             if term.variable is not None and isinstance(term.parts[0], tf.IndexedSlices):
                 if term.storage.sums_repeated_ids:
                     repeated_ids.note_summed(self._optimizer, repeated_ids.USE_LINEAR)

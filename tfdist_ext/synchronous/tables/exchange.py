@@ -22,17 +22,24 @@ def fetch(call: HostCall, is_checked: tf.Tensor, requests: Sequence[Request]) ->
     stacks = [routing.stack_of_tables(request.tables) for request in requests]
     messages = [[ids_lib.out_of_range_message(table.variable) for table in one.tables] for one in requests]
 
-    def request_rows(checks: np.ndarray, *arrays: np.ndarray) -> list[np.ndarray]:
-        return routing.request_rows(group, stacks, messages if checks else None, *arrays)
+    def request_rows(checks: np.ndarray, problems: np.ndarray, *arrays: np.ndarray) -> list[np.ndarray]:
+        problem = max(problems).decode()
+        return routing.request_rows(group, stacks, messages if checks else None, *arrays, problem=problem)
 
+    problems = tf.stack(["", *(problem for one in requests for problem in one.problems)])
     inputs = [tensor for one in requests for tensor in (joined(one.ids), Parts.of(one.ids).lengths)]
-    sizes = [size for one in requests for size in (None, len(one.tables), None, None, None)]
+    vector, places = tf.TensorSpec([None], tf.int64), tf.TensorSpec([None], tf.int32)
+    specs = [
+        s
+        for one in requests
+        for s in (vector, tf.TensorSpec([len(one.tables)], tf.int64), places, vector, places)
+    ]
     try:
-        vectors = call(request_rows, [is_checked, *inputs], [tf.TensorSpec([n], tf.int64) for n in sizes])
+        vectors = call(request_rows, [is_checked, problems, *inputs], specs)
     except routing.InvalidIdError as error:  # In a graph, TensorFlow makes the same conversion.
         raise tf.errors.InvalidArgumentError(None, None, str(error)) from None
     answers = []
-    for index, (tables, _, states) in enumerate(requests):
+    for index, (tables, _, states, _) in enumerate(requests):
         rows, counts, *rest = vectors[5 * index : 5 * index + 5]
         shards = [TableShard(table, 0, state) for table, state in zip(tables, states, strict=True)]
         answers += [tables[0].read(shards, Parts(counts).split(rows)), *rest]

@@ -138,7 +138,9 @@ def _find_on_workers(lookup: Lookup) -> Found:
     # The IDs of a replica without examples stem from zeros, and may be invalid.
     has_rows = None if replica is None else replica.has_rows
     if has_rows is not None and _tracing.graph in _shared:
-        lookup, has_rows = dataclasses.replace(lookup, ids=lookup.ids * tf.cast(has_rows, tf.int64)), None
+        if not lookup.table.has_keys:
+            lookup = dataclasses.replace(lookup, ids=lookup.ids * tf.cast(has_rows, tf.int64))
+        has_rows = None
 
     def fetch(call: HostCall) -> Fetch:
         return functools.partial(exchange.fetch, call, tf.constant(True) if has_rows is None else has_rows)
@@ -164,7 +166,8 @@ def _find_on_workers(lookup: Lookup) -> Found:
     return _tracing.batches.add(lookup, create)
 
 
-def _sharded_rows(storage: Storage, ids: tf.Tensor) -> tf.Tensor:
+def sharded_rows(storage: Storage, ids: tf.Tensor, problem: tf.Tensor | None = None) -> tf.Tensor:
+    """Looks up a table that is sharded over workers. For `problem`, see `Lookup`."""
     variable, table = storage.variable, storage.value
     if compat.is_inferring_shapes():
         return ids_lib.zero_rows(variable, ids)
@@ -176,7 +179,7 @@ def _sharded_rows(storage: Storage, ids: tf.Tensor) -> tf.Tensor:
         return tf.gather(tf.convert_to_tensor(table.shard), ids)
 
     def rows_of(flat: tf.Tensor) -> tf.Tensor:
-        lookup = Lookup(storage, flat)
+        lookup = Lookup(storage, flat, problem=problem)
         return rows.rows_of(lookup, find(lookup), not tf.distribute.in_cross_replica_context())
 
     return rows.in_shape_of(ids, rows_of)
@@ -188,7 +191,7 @@ def look_up(original: Callable[[keras.Layer, Any], Any]) -> Callable[[keras.Laye
     def call(self: keras.layers.Embedding, inputs: Any) -> Any:
         variable = compat.table_of(self)
         if (storage := storage_of(variable)).exchanges_rows:
-            found = ids_lib.look_up(functools.partial(_sharded_rows, storage), inputs)
+            found = ids_lib.look_up(functools.partial(sharded_rows, storage), inputs)
             return keras.ops.cast(found, self.compute_dtype)
         strategy = tf.distribute.get_strategy()
         if variable is None or not is_synchronous(strategy) or tf.distribute.in_cross_replica_context():

@@ -19,7 +19,8 @@ class InvalidIdError(ValueError):
 
 def stack_of_tables(tables: Sequence[Storage]) -> TableStack:
     """Returns the stack of tables that are all dynamic or all fixed."""
-    return stack_of(*(table.routing_layout for table in tables), by_keys=tables[0].has_keys)
+    stacked = tuple(table.stacked_partitions for table in tables) if tables[0].has_keys else None
+    return stack_of(tuple(table.routing_layout for table in tables), stacked)
 
 
 def request_rows(
@@ -27,6 +28,7 @@ def request_rows(
     stacks: Sequence[TableStack],
     messages: Sequence[Sequence[str]] | None,
     *arrays: np.ndarray,
+    problem: str = "",
 ) -> list[np.ndarray]:
     """Sends each distinct ID to its owner.
 
@@ -35,30 +37,33 @@ def request_rows(
         stacks: The tables.
         messages: The error message for each table of each stack, or None if any ID will do.
         *arrays: For each stack, the int64 IDs of its tables in one vector, followed by their number for each table.
+        problem: The error about an ID that a layer has found to be invalid, if any.
 
     Returns:
-        Five arrays for each stack: the `rows` and `counts` of `Unstacked`, and three that `return_rows` takes.
+        Five arrays for each stack: the `values` and `counts` of `TableStack.merge`, and three that `return_rows` takes.
 
     Raises:
         InvalidIdError: An ID is out of range.
     """
-    problem, routes = "", []
+    routes = []
     for index, (stack, ids, counts) in enumerate(zip(stacks, arrays[::2], arrays[1::2], strict=True)):
         valid, invalid = stack.wrapped(ids, counts)
-        if invalid.size and messages and not problem:
-            table = counts.cumsum().searchsorted(invalid[0], side="right")
-            problem = f"{messages[index][table]} {ids[invalid[0]]} on {group.task_names[group.rank]}."
+        if invalid and messages and not problem:
+            problem = f"{messages[index][invalid[0]]} {invalid[1]}"
         routes.append(stack.route(valid, counts))
-    parts = [_split(route.rows, route.sizes) for route in routes]
+    parts = [
+        part for route in routes for part in (_split(route.rows, route.counts.sum(1)), list(route.counts))
+    ]
     parts.append([np.frombuffer(problem.encode(), np.uint8)] * group.size)
     received = bundles.all_to_all(group, list(zip(*parts, strict=True)), "embeddings/ids")
     *by_stack, problems = zip(*received, strict=True)
-    if reported := next((one.tobytes().decode() for one in problems if one.size), ""):
-        raise InvalidIdError(reported)
+    for reported, task in zip(problems, group.task_names, strict=True):
+        if reported.size:
+            raise InvalidIdError(f"{reported.tobytes().decode()} on {task}.")
     results = []
-    for stack, route, requests in zip(stacks, routes, by_stack, strict=True):
-        own, sizes = stack.unstack(group.rank, np.concatenate(requests)), list(map(len, requests))
-        results += [own.rows, own.counts, own.repeats.places, np.array(sizes, np.int64), route.repeats.places]
+    for stack, route, rows, lengths in zip(stacks, routes, by_stack[::2], by_stack[1::2], strict=True):
+        sizes = np.array(list(map(len, rows)), np.int64)
+        results += [*stack.merge(np.concatenate(rows), np.concatenate(lengths)), sizes, route.places]
     # TensorFlow takes over the memory of results, and the stacks keep these for the gradient.
     return [result.copy() for result in results]
 
@@ -87,7 +92,7 @@ def send_gradients(
         *arrays: For each stack, the gradient rows of its tables, their IDs, and their number for each table.
 
     Returns:
-        For each stack, the sums over all workers, followed by the `rows` and `counts` of `Unstacked`.
+        For each stack, the sums over all workers, followed by the `values` and `counts` of `TableStack.merge`.
 
     Raises:
         InvalidIdError: A gradient of this worker has an ID that is out of range.
@@ -95,18 +100,25 @@ def send_gradients(
     parts = []
     for stack, values, ids, counts in zip(stacks, arrays[::3], arrays[1::3], arrays[2::3], strict=True):
         valid, invalid = stack.wrapped(ids, counts)
-        if invalid.size:
+        if invalid:
             raise InvalidIdError(
-                f"The gradient of a sharded table has index {ids[invalid[0]]}, which is out of range. Apply each "
+                f"The gradient of a sharded table has index {invalid[1]}, which is out of range. Apply each "
                 "gradient to the table that it was computed for."
             )
         route = stack.route(valid, counts)
-        parts += [_split(route.repeats.sum(values), route.sizes), _split(route.rows, route.sizes)]
+        sums, sizes = repeats.sum_rows(values, None, route.places, len(route.rows)), route.counts.sum(1)
+        parts += [_split(sums, sizes), _split(route.rows, sizes), list(route.counts)]
     outgoing, results = list(zip(*parts, strict=True)), []
     received = bundles.concatenated(bundles.all_to_all(group, outgoing, "embeddings/gradients"))
-    for stack, values, rows in zip(stacks, received[::2], received[1::2], strict=True):
-        own = stack.unstack(group.rank, rows)
-        results += [own.repeats.sum(values), own.rows.copy(), own.counts.copy()]
+    for stack, values, rows, counts in zip(
+        stacks, received[::3], received[1::3], received[2::3], strict=True
+    ):
+        own = stack.merge(rows, counts)
+        results += [
+            repeats.sum_rows(values, None, own.places, len(own.values)),
+            own.values.copy(),
+            own.counts.copy(),
+        ]
     return results
 
 

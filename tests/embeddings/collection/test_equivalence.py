@@ -1,0 +1,54 @@
+"""In float64, a collection equals a layer per feature, and every strategy equals one device."""
+
+import functools
+
+import numpy as np
+import pytest
+
+from tests.embeddings.collection import programs
+from tests.processes.in_process_cluster.conftest import chief as chief
+from tests.single_host import oracle
+from tests.tiers import short
+
+pytestmark = pytest.mark.usefixtures("float64")
+
+# By name: the options of the program, and those that only the workers get.
+CASES = {
+    **{name: ({"optimizer": name}, {}) for name in programs.OPTIMIZERS},
+    **{name: ({"model": name}, {}) for name in programs.MODELS if name != "Ranker"},
+    "one lacks numba": ({}, {"has_kernels": (True, False)}),
+    "replicated": ({}, {"shard_over_workers": False, "has_kernels": (True, False)}),
+    "three workers": ({}, {"num_workers": 3}),
+    "two devices each": ({"optimizer": "scaled"}, {"devices": 2}),
+    "tensorflow collectives": ({}, {"all_reduce": "tensorflow", "fresh": True}),
+    "eager": ({}, {"compiling": {"run_eagerly": True}}),
+    "steps_per_execution": ({}, {"compiling": {"steps_per_execution": 2}}),
+}
+alone = functools.cache(functools.partial(programs.run, None))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("optimizer", ["adagrad", "row_wise", "lazy", "global_clipnorm"])
+def test_training_equals_a_layer_per_feature(optimizer):
+    one = alone(optimizer=optimizer, evicts=False)
+    many = alone(optimizer=optimizer, evicts=False, kind=programs.LayerPerFeature)
+    np.testing.assert_allclose(one["history"]["loss"], many["history"]["loss"], rtol=0, atol=1e-12)
+    np.testing.assert_allclose(one["weights"][-1], many["weights"][-1], rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize("name", short(["one lacks numba"], CASES))
+def test_workers(name, worker_pool):
+    options, of_workers = CASES[name]
+    for result in worker_pool.run(programs.on_workers, timeout_seconds=400, **options, **of_workers):
+        oracle.assert_same_run(result, alone(**options), 1e-12)
+        assert result["serial"] == []
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("count", [1, 2])
+def test_local_replicas(count):
+    oracle.assert_same_run(programs.run(oracle.mirrored(count)), alone(), 1e-12)
+
+
+def test_every_worker_reports_an_invalid_id(worker_pool):
+    worker_pool.run(programs.rejects_an_invalid_id, timeout_seconds=240)

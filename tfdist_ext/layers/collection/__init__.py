@@ -1,0 +1,1 @@
+"""One layer for the embedding tables of many features."""

@@ -1,0 +1,143 @@
+"""The compiled loops. Those that address rows check all indices before they write, and raise `IndexError`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numba
+import numpy as np
+
+from tfdist_ext.sharding.kernels.compiling import kernel, prefetch, row_operation, square_root
+
+# How many rows ahead of their use a loop prefetches them.
+_AHEAD = 16
+_GOLDEN_RATIO = np.uint64(0x9E3779B97F4A7C15)
+
+_assign = row_operation(lambda ir, _, row, factor: [ir.fmul(row, factor)])
+_add = row_operation(lambda ir, total, row, factor: [ir.fadd(total, ir.fmul(row, factor))])
+
+
+@row_operation
+def _adagrad(ir: Any, row: Any, squares: Any, gradient: Any, rate: Any, epsilon: Any) -> list[Any]:
+    squares = ir.fadd(squares, ir.fmul(gradient, gradient))
+    return [
+        ir.fsub(row, ir.fdiv(ir.fmul(rate, gradient), square_root(ir, ir.fadd(squares, epsilon)))),
+        squares,
+    ]
+
+
+@numba.extending.register_jitable
+def _check(indices: np.ndarray, count: int, limit: int) -> None:
+    is_invalid = len(indices) != count
+    for i in range(len(indices)):
+        is_invalid |= (indices[i] < 0) | (indices[i] >= limit)
+    if is_invalid:
+        raise IndexError("A row index of an embedding table is missing or out of range.")
+
+
+@kernel
+def distinct(
+    ids: np.ndarray,
+    runs: np.ndarray,
+    totals: np.ndarray,
+    slots: np.ndarray,
+    values: np.ndarray,
+    places: np.ndarray,
+    counts: np.ndarray,
+) -> None:
+    """Fills the last three arrays; see `repeats.distinct`. Each table has its own hash table, which stays in the cache.
+
+    Args:
+        ids: Any int64 values.
+        runs: Rows of a table, a start and a stop, sorted by table.
+        totals: The number of each table's IDs.
+        slots: Room for four times the largest of `totals`, filled with -1.
+        values: The distinct IDs.
+        places: The position in `values` of each ID.
+        counts: The number of each table's `values`.
+    """
+    count = first = 0
+    for run in range(len(runs)):
+        table, bits = runs[run, 0], 1
+        if run and table != runs[run - 1, 0]:
+            first = count  # The slots with earlier positions count as free.
+        while 2 << bits <= 8 * totals[table] and 2 << bits <= len(slots):
+            bits += 1
+        shift, mask = np.uint64(64 - bits), np.uint64((1 << bits) - 1)
+        for i in range(np.uint64(runs[run, 1]), np.uint64(runs[run, 2])):
+            value = ids[i]
+            slot = np.uint64(value) * _GOLDEN_RATIO >> shift
+            # The loop is rarely entered, and the rest has no branch to mispredict.
+            while (slots[slot] >= first) & (values[slots[slot]] != value):
+                slot = (slot + np.uint64(1)) & mask
+            is_new = slots[slot] < first
+            slots[slot] = places[i] = slots[slot] + is_new * (count - slots[slot])
+            values[count] = value
+            count += is_new
+        counts[table] = count - first
+
+
+@kernel
+def sum_rows(
+    rows: np.ndarray,
+    sources: np.ndarray,
+    targets: np.ndarray,
+    factors: np.ndarray,
+    sums: np.ndarray,
+    is_written: np.ndarray,
+) -> None:
+    """Fills `sums`; see `repeats.sum_rows`. Empty `factors` stand for ones, and `is_written` starts as zeros."""
+    count = len(factors) or len(sources)
+    _check(sources, count, len(rows))
+    _check(targets, count, len(sums))
+    one = rows.dtype.type(1)
+    for i in range(count):
+        if i + _AHEAD < count:
+            prefetch(rows, sources[i + _AHEAD])
+            prefetch(sums, targets[i + _AHEAD])
+        factor, target = factors[i] if len(factors) else one, targets[i]
+        if is_written[target]:
+            _add((sums, rows), (target, sources[i]), (factor,))
+        else:
+            _assign((sums, rows), (target, sources[i]), (factor,))
+            is_written[target] = True
+    for target in range(len(sums)):
+        if not is_written[target]:
+            for column in range(sums.shape[1]):
+                sums[target, column] = 0
+
+
+@kernel
+def sgd(rows: np.ndarray, gradients: np.ndarray, rate: float, table: np.ndarray) -> None:
+    """Updates distinct rows like `keras.optimizers.SGD` without momentum."""
+    _check(rows, len(gradients), len(table))
+    for i in range(len(rows)):
+        if i + _AHEAD < len(rows):
+            prefetch(table, rows[i + _AHEAD])
+        _add((table, gradients), (rows[i], i), (-rate,))
+
+
+@kernel
+def adagrad(
+    rows: np.ndarray,
+    gradients: np.ndarray,
+    rate: float,
+    epsilon: float,
+    table: np.ndarray,
+    squares: np.ndarray,
+) -> None:
+    """Updates distinct rows like `keras.optimizers.Adagrad`, or like `RowWiseAdagrad` if `squares` is a column."""
+    _check(rows, len(gradients), len(table))
+    width = table.shape[1]
+    for i in range(len(rows)):
+        if i + _AHEAD < len(rows):
+            prefetch(table, rows[i + _AHEAD])
+            prefetch(squares, rows[i + _AHEAD])
+        if squares.shape[1] == width:
+            _adagrad((table, squares, gradients), (rows[i], rows[i], i), (rate, epsilon))
+            continue
+        total = 0.0
+        for column in range(width):
+            total += gradients[i, column] * gradients[i, column]
+        squares[rows[i], 0] += total / width
+        _add((table, gradients), (rows[i], i), (-rate / np.sqrt(squares[rows[i], 0] + epsilon),))

@@ -1,0 +1,85 @@
+"""Applies a sparse gradient with one compiled loop, in the buffers of a table and its slot."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tfdist_ext import compat
+from tfdist_ext.sharding import kernels, slots, sparse_gradients
+from tfdist_ext.sharding.members import members_of
+from tfdist_ext.sharding.stacked_update import Target
+
+
+def try_update(optimizer: keras.Optimizer, target: Target, rate: tf.Tensor) -> bool:
+    """Updates a stack of tables in this process if a kernel has the optimizer's rule, and returns whether it did."""
+    variable, gradient = target.variable, target.gradient
+    if members_of(variable) is None or not sparse_gradients.is_distinct(gradient.indices):
+        return False
+    table = target.part_of(optimizer, variable)[0]
+    # Copies must keep equal bits, also if some workers lack Numba.
+    is_copied = (
+        compat.whole_shape(variable) == tuple(table.shape)
+        and tf.distribute.get_strategy().num_replicas_in_sync > 1
+    )
+    if is_copied or "CPU" not in table.device or table.dtype.name not in kernels.DTYPES:
+        return False
+    if not sparse_gradients.is_exact_by_rows(optimizer) or compat.is_compiling() or compat.is_exporting():
+        return False
+    if (loops := kernels.load()) is None or not _shares_buffers():
+        return False
+    loop, scalars, parts = loops.sgd, [rate], [table]
+    if isinstance(optimizer, keras.optimizers.Adagrad):
+        name = variable.path.replace("/", "_") + "_accumulator"
+        (squares,) = (slot for slot in slots.row_slots(optimizer, variable) if slot.name == name)
+        loop, scalars = loops.adagrad, [rate, tf.convert_to_tensor(optimizer.epsilon, dtype_hint=table.dtype)]
+        parts.append(target.part_of(optimizer, squares)[0])
+    with tf.device(table.device):
+        values = tf.ensure_shape(tf.cast(gradient.values, table.dtype), [None, table.shape[1]])
+        _in_place(loop, [gradient.indices, values, *(tf.cast(one, table.dtype) for one in scalars)], parts)
+    return True
+
+
+def _in_place(
+    loop: Callable[..., None], inputs: Sequence[tf.Tensor], variables: Sequence[tf.Variable]
+) -> None:
+    """Calls a function with some inputs, followed by the writable values of variables."""
+    count, reads = len(inputs), []
+
+    def run(*arrays: np.ndarray) -> np.bool_:
+        if not all(map(_is_same, arrays[count::2], arrays[count + 1 :: 2])):
+            raise RuntimeError(
+                "An embedding table was used by another thread during its update. Use the model only between steps, "
+                "or set TFDIST_EXT_KERNELS=0."
+            )
+        loop(*(one[()] for one in arrays[:count]), *arrays[count::2])
+        return np.True_
+
+    for variable in variables:
+        # Like any update, this empty one gives the variable a new buffer if a save or a tensor holds the current one.
+        with tf.control_dependencies(inputs):
+            nothing = tf.zeros([0, variable.shape[1]], variable.dtype)
+            tf.raw_ops.ResourceScatterUpdate(
+                resource=variable.handle, indices=tf.zeros([0], tf.int64), updates=nothing
+            )
+        # Two reads have the same address only if neither is a copy.
+        reads += [compat.read_without_copy(variable) for _ in range(2)]
+    with tf.control_dependencies([tf.numpy_function(run, [*inputs, *reads], tf.bool)]):
+        for variable in variables:  # It counts as a write, for which later reads wait.
+            tf.raw_ops.DisableCopyOnRead(resource=variable.handle)
+
+
+def _is_same(first: np.ndarray, second: np.ndarray) -> bool:
+    return not first.size or (first.ctypes.data == second.ctypes.data and first.flags.writeable)
+
+
+@functools.cache
+def _shares_buffers() -> bool:
+    """Returns whether this TensorFlow passes tensors to NumPy functions without a copy, which it does not promise."""
+    with tf.init_scope(), tf.device("/device:CPU:0"):
+        probe = tf.function(lambda x: tf.numpy_function(_is_same, [x, x], tf.bool), autograph=False)
+        return bool(probe(tf.zeros([64])))
