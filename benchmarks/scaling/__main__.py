@@ -28,7 +28,7 @@ def _groups(names: Sequence[str], kinds: Sequence[str]) -> Iterator[list[tuple[s
         if WORKLOADS[name].table_rows < 10**7:
             yield available
         else:  # All of them together would need about 40 GB.
-            paired = [run for run in available if run[1] in ("sharded", "torchrec")]
+            paired = [run for run in available if run[1] in ("collection", "no-numba", "sharded", "torchrec")]
             yield from filter(None, [*([run] for run in available if run not in paired), paired])
 
 

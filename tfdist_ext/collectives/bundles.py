@@ -33,7 +33,14 @@ def concatenated(by_rank: Sequence[Sequence[np.ndarray]]) -> list[np.ndarray]:
     return [np.concatenate(parts) for parts in zip(*by_rank, strict=True)]
 
 
+def _is_sent_bare(arrays: Sequence[np.ndarray]) -> bool:
+    """A single array is not copied. Its length follows from its size."""
+    return len(arrays) == 1 and all(arrays[0].shape[1:])
+
+
 def _pack(arrays: Sequence[np.ndarray]) -> np.ndarray:
+    if _is_sent_bare(arrays):
+        return np.ascontiguousarray(arrays[0]).reshape(-1).view(np.uint8)
     parts = []
     for array in (np.array([len(array) for array in arrays], np.int64), *arrays):
         parts += [np.ascontiguousarray(array).reshape(-1).view(np.uint8), _PADDING[: -array.nbytes % 8]]
@@ -43,6 +50,8 @@ def _pack(arrays: Sequence[np.ndarray]) -> np.ndarray:
 def _unpack(data: np.ndarray, like: Sequence[np.ndarray]) -> list[np.ndarray]:
     if not data.size:  # An absent elastic worker.
         return [template[:0] for template in like]
+    if _is_sent_bare(like):
+        return [data.view(like[0].dtype).reshape(-1, *like[0].shape[1:])]
     arrays, start = [], 8 * len(like)
     for length, template in zip(data[:start].view(np.int64).tolist(), like, strict=True):
         shape = (length, *template.shape[1:])

@@ -7,8 +7,10 @@ a chain of control dependencies keeps it, so that all workers submit the same se
 from __future__ import annotations
 
 import collections
+import concurrent.futures
 import contextlib
 import copy
+import functools
 import itertools
 import time
 import weakref
@@ -408,6 +410,25 @@ def _in_graph(
     for output, template in zip(outputs, like, strict=True):
         output.set_shape(template.shape)
     return outputs
+
+
+def is_same_buffer(first: np.ndarray, second: np.ndarray) -> bool:
+    """Returns whether writing to an array changes another of its shape."""
+    return not first.size or (first.ctypes.data == second.ctypes.data and first.flags.writeable)
+
+
+@functools.cache
+def shares_buffers() -> bool:
+    """Returns whether graphs pass tensors to NumPy functions without a copy, which TensorFlow does not promise."""
+
+    def probe() -> bool:
+        with tf.device(HOST):
+            call = tf.function(lambda x: tf.numpy_function(is_same_buffer, [x, x], tf.bool), autograph=False)
+            return bool(call.get_concrete_function(tf.TensorSpec([64]))(tf.zeros([64])))
+
+    # In another thread, no graph, strategy or tape of the caller applies.
+    with concurrent.futures.ThreadPoolExecutor(1) as executor:
+        return executor.submit(probe).result()
 
 
 def _taken(values: collections.deque) -> list:

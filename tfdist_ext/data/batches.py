@@ -70,8 +70,14 @@ def digest(structure) -> tf.Tensor:
     Sums of it over 256 replicas are exact in float32.
     """
     leaves = [leaf for leaf in tf.nest.flatten(structure, expand_composites=True) if leaf is not None]
-    hashes = [tf.strings.to_hash_bucket_fast(tf.io.serialize_tensor(leaf), tf.int64.max) for leaf in leaves]
-    return tf.strings.to_hash_bucket_fast(tf.io.serialize_tensor(tf.stack(hashes)), 2**16)
+    # Serializing numbers would take five times as long as hashing them.
+    tensors = [
+        x if x.dtype.is_numeric else tf.io.serialize_tensor(x)
+        for x in map(tf.convert_to_tensor, leaves or [0])
+    ]
+    hashes = tf.concat([tf.fingerprint(tf.expand_dims(tensor, 0)) for tensor in tensors], 0)
+    summary = tf.concat([tf.bitcast(hashes, tf.int64), *(tf.shape(one, tf.int64) for one in tensors)], 0)
+    return tf.strings.to_hash_bucket_fast(tf.io.serialize_tensor(summary), 2**16)
 
 
 def has_fixed_examples(specs: Any) -> bool:

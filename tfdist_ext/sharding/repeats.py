@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import types
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -55,7 +57,7 @@ def distinct(ids: np.ndarray, tables: np.ndarray, lengths: np.ndarray) -> Distin
     if lengths.sum() != len(ids) or lengths.min() < 0:
         raise ValueError(f"Runs of lengths {lengths} do not divide {len(ids)} IDs.")
     totals, places = np.bincount(tables, lengths).astype(np.int64), aligned((len(ids),), np.int32)
-    if len(ids) >= MIN_COMPILED_IDS and (loops := kernels.load()):
+    if loops := _loops(len(ids)):
         ends, values, counts = lengths.cumsum(), np.empty(len(ids), np.int64), np.zeros_like(totals)
         runs = np.stack([tables, ends - lengths, ends], 1)[tables.argsort(kind="stable")]
         loops.distinct(ids, runs, totals, np.full(4 * totals.max() + 2, -1, np.int32), values, places, counts)
@@ -79,30 +81,68 @@ def distinct(ids: np.ndarray, tables: np.ndarray, lengths: np.ndarray) -> Distin
     )
 
 
-def sum_rows(
-    rows: np.ndarray,
-    sources: np.ndarray | None,
-    targets: np.ndarray,
-    count: int,
-    factors: np.ndarray | None = None,
-) -> np.ndarray:
-    """Returns `count` sums. For each `i` in order, `factors[i] * rows[sources[i]]` is added to sum `targets[i]`.
+def arrange(rows: np.ndarray, firsts: np.ndarray, cells: np.ndarray, count: int) -> tuple[np.ndarray, ...]:
+    """Sorts row numbers stably by the cells of their blocks.
 
-    Without `sources`, each row is used once.
+    Args:
+        rows: Valid row numbers.
+        firsts: The first row of each block, and the end of the last.
+        cells: A number below `count` for each block.
+        count: The number of cells.
+
+    Returns:
+        The block of each row, its int32 position in that order, and the number of rows in each cell.
+    """
+    places = np.empty(len(rows), np.int32)
+    if loops := _loops(len(rows)):
+        blocks, counts = np.empty(len(rows), np.int64), np.zeros(count, np.int64)
+        loops.arrange(rows, firsts, cells, blocks, places, counts)
+        return blocks, places, counts
+    # NumPy sorts integers of up to 16 bits in linear time.
+    own = cells.astype(np.min_scalar_type(count)).take(blocks := firsts.searchsorted(rows, "right") - 1)
+    places[own.argsort(kind="stable")] = np.arange(len(rows), dtype=np.int32)
+    return blocks, places, np.bincount(own, minlength=count)
+
+
+def sum_rows(parts: Sequence[np.ndarray], targets: np.ndarray, count: int) -> np.ndarray:
+    """Returns `count` sums, to which the rows of some matrices are added in order, each to that of its target.
 
     Example:
-        >>> sum_rows(np.array([[1.0], [2.0], [4.0]]), None, np.array([2, 0, 2]), 3).ravel()
+        >>> sum_rows([np.array([[1.0], [2.0]]), np.array([[4.0]])], np.array([2, 0, 2]), 3).ravel()
         array([2., 0., 5.])
     """
+    if not _loops(len(targets), parts[0].dtype):
+        return _sum_with_numpy(np.concatenate(parts) if parts[1:] else parts[0], targets, count)
+    pairs = zip(parts, np.split(targets, np.cumsum(list(map(len, parts)))[:-1]), strict=True)
+    return _sum_compiled(
+        [(rows, np.arange(len(rows), dtype=np.int32), own, None) for rows, own in pairs], count
+    )
+
+
+def pool(
+    rows: np.ndarray, sources: np.ndarray, targets: np.ndarray, count: int, factors: np.ndarray | None = None
+) -> np.ndarray:
+    """Like `sum_rows` for `rows[sources]`, each times its factor. It requires the kernels."""
+    return _sum_compiled([(rows, sources, targets, factors)], int(count))
+
+
+def _sum_compiled(
+    terms: Sequence[tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray | None]], count: int
+) -> np.ndarray:
+    loops, first = kernels.load(), terms[0][0]
+    assert loops is not None
+    sums, is_written = aligned((count, first.shape[1]), first.dtype), np.zeros(count, bool)
+    for rows, sources, targets, factors in terms:
+        loops.add_rows(
+            rows, sources, targets, np.empty(0, rows.dtype) if factors is None else factors, sums, is_written
+        )
+    sums[np.flatnonzero(~is_written)] = 0
+    return sums
+
+
+def _sum_with_numpy(rows: np.ndarray, targets: np.ndarray, count: int) -> np.ndarray:
     sums, width = aligned((count, rows.shape[1]), rows.dtype), rows.shape[1]
-    if len(targets) >= MIN_COMPILED_IDS and rows.dtype.name in kernels.DTYPES and (loops := kernels.load()):
-        sources = np.arange(len(rows), dtype=np.int32) if sources is None else sources
-        factors = np.empty(0, rows.dtype) if factors is None else factors
-        loops.sum_rows(rows, sources, targets, factors, sums, np.zeros(count, bool))
-        return sums
     with np.errstate(over="ignore", invalid="ignore"):  # Loss scaling overflows on purpose.
-        rows = rows if sources is None else rows.take(sources, 0)
-        rows = rows if factors is None else rows * factors[:, None]
         positions, firsts = np.arange(len(rows)), np.full(count, len(rows))
         np.minimum.at(firsts, targets, positions)
         if len(rows):
@@ -119,10 +159,17 @@ def sum_rows(
     return sums
 
 
-def take(rows: np.ndarray, positions: np.ndarray) -> np.ndarray:
-    """Returns the rows at valid positions."""
-    # The default mode writes to a temporary array.
-    return rows.take(positions, 0, aligned((len(positions), rows.shape[1]), rows.dtype), "clip")
+def take(rows: np.ndarray, positions: np.ndarray, found: np.ndarray | None = None) -> np.ndarray:
+    """Returns the rows at valid positions, in `found` if it is given."""
+    found = aligned((len(positions), rows.shape[1]), rows.dtype) if found is None else found
+    if loops := _loops(len(positions), rows.dtype):
+        loops.take(rows, positions.astype(np.int64, copy=False), found)
+        return found
+    return rows.take(positions, 0, found, "clip")  # The default mode writes to a temporary array.
+
+
+def _loops(num_ids: int, dtype: np.typing.DTypeLike = "float32") -> types.ModuleType | None:
+    return kernels.load() if num_ids >= MIN_COMPILED_IDS and dtype in kernels.DTYPES else None
 
 
 def aligned(shape: tuple[int, ...], dtype: np.typing.DTypeLike) -> np.ndarray:

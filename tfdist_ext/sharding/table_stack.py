@@ -21,7 +21,7 @@ class Routed(NamedTuple):
     Attributes:
         rows: Their rows in the tables' shards, or their keys.
         counts: Their number for each shard and table.
-        places: For each ID of the batch, its position in `rows`.
+        places: For each ID of the batch, its position in `rows`. Empty if that is its position in the batch.
     """
 
     rows: np.ndarray
@@ -39,8 +39,12 @@ class _Latest(Generic[_T]):
     def __call__(self, *arrays: np.ndarray) -> _T:
         latest = self._latest
         if latest is None or not all(map(np.array_equal, latest[0], arrays)):
-            self._latest = latest = [np.array(array) for array in arrays], self._function(*arrays)
+            return self.remember(self._function(*arrays), *arrays)
         return latest[1]
+
+    def remember(self, result: _T, *arrays: np.ndarray) -> _T:
+        self._latest = [np.array(array) for array in arrays], result
+        return result
 
 
 class TableStack:
@@ -51,6 +55,7 @@ class TableStack:
 
     Attributes:
         route: Takes the valid, non-negative int64 IDs of all tables and their number for each. Returns `Routed`.
+        is_one_matrix: Whether `Routed.rows` are the row numbers of a single variable.
         merge: Takes the joined `rows` and `counts` that a shard has received from all workers. Returns `Distinct`.
 
     Example:
@@ -63,34 +68,38 @@ class TableStack:
     def __init__(self, layouts: Sequence[RowLayout]):
         self._sizes = np.array([layout.num_rows for layout in layouts], np.int64)
         self._starts, self._tables = self._sizes.cumsum() - self._sizes, np.arange(len(layouts))
-        self._num_shards = len(layouts[0].shard_sizes)
+        self._num_shards, self.is_one_matrix = len(layouts[0].shard_sizes), len(layouts) == 1
         # For each block of each table: its first row in the stack, its place in `Routed.counts`, and its shift.
-        self._firsts = np.concatenate([one.starts + self._starts[i] for i, one in enumerate(layouts)])
+        self._firsts = np.concatenate(
+            [*(one.starts + self._starts[i] for i, one in enumerate(layouts)), [self._sizes.sum()]]
+        )
         self._cells = np.concatenate([one.owners * len(layouts) + i for i, one in enumerate(layouts)])
         self._shifts = np.concatenate([one.shifts for one in layouts])
-        self.route: Callable[..., Routed] = _Latest(self._route)
-        self.merge: Callable[..., repeats.Distinct] = _Latest(self._merge)
+        self.route, self.merge = _Latest(self._route), _Latest(self._merge)
 
     def wrapped(self, ids: np.ndarray, counts: np.ndarray) -> tuple[np.ndarray, tuple[int, int] | None]:
         """See `repeats.wrapped`."""
         return repeats.wrapped(ids, self._sizes, counts)
 
+    def prepare(self, ids: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Orders valid, distinct IDs of a single table so that routing them moves no row. Also returns their places."""
+        routed, ordered = self._by_shard(ids, ids), repeats.aligned(ids.shape, np.int64)
+        ordered[routed.places] = ids
+        self.route.remember(
+            Routed(routed.rows, routed.counts, routed.places[:0]), ordered, np.array([len(ids)])
+        )
+        return ordered, routed.places
+
     def _route(self, ids: np.ndarray, counts: np.ndarray) -> Routed:
         values, counts, places = repeats.distinct(ids, self._tables, counts)
-        blocks = self._blocks_of(values, counts)
-        routed = self._by_shard(values + self._shifts.take(blocks), blocks)
+        routed = self._by_shard(values, values + self._starts.repeat(counts))
         return Routed(routed.rows, routed.counts, routed.places.take(places))
 
-    def _blocks_of(self, rows: np.ndarray, counts: np.ndarray) -> np.ndarray:
-        return self._firsts.searchsorted(rows + self._starts.repeat(counts), "right") - 1
-
-    def _by_shard(self, rows: np.ndarray, blocks: np.ndarray) -> Routed:
-        # NumPy sorts integers of up to 16 bits in linear time.
-        owners = (self._cells // len(self._tables)).astype(np.min_scalar_type(self._num_shards))
-        order, places = owners.take(blocks).argsort(kind="stable"), np.empty(len(rows), np.int32)
-        places[order] = np.arange(len(rows), dtype=np.int32)
-        counts = np.bincount(self._cells.take(blocks), minlength=self._num_shards * len(self._tables))
-        return Routed(rows.take(order), counts.reshape(self._num_shards, -1), places)
+    def _by_shard(self, ids: np.ndarray, in_stack: np.ndarray) -> Routed:
+        shape, rows = (self._num_shards, len(self._tables)), np.empty_like(ids)
+        blocks, places, counts = repeats.arrange(in_stack, self._firsts, self._cells, shape[0] * shape[1])
+        rows[places] = ids + self._shifts.take(blocks)
+        return Routed(rows, counts.reshape(shape), places)
 
     def _merge(self, rows: np.ndarray, counts: np.ndarray) -> repeats.Distinct:
         return repeats.distinct(rows, np.tile(self._tables, len(counts) // len(self._tables)), counts)
@@ -102,7 +111,7 @@ class KeyStack(TableStack):
     def __init__(self, layouts: Sequence[RowLayout], stacked: Sequence[Sequence[int]]):
         super().__init__(layouts)
         self._stacked = [np.array(counts) for counts in stacked if counts]
-        self._blocks = self._firsts.searchsorted(np.arange(self._sizes.sum()), "right") - 1
+        self._shifts[:], self.is_one_matrix = 0, False
 
     def wrapped(self, ids: np.ndarray, counts: np.ndarray) -> tuple[np.ndarray, None]:
         """See `TableStack`. Any key is valid."""
@@ -116,7 +125,7 @@ class KeyStack(TableStack):
         else:
             partitions = partition_of(ids, self._sizes.repeat(counts))
         # The keys of a table are distinct already.
-        return self._by_shard(ids, self._blocks.take(partitions + self._starts.repeat(counts)))
+        return self._by_shard(ids, partitions + self._starts.repeat(counts))
 
 
 @functools.lru_cache(maxsize=64)

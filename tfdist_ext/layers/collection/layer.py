@@ -31,7 +31,7 @@ class _Group:
     def pool(self, bags: bags_lib.Bags, training: bool) -> tf.Tensor:
         """Returns the concatenated results of the features."""
         stack, features, dtype = self.stack, list(self.features.values()), self.stack.variable_dtype
-        chosen, count = operations.for_this_call(dtype, training), bags.batch_size * len(features)
+        chosen, count = operations.for_this_call(dtype), bags.batch_size * len(features)
         tables = np.array([stack.members.names.index(one.table) for one in features], np.int64)
         rows, places = stack.find(bags, tables, chosen, training)
         factors = [] if bags.weights is None else [tf.cast(bags.weights, dtype)]

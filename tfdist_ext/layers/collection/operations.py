@@ -13,8 +13,10 @@ from tfdist_ext.keras_seams.hooks import is_synchronous
 from tfdist_ext.layers.collection.bags import Bags
 from tfdist_ext.sharding import kernels, repeats
 from tfdist_ext.sharding.members import Members
+from tfdist_ext.sharding.storage import Storage
 from tfdist_ext.step import replica_state
 from tfdist_ext.step_analysis import trace
+from tfdist_ext.synchronous.tables import routing
 
 
 class DistinctRows(NamedTuple):
@@ -34,7 +36,7 @@ class DistinctRows(NamedTuple):
 class Operations:
     """TensorFlow's operations, with the gradients that it derives. They run on any task or device, and in exports."""
 
-    def distinct(self, bags: Bags, tables: np.ndarray, members: Members) -> DistinctRows:
+    def distinct(self, bags: Bags, tables: np.ndarray, members: Members, storage: Storage) -> DistinctRows:
         """Validates and deduplicates IDs, given the table of each feature."""
         limits, starts = (tf.gather(one[tables], bags.features) for one in (members.sizes, members.starts))
         ids = tf.where(bags.ids < 0, bags.ids + limits, bags.ids)
@@ -50,57 +52,64 @@ class Operations:
     def pool(
         self, rows: tf.Tensor, sources: tf.Tensor, targets: tf.Tensor, count: tf.Tensor, *factors: tf.Tensor
     ) -> tf.Tensor:
-        """Like `repeats.sum_rows`, with gradients for the rows and the optional factors."""
-        terms = tf.gather(rows, sources)
-        return tf.math.unsorted_segment_sum(terms * factors[0][:, None] if factors else terms, targets, count)
+        """Like `repeats.pool`, with gradients for the rows and the optional factors."""
+        # As a product with a sparse matrix, it takes a third of the time of a gather and `unsorted_segment_sum`.
+        pooled = tf.raw_ops.SparseTensorDenseMatMul(
+            a_indices=tf.stack([targets, sources], 1),
+            a_values=factors[0] if factors else tf.ones_like(sources, rows.dtype),
+            a_shape=tf.cast(tf.stack([count, tf.shape(rows)[0]]), tf.int64),
+            b=rows,
+        )
+        pooled.set_shape([None, rows.shape[1]])
+        return pooled
 
 
-class TrainingOperations(Operations):
-    """Computes the gradient of pooling by pooling in the other direction, which is faster."""
+class HostOperations(Operations):
+    """Deduplicates in Python, together with the routing, so the graph runs only in this process."""
 
-    def pool(
-        self, rows: tf.Tensor, sources: tf.Tensor, targets: tf.Tensor, count: tf.Tensor, *factors: tf.Tensor
-    ) -> tf.Tensor:
+    def distinct(self, bags: Bags, tables: np.ndarray, members: Members, storage: Storage) -> DistinctRows:
         """See `Operations`."""
-
-        @tf.custom_gradient
-        def pooled(rows: tf.Tensor, *factors: tf.Tensor) -> tuple[tf.Tensor, Callable[..., Any]]:
-            num_rows = tf.shape(rows)[0]
-
-            def backward(dy: tf.Tensor) -> list[tf.Tensor]:
-                dy = tf.convert_to_tensor(dy)
-                of_factors = (
-                    tf.reduce_sum(tf.gather(rows, sources) * tf.gather(dy, targets), 1) for _ in factors
-                )
-                return [self.pool(dy, targets, sources, num_rows, *factors), *of_factors]
-
-            return self._sum(rows, sources, targets, count, *factors), backward
-
-        return pooled(rows, *factors)
-
-    def _sum(self, *arguments: tf.Tensor) -> tf.Tensor:
-        return super().pool(*arguments)
-
-
-class HostOperations(TrainingOperations):
-    """Calls the functions of `repeats`, so the graph runs only in this process."""
-
-    def distinct(self, bags: Bags, tables: np.ndarray, members: Members) -> DistinctRows:
-        """See `Operations`."""
-        runs = tables[bags.runs]
+        runs, stack = (
+            tables[bags.runs],
+            routing.stack_of_tables([storage]) if storage.exchanges_rows else None,
+        )
 
         def find(ids: np.ndarray, lengths: np.ndarray) -> tuple[np.ndarray, np.ndarray, str]:
             ids, invalid = repeats.wrapped(ids, members.sizes[runs], lengths)
             values, counts, places = repeats.distinct(ids, runs, lengths)
             problem = f"{members.out_of_range_messages()[runs[invalid[0]]]} {invalid[1]}" if invalid else ""
-            return values + members.starts[: len(counts)].repeat(counts), places, problem
+            values += members.starts.repeat(counts)
+            if stack is not None:
+                values, order = stack.prepare(values)
+                places = order.take(places, out=repeats.aligned(places.shape, np.int32), mode="clip")
+            return values, places, problem
 
         specs = tf.TensorSpec([None], tf.int64), tf.TensorSpec([None], tf.int32), tf.TensorSpec([], tf.string)
         return DistinctRows(*_on_host(find, [bags.ids, bags.lengths], specs))
 
-    def _sum(self, *arguments: tf.Tensor) -> tf.Tensor:
-        rows = arguments[0]
-        return _on_host(repeats.sum_rows, arguments, [tf.TensorSpec([None, rows.shape[1]], rows.dtype)])[0]
+
+class CompiledOperations(HostOperations):
+    """Also pools with a kernel."""
+
+    def pool(
+        self, rows: tf.Tensor, sources: tf.Tensor, targets: tf.Tensor, count: tf.Tensor, *factors: tf.Tensor
+    ) -> tf.Tensor:
+        """See `Operations`. The gradient pools in the other direction."""
+
+        @tf.custom_gradient
+        def pooled(rows: tf.Tensor, *factors: tf.Tensor) -> tuple[tf.Tensor, Callable[..., Any]]:
+            num_rows, spec = tf.shape(rows)[0], tf.TensorSpec([None, rows.shape[1]], rows.dtype)
+
+            def backward(dy: tf.Tensor) -> list[tf.Tensor]:
+                dy = tf.ensure_shape(tf.convert_to_tensor(dy), spec.shape)
+                of_factors = (
+                    tf.reduce_sum(tf.gather(rows, sources) * tf.gather(dy, targets), 1) for _ in factors
+                )
+                return [self.pool(dy, targets, sources, num_rows, *factors), *of_factors]
+
+            return _on_host(repeats.pool, [rows, sources, targets, count, *factors], [spec])[0], backward
+
+        return pooled(rows, *factors)
 
 
 def _on_host(
@@ -114,16 +123,14 @@ def _on_host(
     return results
 
 
-def for_this_call(dtype: str, training: bool) -> Operations:
+def for_this_call(dtype: str) -> Operations:
     """Chooses the implementation. Only the step of a synchronous replica is known never to leave this process."""
     if trace.current() is not None or replica_state.is_trial() or compat.is_exporting():
         return Operations()
     replica = replica_state.current_replica()
-    if replica is not None and is_synchronous(replica.strategy) and not tf.executing_eagerly():
-        if (
-            "CPU" in replica.strategy.extended.worker_devices[0]
-            and dtype in kernels.DTYPES
-            and kernels.load()
-        ):
-            return HostOperations()
-    return TrainingOperations() if training else Operations()
+    if replica is None or not is_synchronous(replica.strategy) or tf.executing_eagerly():
+        return Operations()
+    is_compiled = (
+        "CPU" in replica.strategy.extended.worker_devices[0] and dtype in kernels.DTYPES and kernels.load()
+    )
+    return CompiledOperations() if is_compiled else HostOperations()

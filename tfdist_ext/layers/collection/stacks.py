@@ -57,12 +57,13 @@ class FixedStack(ShardedEmbedding):
         self, bags: Bags, tables: np.ndarray, operations: Operations, training: bool
     ) -> tuple[tf.Tensor, tf.Tensor]:
         """Returns some rows, and the position of each ID's row among them, given the table of each feature."""
+        storage = storage_of(compat.table_of(self))
         with tf.device(HOST):
-            rows, places, problem = operations.distinct(bags, tables, self.members)
+            rows, places, problem = operations.distinct(bags, tables, self.members, storage)
             # The IDs of a replica without examples stem from zeros, and may be invalid.
             if (replica := replica_state.current_replica()) is not None and replica.has_rows is not None:
                 problem = tf.where(replica.has_rows, problem, "")
-            if (storage := storage_of(compat.table_of(self))).exchanges_rows:
+            if storage.exchanges_rows:
                 return lookups.sharded_rows(storage, rows, problem), places
             if trace.current() is None:
                 with tf.control_dependencies([tf.raw_ops.Assert(condition=problem == "", data=[problem])]):

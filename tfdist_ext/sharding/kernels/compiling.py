@@ -116,11 +116,11 @@ def _prefetch(_: Any, matrix: Any, row: Any) -> Any:
         step = _INDEX(8 * _CACHE_LINE_BYTES // matrix.dtype.bitwidth)
         with cgutils.for_range_slice(builder, _INDEX(0), width, step) as (column, _):
             builder.call(
-                function, [builder.bitcast(builder.gep(address, [column]), _BYTES), *map(_INT, (0, 3, 1))]
+                function, [builder.bitcast(builder.gep(address, [column]), _BYTES), *map(_INT, (0, 2, 1))]
             )
 
     return numba.void(matrix, numba.int64), generate
 
 
-# Starts to load a row into the processor's cache. The row need not exist.
+# Starts to load a row into the second-level cache. The row need not exist.
 prefetch: Any = numba.extending.intrinsic(_prefetch)

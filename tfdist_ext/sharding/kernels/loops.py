@@ -10,11 +10,17 @@ import numpy as np
 from tfdist_ext.sharding.kernels.compiling import kernel, prefetch, row_operation, square_root
 
 # How many rows ahead of their use a loop prefetches them.
-_AHEAD = 16
+_AHEAD = 24
 _GOLDEN_RATIO = np.uint64(0x9E3779B97F4A7C15)
 
 _assign = row_operation(lambda ir, _, row, factor: [ir.fmul(row, factor)])
 _add = row_operation(lambda ir, total, row, factor: [ir.fadd(total, ir.fmul(row, factor))])
+
+
+@row_operation
+def _add_or_assign(ir: Any, total: Any, row: Any, factor: Any, adds: Any) -> list[Any]:
+    term = ir.fmul(row, factor)
+    return [ir.select(ir.fcmp_ordered("!=", adds, adds.type(None)), ir.fadd(total, term), term)]
 
 
 @row_operation
@@ -78,7 +84,44 @@ def distinct(
 
 
 @kernel
-def sum_rows(
+def arrange(
+    rows: np.ndarray,
+    firsts: np.ndarray,
+    cells: np.ndarray,
+    blocks: np.ndarray,
+    places: np.ndarray,
+    counts: np.ndarray,
+) -> None:
+    """Fills the last three arrays; see `repeats.arrange`. `counts` starts as zeros."""
+    block = 0
+    for i in range(len(rows)):
+        if (rows[i] < firsts[block]) | (rows[i] >= firsts[block + 1]):
+            block, size = 0, len(cells)
+            while size > 1:  # A binary search without a branch to mispredict.
+                half = size >> 1
+                block += half & ~((rows[i] - firsts[np.uint64(block + half)]) >> 63)
+                size -= half
+        blocks[i], places[i] = block, counts[cells[block]]
+        counts[cells[block]] += 1
+    for cell in range(1, len(counts)):
+        counts[cell] += counts[cell - 1]
+    for i in range(len(rows)):
+        places[i] += counts[cells[blocks[i]] - 1] * (cells[blocks[i]] > 0)
+    for cell in range(len(counts) - 1, 0, -1):
+        counts[cell] -= counts[cell - 1]
+
+
+@kernel
+def take(rows: np.ndarray, sources: np.ndarray, found: np.ndarray) -> None:
+    """Copies `rows[sources]` to `found`."""
+    _check(sources, len(found), len(rows))
+    for i in range(len(sources)):
+        prefetch(rows, sources[min(i + _AHEAD, len(sources) - 1)])
+        _assign((found, rows), (i, sources[i]), (1.0,))
+
+
+@kernel
+def add_rows(
     rows: np.ndarray,
     sources: np.ndarray,
     targets: np.ndarray,
@@ -86,25 +129,18 @@ def sum_rows(
     sums: np.ndarray,
     is_written: np.ndarray,
 ) -> None:
-    """Fills `sums`; see `repeats.sum_rows`. Empty `factors` stand for ones, and `is_written` starts as zeros."""
+    """Adds to `sums`, of which those that are not written count as zeros. Empty `factors` stand for ones."""
     count = len(factors) or len(sources)
     _check(sources, count, len(rows))
     _check(targets, count, len(sums))
     one = rows.dtype.type(1)
     for i in range(count):
-        if i + _AHEAD < count:
-            prefetch(rows, sources[i + _AHEAD])
-            prefetch(sums, targets[i + _AHEAD])
-        factor, target = factors[i] if len(factors) else one, targets[i]
-        if is_written[target]:
-            _add((sums, rows), (target, sources[i]), (factor,))
-        else:
-            _assign((sums, rows), (target, sources[i]), (factor,))
-            is_written[target] = True
-    for target in range(len(sums)):
-        if not is_written[target]:
-            for column in range(sums.shape[1]):
-                sums[target, column] = 0
+        ahead = np.uint64(min(i + _AHEAD, count - 1))
+        prefetch(rows, sources[ahead])
+        prefetch(sums, targets[ahead])
+        factor, target = factors[i] if len(factors) else one, np.uint32(targets[i])
+        _add_or_assign((sums, rows), (target, sources[i]), (factor, rows.dtype.type(is_written[target])))
+        is_written[target] = True
 
 
 @kernel

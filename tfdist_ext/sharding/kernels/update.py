@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Sequence
 
 import keras
@@ -10,6 +9,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.collectives.host_ops import is_same_buffer, shares_buffers
 from tfdist_ext.sharding import kernels, slots, sparse_gradients
 from tfdist_ext.sharding.members import members_of
 from tfdist_ext.sharding.stacked_update import Target
@@ -30,7 +30,7 @@ def try_update(optimizer: keras.Optimizer, target: Target, rate: tf.Tensor) -> b
         return False
     if not sparse_gradients.is_exact_by_rows(optimizer) or compat.is_compiling() or compat.is_exporting():
         return False
-    if (loops := kernels.load()) is None or not _shares_buffers():
+    if (loops := kernels.load()) is None or not shares_buffers():
         return False
     loop, scalars, parts = loops.sgd, [rate], [table]
     if isinstance(optimizer, keras.optimizers.Adagrad):
@@ -51,7 +51,7 @@ def _in_place(
     count, reads = len(inputs), []
 
     def run(*arrays: np.ndarray) -> np.bool_:
-        if not all(map(_is_same, arrays[count::2], arrays[count + 1 :: 2])):
+        if not all(map(is_same_buffer, arrays[count::2], arrays[count + 1 :: 2])):
             raise RuntimeError(
                 "An embedding table was used by another thread during its update. Use the model only between steps, "
                 "or set TFDIST_EXT_KERNELS=0."
@@ -71,15 +71,3 @@ def _in_place(
     with tf.control_dependencies([tf.numpy_function(run, [*inputs, *reads], tf.bool)]):
         for variable in variables:  # It counts as a write, for which later reads wait.
             tf.raw_ops.DisableCopyOnRead(resource=variable.handle)
-
-
-def _is_same(first: np.ndarray, second: np.ndarray) -> bool:
-    return not first.size or (first.ctypes.data == second.ctypes.data and first.flags.writeable)
-
-
-@functools.cache
-def _shares_buffers() -> bool:
-    """Returns whether this TensorFlow passes tensors to NumPy functions without a copy, which it does not promise."""
-    with tf.init_scope(), tf.device("/device:CPU:0"):
-        probe = tf.function(lambda x: tf.numpy_function(_is_same, [x, x], tf.bool), autograph=False)
-        return bool(probe(tf.zeros([64])))

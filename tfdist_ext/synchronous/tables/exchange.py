@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 import tensorflow as tf
 
+from tfdist_ext.collectives import host_ops
 from tfdist_ext.collectives.host_ops import HostCall
 from tfdist_ext.sharding import ids as ids_lib
 from tfdist_ext.sharding.lookups.stacks import Request
@@ -28,19 +29,20 @@ def fetch(call: HostCall, is_checked: tf.Tensor, requests: Sequence[Request]) ->
 
     problems = tf.stack(["", *(problem for one in requests for problem in one.problems)])
     inputs = [tensor for one in requests for tensor in (joined(one.ids), Parts.of(one.ids).lengths)]
-    vector, places = tf.TensorSpec([None], tf.int64), tf.TensorSpec([None], tf.int32)
-    specs = [
-        s
-        for one in requests
-        for s in (vector, tf.TensorSpec([len(one.tables)], tf.int64), places, vector, places)
-    ]
+    specs = [tf.TensorSpec([n], tf.int64) for one in requests for n in (None, len(one.tables), *[None] * 4)]
     try:
         vectors = call(request_rows, [is_checked, problems, *inputs], specs)
     except routing.InvalidIdError as error:  # In a graph, TensorFlow makes the same conversion.
         raise tf.errors.InvalidArgumentError(None, None, str(error)) from None
     answers = []
     for index, (tables, _, states, _) in enumerate(requests):
-        rows, counts, *rest = vectors[5 * index : 5 * index + 5]
+        rows, counts, *rest = vectors[6 * index : 6 * index + 6]
+        if stacks[index].is_one_matrix:
+            (shard,), (wanted, *others) = states[0], rest
+            if tf.executing_eagerly() or not host_ops.shares_buffers():  # The call would copy the shard.
+                shard, wanted = tf.gather(shard, wanted), tf.range(tf.size(wanted, tf.int64))
+            answers += [shard, wanted, *others]
+            continue
         shards = [TableShard(table, 0, state) for table, state in zip(tables, states, strict=True)]
         answers += [tables[0].read(shards, Parts(counts).split(rows)), *rest]
     specs = [request.tables[0].row_spec for request in requests]

@@ -40,7 +40,8 @@ def request_rows(
         problem: The error about an ID that a layer has found to be invalid, if any.
 
     Returns:
-        Five arrays for each stack: the `values` and `counts` of `TableStack.merge`, and three that `return_rows` takes.
+        Six arrays for each stack: the rows or keys to read, their number for each table, and four that `return_rows`
+        takes. Nothing needs to be read for a stack that `is_one_matrix`, since its shard has the requested rows.
 
     Raises:
         InvalidIdError: An ID is out of range.
@@ -62,10 +63,15 @@ def request_rows(
             raise InvalidIdError(f"{reported.tobytes().decode()} on {task}.")
     results = []
     for stack, route, rows, lengths in zip(stacks, routes, by_stack[::2], by_stack[1::2], strict=True):
-        sizes = np.array(list(map(len, rows)), np.int64)
-        results += [*stack.merge(np.concatenate(rows), np.concatenate(lengths)), sizes, route.places]
+        asked, counts = np.concatenate(rows), np.concatenate(lengths)
+        own = (
+            repeats.Distinct(asked[:0], counts[:1] * 0, asked)
+            if stack.is_one_matrix
+            else stack.merge(asked, counts)
+        )
+        results += [*own, np.array(list(map(len, rows))), route.counts.sum(1), route.places]
     # TensorFlow takes over the memory of results, and the stacks keep these for the gradient.
-    return [result.copy() for result in results]
+    return [result.astype(np.int64) for result in results]
 
 
 def return_rows(group: ProcessGroup, *arrays: np.ndarray) -> list[np.ndarray]:
@@ -73,12 +79,25 @@ def return_rows(group: ProcessGroup, *arrays: np.ndarray) -> list[np.ndarray]:
 
     Args:
         group: The workers.
-        *arrays: For each stack, the values of the requested rows, and the last three results of `request_rows`.
+        *arrays: For each stack, the values that were read, and the last four results of `request_rows`.
     """
-    served = zip(arrays[::4], arrays[1::4], arrays[2::4], strict=True)
-    parts = [_split(values.take(places, 0), sizes) for values, places, sizes in served]
-    received = bundles.all_to_all(group, list(zip(*parts, strict=True)), "embeddings/rows")
-    return list(map(repeats.take, bundles.concatenated(received), arrays[3::4]))
+    parts, results, targets = [], [], []
+    for values, places, asked, expected in zip(*(arrays[index::5] for index in range(4)), strict=True):
+        results.append(repeats.aligned((expected.sum(), values.shape[1]), values.dtype))
+        targets.append(_split(results[-1], expected))
+        own = {group.rank: targets[-1][group.rank]}
+        parts.append(
+            [repeats.take(values, some, own.get(rank)) for rank, some in enumerate(_split(places, asked))]
+        )
+    for rank, received in enumerate(
+        bundles.all_to_all(group, list(zip(*parts, strict=True)), "embeddings/rows")
+    ):
+        for target, rows in zip(targets, received, strict=True) if rank != group.rank else ():
+            target[rank][...] = rows
+    return [
+        repeats.take(rows, places) if len(places) else rows
+        for rows, places in zip(results, arrays[4::5], strict=True)
+    ]
 
 
 def send_gradients(
@@ -106,16 +125,17 @@ def send_gradients(
                 "gradient to the table that it was computed for."
             )
         route = stack.route(valid, counts)
-        sums, sizes = repeats.sum_rows(values, None, route.places, len(route.rows)), route.counts.sum(1)
+        sums = repeats.sum_rows([values], route.places, len(route.rows)) if len(route.places) else values
+        sizes = route.counts.sum(1)
         parts += [_split(sums, sizes), _split(route.rows, sizes), list(route.counts)]
     outgoing, results = list(zip(*parts, strict=True)), []
-    received = bundles.concatenated(bundles.all_to_all(group, outgoing, "embeddings/gradients"))
-    for stack, values, rows, counts in zip(
+    received = list(zip(*bundles.all_to_all(group, outgoing, "embeddings/gradients"), strict=True))
+    for stack, terms, rows, lengths in zip(
         stacks, received[::3], received[1::3], received[2::3], strict=True
     ):
-        own = stack.merge(rows, counts)
+        own = stack.merge(np.concatenate(rows), np.concatenate(lengths))
         results += [
-            repeats.sum_rows(values, None, own.places, len(own.values)),
+            repeats.sum_rows(terms, own.places, len(own.values)),
             own.values.copy(),
             own.counts.copy(),
         ]
