@@ -15,21 +15,23 @@ from keras import layers
 import tfdist_ext
 from benchmarks.raw_ids import workload
 from benchmarks.scaling.workloads import NUM_DENSE, NUM_TABLES, TABLE_WIDTH
-from tfdist_ext.layers import DynamicEmbedding, ShardedEmbedding
+from tfdist_ext.layers import DynamicEmbedding, EmbeddingCollection, ShardedEmbedding, TableConfig
 
 
 def _contestant(
     strategy: tf.distribute.Strategy, is_dynamic: bool, num_tables: int, rows: int
 ) -> Callable[[int], float]:
     with strategy.scope():
-        kind = DynamicEmbedding if is_dynamic else ShardedEmbedding
-        tables = [kind(rows, TABLE_WIDTH, shard_over_workers=True) for _ in range(num_tables)]
         ids, dense = keras.Input((NUM_TABLES,), dtype="int64"), keras.Input((NUM_DENSE,))
         if num_tables == 1:
-            found = [layers.Flatten()(tables[0](ids))]
+            kind = DynamicEmbedding if is_dynamic else ShardedEmbedding
+            found = layers.Flatten()(kind(rows, TABLE_WIDTH, shard_over_workers=True)(ids))
         else:
-            found = [table(ids[:, index]) for index, table in enumerate(tables)]
-        hidden = layers.Dense(256, "relu")(layers.Dense(512, "relu")(layers.Concatenate()([*found, dense])))
+            tables = {
+                f"C{index}": TableConfig(rows, TABLE_WIDTH, raw_ids=is_dynamic) for index in range(num_tables)
+            }
+            found = EmbeddingCollection(tables, concatenate=True)(ids)
+        hidden = layers.Dense(256, "relu")(layers.Dense(512, "relu")(layers.Concatenate()([found, dense])))
         model = keras.Model((ids, dense), layers.Dense(1)(hidden))
         model.compile(keras.optimizers.Adagrad(0.05), keras.losses.BinaryCrossentropy(from_logits=True))
     batch_size = workload.BATCH_SIZE * strategy.num_replicas_in_sync

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from benchmarks.scaling.runs import RUNS, start, steps_per_round
 from benchmarks.scaling.tasks import Task, run_round
-from benchmarks.scaling.workloads import WARMUP_STEPS, WORKLOADS
+from benchmarks.scaling.workloads import TABLE_RUNS, WARMUP_STEPS, WORKLOADS
 
 PARTS = ("kernels", "input", "network", "Python", "idle")
 _PREFIXES = {
@@ -74,7 +74,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument(
         "--runs",
         nargs="+",
-        choices=["plain", "limit", "synchronous", "mpi", "sharded", "servers"],
+        choices=["plain", "limit", "synchronous", "mpi", *TABLE_RUNS, "servers"],
         default=["limit", "synchronous"],
     )
     parser.add_argument("--rounds", type=int, default=3, help="length of the measurement (%(default)s)")

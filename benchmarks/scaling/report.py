@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from benchmarks.scaling.runs import RUNS
-from benchmarks.scaling.workloads import WORKLOADS
+from benchmarks.scaling.workloads import TABLE_RUNS, WORKLOADS
 from tfdist_ext.transport import topology
 
 HEADER = (
@@ -19,7 +19,7 @@ HEADER = (
 )
 _ALTERNATIVES = ("both", "limit", "ddp", "torchrec")
 _SERIES = {"both": "#b5b5b5", "synchronous": "#0b5cad", "mpi": "#79b4ec", "ddp": "#e8923a"}
-_RANKING_SERIES = {"sharded": "#0b5cad", "torchrec": "#e8923a"}
+_RANKING_SERIES = {"collection": "#0b5cad", "torchrec": "#e8923a"}
 _PROJECTED_WORKERS = (8, 32, 256)
 _BYTES_PER_SECOND, _LATENCY_SECONDS = 10e9 / 8, 100e-6
 
@@ -65,7 +65,7 @@ def comparison(rows: Sequence[dict[str, Any]]) -> str:
         "|---" * (2 + len(_ALTERNATIVES)) + "|",
     ]
     for (name, kind), rate in rates.items():
-        if kind in ("synchronous", "mpi", "sharded"):
+        if kind in ("synchronous", "mpi", *TABLE_RUNS):
             others = (rates.get((name, other)) for other in _ALTERNATIVES)
             cells = "".join(" |" if other is None else f" {rate / other:.2f} |" for other in others)
             lines.append(f"| {WORKLOADS[name].title} | {RUNS[kind].title} |{cells}")

@@ -11,6 +11,7 @@ from keras import initializers, layers, ops
 
 import tfdist_ext
 from tests.embeddings import programs
+from tests.processes.in_process_cluster import models
 from tests.single_host import oracle
 from tfdist_ext import events
 from tfdist_ext.layers import (
@@ -104,7 +105,7 @@ class Ranker(keras.Model):
         self.head = layers.Dense(1, kernel_initializer=initializers.GlorotUniform(2))
 
     def call(self, x):
-        recency = ops.ones_like(x["history"], self.compute_dtype) * self.recency
+        recency = ops.cast(x["history"] >= 0, self.compute_dtype) * self.recency
         found = self.features(x, {"tags": x["weights"], "history": recency})
         return self.head(self.dropout(self.hidden(found)))
 
@@ -150,6 +151,13 @@ def on_workers(all_reduce=None, has_kernels=(True, True, True), **options):
         "os.environ", TFDIST_EXT_KERNELS=str(has_kernels[strategy.cluster_resolver.task_id])
     ):
         return run(strategy, **options)
+
+
+def on_servers(cluster, **options):
+    models.in_double_precision()
+    halves = dataset().unbatch().ragged_batch(4).apply(tf.data.experimental.assert_cardinality(7))
+    with mock.patch.dict(globals(), dataset=lambda: halves):
+        return run(models.strategy(cluster, "synchronous"), **options)
 
 
 def rejects_an_invalid_id(strategy=None):

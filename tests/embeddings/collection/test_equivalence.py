@@ -50,5 +50,11 @@ def test_local_replicas(count):
     oracle.assert_same_run(programs.run(oracle.mirrored(count)), alone(), 1e-12)
 
 
+@pytest.mark.parametrize("optimizer", short(["adagrad"], ["adagrad", "lazy", "row_wise"]))
+def test_parameter_servers(optimizer, chief):
+    options = {} if optimizer == "adagrad" else {"optimizer": optimizer}
+    oracle.assert_same_run(chief(programs.on_servers, **options), alone(**options), 1e-12)
+
+
 def test_every_worker_reports_an_invalid_id(worker_pool):
     worker_pool.run(programs.rejects_an_invalid_id, timeout_seconds=240)

@@ -19,8 +19,8 @@ _add = row_operation(lambda ir, total, row, factor: [ir.fadd(total, ir.fmul(row,
 
 @row_operation
 def _add_or_assign(ir: Any, total: Any, row: Any, factor: Any, adds: Any) -> list[Any]:
-    term = ir.fmul(row, factor)
-    return [ir.select(ir.fcmp_ordered("!=", adds, adds.type(None)), ir.fadd(total, term), term)]
+    zeros = adds.type(None)
+    return [ir.fadd(ir.select(ir.fcmp_ordered("!=", adds, zeros), total, zeros), ir.fmul(row, factor))]
 
 
 @row_operation
