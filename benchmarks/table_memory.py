@@ -27,7 +27,7 @@ def run_job(
     """Runs one job, and returns a record for each phase and task."""
     (folder / job).mkdir()
     command = [sys.executable, "-m", "benchmarks.table_memory_task", str(folder), family, job]
-    command += [str(options.gigabytes), options.optimizer]
+    command += [str(options.gigabytes), options.optimizer, options.layer]
     environment = dict(os.environ)
     if job == "evaluator":
         # An evaluator opens no connection to the cluster.
@@ -76,6 +76,9 @@ def main() -> None:
     )
     parser.add_argument("--gigabytes", type=float, default=4, help="size of the table in GiB")
     parser.add_argument("--optimizer", choices=list(_COPIES), default="sgd", help="adam is lazy")
+    parser.add_argument(
+        "--layer", choices=["sharded", "collection"], default="sharded", help="a collection has 8 tables"
+    )
     parser.add_argument("--families", nargs="+", choices=["workers", "ps"], default=["workers", "ps"])
     parser.add_argument("--shards", type=int, default=4, help="shards of the training job")
     parser.add_argument("--restart-shards", type=int, default=3, help="shards of the restarted job")

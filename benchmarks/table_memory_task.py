@@ -9,6 +9,7 @@ import pathlib
 import sys
 import time
 from collections.abc import Iterator
+from typing import Any
 
 import keras
 import numpy as np
@@ -56,7 +57,7 @@ class Peaks:
         self._group.gather(None, f"measured {name}")
 
 
-def main(directory: str, family: str, job: str, gigabytes: str, optimizer: str) -> None:
+def main(directory: str, family: str, job: str, gigabytes: str, optimizer: str, layer: str) -> None:
     """Runs one task of the "training", "restart" or "evaluator" job."""
     folder, num_rows = pathlib.Path(directory), int(float(gigabytes) * 2**30) // (4 * _WIDTH)
     (folder / job / f"{tfdist_ext.cluster.resolve().task}.pid").write_text(str(os.getpid()))
@@ -64,7 +65,7 @@ def main(directory: str, family: str, job: str, gigabytes: str, optimizer: str) 
     strategy = (
         tfdist_ext.MultiWorkerMirroredStrategy() if is_synchronous else tfdist_ext.ParameterServerStrategy()
     )
-    random = np.random.default_rng(0)
+    random, num_rows = np.random.default_rng(0), num_rows // (8 if layer == "collection" else 1)
     ids = random.integers(num_rows, size=(_NUM_STEPS * _BATCH_SIZE, 8))
     data = tf.data.Dataset.from_tensor_slices((ids, random.random((len(ids), 1), "float32"))).batch(
         _BATCH_SIZE
@@ -76,9 +77,12 @@ def main(directory: str, family: str, job: str, gigabytes: str, optimizer: str) 
 
     with peaks.phase("build"), strategy.scope():
         inputs = keras.Input((8,), dtype="int64")
-        rows = tfdist_ext.layers.ShardedEmbedding(
-            num_rows, _WIDTH, shard_over_workers=True, lazy=optimizer == "adam"
-        )(inputs)
+        options: dict[str, Any] = {"shard_over_workers": True, "lazy": optimizer == "adam"}
+        if layer == "collection":
+            tables = {f"C{index}": tfdist_ext.layers.TableConfig(num_rows, _WIDTH) for index in range(8)}
+            rows = tfdist_ext.layers.EmbeddingCollection(tables, concatenate=True, **options)(inputs)
+        else:
+            rows = tfdist_ext.layers.ShardedEmbedding(num_rows, _WIDTH, **options)(inputs)
         lookup = keras.Model(inputs, rows)
         model = keras.Model(inputs, keras.layers.Dense(1)(keras.layers.Flatten()(rows)))
         model.compile(optimizer, "mse")

@@ -14,7 +14,13 @@ from tests.single_host import oracle
 from tests.single_host.conftest import float64  # noqa: F401
 from tests.tiers import short
 from tfdist_ext import compat
-from tfdist_ext.layers import DynamicEmbedding, ShardedEmbedding
+from tfdist_ext.layers import (
+    DynamicEmbedding,
+    EmbeddingCollection,
+    FeatureConfig,
+    ShardedEmbedding,
+    TableConfig,
+)
 from tfdist_ext.sharding import sparse_gradients
 
 pytestmark = [pytest.mark.gpu, pytest.mark.usefixtures("float64")]
@@ -36,10 +42,16 @@ def train(on_workers=False, kind="fixed", optimizer="adagrad", arguments=(), **o
     strategy = tfdist_ext.MultiWorkerMirroredStrategy(**dict(arguments)) if on_workers else oracle.mirrored(1)
 
     def build():
-        table = functools.partial({"fixed": ShardedEmbedding, "dynamic": DynamicEmbedding}[kind], NUM_ROWS, 4)
+        table = functools.partial(DynamicEmbedding if kind == "dynamic" else ShardedEmbedding, NUM_ROWS, 4)
         ids = keras.Input((2,), dtype="int64")
         # A replica without examples computes an invalid ID from its zeros.
         rows = [table(shard_over_workers=True)(ids[:, i] - 2 * NUM_ROWS) for i in range(2)]
+        if kind == "collection":
+            tables = {name: TableConfig(NUM_ROWS // 2, 4, raw_ids=name > "b") for name in "abcd"}
+            features = {name: FeatureConfig(name, combiner="mean") for name in tables}
+            rows = list(
+                EmbeddingCollection(tables, features)(dict.fromkeys(tables, ids // 2 - NUM_ROWS)).values()
+            )
         model = keras.Model(ids, layers.Dense(1)(layers.Dense(3, "tanh")(layers.Concatenate()(rows))))
         for table in model.trainable_weights[:2]:
             sparse_gradients.mark_summed(table)  # As on several replicas.
@@ -73,6 +85,8 @@ def train(on_workers=False, kind="fixed", optimizer="adagrad", arguments=(), **o
 CASES = {
     "everything": ({"optimizer": "everything"}, {}),
     "dynamic": ({"kind": "dynamic"}, {}),
+    "collection": ({"kind": "collection"}, {}),
+    "collection everything": ({"kind": "collection", "optimizer": "everything"}, {"gpus_per_worker": 1}),
     "dynamic everything": ({"kind": "dynamic", "optimizer": "everything"}, {"jit_compile": False}),
     "accumulating": ({"optimizer": "accumulating"}, {"jit_compile": True}),
     "clipnorm in a loop": ({"optimizer": "clipnorm"}, {"steps_per_execution": 2}),

@@ -81,27 +81,40 @@ def distinct(ids: np.ndarray, tables: np.ndarray, lengths: np.ndarray) -> Distin
     )
 
 
-def arrange(rows: np.ndarray, firsts: np.ndarray, cells: np.ndarray, count: int) -> tuple[np.ndarray, ...]:
-    """Sorts row numbers stably by the cells of their blocks.
+def arrange(ids: np.ndarray, rows: np.ndarray, blocks: np.ndarray) -> tuple[np.ndarray, ...]:
+    """Sorts IDs stably by the cells of their blocks.
 
     Args:
-        rows: Valid row numbers.
-        firsts: The first row of each block, and the end of the last.
-        cells: A number below `count` for each block.
-        count: The number of cells.
+        ids: The IDs.
+        rows: A valid row number for each, which decides its block.
+        blocks: Three rows, with the first row of each block, its cell, and the shift of its IDs. A last column has
+            the numbers of rows and of cells.
 
     Returns:
-        The block of each row, its int32 position in that order, and the number of rows in each cell.
+        The int32 position of each ID, the number of IDs in each cell, and the sorted IDs with and without the shift.
     """
-    places = np.empty(len(rows), np.int32)
-    if loops := _loops(len(rows)):
-        blocks, counts = np.empty(len(rows), np.int64), np.zeros(count, np.int64)
-        loops.arrange(rows, firsts, cells, blocks, places, counts)
-        return blocks, places, counts
+    (firsts, cells, shifts), places = blocks, np.empty(len(ids), np.int32)
+    if loops := _loops(len(ids)):
+        results = places, np.zeros(cells[-1], np.int64), np.empty_like(ids), aligned(ids.shape, ids.dtype)
+        loops.arrange(ids, rows, blocks, *results)
+        return results
     # NumPy sorts integers of up to 16 bits in linear time.
-    own = cells.astype(np.min_scalar_type(count)).take(blocks := firsts.searchsorted(rows, "right") - 1)
-    places[own.argsort(kind="stable")] = np.arange(len(rows), dtype=np.int32)
-    return blocks, places, np.bincount(own, minlength=count)
+    own = cells.astype(np.min_scalar_type(cells[-1])).take(found := firsts.searchsorted(rows, "right") - 1)
+    places[order := own.argsort(kind="stable")] = np.arange(len(ids), dtype=np.int32)
+    return (
+        places,
+        np.bincount(own, minlength=cells[-1]),
+        (ids + shifts.take(found)).take(order),
+        ids.take(order),
+    )
+
+
+def renumbered(places: np.ndarray, numbers: np.ndarray) -> np.ndarray:
+    """Returns `numbers[places]`, possibly in the memory of `places`."""
+    if loops := _loops(len(places)):
+        loops.renumber(places, numbers)
+        return places
+    return numbers.take(places)
 
 
 def sum_rows(parts: Sequence[np.ndarray], targets: np.ndarray, count: int) -> np.ndarray:

@@ -69,37 +69,32 @@ class TableStack:
         self._sizes = np.array([layout.num_rows for layout in layouts], np.int64)
         self._starts, self._tables = self._sizes.cumsum() - self._sizes, np.arange(len(layouts))
         self._num_shards, self.is_one_matrix = len(layouts[0].shard_sizes), len(layouts) == 1
-        # For each block of each table: its first row in the stack, its place in `Routed.counts`, and its shift.
-        self._firsts = np.concatenate(
-            [*(one.starts + self._starts[i] for i, one in enumerate(layouts)), [self._sizes.sum()]]
-        )
-        self._cells = np.concatenate([one.owners * len(layouts) + i for i, one in enumerate(layouts)])
-        self._shifts = np.concatenate([one.shifts for one in layouts])
+        # See `repeats.arrange`. A cell is an element of `Routed.counts`.
+        blocks = [
+            [one.starts + self._starts[i], one.owners * len(layouts) + i, one.shifts]
+            for i, one in enumerate(layouts)
+        ]
+        self._blocks = np.hstack([*blocks, [[self._sizes.sum()], [self._num_shards * len(layouts)], [0]]])
         self.route, self.merge = _Latest(self._route), _Latest(self._merge)
 
     def wrapped(self, ids: np.ndarray, counts: np.ndarray) -> tuple[np.ndarray, tuple[int, int] | None]:
         """See `repeats.wrapped`."""
         return repeats.wrapped(ids, self._sizes, counts)
 
-    def prepare(self, ids: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Orders valid, distinct IDs of a single table so that routing them moves no row. Also returns their places."""
-        routed, ordered = self._by_shard(ids, ids), repeats.aligned(ids.shape, np.int64)
-        ordered[routed.places] = ids
-        self.route.remember(
-            Routed(routed.rows, routed.counts, routed.places[:0]), ordered, np.array([len(ids)])
-        )
-        return ordered, routed.places
+    def prepare(self, ids: np.ndarray, places: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Reorders valid, distinct IDs of a single table so that routing them moves no row, and adjusts `places`."""
+        numbers, counts, rows, ordered = repeats.arrange(ids, ids, self._blocks)
+        self.route.remember(Routed(rows, counts[:, None], numbers[:0]), ordered, np.array([len(ids)]))
+        return ordered, repeats.renumbered(places, numbers)
 
     def _route(self, ids: np.ndarray, counts: np.ndarray) -> Routed:
         values, counts, places = repeats.distinct(ids, self._tables, counts)
         routed = self._by_shard(values, values + self._starts.repeat(counts))
-        return Routed(routed.rows, routed.counts, routed.places.take(places))
+        return Routed(routed.rows, routed.counts, repeats.renumbered(places, routed.places))
 
     def _by_shard(self, ids: np.ndarray, in_stack: np.ndarray) -> Routed:
-        shape, rows = (self._num_shards, len(self._tables)), np.empty_like(ids)
-        blocks, places, counts = repeats.arrange(in_stack, self._firsts, self._cells, shape[0] * shape[1])
-        rows[places] = ids + self._shifts.take(blocks)
-        return Routed(rows, counts.reshape(shape), places)
+        places, counts, rows, _ = repeats.arrange(ids, in_stack, self._blocks)
+        return Routed(rows, counts.reshape(self._num_shards, -1), places)
 
     def _merge(self, rows: np.ndarray, counts: np.ndarray) -> repeats.Distinct:
         return repeats.distinct(rows, np.tile(self._tables, len(counts) // len(self._tables)), counts)
@@ -111,7 +106,7 @@ class KeyStack(TableStack):
     def __init__(self, layouts: Sequence[RowLayout], stacked: Sequence[Sequence[int]]):
         super().__init__(layouts)
         self._stacked = [np.array(counts) for counts in stacked if counts]
-        self._shifts[:], self.is_one_matrix = 0, False
+        self._blocks[2], self.is_one_matrix = 0, False  # Keys are not shifted.
 
     def wrapped(self, ids: np.ndarray, counts: np.ndarray) -> tuple[np.ndarray, None]:
         """See `TableStack`. Any key is valid."""

@@ -12,11 +12,11 @@ def build_model(table_rows: int) -> keras.Model:
     counts = keras.Input((NUM_COUNTS,), name="counts")
     ids = keras.Input((NUM_CATEGORIES,), dtype="int64", name="ids")
     # tfdist_ext: the tables are sharded over the parameter servers, or else over the workers.
-    tables = [
-        tfdist_ext.layers.ShardedEmbedding(table_rows, 16, shard_over_workers=True, name=f"C{index + 1}")
-        for index in range(NUM_CATEGORIES)
-    ]
-    base = layers.Concatenate()([counts, *(table(ids[:, index]) for index, table in enumerate(tables))])
+    tables = {
+        f"C{index + 1}": tfdist_ext.layers.TableConfig(table_rows, 16) for index in range(NUM_CATEGORIES)
+    }
+    categories = tfdist_ext.layers.EmbeddingCollection(tables, concatenate=True, name="categories")
+    base = layers.Concatenate()([counts, categories(ids)])
     return keras.Model({"counts": counts, "ids": ids}, click_probability(base))
 
 

@@ -6,6 +6,7 @@ import threading
 import numpy as np
 import pytest
 
+from tfdist_ext.sharding import repeats
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.table_stack import TableStack
 from tfdist_ext.synchronous.tables import routing
@@ -37,7 +38,9 @@ def shard_of(table, layout, rank):
 
 
 @pytest.mark.parametrize("size", [2, 3, 40])
-def test_rows_and_gradients_equal_those_of_whole_tables(size):
+@pytest.mark.parametrize("min_compiled", [0, 2**62])
+def test_rows_and_gradients_equal_those_of_whole_tables(size, min_compiled, monkeypatch):
+    monkeypatch.setattr(repeats, "MIN_COMPILED_IDS", min_compiled)
     random = np.random.default_rng(size)
     tables = [random.random((rows, 2)) for rows in SIZES]
     layouts = [RowLayout.interleaved(rows, size).rotated(index) for index, rows in enumerate(SIZES)]

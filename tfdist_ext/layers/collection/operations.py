@@ -80,8 +80,7 @@ class HostOperations(Operations):
             problem = f"{members.out_of_range_messages()[runs[invalid[0]]]} {invalid[1]}" if invalid else ""
             values += members.starts.repeat(counts)
             if stack is not None:
-                values, order = stack.prepare(values)
-                places = order.take(places, out=repeats.aligned(places.shape, np.int32), mode="clip")
+                values, places = stack.prepare(values, places)
             return values, places, problem
 
         specs = tf.TensorSpec([None], tf.int64), tf.TensorSpec([None], tf.int32), tf.TensorSpec([], tf.string)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import pathlib
+import threading
 import types
 import zlib
 from collections.abc import Callable, Sequence
@@ -18,6 +19,7 @@ from numba.core import cgutils
 _LANES = (16, 4, 1)
 _INDEX, _INT, _BYTES = ir.IntType(64), ir.IntType(32), ir.IntType(8).as_pointer()
 _CACHE_LINE_BYTES = 64
+_compiling = threading.Lock()
 
 
 def kernel(function: Any) -> Callable[..., Any]:
@@ -47,7 +49,8 @@ def kernel(function: Any) -> Callable[..., Any]:
             (x.dtype, x.ndim, x.flags.writeable) if isinstance(x, np.ndarray) else type(x) for x in arguments
         )
         if key not in variants:
-            variants[key] = compiled(*map(_contiguous_type, arguments))
+            with _compiling:
+                variants[key] = compiled(*map(_contiguous_type, arguments))
         return variants[key](*arguments)
 
     return call

@@ -85,30 +85,45 @@ def distinct(
 
 @kernel
 def arrange(
+    ids: np.ndarray,
     rows: np.ndarray,
-    firsts: np.ndarray,
-    cells: np.ndarray,
     blocks: np.ndarray,
     places: np.ndarray,
     counts: np.ndarray,
+    shifted: np.ndarray,
+    ordered: np.ndarray,
 ) -> None:
-    """Fills the last three arrays; see `repeats.arrange`. `counts` starts as zeros."""
-    block = 0
+    """Fills the last four arrays; see `repeats.arrange`. `counts` starts as zeros."""
+    firsts, cells, shifts = blocks[0], blocks[1], blocks[2]
+    block = first = end = 0
     for i in range(len(rows)):
-        if (rows[i] < firsts[block]) | (rows[i] >= firsts[block + 1]):
-            block, size = 0, len(cells)
+        if (rows[i] < first) | (rows[i] >= end):
+            block, size = 0, len(firsts) - 1
             while size > 1:  # A binary search without a branch to mispredict.
                 half = size >> 1
                 block += half & ~((rows[i] - firsts[np.uint64(block + half)]) >> 63)
                 size -= half
-        blocks[i], places[i] = block, counts[cells[block]]
-        counts[cells[block]] += 1
-    for cell in range(1, len(counts)):
-        counts[cell] += counts[cell - 1]
+            first, end = firsts[block], firsts[block + 1]
+        places[i] = block
+        counts[np.uint64(cells[block])] += 1
+    total = 0
+    for cell in range(len(counts)):
+        counts[cell], total = total, total + counts[cell]
     for i in range(len(rows)):
-        places[i] += counts[cells[blocks[i]] - 1] * (cells[blocks[i]] > 0)
+        own = np.uint32(places[i])
+        place = np.uint64(counts[np.uint64(cells[own])])
+        counts[np.uint64(cells[own])] += 1
+        places[i], shifted[place], ordered[place] = place, ids[i] + shifts[own], ids[i]
     for cell in range(len(counts) - 1, 0, -1):
         counts[cell] -= counts[cell - 1]
+
+
+@kernel
+def renumber(places: np.ndarray, numbers: np.ndarray) -> None:
+    """Replaces `places` with `numbers[places]`."""
+    _check(places, len(places), len(numbers))
+    for i in range(len(places)):
+        places[i] = numbers[np.uint32(places[i])]
 
 
 @kernel
