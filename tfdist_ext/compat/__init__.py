@@ -350,6 +350,7 @@ from tfdist_ext.compat.sharded_variables import (
     current_component,
     describe_initial_values,
     is_inferring_shapes,
+    is_tape_recording,
     let_keras_variables_be_sharded,
     no_recording,
     optimizers_built_for,
@@ -423,7 +424,7 @@ from tfdist_ext.compat.unallocated_models import (
     UnallocatedVariable,
     isolated_keras_state,
 )
-from tfdist_ext.compat.variable_initialization import constant_of, initial_constant
+from tfdist_ext.compat.variable_initialization import constant_of, initial_constant, uninitialized_variables
 from tfdist_ext.compat.versions import KERAS_LOGS_OUTPUTS_BY_ROWS, check_versions
 from tfdist_ext.compat.worker_contexts import close_worker_context, is_context_aborted, reach_workers_through
 from tfdist_ext.compat.worker_steps import (

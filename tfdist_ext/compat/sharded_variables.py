@@ -264,6 +264,11 @@ def reading_iterations_once(optimizer: keras.Optimizer) -> contextlib.AbstractCo
     return replaced(optimizer, _backend_update_step=update if is_built_in else original)
 
 
+def is_tape_recording() -> bool:
+    """Returns whether a gradient tape is recording on this thread."""
+    return tape_record.could_possibly_record()
+
+
 def no_recording():
     """Returns a context in which gradient tapes record nothing."""
     return tape_record.stop_recording()

@@ -11,6 +11,7 @@ from typing import Any
 
 import keras
 import tensorflow as tf
+from keras.src.backend.common import global_state
 
 from tfdist_ext.compat import patches
 
@@ -56,6 +57,12 @@ def initialization() -> Initialization:
 
     patches.replace(keras.Variable, "_initialize_with_initializer", wrap)
     return settings
+
+
+def uninitialized_variables() -> list[keras.Variable]:
+    """Returns the variables of a stateless scope that have no value yet, in the order in which they get one."""
+    deferred = global_state.get_global_attribute("uninitialized_variables") or ()
+    return [variable for variable in deferred if variable._value is None]
 
 
 def initial_constant(variable: keras.Variable) -> float | None:

@@ -171,6 +171,8 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
             returned, or None for TF_CONFIG. With a resolver that has no task, this process is the chief.
         variable_partitioner: One of `tf.distribute.experimental.partitioners`; splits large variables into shards over
             the ps along their first dimension. None keeps each variable whole.
+        shard_tables: Whether every `keras.layers.Embedding` table of 1 MiB or more is sharded by rows over all ps, as
+            that of a `ShardedEmbedding` is.
         update_policy: `Synchronous`, `BoundedStaleness` or `Asynchronous` (the default, what TensorFlow does).
         requeue_dropped: Whether to recompute the batches of dropped pushes, so that no example is skipped.
         too_few_workers: What `Synchronous` does when fewer workers are alive than its quorum: "wait" (the remaining
@@ -218,6 +220,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         cluster_resolver=None,
         variable_partitioner=None,
         *,
+        shard_tables: bool = False,
         update_policy=None,
         requeue_dropped: bool = False,
         too_few_workers: str = "wait",
@@ -291,6 +294,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         super().__init__(resolver, variable_partitioner)
         # Again, with an extended object of ours in place of TensorFlow's.
         tf.distribute.Strategy.__init__(self, ParameterServerExtended(self, resolver, variable_partitioner))
+        self.extended.placer.shards_tables = bool(shard_tables)
         tell_of_shutdown_at_exit(specification)
         self.idle_gpus = check_tasks(specification)
         self.patience_seconds = startup_timeout_seconds or environment.PATIENCE_SECONDS

@@ -21,7 +21,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.placement import PlacementRow, PlacementTable, largest_first
-from tfdist_ext.sharding import slots
+from tfdist_ext.sharding import large_tables, slots
 from tfdist_ext.sharding.initial_values import InitialValue, TableInitializer
 from tfdist_ext.sharding.layout import Partitions, RowLayout
 from tfdist_ext.sharding.variable import PartitionedVariable, RowShardedVariable, layout_of, rows_of_shard
@@ -101,7 +101,12 @@ class VariablePlacer:
         num_ps: Number of ps.
         partitioner: Function of `shape` and `dtype` that returns the number of shards along each dimension, or None.
         full_bytes: How many bytes each ps holds before a further one is used; 0 uses all of them at once.
+
+    Attributes:
+        shards_tables: Whether the large tables of all embedding layers are sharded like that of a `ShardedEmbedding`.
     """
+
+    shards_tables = False
 
     def __init__(self, num_ps: int, partitioner=None, full_bytes: int = FULL_PS_BYTES):
         self._num_ps = num_ps
@@ -132,6 +137,8 @@ class VariablePlacer:
             beside = None
         initial = kwargs.get("initial_value")
         beside = slots.colocation_of(initial) if beside is None else beside
+        if self.shards_tables and (plain := large_tables.candidate(kwargs)) and plain.table is None:
+            plain.table = TableInitializer(plain, num_shards=None, over_workers=False)
         table = initial.table if isinstance(initial, InitialValue) else None
         partitioner = self._partitioner
         if table is not None:

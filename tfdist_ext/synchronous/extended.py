@@ -22,7 +22,7 @@ from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
 from tfdist_ext.synchronous import custom_loops, local_devices
 from tfdist_ext.synchronous.features import BatchStatistics, StepFeature
-from tfdist_ext.synchronous.gradients.routes import Exact, Occurrences, Route
+from tfdist_ext.synchronous.gradients.routes import Exact, Occurrences, OccurrencesByRows, Route
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
 from tfdist_ext.synchronous.tables.lookups import BatchedLookups, sharing_exchanges
@@ -225,7 +225,7 @@ class SynchronousExtended(_Extended):
     def added_routes(self) -> Sequence[Route]:
         """The routes that precede `gradient_routes`."""
         keeps_repeats = self.match_single_device and self._num_replicas_in_sync > 1
-        return [Occurrences(self.gather_rows)] if keeps_repeats else []
+        return [OccurrencesByRows(), Occurrences(self.gather_rows)] if keeps_repeats else []
 
     @property
     def gradient_routes(self) -> Sequence[Route]:

@@ -54,7 +54,7 @@ from tfdist_ext.synchronous.replica_reader import ReplicaReader, batch_size_of, 
 from tfdist_ext.synchronous.steps import first_batches, xla
 from tfdist_ext.synchronous.steps.step import PredictStep, Step, TestStep, TrainStep
 from tfdist_ext.synchronous.steps.step_clock import StepClock, StepTimes
-from tfdist_ext.synchronous.tables import lookups
+from tfdist_ext.synchronous.tables import plain_tables
 from tfdist_ext.synchronous.tensor_parallel import variable as tensor_parallel
 
 
@@ -67,7 +67,7 @@ def install() -> None:
     compat.keep_losses_of_replicas_apart()
     saving.install()
     sharded_optimizer.install()
-    compat.replace(keras.layers.Embedding, "call", lookups.look_up, layer=1)
+    compat.replace(keras.layers.Embedding, "call", plain_tables.look_up, layer=1)
     agreement.install()
     adapting.install()
     trainer.join_every_loop(_warn_of_lone_model)

@@ -24,6 +24,7 @@ from tfdist_ext.synchronous.gpu_memory import let_memory_grow
 from tfdist_ext.synchronous.mirrored import next_collective_key_base
 from tfdist_ext.synchronous.multi_worker_extended import MultiWorkerExtended
 from tfdist_ext.synchronous.strategy import SynchronousStrategy
+from tfdist_ext.synchronous.tables.plain_tables import TableSharding
 
 
 class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorkerMirroredStrategy):
@@ -54,6 +55,10 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         shard_weights: Whether each worker holds only its part of the weights, gradients and optimizer state of any
             model, and gathers each weight while it is in use (ZeRO stage 3). Results are unchanged. Requires one
             device per worker, and cannot be combined with `layout` or `compression`.
+        shard_tables: Whether each worker holds only its rows of every `keras.layers.Embedding` table of 1 MiB or more,
+            and of its optimizer state. A step transfers the rows that it looks up, and gathers a table only if it
+            reads all of it. Results are unchanged. Tables with a regularizer, a constraint or LoRA are left out.
+            Requires an elementwise optimizer, and cannot be combined with `layout`.
         layout: A `tfdist_ext.Layout` that splits the model over workers. By default, each worker holds all of it.
         elastic: A `tfdist_ext.Elastic` that lets training continue while workers fail and return. By default, the
             limits of `tfdist-ext run --elastic`, if any.
@@ -100,6 +105,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         transfer_dtype: str | None = None,
         shard_optimizer: bool = False,
         shard_weights: bool = False,
+        shard_tables: bool = False,
         layout: Layout | None = None,
         elastic: Elastic | None = None,
         match_single_device: bool = False,
@@ -119,6 +125,11 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             start_timeout_seconds = environment.start_timeout_seconds(default=120.0)
         cluster = resolve_workers(cluster_resolver, request.named == backends.MPI, start_timeout_seconds)
         layout = _checked_layout(layout, shard_optimizer, shard_weights, cluster.world_size, compression)
+        if shard_tables and layout.workers_per_copy > 1:
+            raise ValueError(
+                f"Argument `shard_tables` is unsupported with {layout}. Remove it; under tensor parallelism, use "
+                "`VocabularyParallelEmbedding`."
+            )
         take_own_gpus()
         let_memory_grow()
         if cluster.world_size > 1 and (cpus.num_cpus() == 1 or environment.variable(cpus.INTRA_OP) == "1"):
@@ -150,6 +161,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
                 "MPI": backend == backends.MPI or is_of_mpirun,
                 "`shard_optimizer`": shard_optimizer,
                 "`shard_weights`": shard_weights,
+                "`shard_tables`": shard_tables,
                 "`layout`": layout.workers_per_copy > 1,
                 "`compression`": compression,
                 "`transfer_dtype`": transfer_dtype,
@@ -170,7 +182,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             if backend == backends.TENSORFLOW and not decision.allows_nccl:
                 communication_options = _without_nccl(communication_options)
         join = functools.partial(
-            _join, backend, options, layout, shard_optimizer, shard_weights, match_single_device
+            _join, backend, options, layout, shard_optimizer, shard_weights, shard_tables, match_single_device
         )
         self._collective_key_base = next_collective_key_base()
         extended: MultiWorkerExtended
@@ -195,6 +207,8 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
                 shard_optimizer,
                 shard_weights,
             )
+        if shard_tables and extended.groups.world is not None:
+            extended.features = [TableSharding(extended.groups.world), *extended.features]
         extended.may_resize = may_resize
         extended.match_single_device = bool(match_single_device)
         tf.distribute.Strategy.__init__(self, extended)
@@ -248,6 +262,7 @@ def _join(
     layout: Layout,
     shard_optimizer: bool,
     shard_weights: bool,
+    shard_tables: bool,
     match_single_device: bool,
     cluster: cluster_lib.ClusterSpecification,
 ) -> process_groups.GroupMembership:
@@ -258,6 +273,7 @@ def _join(
         layout=str(layout),
         shard_optimizer=bool(shard_optimizer),
         shard_weights=bool(shard_weights),
+        shard_tables=bool(shard_tables),
         match_single_device=bool(match_single_device),
         mpi=uses_mpi,
     )

@@ -44,7 +44,7 @@ def is_shardable(variable: object) -> bool:
     if not isinstance(variable, keras.Variable) or variable.overwrite_with_gradient:
         return False
     storage = storage_of(variable)
-    if storage.sum_partition is not None or storage.sums_repeated_ids:
+    if storage.sum_partition is not None or storage.sums_repeated_ids or storage.exchanges_rows:
         return False
     return variable.ndim > 0 and all(variable.shape) and tf.as_dtype(variable.dtype).is_floating
 

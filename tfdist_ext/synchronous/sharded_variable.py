@@ -69,8 +69,11 @@ class WorkerShardedVariable(WorkerShards):
 
     def numpy(self) -> np.ndarray:
         """Gathers the whole table. Runs on every worker."""
-        group, own = self.host.group, [compat.read_without_copy(_copies(v)[0]) for v in self.variables]
-        whole = np.empty(self.shape, self.dtype.as_numpy_dtype)
+        return self.join([compat.read_without_copy(_copies(v)[0]) for v in self.variables])
+
+    def join(self, own: Sequence[Any]) -> np.ndarray:
+        """Like `numpy`, given the values of this worker's shards."""
+        group, whole = self.host.group, np.empty(self.shape, self.dtype.as_numpy_dtype)
         name = "read of a sharded variable (call `get_weights`, `save` and `export` on every worker)"
         chunk = rows_per_chunk((1, *resized(self.shape, self.axis, 1)), self.dtype)
         for index in range(len(self.layout.shard_sizes)):

@@ -17,7 +17,7 @@ from tfdist_ext.synchronous.fully_sharded.variable import request_sharding
 
 
 class WeightSharding(StepFeature):
-    """Inserts the gathers into each traced step. It is the outermost feature, so that it sees the final graph.
+    """Inserts the gathers into each traced step. It encloses all features that add to the graph.
 
     Args:
         host: The collectives of the data-parallel workers.

@@ -5,15 +5,17 @@ from __future__ import annotations
 import abc
 import contextlib
 import dataclasses
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import keras
+import numpy as np
 import tensorflow as tf
 
-from tfdist_ext.collectives import local
+from tfdist_ext.collectives import bundles, local
 from tfdist_ext.collectives.device_sums import Value
-from tfdist_ext.collectives.host_ops import HostCollectives
+from tfdist_ext.collectives.host_ops import HOST, HostCollectives
 from tfdist_ext.collectives.rounded_sums import Encoded, RoundedSums
 from tfdist_ext.keras_seams import repeated_ids
 from tfdist_ext.sharding import device_exchange, exchange
@@ -154,6 +156,46 @@ class Occurrences(Route):
         sent = [_if_shared(_numbered, term, list(term.parts)) for term in terms]
         gathered = self._gather_rows(sent, f"{step.name}/occurrences")
         return [_if_shared(_summed_by_number, *pair) for pair in zip(terms, gathered, strict=True)]
+
+
+class OccurrencesByRows(Route):
+    """Like `Occurrences` for tables that are sharded by rows: each gradient row goes only to its owner."""
+
+    def takes(self, term: Term) -> bool:
+        """See `Route`."""
+        is_sparse = isinstance(term.parts[0], tf.IndexedSlices)
+        return is_sparse and term.storage.exchanges_rows and not term.storage.sums_repeated_ids
+
+    def sum(self, terms: Sequence[Term], step: Step) -> Sequence[list[Value]]:
+        """See `Route`. The results stay in host memory."""
+        partitions = [term.storage.value.partition for term in terms]
+        inputs, specs, results = [], [], []
+        with tf.device(HOST):
+            for term in terms:
+                own = local.sum_replicas(_if_shared(_numbered, term, list(term.parts)))
+                inputs += [own.values, tf.cast(own.indices, tf.int64)]
+                specs += [
+                    tf.TensorSpec(term.storage.row_spec.shape, own.dtype),
+                    tf.TensorSpec([None], tf.int64),
+                ]
+            received = partitions[0].host.call(functools.partial(_send_to_owners, partitions), inputs, specs)
+            for term, values, rows in zip(terms, received[::2], received[1::2], strict=True):
+                shape = tf.constant(term.storage.local_part.shape.as_list(), tf.int64)
+                total = _if_shared(_summed_by_number, term, tf.IndexedSlices(values, rows, shape))
+                results.append([total] * len(term.parts))
+        return results
+
+
+def _send_to_owners(partitions: Sequence[Partition], *arrays: np.ndarray) -> list[np.ndarray]:
+    """Exchanges the values and indices of each table. IDs become rows of shards, and stay `_numbered` if they are."""
+    group, parts = partitions[0].host.group, []
+    for partition, values, indices in zip(partitions, arrays[::2], arrays[1::2], strict=True):
+        ids = indices % partition.layout.num_rows
+        owners, rows = partition.layout.locate(ids)
+        order, bounds = owners.argsort(kind="stable"), np.bincount(owners, minlength=group.size).cumsum()[:-1]
+        parts += [np.split(array.take(order, 0), bounds) for array in (values, indices - ids + rows)]
+    outgoing = list(zip(*parts, strict=True))
+    return bundles.concatenated(bundles.all_to_all(group, outgoing, "embeddings/occurrences"))
 
 
 def _if_shared(
