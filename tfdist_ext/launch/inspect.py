@@ -10,10 +10,9 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 
-from tfdist_ext.checkpoint.format import layout
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory, Directory, Problems
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
-from tfdist_ext.checkpoint.stores.object_store import FsspecStore
+from tfdist_ext.checkpoint.stores import model_folders
 from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.errors import CheckpointError
 from tfdist_ext.launch.inspect_report import Inspected, as_json, details, overview
@@ -54,11 +53,9 @@ def _wanted_of_models(
     directory: Directory, step: int | None
 ) -> list[tuple[Directory, list[CheckpointRecord]]]:
     """Returns the checkpoints in the subdirectories that `tfdist-ext train` writes."""
-    if directory.records() or (directory.is_local and not os.path.isdir(directory.path)):
+    if directory.records():
         return []
-    names = os.listdir(directory.path) if directory.is_local else FsspecStore(directory.path).sizes()
-    folders = layout.model_folders(name.partition("/")[0] for name in names)
-    places = [open_directory(f"{directory.path}/{folder}") for folder in folders]
+    places = [open_directory(f"{directory.path}/{folder}") for folder in model_folders.names_in(directory)]
     found = [(place, [one for one in place.records() if step in (None, one.step)]) for place in places]
     if places and step is not None and not any(records for _, records in found):
         raise CheckpointError(

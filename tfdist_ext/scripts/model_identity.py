@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import json
-import os
 import secrets
 import types
 from collections.abc import Iterator, Mapping
@@ -20,6 +19,7 @@ from tfdist_ext.checkpoint.format.manifest import newest_first
 from tfdist_ext.checkpoint.state import fit_input, input_description, model_settings, python_objects
 from tfdist_ext.checkpoint.state.input_changes import InputDescription
 from tfdist_ext.checkpoint.state.model_settings import Settings, digest
+from tfdist_ext.checkpoint.stores import model_folders
 from tfdist_ext.checkpoint.stores.object_store import FsspecStore
 from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.checkpoint.tensors import vocabularies, weight_digests
@@ -140,12 +140,8 @@ def read_folders(directory: str, task: str) -> dict[int, Folder]:
     """
     root = open_directory(directory)
     root.records()  # Explains an unreadable location.
-    if root.is_local:
-        listed = os.listdir(root.path) if os.path.isdir(root.path) else []
-    else:
-        listed = [name.partition("/")[0] for name in FsspecStore(root.path).sizes()]
     found = {}
-    for name in layout.model_folders(listed):
+    for name in model_folders.names_in(root):
         if name == layout.model_folder(number := int(name.split("-")[1]), task):
             records = open_directory(f"{root.path}/{name}").records()
             newest = next(iter(newest_first(records) or records), None)

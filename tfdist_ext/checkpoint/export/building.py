@@ -37,9 +37,28 @@ def build_unallocated(build: Callable[[], keras.Model], signature: Sequence[Any]
             ) from error
         if not isinstance(model, keras.Model):
             raise TypeError(f"The function `model` must return a Keras model; received {model!r}.")
-        if signature is not None and not all(layer.built for layer in compat.layers_of(model)):
-            model(*tf.nest.map_structure(_symbolic, signature_of(model, signature)))
+        if signature is not None and not _is_built(model):
+            _build(model, signature_of(model, signature))
     return model
+
+
+def _is_built(model: keras.Model) -> bool:
+    return all(layer.built for layer in compat.layers_of(model))
+
+
+def _build(model: keras.Model, specs: Sequence[Any]) -> None:
+    """Calls the model symbolically, and traces it if a `compute_output_shape` has failed or has hidden some layers."""
+    trace = tf.function(lambda *arguments: model(*arguments), specs, autograph=False).get_concrete_function
+    try:
+        model(*tf.nest.map_structure(_symbolic, specs))
+    except Exception:
+        if not _is_built(model):
+            trace()
+    else:
+        # Some layers cannot be traced until they have their saved vocabularies. The export's trace reports the rest.
+        with contextlib.suppress(Exception):
+            if not _is_built(model):
+                trace()
 
 
 def signature_of(model: keras.Model, given: Sequence[Any] | None) -> list[Any]:

@@ -23,7 +23,7 @@ from tfdist_ext.checkpoint.export.weights import SavedWeights
 from tfdist_ext.checkpoint.format.file_system import LocalFileSystem
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.selection import Selection
-from tfdist_ext.checkpoint.stores.opening import open_directory
+from tfdist_ext.checkpoint.stores.model_folders import open_to_read
 from tfdist_ext.checkpoint.tensors import object_graph, snapshot
 from tfdist_ext.checkpoint.tensors.server_tensors import HERE
 from tfdist_ext.checkpoint.workers import participants, save_part
@@ -54,7 +54,8 @@ def export_model(
     Args:
         model: A function without arguments that creates the model, whose tables are then never allocated; or a built
             model that no other thread is using.
-        directory: The directory or `fsspec` URL of a `TrainingCheckpointManager`. It is only read.
+        directory: The directory or `fsspec` URL of a `TrainingCheckpointManager`, or that of `tfdist-ext train
+            --checkpoints` if it has one model. It is only read.
         destination: A local or mounted directory that does not exist or is empty.
         table_dtype: How tables are stored: "float32", "float16", "int8" with a float32 scale for each row, or None for
             their own dtype. A table is a floating-point matrix named "embeddings", as in all embedding layers.
@@ -71,7 +72,8 @@ def export_model(
         ValueError: The model is not built or has no signature, or `table_dtype` cannot represent a saved value.
         FloatingPointError: A table or a trainable weight contains NaN.
         FileExistsError: `destination` is not empty.
-        CheckpointError: The directory has no such checkpoint or no intact one, or they are deleted too fast to be read.
+        CheckpointError: The directory has several models, no such checkpoint or no intact one, or they are deleted too
+            fast to be read.
         CheckpointMismatchError: The checkpoint lacks a weight of the model, or has another shape or vocabulary.
 
     Example:
@@ -100,7 +102,7 @@ def export_model(
     with compat.outside_of_scopes():
         if not isinstance(model, keras.Model):
             model = building.build_unallocated(model, input_signature)
-        signature, opened = building.signature_of(model, input_signature), open_directory(directory)
+        signature, opened = building.signature_of(model, input_signature), open_to_read(directory)
         if not model.weights or not (model.built or all(layer.built for layer in model.layers)):
             raise ValueError(
                 f"Model `{model.name}` is not built. Pass a function that creates it, and `input_signature`."
@@ -117,7 +119,7 @@ def export_model(
     if exported is None:
         raise errors.CheckpointError(
             f"There is no checkpoint in {opened.path} to export. Pass the directory that the training run gave to its "
-            "`TrainingCheckpointManager`, and select a checkpoint in it with `step`.",
+            "`TrainingCheckpointManager` or to --checkpoints, and select a checkpoint in it with `step`.",
             path=opened.path,
         )
     logging.info("Exported step %d of %s to %s.", exported, opened.path, target)
@@ -196,9 +198,14 @@ def _save_without_tables(
                 stack.enter_context(table.standing_in())
             return model(*arguments)
 
-    root = tf.Module()
+    root, restored = tf.Module(), set(map(id, model.weights))
     root.serve = tf.function(serve, input_signature=signature, autograph=False)
     traced = root.serve.get_concrete_function()
+    if late := [weight.path for weight in model.weights if id(weight) not in restored]:
+        raise ValueError(
+            f"Model `{model.name}` creates `{late[0]}` only when it is called, so that weight has no saved value. "
+            "Build its layer in the model's `build`."
+        )
     root.tables = [table.columns for table in tables]
     root.weights, root.resources = list(traced.variables), compat.captured_resources(traced)
     tf.saved_model.save(root, folder, signatures={"serve": root.serve, "serving_default": root.serve})
