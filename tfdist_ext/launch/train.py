@@ -99,7 +99,7 @@ def _start_tasks(
         parser.error("--evaluator needs a script that creates its strategy; see docs/guides/evaluator.md")
     _check(parser, arguments, script, has_servers=arguments.ps > 0)
     shapes_job = arguments.chief or arguments.elastic or arguments.settings or arguments.mpi
-    needs_workers = shapes_job or arguments.shard_optimizer or arguments.shard_weights
+    needs_workers = shapes_job or _shards(arguments)
     # One process uses all accelerators of a host.
     prefers_one = script.is_for_one_process or gpu_hardware.expects_gpu() or find_tpu()[0] is not None
     # A generated Slurm job with one task.
@@ -118,13 +118,15 @@ def _start_tasks(
     return run.launch(parser, arguments, command, variables, as_one_process=True)
 
 
+def _shards(arguments: argparse.Namespace) -> bool:
+    return arguments.shard_optimizer or arguments.shard_weights or arguments.shard_tables
+
+
 def _check(
     parser: argparse.ArgumentParser, arguments: argparse.Namespace, script: Script, *, has_servers: bool
 ) -> None:
     """Rejects flags that would have no effect."""
-    if script.strategies and (
-        arguments.shard_optimizer or arguments.shard_weights or arguments.update_policy
-    ):
+    if script.strategies and (_shards(arguments) or arguments.update_policy):
         parser.error(
             f"{script.path} creates its own strategy (`{min(script.strategies)}`). Pass the sharding options and the "
             "update policy to that"
@@ -142,6 +144,8 @@ def _check(
         )
     if arguments.checkpoint_every and arguments.checkpoints is None:
         parser.error("--checkpoint-every needs --checkpoints DIR")
+    if arguments.incremental and arguments.checkpoints is None:
+        parser.error("--incremental needs --checkpoints DIR")
     if arguments.checkpoints == "":
         parser.error("--checkpoints needs a directory; received an empty string")
 
@@ -184,8 +188,10 @@ def _request(arguments: argparse.Namespace, cluster: ClusterSpecification) -> Re
         checkpoints=directory if directory is None or "://" in directory else os.path.abspath(directory),
         every_steps=every_steps,
         every_seconds=every_seconds,
+        incremental=arguments.incremental,
         shard_optimizer=arguments.shard_optimizer,
         shard_weights=arguments.shard_weights,
+        shard_tables=arguments.shard_tables,
         match_single_device=not arguments.no_match_single_device,
         update_policy=arguments.update_policy,
         takes_turns=not arguments.no_turns,

@@ -28,8 +28,14 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="steps between checkpoints, or a time such as 90s, 10m or 1h",
     )
+    add("--incremental", action="store_true", help="save only the rows of large variables that have changed")
     add("--shard-optimizer", action="store_true", help="divide the optimizer's state among the workers")
     add("--shard-weights", action="store_true", help="also divide the weights, among the workers or the ps")
+    add(
+        "--shard-tables",
+        action="store_true",
+        help="divide large embedding tables by rows, among the workers or the ps",
+    )
     add(
         "--update-policy",
         type=update_policy,

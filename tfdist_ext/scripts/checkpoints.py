@@ -39,7 +39,11 @@ _script: _Script | None = None
 
 
 def resume_every_fit(
-    directory: str, *, every_steps: int | None = None, every_seconds: float | None = None
+    directory: str,
+    *,
+    every_steps: int | None = None,
+    every_seconds: float | None = None,
+    incremental: bool = False,
 ) -> None:
     """Saves checkpoints in every later `fit` of this thread, and resumes from those that exist.
 
@@ -53,6 +57,7 @@ def resume_every_fit(
         directory: A directory or an `fsspec` URL.
         every_steps: The number of steps between checkpoints.
         every_seconds: The time between checkpoints.
+        incremental: See `TrainingCheckpointManager`.
 
     Raises:
         ValueError: An interval is not positive.
@@ -62,7 +67,9 @@ def resume_every_fit(
     if every_steps is not None:
         policy = EverySteps(every_steps) if every_seconds is None else EverySteps(every_steps) | policy
     # The script may change the working directory.
-    _script = _Script(directory.rstrip("/") if "://" in directory else os.path.abspath(directory), policy)
+    _script = _Script(
+        directory.rstrip("/") if "://" in directory else os.path.abspath(directory), policy, incremental
+    )
     _install()
 
 
@@ -74,9 +81,9 @@ def _install() -> None:
 class _Script:
     """The checkpoints of one run of a script."""
 
-    def __init__(self, directory: str, policy: SavePolicy) -> None:
+    def __init__(self, directory: str, policy: SavePolicy, incremental: bool) -> None:
         self.warnings = Warnings()
-        self._directory, self._policy = directory, policy
+        self._directory, self._policy, self._incremental = directory, policy, incremental
         self._thread = os.getpid(), threading.get_ident()
         self._folders: dict[str, dict[int, model_choice.Folder]] = {}
         self._taken: list[int] = []
@@ -122,7 +129,7 @@ class _Script:
             self._taken.append(choice.number)
             checkpoints = ModelCheckpoints(
                 model, self._directory, layout.model_folder(choice.number, task), self._policy, self.warnings,
-                None if choice.kind == "unverified" else identity,
+                None if choice.kind == "unverified" else identity, self._incremental,
             )  # fmt: skip
             vars(model)[_ATTRIBUTE] = self, checkpoints
         return checkpoints

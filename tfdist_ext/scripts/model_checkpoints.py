@@ -77,6 +77,7 @@ class ModelCheckpoints:
         policy: When to save.
         warnings: The warnings of the script.
         identity: What to record in the subdirectory; None if its checkpoints may be another model's.
+        incremental: See `TrainingCheckpointManager`.
 
     Attributes:
         manager: The manager of the subdirectory.
@@ -91,12 +92,15 @@ class ModelCheckpoints:
         policy: SavePolicy,
         warnings: Warnings,
         identity: Identity | None,
+        incremental: bool,
     ) -> None:
         self.directory, self.warnings, self.identity = directory, warnings, identity
         self.varying: set[str] = set()
         self.keep, self.first_weights = _Keep(), _FirstWeights()
         state = _State(model, warnings, self.first_weights)
-        self.manager = TrainingCheckpointManager(state, f"{directory}/{name}", save=policy, keep=self.keep)
+        self.manager = TrainingCheckpointManager(
+            state, f"{directory}/{name}", save=policy, keep=self.keep, incremental=incremental
+        )
 
     def note_varying(self) -> None:
         """Compares the settings at the end of a call with those at its start."""

@@ -20,8 +20,10 @@ class Request:
         checkpoints: Directory or URL, or None.
         every_steps: Interval between checkpoints, or None.
         every_seconds: Likewise.
+        incremental: See `TrainingCheckpointManager`.
         shard_optimizer: See `MultiWorkerMirroredStrategy`.
         shard_weights: Likewise; with parameter servers, large variables are divided among them.
+        shard_tables: See `MultiWorkerMirroredStrategy` and `ParameterServerStrategy`.
         match_single_device: See `MultiWorkerMirroredStrategy`.
         update_policy: That of parameter servers, or None for their default.
         takes_turns: Whether workers run the script's own code one after another.
@@ -34,8 +36,10 @@ class Request:
     checkpoints: str | None
     every_steps: int | None
     every_seconds: float | None
+    incremental: bool
     shard_optimizer: bool
     shard_weights: bool
+    shard_tables: bool
     match_single_device: bool
     update_policy: Policy | None
     takes_turns: bool

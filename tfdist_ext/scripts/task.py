@@ -44,7 +44,10 @@ class Task:
         trainer.join_every_loop(self._check_loop)
         if request.checkpoints is not None:
             checkpoints.resume_every_fit(
-                request.checkpoints, every_steps=request.every_steps, every_seconds=request.every_seconds
+                request.checkpoints,
+                every_steps=request.every_steps,
+                every_seconds=request.every_seconds,
+                incremental=request.incremental,
             )
         # absl adds a handler when it first logs, which would disable the script's `logging.basicConfig`.
         python_logging.root.handlers[:] = handlers
@@ -63,6 +66,7 @@ class Task:
             update_policy=request.update_policy,
             shard_optimizer=request.shard_optimizer,
             shard_weights=request.shard_weights,
+            shard_tables=request.shard_tables,
             match_single_device=request.match_single_device,
             variable_partitioner=partitioner,
         )

@@ -75,6 +75,8 @@ def folder(tmp_path, monkeypatch):
         ("--ps 1 --update-policy stale plain.py", "must be asynchronous"),
         ("--ps 1 --shard-optimizer plain.py", "only to synchronous jobs"),
         ("--shard-weights own.py", "creates its own strategy"),
+        ("--shard-tables own.py", "creates its own strategy"),
+        ("--incremental plain.py", "needs --checkpoints"),
         ("--evaluator plain.py", "needs a script that creates its strategy"),
     ],
 )
