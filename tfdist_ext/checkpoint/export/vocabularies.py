@@ -10,7 +10,7 @@ from tfdist_ext import errors
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.restoring import read_python
 from tfdist_ext.checkpoint.selection import Selection
-from tfdist_ext.checkpoint.stores.opening import open_directory
+from tfdist_ext.checkpoint.stores.model_folders import open_to_read
 from tfdist_ext.checkpoint.tensors import contents, names, saved_vocabularies, vocabularies
 from tfdist_ext.checkpoint.workers import participants
 
@@ -21,7 +21,8 @@ def read_vocabularies(directory: str | os.PathLike[str], *, step: int | None = N
     Runs on: any process, without communication.
 
     Args:
-        directory: The directory or `fsspec` URL of a `TrainingCheckpointManager`. It is only read.
+        directory: The directory or `fsspec` URL of a `TrainingCheckpointManager`, or that of `tfdist-ext train
+            --checkpoints` if it has one model. It is only read.
         step: The checkpoint to read; None for the newest intact one.
 
     Returns:
@@ -43,7 +44,7 @@ def read_vocabularies(directory: str | os.PathLike[str], *, step: int | None = N
         >>> read_vocabularies(folder)
         {'drinks': ['tea', 'milk']}
     """
-    opened = open_directory(directory)
+    opened = open_to_read(directory)
     found = Selection(participants.Alone(), opened, [True], step).read(_read, holds=True)
     if found is None:
         raise errors.CheckpointError(

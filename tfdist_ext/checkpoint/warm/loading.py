@@ -18,6 +18,7 @@ from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.selection import Selection
 from tfdist_ext.checkpoint.state.held_variables import held_variables
 from tfdist_ext.checkpoint.stock import files
+from tfdist_ext.checkpoint.stores import model_folders
 from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.checkpoint.tensors import saved_vocabularies, vocabularies
 from tfdist_ext.checkpoint.tensors.snapshot import VariableList
@@ -48,8 +49,8 @@ def warm_start(
 
     Args:
         model: A built Keras model.
-        directory: The directory or `fsspec` URL of a `TrainingCheckpointManager` or a `tf.train.CheckpointManager`.
-            It is only read.
+        directory: The directory or `fsspec` URL of a `TrainingCheckpointManager` or a `tf.train.CheckpointManager`,
+            or that of `tfdist-ext train --checkpoints` if it has one model. It is only read.
         step: The checkpoint to load; None for the newest intact one. For a `tf.train.CheckpointManager`, the number in
             its name.
         rename: Maps names in the checkpoint to names in the model: layers, or paths such as "tower/hidden". The
@@ -126,6 +127,11 @@ def warm_start(
         return plan.report(record.step)
 
     workers, opened = participants.of_strategy(strategy), open_directory(directory)
+    is_chief = workers.index == 0
+    name, *_ = files.together(
+        workers, lambda: is_chief and not files.state_of(opened) and model_folders.only_name(opened)
+    )
+    opened = open_directory(f"{opened.path}/{name}") if name else opened
     servers_read = isinstance(strategy, tf.distribute.ParameterServerStrategy)
     with files.opened(workers, opened, step) as bundle:
         if bundle is not None:
@@ -133,7 +139,7 @@ def warm_start(
         else:
             selection = Selection(workers, opened, _who_sees(workers, opened), step)
             report = selection.read(load, holds=not servers_read)
-            if workers.index == 0 and step is None:
+            if is_chief and step is None:
                 files.warn_of_ignored(opened)
     if report is None:
         raise errors.CheckpointError(
