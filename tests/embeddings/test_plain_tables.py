@@ -11,9 +11,10 @@ from keras import layers, ops, optimizers
 import tfdist_ext
 from tests.embeddings.programs import OPTIMIZERS
 from tests.single_host import oracle
-from tests.tiers import short
 from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.synchronous.tables import plain_tables
+
+pytestmark = pytest.mark.full
 
 ROWS = 33_000  # With four columns of float64, just above 1 MiB.
 # Batches of 8, 8 and 1, with repeated and negative IDs.
@@ -98,7 +99,7 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("case", short(["tied"], sorted(CASES)))
+@pytest.mark.parametrize("case", sorted(CASES))
 def test_training_equals_one_device(case, worker_pool, float64):
     options = dict(CASES[case])
     devices = options.pop("devices", 1)
@@ -128,7 +129,6 @@ def build_tables():
     return is_sharded, [call.args[1] for call in log.warning.call_args_list]
 
 
-@pytest.mark.full
 def test_tables_that_every_step_reads_whole_stay_replicated(worker_pool):
     (is_sharded, warnings), second = worker_pool.run(build_tables, timeout_seconds=240)
     assert is_sharded == [True, False, False, False] * 2 + [False] and second == (is_sharded, [])
@@ -158,6 +158,5 @@ def use_outside_of_steps():
     return gradient[[4, 5, 20_000], 0].tolist()
 
 
-@pytest.mark.full
 def test_other_uses_work_or_name_the_fix(worker_pool):
     assert worker_pool.run(use_outside_of_steps, timeout_seconds=240) == [[0, 2, 1]] * 2
