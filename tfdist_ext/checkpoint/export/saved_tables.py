@@ -65,6 +65,22 @@ class SavedDynamicTable(SavedTable):
                 return
 
 
+class SavedStack(SavedTable):
+    """The tables of one variable. The keys of a stack begin with their table, so they remain sorted."""
+
+    def __init__(self, tables: Sequence[SavedTable]):
+        self._tables = [table for table in tables if table.num_rows] or tables[:1]
+        self.num_rows = sum(table.num_rows for table in tables)
+
+    def chunks(self) -> Iterator[Chunk]:
+        """See `SavedTable`."""
+        start = 0
+        for table in self._tables:
+            for chunk in table.chunks():
+                yield Chunk(start + chunk.start, chunk.rows, chunk.keys)
+            start += table.num_rows
+
+
 def _in_chunks(slices: Sequence[StoredSlice], size: int) -> Iterator[np.ndarray]:
     """Yields `size` rows at a time, and then the rest."""
     left = None

@@ -13,8 +13,9 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.export.saved_tables import Chunk
 from tfdist_ext.sharding.dynamic.frozen import FrozenTable
-from tfdist_ext.sharding.dynamic.keys import ids_of
+from tfdist_ext.sharding.dynamic.keys import ids_in_stack, ids_of, tables_in_stack
 from tfdist_ext.sharding.dynamic.table import table_of
+from tfdist_ext.sharding.members import members_of
 
 TABLE_DTYPES = ("float32", "float16", "int8")
 _MAX_CODE = 127
@@ -73,10 +74,22 @@ class ServedTable:
             if np.isfinite(value)
             else "If training has diverged, export an earlier `step`. `table_dtype=None` keeps such values."
         )
+        table, number = self._owner_of(chunk, row)
         raise ValueError(
-            f"Table `{self._variable.path}` cannot be exported as {self._dtype.name}: the row of ID "
-            f"{chunk.start + row if chunk.keys is None else ids_of(chunk.keys)[row]} contains {value:g}. {fix}"
+            f"Table `{table}` cannot be exported as {self._dtype.name}: the row of ID {number} contains {value:g}. "
+            + fix
         )
+
+    def _owner_of(self, chunk: Chunk, row: int) -> tuple[str, int]:
+        """Returns the name of a row's table, and its ID."""
+        if (members := members_of(self._variable)) is None:
+            return self._variable.path, chunk.start + row if chunk.keys is None else ids_of(chunk.keys)[row]
+        if chunk.keys is None:
+            member = members.starts.searchsorted(chunk.start + row, "right") - 1
+            number = chunk.start + row - members.starts[member]
+        else:
+            member, number = tables_in_stack(chunk.keys)[row], ids_in_stack(chunk.keys)[row]
+        return f"{members.layer}/{members.names[int(member)]}", number
 
     def standing_in(self) -> contextlib.AbstractContextManager[None]:
         """Returns a context in which the graph that is being traced reads `columns` in place of the table."""

@@ -11,9 +11,8 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors
-from tfdist_ext.checkpoint.export.saved_tables import SavedDynamicTable, SavedTable
-from tfdist_ext.checkpoint.format.increments import stored_slices
-from tfdist_ext.checkpoint.tensors import adapters, contents, names, saved_vocabularies
+from tfdist_ext.checkpoint.export.saved_tables import SavedDynamicTable, SavedStack, SavedTable
+from tfdist_ext.checkpoint.tensors import adapters, contents, names, saved_vocabularies, table_reading
 from tfdist_ext.checkpoint.tensors.snapshot import VariableList
 from tfdist_ext.checkpoint.warm import renaming
 from tfdist_ext.checkpoint.warm.loading import variables_of
@@ -40,7 +39,7 @@ class SavedWeights:
     def __init__(self, model: keras.Model, prefix: str, paths: Mapping[str, str], rename: Mapping[str, str]):
         self._model, self._prefix = model, prefix
         variables = variables_of(model)
-        self._objects = variables.objects_by_key()
+        objects = variables.objects_by_key()
         saved, here = variables.beside(prefix, paths)
         folder = os.path.dirname(prefix)
         self._adapted = _vocabularies_to_load(variables, folder, paths, rename)
@@ -49,32 +48,42 @@ class SavedWeights:
         plan.add_weights((), {})
         plan.add_adapters(variables.paths())
         candidates = [one.maps[1:] for one in tables_among(model.weights)]
-        _check_complete(plan, here, set(variables.keys_of(tf.nest.flatten(candidates))), bool(self._adapted))
+        unneeded = here.parts(variables.keys_of(tf.nest.flatten(candidates)))
+        _check_complete(plan, here, set(unneeded), bool(self._adapted))
 
-        slices, maps = stored_slices(prefix), {one.rows: one for one in here.maps}
+        reader, maps = table_reading.Reader(prefix, saved.views), {one.rows: one for one in here.maps}
+
+        def saved_table(key: str, width: int) -> SavedTable:
+            keys = maps[key].weights if key in maps else [key]
+            rows, *of_map = (reader.parts(plan.sources[one], here.views.get(one)) for one in keys)
+            if key in plan.merges:
+                rows = adapters.merged(rows, plan.merges[key], reader.slices)
+            if not of_map:
+                return SavedTable(rows)
+            if key in here.views and plan.sources[key] not in saved.views:
+                raise errors.CheckpointMismatchError(
+                    f"`{here.text(key)}` was saved by a `DynamicEmbedding`, whose rows have another order. Export the "
+                    "model with that layer, or `warm_start` the collection and export a checkpoint of it."
+                )
+            return SavedDynamicTable(rows, width, of_map[0], of_map[1][-1].stop)
+
         self.tables: list[tuple[keras.Variable, SavedTable]] = []
-        self._merges, self._sources = plan.merges, {}
-        for key, source in plan.sources.items():
-            if _is_table(variable := self._objects[key]):
-                rows, width = slices[source], variable.shape[1]
-                if key in plan.merges:
-                    rows = adapters.merged(rows, plan.merges[key], slices)
-                if key in maps:
-                    entries, totals = (slices[plan.sources[one]] for one in maps[key].weights[1:])
-                    self.tables.append((variable, SavedDynamicTable(rows, width, entries, totals[-1].stop)))
-                else:
-                    self.tables.append((variable, SavedTable(rows)))
+        self._saved, self._merges, self._sources, self._loaded = saved, plan.merges, dict[str, str](), []
+        for key in dict.fromkeys(map(here.whole, plan.sources)):
+            if _is_table(variable := objects[key]):
+                tables = [saved_table(part, variable.shape[1]) for part in here.parts([key])]
+                self.tables.append((variable, SavedStack(tables)))
             elif table_of(variable) is None:
-                self._sources[key] = source
+                self._sources |= {part: plan.sources[part] for part in here.parts([key])}
+                self._loaded.append(variable)
 
     @contextlib.contextmanager
     def lent(self) -> Iterator[None]:
         """Gives the model local copies with the saved values, and afterwards its own back."""
-        loaded = [self._objects[key] for key in self._sources]
-        others = [one for one in loaded if not isinstance(one, keras.Variable)]
+        others = [one for one in self._loaded if not isinstance(one, keras.Variable)]
         with contextlib.ExitStack() as stack:
             # Saving a distributed metric that a layer updates would wait for the other workers.
-            for variable in (*loaded, *self._model.metrics_variables):
+            for variable in (*self._loaded, *self._model.metrics_variables):
                 if isinstance(variable, keras.Variable):
                     copy = tf.Variable(
                         tf.zeros(variable.shape, variable.dtype), variable.trainable, name=variable.name
@@ -88,7 +97,9 @@ class SavedWeights:
             if others:
                 in_place = VariableList(tf.train.Checkpoint(others=others))
                 stack.callback(in_place.put_back, in_place.snapshot())
-            variables_of(self._model).assign(self._prefix, self._sources, merges=self._merges)
+            variables_of(self._model).assign(
+                self._prefix, self._sources, merges=self._merges, saved=self._saved
+            )
             for one in self._adapted:
                 one.load(stack)
             yield

@@ -42,6 +42,7 @@ def to_build(
     variables = list_variables()
     saved, here = variables.beside(prefix, python["paths"])
     objects, sources = variables.objects_by_key(), matching.match(saved, here).sources
+    sources = {here.whole(key): saved.whole(source) for key, source in sources.items()}
     partners = {source: objects[key] for key, source in sources.items() if key in objects}
     trained = {path: python.get("optimizers", {}).get(path) or _in_graph(saved, path) for path in optimizers}
     covered = {id(partners.get(key)) for keys in trained.values() for key in keys}

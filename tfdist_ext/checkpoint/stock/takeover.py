@@ -93,6 +93,12 @@ class _Plan:
         for key, source in self.sources.items():
             if change := matching.spec_change(self._stored.specs.get(source), own.specs.get(key)):
                 yield f"{own.text(key) or object_graph.short(key)}: {change}"
+        for view in self._variables.by_table.views.values():
+            if view.key in self.sources:
+                yield (
+                    f"it does not record the tables of `{view.stack.layer}`. If they are unchanged, load it with "
+                    "`tf.train.Checkpoint.restore`, and save to a new directory"
+                )
         paired = {node for node, _ in self._pairs}
         # A model that is the root also has the other keywords, such as `step`, as children.
         beside = {node for node in saved.edges[0].values() if node in saved.keys} - paired

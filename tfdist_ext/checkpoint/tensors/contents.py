@@ -5,9 +5,10 @@ from __future__ import annotations
 import dataclasses
 import functools
 import json
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
+from tfdist_ext.checkpoint.format.stacks import Stack
 from tfdist_ext.checkpoint.tensors import names, object_graph, slots
 from tfdist_ext.checkpoint.tensors.id_maps import MapKeys
 from tfdist_ext.checkpoint.tensors.names import Name
@@ -17,6 +18,29 @@ Spec = tuple[str, tuple[int, ...]]
 # Entries of a checkpoint's "paths" that are not keys. They hold JSON, and earlier releases did not write them.
 NAMES, VOCABULARIES, LORA_SCALES = ".names", ".vocabularies", ".lora_scales"
 STORED_VOCABULARIES = ".stored_vocabularies"
+
+
+class View(NamedTuple):
+    """The part of the tensor `key` that belongs to table number `member`. The tensor is `stack`, or a slot of it."""
+
+    key: str
+    stack: Stack
+    member: int
+
+    @property
+    def table(self) -> str:
+        """The name of the table."""
+        return self.stack.tables[self.member]
+
+    @property
+    def rows(self) -> range:
+        """Its rows in the tensor."""
+        return range(*self.stack.bounds[self.member : self.member + 2])
+
+    @property
+    def is_one_row(self) -> bool:
+        """Whether a layer with one table has this value without the first axis."""
+        return self.stack.weight == "fallback"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -29,6 +53,7 @@ class Contents:
         paths: The `path` of each Keras variable by key.
         names: Names by key, in the order of the layers.
         maps: The maps of the program's dynamic tables.
+        views: The tables of collections. Their keys replace those of their tensors, except in `graph` and `paths`.
     """
 
     graph: Any
@@ -36,6 +61,23 @@ class Contents:
     paths: Mapping[str, str]
     names: Mapping[str, Name]
     maps: Sequence[MapKeys] = ()
+    views: Mapping[str, View] = dataclasses.field(default_factory=dict)
+
+    @functools.cached_property
+    def tables(self) -> dict[str, dict[str, str]]:
+        """For each tensor that has views, their keys by the name of the table."""
+        found: dict[str, dict[str, str]] = {}
+        for key, view in self.views.items():
+            found.setdefault(view.key, {})[view.table] = key
+        return found
+
+    def parts(self, keys: Iterable[str]) -> list[str]:
+        """Replaces the keys of tensors that have views by those of the views."""
+        return [part for key in keys for part in self.tables.get(key, {"": key}).values()]
+
+    def whole(self, key: str) -> str:
+        """Returns the key of the tensor that holds a value."""
+        return self.views[key].key if key in self.views else key
 
     @functools.cached_property
     def resizable(self) -> set[str]:
@@ -44,8 +86,16 @@ class Contents:
 
     @functools.cached_property
     def optimizers(self) -> list[slots.OptimizerKeys]:
-        """The keys of each optimizer."""
-        return slots.optimizers_of(self.graph, self.paths)
+        """The keys of each optimizer. A slot without the rows of its stack counts as one of the first table."""
+        found = []
+        for one in slots.optimizers_of(self.graph, self.paths):
+            by_table = {
+                (owner, kind): part
+                for (variable, kind), key in one.slots.items()
+                for owner, part in zip(self.parts([variable]), self.parts([key]), strict=False)
+            }
+            found.append(slots.OptimizerKeys(self.parts(one.variables), one.attributes, by_table))
+        return found
 
     @functools.cached_property
     def slots(self) -> dict[str, tuple[str, str, str]]:

@@ -1,4 +1,4 @@
-"""Restores a dynamic table into another capacity. Its IDs get new partitions, and their rows and slots follow."""
+"""Restores a dynamic table into another capacity or a collection. IDs move with their rows and slots."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from absl import logging
 from tfdist_ext.checkpoint.format.bundle_index import StoredSlice
 from tfdist_ext.checkpoint.tensors.shards import Shard
 from tfdist_ext.sharding.dynamic import directory
-from tfdist_ext.sharding.dynamic.keys import EMPTY, partition_of
-from tfdist_ext.sharding.dynamic.maps import KEY, SCORE, Total
+from tfdist_ext.sharding.dynamic.keys import EMPTY
+from tfdist_ext.sharding.dynamic.maps import ENTRY_WIDTH, KEY, SCORE, Total
 from tfdist_ext.sharding.dynamic.table import DynamicTable
 
 
@@ -26,6 +26,7 @@ class MapKeys(NamedTuple):
         totals: The totals of that map.
         rows: The table's rows, or None for the map of candidates.
         slots: The slots that have those rows.
+        member: Which of the table's `members` the keys stand for.
     """
 
     table: DynamicTable
@@ -33,6 +34,7 @@ class MapKeys(NamedTuple):
     totals: str
     rows: str | None
     slots: Sequence[str]
+    member: int = 0
 
     @property
     def weights(self) -> list[str]:
@@ -54,7 +56,7 @@ def restore_resized(
 
     Args:
         keys: The variables.
-        saved: The stored slices for each of them; slots may be missing.
+        saved: The stored slices for each of them, with the keys of this table; slots may be missing.
         shards: The addressable shards of each.
     """
     old_totals = np.concatenate([stored.read() for stored in saved[keys.totals]])
@@ -79,25 +81,33 @@ def restore_resized(
 def _restore_map(
     keys: MapKeys, saved: Sequence[StoredSlice], old_totals: np.ndarray, entries: Shard, totals: Shard
 ) -> _Move:
-    count, num_partitions = totals.variable.shape[0], totals.layout.num_rows
-    first = next((block.start for block in totals.layout.blocks_of(totals.index)), num_partitions)
-    size, found = entries.layout.num_rows // num_partitions, []
+    members = keys.table.members
+    numbers = np.arange(*members.bounds(members.count)[keys.member : keys.member + 2])
+    owners, offsets = totals.layout.locate(numbers)
+    (local,) = np.nonzero(owners == totals.index)  # They are consecutive.
+    if not len(local):
+        return _Move(local, local)
+    first, count, size, found = local[0], len(local), members.sizes[keys.member] // len(numbers), []
+    first_row = int(entries.layout.locate(members.starts[keys.member] + first * size)[1])
     for stored in saved:
         old = stored.read().numpy()
-        partitions = partition_of(old[:, KEY], num_partitions) - first
-        (own,) = np.nonzero((old[:, KEY] != EMPTY) & (partitions >= 0) & (partitions < count))
-        found.append((own + stored.start, old[own, KEY], old[own, SCORE], partitions[own]))
+        (used,) = np.nonzero(old[:, KEY] != EMPTY)
+        partitions = keys.table.partition_of(old[used, KEY]) - numbers[first]
+        own = used[is_own := (partitions >= 0) & (partitions < count)]
+        found.append((own + stored.start, old[own, KEY], old[own, SCORE], partitions[is_own]))
     sources, held, scores, partitions = map(np.concatenate, zip(*found, strict=True))
     ranks = directory.ranks_of(scores, keys.table.rules.eviction if keys.rows else "age").numpy()
-    order, counts = np.lexsort((-ranks, partitions)), np.bincount(partitions, minlength=count)
-    turns = np.empty_like(order)
+    order = np.lexsort((-ranks, partitions))
+    if keys.table.rules.is_stacked:  # Two large IDs of a `DynamicEmbedding` can get one key.
+        order = order[np.sort(np.unique(held[order], return_index=True)[1])]
+    turns, counts = np.full(len(held), size), np.bincount(partitions[order], minlength=count)
     turns[order] = np.arange(len(order)) - (counts.cumsum() - counts).repeat(counts)
     kept = turns < size
     targets = (partitions * size + turns)[kept]
-    new = np.zeros(entries.variable.shape, np.int64)
+    new = np.zeros((count * size, ENTRY_WIDTH), np.int64)
     new[targets, KEY], new[targets, SCORE] = held[kept], scores[kept]
 
-    new_totals = np.zeros(totals.variable.shape, np.int64)
+    new_totals = np.zeros((count, len(Total)), np.int64)
     shared, summed = [Total.BASE_COUNT, Total.STEP, Total.SEED], [Total.EVICTIONS, Total.REJECTIONS]
     new_totals[:, shared] = old_totals[:, shared].max(0)
     new_totals[: int(first == 0), summed] = old_totals[:, summed].sum(0)
@@ -105,12 +115,13 @@ def _restore_map(
     new_totals[:, Total.OCCUPIED] = np.minimum(counts, size)
     new_totals[:, Total.EVICTIONS] += counts - new_totals[:, Total.OCCUPIED]
     new_totals[:, Total.DIGEST] = directory.digests_of(held[kept], turns[kept], partitions[kept], count)
-    entries.assign(tf.constant(new))
-    totals.assign(tf.constant(new_totals))
+    entries.assign_rows(first_row, tf.constant(new))
+    totals.assign_rows(int(offsets[first]), tf.constant(new_totals))
     if keys.rows and not kept.all():
         logging.warning(
             "%d of the %d saved IDs in this shard of `%s` do not fit their new partitions, and were evicted. To keep "
-            "all IDs, use a `capacity` of at least 1.2 times the saved IDs.",
-            *((~kept).sum(), len(kept), keys.table.name),
+            "all IDs, use %s of at least 1.2 times the saved IDs.",
+            *((~kept).sum(), len(kept), members.names[keys.member]),
+            "an `input_dim`" if keys.table.rules.is_stacked else "a `capacity`",
         )
-    return _Move(sources[kept], targets)
+    return _Move(sources[kept], first_row + targets)

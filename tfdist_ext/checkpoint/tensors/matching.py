@@ -31,6 +31,15 @@ class ByName:
     unsure: list[str]
 
 
+def by_table(saved: Contents, here: Contents, places: Mapping[str, str]) -> dict[str, str]:
+    """Converts the positions of tensors to those of values. Within a stack, only the name of a table counts."""
+    found: dict[str, str] = {}
+    for key, source in places.items():
+        own, stored = here.tables.get(key, {"": key}), saved.tables.get(source, {"": source})
+        found |= {part: stored[table] for table, part in own.items() if table in stored}
+    return found
+
+
 def by_name(saved: Contents, here: Contents, places: Mapping[str, str]) -> ByName:
     """Matches equal identities. Several values of one identity are matched in order, if both sides have as many.
 
@@ -113,11 +122,14 @@ def match(
         allow_missing: Patterns of the keys or names that may be on one side only.
     """
     graphs = [object_graph.without(side.graph, skipped) for side in (saved, here)]
-    required, wanted = (object_graph.keys_of(graph) for graph in graphs)
+    required, wanted = (
+        set(side.parts(object_graph.keys_of(graph)))
+        for side, graph in zip((saved, here), graphs, strict=True)
+    )
     # The saved names stay complete: a skipped optimizer can be the only path to the weights of a list of layers.
     if skipped:
         here = dataclasses.replace(here, names={k: name for k, name in here.names.items() if k in wanted})
-    places = object_graph.matched(*graphs)
+    places = by_table(saved, here, object_graph.matched(*graphs))
     named = by_name(saved, here, places)
     placed = _by_position(saved, here, places, named, [one for one in allow_missing if one != "*"])
     sources = named.sources | placed
@@ -143,6 +155,11 @@ def match(
         if (change := spec_change(saved.specs.get(source), here.specs.get(key)))
         if not (key in here.resizable and _has_grown(saved.specs.get(source), here.specs.get(key)))
     )
+    changes += [
+        f"{_described(saved, source)}: {change}"
+        for key, source in sources.items()
+        if (change := id_change(saved, source, here, key))
+    ]
     return Matching(sources, notes, _problem(changes, problems))
 
 
@@ -201,6 +218,17 @@ def spec_change(saved: Spec | None, here: Spec | None) -> str | None:
     if saved is None or here is None or saved == here:
         return None
     return f"{saved[0]}{list(saved[1])} in the checkpoint, {here[0]}{list(here[1])} in the program"
+
+
+def id_change(saved: Contents, source: str, here: Contents, key: str) -> str | None:
+    """Describes why the rows of a saved table of a collection would belong to other IDs; else returns None."""
+    if source not in saved.views:
+        return None
+    if not saved.views[source].stack.raw_ids:
+        return "fixed rows in the checkpoint, raw IDs in the program" if key in here.resizable else None
+    if key in here.views and here.views[key].stack.raw_ids:
+        return None
+    return "saved with 56-bit keys, which only an `EmbeddingCollection` with `raw_ids=True` can load"
 
 
 def _has_grown(saved: Spec | None, here: Spec | None) -> bool:

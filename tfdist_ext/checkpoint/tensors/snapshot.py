@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import itertools
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -20,8 +19,9 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors
+from tfdist_ext.checkpoint.format import stacks
 from tfdist_ext.checkpoint.format.bundle_index import StoredSlice
-from tfdist_ext.checkpoint.format.increments import saved_specs, stored_slices
+from tfdist_ext.checkpoint.format.increments import saved_specs
 from tfdist_ext.checkpoint.tensors import (
     adapters,
     contents,
@@ -32,11 +32,14 @@ from tfdist_ext.checkpoint.tensors import (
     server_tensors,
     shards,
     shares,
+    table_reading,
+    table_views,
     vocabularies,
 )
-from tfdist_ext.checkpoint.tensors.conversion import converted, remaining_rows
+from tfdist_ext.checkpoint.tensors.conversion import all_rows, converted, shifted
 from tfdist_ext.checkpoint.tensors.early_flush import EarlyFlush
 from tfdist_ext.checkpoint.tensors.entries import JOINABLE_DTYPES, SLICE_BYTES, Entry
+from tfdist_ext.sharding import members
 from tfdist_ext.sharding.disk_table import DiskTable, RowFile, on_disk
 from tfdist_ext.sharding.dynamic import table as dynamic_table
 from tfdist_ext.sharding.layout import RowLayout
@@ -152,7 +155,7 @@ class VariableList:
         return {one.checkpoint_key: value for node, value in pairs for one in node.attributes[:1]}
 
     def paths(self) -> dict[str, str]:
-        """Returns the paths of Keras variables by key, with the names of all values and the vocabularies."""
+        """Returns the paths of Keras variables by key, with the names of values and tables, and the vocabularies."""
         return {**self._paths, **vocabularies.describe(list(self.layers.values()))}
 
     @functools.cached_property
@@ -166,7 +169,8 @@ class VariableList:
             )
         }
         described = {contents.NAMES: self.described.names, contents.LORA_SCALES: scales}
-        return {**self.described.paths, **{entry: json.dumps(value) for entry, value in described.items()}}
+        texts = {entry: json.dumps(value) for entry, value in described.items()}
+        return {**self.described.paths, **texts, **stacks.describe(self._stacks)}
 
     @functools.cached_property
     def layers(self) -> dict[int, naming.NamedLayer]:
@@ -186,6 +190,15 @@ class VariableList:
         names = naming.names_of_values(self.graph, self._objects, self.layers)
         described = contents.Contents(self.graph, self.specs(), paths, names)
         return dataclasses.replace(described, maps=list(self._maps(described)))
+
+    @functools.cached_property
+    def _stacks(self) -> dict[str, stacks.Stack]:
+        return table_views.stacks_of(self.objects_by_key(), self.described.names)
+
+    @functools.cached_property
+    def by_table(self) -> contents.Contents:
+        """Like `described`, with a view for each table of a collection."""
+        return table_views.expanded(self.described, self._stacks)
 
     def _maps(self, described: contents.Contents) -> Iterator[id_maps.MapKeys]:
         key_of = {id(trackable): key for key, (trackable, _) in self._values.items()}
@@ -212,7 +225,8 @@ class VariableList:
         """Describes a file, which was saved with the given `paths()`, and these variables, for matching."""
         saved = contents.Contents(saved_graph(prefix), saved_specs(prefix), path_of, {})
         model_name = next((one.layer.name for one in self.layers.values() if not one.name), "")
-        return contents.comparable(saved, self.described, model_name, naming.known_classes())
+        saved, here = contents.comparable(saved, self.described, model_name, naming.known_classes())
+        return table_views.expanded(saved, stacks.listed(path_of)), table_views.expanded(here, self._stacks)
 
     def specs(self) -> dict[str, tuple[str, tuple[int, ...]] | None]:
         """Returns dtype and shape by key, None where nobody knows before reading."""
@@ -293,29 +307,48 @@ class VariableList:
         sources: Mapping[str, str],
         source_of: Callable[[str], str | None] = str,
         merges: Mapping[str, adapters.Adapter] | None = None,
+        saved: contents.Contents | None = None,
     ) -> None:
         """Reads the saved key `sources[key]` into each variable; casts it, or copies the common rows, if necessary.
 
-        The saved adapter `merges[key]` is added to the value.
+        The saved adapter `merges[key]` is added to the value. If sources are views, `saved` describes the checkpoint.
         """
         targets, sharded, joined, files = [], [], [], []
-        slices, specs = stored_slices(prefix), saved_specs(prefix)
+        specs, merges = saved_specs(prefix), merges or {}
+        saved = saved or contents.Contents(None, specs, {}, {})
+        has_tables = dynamic_table.exists() or members.exists() or saved.views
+        here = self.by_table if has_tables else contents.Contents(None, {}, {}, {})
+        reader = table_reading.Reader(prefix, saved.views, source_of)
+        slices = reader.slices
         others: dict[int, tuple[Any, dict[str, str]]] = {}
-        found = {key: source_of(one) for key, one in object_graph.with_parts(sources, self._values).items()}
-        wanted = {key: saved_key for key, saved_key in found.items() if saved_key is not None}
-        for keys in self.described.maps if dynamic_table.exists() else ():
-            if keys.entries in wanted and specs[wanted[keys.entries]] != self.described.specs[keys.entries]:
-                saved = {
-                    key: slices[wanted.pop(key)] for key in (*keys.weights, *keys.slots) if key in wanted
+        found = object_graph.with_parts(sources, self._values)
+        found |= {key: source for key, source in sources.items() if key in here.views}
+        wanted = {key: source for key, source in found.items() if reader.place(source)[0]}
+        for keys in (one for one in here.maps if one.entries in wanted):
+            has_new_keys = keys.entries in here.views and wanted[keys.entries] not in saved.views
+            if has_new_keys or saved.specs[wanted[keys.entries]] != here.specs[keys.entries]:
+                moved = {
+                    key: reader.parts(wanted.pop(key), here.views.get(key))
+                    for key in (*keys.weights, *keys.slots)
+                    if key in wanted
                 }
-                id_maps.restore_resized(keys, saved, {key: self._shards_of(key) for key in saved})
+                id_maps.restore_resized(keys, moved, {key: self._shards_of(here.whole(key)) for key in moved})
+        wanted = table_reading.with_whole_stacks(wanted, saved, here)
+        tables = {
+            key: wanted.pop(key) for key in list(wanted) if key in here.views or wanted[key] in saved.views
+        }
+        for key, parts in _slices_of_tables(reader, tables, here, merges).items():
+            if (table := on_disk(self._values[key][0])) is not None and (file := _local_copy(parts, table)):
+                files.append((table, file))
+            else:
+                sharded += [(shard, parts) for shard in self._shards_of(key)]
         self.as_saved = []
-        for key, saved_key in wanted.items():
-            trackable, value = self._values[key]
+        for key, source in wanted.items():
+            (trackable, value), (saved_key, _) = self._values[key], reader.place(source)
             parts, spec = slices[saved_key], _spec_of(trackable, value) or specs[saved_key]
             if is_converted := spec != specs[saved_key]:
                 parts = converted(parts, *spec)
-            if merges and key in merges:
+            if key in merges:
                 parts, is_converted = adapters.merged(parts, merges[key], slices), True
             if key == saved_key and not is_converted:
                 self.as_saved.append(key)
@@ -338,7 +371,7 @@ class VariableList:
         shards.restore(sharded)
         server_tensors.read_into(prefix, targets)
         for trackable, saved_keys in others.values():
-            compat.restore_from_values(trackable, {key: read[saved] for key, saved in saved_keys.items()})
+            compat.restore_from_values(trackable, {key: read[one] for key, one in saved_keys.items()})
         for table, file in files:
             table.file = file
         for trackable, values in joined:
@@ -347,6 +380,25 @@ class VariableList:
             # This layer computes with constants that it derives from its variables.
             if isinstance(one.layer, keras.layers.Normalization):
                 one.layer.finalize_state()
+
+
+def _slices_of_tables(
+    reader: table_reading.Reader,
+    sources: Mapping[str, str],
+    here: contents.Contents,
+    merges: Mapping[str, adapters.Adapter],
+) -> dict[str, list[StoredSlice]]:
+    """Returns the slices for each variable in their stored order, given values that are views on either side."""
+    found: dict[str, list[StoredSlice]] = {}
+    for key in sorted(sources, key=lambda key: reader.place(sources[key])):
+        view, spec = here.views.get(key), here.specs[key]
+        assert spec is not None
+        rows = view.rows if view else range(spec[1][0])
+        parts = converted(reader.parts(sources[key], view), spec[0], (len(rows),))
+        if key in merges:
+            parts = adapters.merged(parts, merges[key], reader.slices)
+        found.setdefault(here.whole(key), []).extend(shifted(parts, rows.start))
+    return found
 
 
 def _whole(slices: Sequence[StoredSlice]) -> tf.Tensor:
@@ -365,9 +417,7 @@ def _whole(slices: Sequence[StoredSlice]) -> tf.Tensor:
 
 def _local_copy(slices: Sequence[StoredSlice], table: DiskTable) -> RowFile | None:
     try:
-        return RowFile(
-            itertools.chain((part.read() for part in slices), remaining_rows(table, slices[-1].stop))
-        )
+        return RowFile(all_rows(slices, table))
     except OSError as error:
         logging.warning(
             "A table cannot be kept in the temporary directory, so it is restored into memory: %s. Set TMPDIR to a "
@@ -421,12 +471,13 @@ def restore(
         CheckpointMismatchError: Names, shapes or dtypes differ; the message has all of them.
         tf.errors.DataLossError: The file is damaged.
     """
-    found = matching.match(*variables.beside(prefix, path_of), skipped, allow_missing)
+    saved, here = variables.beside(prefix, path_of)
+    found = matching.match(saved, here, skipped, allow_missing)
     if found.problem is not None:
         raise errors.CheckpointMismatchError(
             f"The checkpoint {prefix} does not match the program:\n{found.problem}"
         )
-    variables.assign(prefix, found.sources, source_of)
+    variables.assign(prefix, found.sources, source_of, saved=saved)
     return found.notes
 
 

@@ -45,6 +45,9 @@ def warm_start(
     learning rate are not loaded. LoRA adapters that the model lacks are merged into their weights. The saved model may
     be nested in the new one, or the reverse. A layer that was not adapted gets its saved vocabulary or boundaries.
 
+    Each table of an `EmbeddingCollection` counts as a layer "<collection>/<table>". It also matches an embedding layer
+    with the name of the table, except that a `DynamicEmbedding` cannot load the raw IDs of a collection.
+
     Runs on: every worker (only the chief with parameter servers), before training and before restoring the new run.
 
     Args:
@@ -113,7 +116,8 @@ def warm_start(
         ]
         lookups = {one.name for one in saved_vocabularies.listed(record.path, paths)}
         lookups |= {one.name for one in variables.vocabulary_layers}
-        plan = Plan(*variables.beside(prefix, paths), rename, lookups)
+        stored, here = variables.beside(prefix, paths)
+        plan = Plan(stored, here, rename, lookups)
         saved = saved_vocabularies.listed(record.path, paths, lambda name: renaming.renamed(name, rename))
         differences = saved_vocabularies.differences(list(variables.layers.values()), saved)
         unadapted = [one for one in differences if one.saved and vocabularies.is_unadapted(one.layer)]
@@ -123,7 +127,7 @@ def warm_start(
         plan.warnings += warnings
         complete(plan, withheld)
         with saved_vocabularies.loading(unadapted, model, strategy):
-            variables.assign(prefix, plan.sources, merges=plan.merges)
+            variables.assign(prefix, plan.sources, merges=plan.merges, saved=stored)
         return plan.report(record.step)
 
     workers, opened = participants.of_strategy(strategy), open_directory(directory)

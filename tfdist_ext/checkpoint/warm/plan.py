@@ -11,7 +11,7 @@ from tfdist_ext.checkpoint.tensors.adapters import Adapter, adapters_of
 from tfdist_ext.checkpoint.tensors.contents import Contents, Spec
 from tfdist_ext.checkpoint.tensors.names import Name
 from tfdist_ext.checkpoint.tensors.slots import OptimizerKeys
-from tfdist_ext.checkpoint.warm import nesting, renaming
+from tfdist_ext.checkpoint.warm import nesting, renaming, table_layers
 from tfdist_ext.checkpoint.warm.report import WarmStartReport
 from tfdist_ext.compat import GraphEdges
 from tfdist_ext.sharding.dynamic.table import MAP_NAMES
@@ -69,6 +69,16 @@ class Plan:
                 )
             withheld = {**withheld, **dict.fromkeys(excluded, "excluded")}
         stored, own = self._renamed()
+        tables, warnings = table_layers.paired(
+            dataclasses.replace(self._saved, names=stored), dataclasses.replace(self._here, names=own)
+        )
+        self.warnings += warnings
+        for key, source in tables.items():
+            if key in withheld:
+                self._initialized[key] = withheld[key]
+            else:
+                self._add(key, source, may_resize=self._may_resize(key, own[key]))
+            del stored[source], own[key]
         if "" not in {*self._rename, *self._rename.values()}:
             sides = nesting.Side(stored, self._saved.specs), nesting.Side(own, self._here.specs)
             stored, own, note = nesting.aligned(*sides)
@@ -76,7 +86,9 @@ class Plan:
         named = matching.by_name(
             dataclasses.replace(self._saved, names=stored),
             dataclasses.replace(self._here, names=own),
-            object_graph.matched(self._saved.graph, self._here.graph),
+            matching.by_table(
+                self._saved, self._here, object_graph.matched(self._saved.graph, self._here.graph)
+            ),
         )
         saved_groups, unsure, in_order = names.groups(stored), set(named.unsure), []
         for key, name in own.items():
@@ -181,6 +193,9 @@ class Plan:
         return stored, {key: renaming.renamed(name, targets) for key, name in self._own.items()}
 
     def _add(self, key: str, source: str, *, may_resize: bool) -> bool:
+        if change := matching.id_change(self._saved, source, self._here, key):
+            self._initialized[key] = change
+            return False
         old, new = self._saved.specs.get(source), self._here.specs.get(key)
         if old is not None and new is not None:
             is_resized = (

@@ -61,7 +61,7 @@ def plan_for(bundle: Bundle, model: keras.Model, variables: VariableList, rename
         path, old = own.paths.get(key, ""), saved.names[source]
         is_same = names.identity(names.of_path(path, classes)) == names.identity(names.of_path(old, classes))
         is_placed = is_whole and layers.get(source) in (None, *path.split("/"))
-        if key in own.names and (key in by_attribute or is_same or is_placed):
+        if key in variables.by_table.names and (key in by_attribute or is_same or is_placed):
             named[source] = own.names[key]
             if key not in by_attribute and not is_same and source not in layers:
                 in_order.append(own.text(key))
@@ -76,10 +76,18 @@ def plan_for(bundle: Bundle, model: keras.Model, variables: VariableList, rename
 
     lookups = {one.name for one in variables.vocabulary_layers}
     rename = {old: new for old, new in rename.items() if old not in chosen}
-    plan = Plan(dataclasses.replace(stored, paths=saved.paths(), names=named), own, rename, lookups)
+    plan = Plan(
+        dataclasses.replace(stored, paths=saved.paths(), names=named), variables.by_table, rename, lookups
+    )
     reached = here.below([start[0][1]], here.optimizers) | listed.keys()
     untracked = [own.text(key) for key in variables.keys_of(model.weights) if key not in reached]
+    views = variables.by_table.views.values()
+    stacks = [view.stack.layer for view in views if view.key in tracked]
     for items, text in (
+        (
+            stacks,
+            "A `tf.train.Checkpoint` does not record the tables of a collection, so it has none for {}.",
+        ),
         (in_order, "The `tf.train.Checkpoint` has no layer names for {}, so they were matched by position."),
         (
             sorted(map(names.text, lookups)),
