@@ -124,9 +124,12 @@ def layer_parts(layer: keras.Layer) -> LayerParts:
     return LayerParts(list(layer._layers), variables, list(layer._seed_generators), metrics)
 
 
-def next_layers_with_weights(layer: keras.Layer) -> Iterator[keras.Layer]:
-    """Yields the first layers with weights that the output of a layer reaches in Functional models."""
-    pending, seen = list(layer._outbound_nodes), set()
+def next_layers_with_weights(layer: keras.Layer) -> Iterator[tuple[keras.Layer, set[str] | None]]:
+    """Yields the first layers with weights that the output of a layer reaches in Functional models.
+
+    With each come the entries that it reaches of a dictionary in the first argument, or None for any other input.
+    """
+    pending, seen, calls = list(layer._outbound_nodes), set(), []
     sources = {id(tensor) for node in layer._inbound_nodes for tensor in node.outputs}
     while pending:
         node = pending.pop()
@@ -134,10 +137,18 @@ def next_layers_with_weights(layer: keras.Layer) -> Iterator[keras.Layer]:
             continue
         seen.add(id(node))
         if getattr(node.operation, "weights", None):
-            yield node.operation
+            calls.append(node)
         else:
             sources.update(map(id, node.outputs))
             pending += node.operation._outbound_nodes
+
+    def is_reached(value: object) -> bool:
+        return any(id(tensor) in sources for tensor in keras.tree.flatten(value))
+
+    for node in calls:
+        first, *others = node.arguments.args or [None]
+        is_known = isinstance(first, dict) and not is_reached([others, node.arguments.kwargs])
+        yield node.operation, {name for name in first if is_reached(first[name])} if is_known else None
 
 
 def connections(model: keras.Model) -> list[tuple[int, str, list[tuple[int, str]]]]:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import keras
 
 from tfdist_ext import compat
-from tfdist_ext.checkpoint.tensors import saved_vocabularies, vocabularies
+from tfdist_ext.checkpoint.tensors import saved_vocabularies, table_views, vocabularies
 from tfdist_ext.checkpoint.tensors.saved_vocabularies import Difference, Saved
 from tfdist_ext.checkpoint.tensors.snapshot import VariableList
 
@@ -33,8 +33,8 @@ def check_vocabularies(
             old.layer or not isinstance(one.layer, keras.layers.Discretization) for old in saved
         )
         readers = list(compat.next_layers_with_weights(one.source)) if is_comparable else []
-        simple = [layer for layer in readers if not isinstance(layer, keras.Model)]
-        keys = variables.keys_of([weight for layer in simple for weight in layer.weights])
+        simple = [reader for reader in readers if not isinstance(reader[0], keras.Model)]
+        keys = [key for reader in simple for key in _affected(variables, *reader)]
         withheld |= dict.fromkeys(keys, f"the IDs of `{one.source.name}` have changed")
         if not simple or simple != readers:
             cause = (
@@ -48,3 +48,14 @@ def check_vocabularies(
         "tables whose tokens have other IDs now."
         for cause, found in unknown.items()
     ]
+
+
+def _affected(variables: VariableList, layer: keras.Layer, inputs: set[str] | None) -> list[str]:
+    """Returns the keys of a layer's weights, without the tables of a collection that `inputs` cannot reach."""
+    here, configs = variables.by_table, table_views.configs_of(layer)
+    keys = here.parts(variables.keys_of(layer.weights))
+    # A subclass may pass its inputs to other features.
+    if configs is None or inputs is None or not type(layer).__module__.startswith("tfdist_ext."):
+        return keys
+    tables = {feature.table for name, feature in configs[1].items() if name in inputs}
+    return [key for key in keys if key not in here.views or here.views[key].table in tables]
