@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import functools
 import json
 import os
+import pathlib
 import sys
 import time
 from collections.abc import Mapping, Sequence
 
+from tfdist_ext.checkpoint.format import plain_data, stacks
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory, Directory, Problems
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.stores import model_folders
 from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.errors import CheckpointError
 from tfdist_ext.launch.inspect_report import Inspected, as_json, details, overview
+
+_STATE_OF_CHIEF = "worker-00000.json"
 
 
 def main(argv: Sequence[str]) -> int:
@@ -37,6 +42,8 @@ def main(argv: Sequence[str]) -> int:
         sys.stderr.write(f"tfdist-ext inspect: {error}\n")
         return 2
     found = {place.path: _inspected(place, records, deep=arguments.verify) for place, records in wanted}
+    if arguments.step is not None:
+        found = {path: [_with_stacks(path, one) for one in ones] for path, ones in found.items()}
     sys.stdout.write(_text(directory, found, arguments))
     return 1 if any(one.problem is not None for ones in found.values() for one in ones) else 0
 
@@ -47,6 +54,20 @@ def _inspected(directory: Directory, records: Sequence[CheckpointRecord], *, dee
     checked = [Inspected(record, problem_of(record, known=known), deep) for record in records]
     # Training may have deleted one meanwhile; that is no problem of the checkpoint.
     return [one for one in checked if one.problem is None or directory.has(one.record)]
+
+
+def _with_stacks(directory: str, one: Inspected) -> Inspected:
+    manifest, local = one.record.manifest, pathlib.Path(one.record.path, _STATE_OF_CHIEF)
+    if one.problem or manifest is None or all(file.name != _STATE_OF_CHIEF for file in manifest.files):
+        return one
+    try:
+        is_here = "://" not in directory or local.exists()
+        text = (
+            local.read_bytes() if is_here else FsspecStore(directory).get(f"{one.record.name}/{local.name}")
+        )
+        return dataclasses.replace(one, stacks=stacks.listed(plain_data.loads(text or b"").get("paths", {})))
+    except (OSError, ValueError) as error:
+        return dataclasses.replace(one, problem=f"{local.name} cannot be read: {error}")
 
 
 def _wanted_of_models(

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord, Manifest, TensorRecord
+from tfdist_ext.checkpoint.format.stacks import Stack
 from tfdist_ext.checkpoint.format.strict_json import float_to_json
 
 _AGES = ((86_400, "days"), (3_600, "h"), (60, "min"), (1, "s"))
@@ -22,11 +24,29 @@ class Inspected:
         record: The checkpoint.
         problem: What is wrong with it, as one sentence; None if nothing is.
         verified: Whether the tensors were read too.
+        stacks: The weights of its collections by key, if details were requested.
     """
 
     record: CheckpointRecord
     problem: str | None
     verified: bool
+    stacks: Mapping[str, Stack] = dataclasses.field(default_factory=dict)
+
+    @property
+    def tables(self) -> list[dict[str, Any]]:
+        """The tables of its collections, and where their rows are stored."""
+        return [
+            {
+                "name": f"{one.layer}/{name}",
+                "raw_ids": one.raw_ids,
+                "tensor": key,
+                "start": start,
+                "rows": stop - start,
+            }
+            for key, one in self.stacks.items()
+            if one.weight == "embeddings"
+            for name, (start, stop) in zip(one.tables, itertools.pairwise(one.bounds), strict=True)
+        ]
 
     @property
     def state(self) -> str:
@@ -72,6 +92,7 @@ def details(one: Inspected, now_unix_seconds: float) -> list[str]:
         *_pieces(manifest),
         "",
         *_tensors(manifest.tensors),
+        *_tables_of_collections(one.tables),
     ]
 
 
@@ -107,6 +128,7 @@ def as_json(one: Inspected, now_unix_seconds: float, *, with_details: bool) -> d
             fields["tensors"] = [
                 {**dataclasses.asdict(tensor), "num_bytes": tensor.num_bytes} for tensor in manifest.tensors
             ]
+            fields["tables"] = one.tables
     return fields
 
 
@@ -217,6 +239,16 @@ def _tensors(tensors: Sequence[TensorRecord]) -> list[str]:
             for tensor in tensors
         ),
     ]
+
+
+def _tables_of_collections(tables: Sequence[Mapping[str, Any]]) -> list[str]:
+    width = max((len(one["name"]) for one in tables), default=0)
+    lines = [
+        f"  {one['name']:<{width}}  {one['rows']} rows{' for raw IDs' * one['raw_ids']}, "
+        f"from row {one['start']} of {one['tensor']}"
+        for one in tables
+    ]
+    return ["", "Tables of collections:", *lines] if lines else []
 
 
 def _pairs(table: Mapping[str, Any]) -> str:
