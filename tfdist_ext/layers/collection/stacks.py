@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import collections
+import json
 from collections.abc import Hashable, Iterator, Mapping
 from typing import Any
 
+import keras
 import numpy as np
 import tensorflow as tf
 
@@ -29,7 +31,34 @@ from tfdist_ext.synchronous.tables import lookups
 _MAX_RAW_ROWS = 2 * 10**9
 
 
-class FixedStack(ShardedEmbedding):
+class _WithSavedTables(keras.Layer):
+    """Records its tables in Keras' files, which match weights only by their positions and shapes."""
+
+    members: Members
+
+    def _rows_by_table(self) -> dict[str, int]:
+        return dict(zip(self.members.names, self.members.sizes.tolist(), strict=True))
+
+    def save_own_variables(self, store: Any) -> None:
+        """See `keras.Layer`."""
+        super().save_own_variables(store)
+        store["tables"] = np.frombuffer(json.dumps(self._rows_by_table()).encode(), np.uint8)
+
+    def load_own_variables(self, store: Any) -> None:
+        """See `keras.Layer`."""
+        values, own = {key: np.asarray(store[key]) for key in list(store.keys())}, self._rows_by_table()
+        saved = json.loads(values.pop("tables").tobytes()) if "tables" in values else {}
+        if saved != own:
+            old, new = (dict(sorted(a.items() - b.items())) for a, b in ((saved, own), (own, saved)))
+            raise ValueError(
+                f"The tables of `{self.members.layer}` differ from the saved ones. Rows by table, only in the file: "
+                f"{old}; only in the layer: {new}. Build it as it was saved, or load a checkpoint with "
+                "`tfdist_ext.checkpoint.warm_start`."
+            )
+        super().load_own_variables(values)
+
+
+class FixedStack(_WithSavedTables, ShardedEmbedding):
     """Tables whose IDs are row numbers."""
 
     def __init__(self, layer: str, tables: Mapping[str, TableConfig], lazy: bool, **options: Any):
@@ -96,7 +125,7 @@ class FixedStack(ShardedEmbedding):
             copy.scatter_update(update)
 
 
-class RawStack(dynamic_embedding.DynamicEmbedding):
+class RawStack(_WithSavedTables, dynamic_embedding.DynamicEmbedding):
     """Tables with raw IDs. Its own IDs are the results of `keys.stacked_keys`."""
 
     def __init__(self, layer: str, tables: Mapping[str, TableConfig], **options: Any):
