@@ -35,7 +35,7 @@ def assign(table: DynamicTable, ids: tf.Tensor, vectors: Any) -> None:
         )
     vectors, ids = vectors.reshape(-1, shape[-1]), tf.reshape(ids, [-1])
     keys, firsts = distinct_assignments(table.keys_of(ids).numpy(), vectors)
-    chunks, digest = _chunks(table, keys), zlib.crc32(keys.data)
+    chunks, digest = _chunks(table, keys), _digest(table, keys)
 
     def values_of(chunk: slice) -> np.ndarray:
         with np.errstate(over="ignore"):
@@ -71,7 +71,7 @@ def remove(table: DynamicTable, ids: tf.Tensor) -> None:
     """See `DynamicEmbedding.remove`."""
     _require_outside_of_steps(table, "remove")
     keys, slots = np.unique(table.keys_of(ids)), _slots(table)
-    _require_same_on_workers(table, "remove", digest := zlib.crc32(keys.data))
+    _require_same_on_workers(table, "remove", digest := _digest(table, keys))
     for chunk in _chunks(table, keys):
         editing.remove(table, keys[chunk], slots)
     table.journal.add(digest, remove, ids)
@@ -97,6 +97,14 @@ def read(variable: keras.Variable, rows: np.ndarray) -> np.ndarray:
     """Returns rows of a variable, wherever it is."""
     gather = disk_table.reader_of(variable) or compat.current_component(compat.stored(variable)).sparse_read
     return gather(tf.constant(rows)).numpy()
+
+
+def _digest(table: DynamicTable, keys: np.ndarray) -> int:
+    """Returns a checksum of one table's keys. Checkpoints store it, so it must not depend on the other tables."""
+    if not table.rules.is_stacked or not len(keys):
+        return zlib.crc32(keys.data)
+    name = table.members.names[keys_lib.tables_in_stack(keys[:1])[0]]
+    return zlib.crc32(keys_lib.within_table(keys).data, zlib.crc32(name.encode()))
 
 
 def _chunks(table: DynamicTable, keys: np.ndarray) -> list[slice]:
