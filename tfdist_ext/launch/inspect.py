@@ -12,10 +12,11 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 
-from tfdist_ext.checkpoint.format import plain_data, stacks
+from tfdist_ext.checkpoint.format import stacks
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory, Directory, Problems
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.stores import model_folders
+from tfdist_ext.checkpoint.stores.object_store import FsspecStore
 from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.errors import CheckpointError
 from tfdist_ext.launch.inspect_report import Inspected, as_json, details, overview
@@ -65,7 +66,7 @@ def _with_stacks(directory: str, one: Inspected) -> Inspected:
         text = (
             local.read_bytes() if is_here else FsspecStore(directory).get(f"{one.record.name}/{local.name}")
         )
-        return dataclasses.replace(one, stacks=stacks.listed(plain_data.loads(text or b"").get("paths", {})))
+        return dataclasses.replace(one, stacks=stacks.listed(json.loads(text or b"").get("paths", {})))
     except (OSError, ValueError) as error:
         return dataclasses.replace(one, problem=f"{local.name} cannot be read: {error}")
 

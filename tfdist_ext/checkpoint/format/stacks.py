@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from collections.abc import Mapping
-from typing import NamedTuple
 
 # The entry of a checkpoint's "paths". It exists only if the model has a collection.
 STACKS = ".stacks"
 
 
-class Stack(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class Stack:
     """A weight that holds tables one after another on its first axis.
 
     Attributes:
@@ -30,7 +31,7 @@ class Stack(NamedTuple):
 
 def describe(stacks: Mapping[str, Stack]) -> dict[str, str]:
     """Returns the entries of "paths" for some stacks by key."""
-    return {STACKS: json.dumps({key: one._asdict() for key, one in stacks.items()})} if stacks else {}
+    return {STACKS: json.dumps({key: vars(one) for key, one in stacks.items()})} if stacks else {}
 
 
 def listed(paths: Mapping[str, str]) -> dict[str, Stack]:
