@@ -19,6 +19,7 @@ from tfdist_ext.compat.checkpoints import (
     IndexLookup,
     Trackable,
     TrackableObjectGraph,
+    collection_configs,
     connections,
     generated_name,
     global_generator,

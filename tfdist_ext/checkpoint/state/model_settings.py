@@ -23,7 +23,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.state import python_objects
 from tfdist_ext.checkpoint.state.pass_order import pipelines_of
-from tfdist_ext.checkpoint.tensors import names, naming, table_views, vocabularies
+from tfdist_ext.checkpoint.tensors import names, naming, vocabularies
 from tfdist_ext.data import fingerprints, object_settings
 
 DIGEST = "#"
@@ -174,7 +174,7 @@ def of_model(model: keras.Model | None, optimizer: Any = None, dataset: object =
         label += f"[{seen[label] - 1}]" * (seen[label] > 1)
         settings.model[label] = type(one.layer).__name__
         settings.add_attributes(f"{label}." if one.name else "", one.layer, is_model=True)
-        if (configs := table_views.configs_of(one.layer)) is not None:
+        if (configs := compat.collection_configs(one.layer)) is not None:
             tables, features = configs
             # Like a `capacity`, the size of a table with raw IDs can grow.
             shapes = [

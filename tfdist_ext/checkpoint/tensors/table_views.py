@@ -6,21 +6,11 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-import keras
-
 from tfdist_ext.checkpoint.format.stacks import Stack
 from tfdist_ext.checkpoint.tensors import names, object_graph
 from tfdist_ext.checkpoint.tensors.contents import Contents, View
 from tfdist_ext.checkpoint.tensors.id_maps import MapKeys
 from tfdist_ext.sharding.members import members_of
-
-
-def configs_of(layer: keras.Layer) -> tuple[Mapping[str, Any], Mapping[str, Any]] | None:
-    """Returns the tables and the features of a collection by name, or None for another layer."""
-    if not isinstance(layer, keras.saving.get_registered_object("tfdist_ext>EmbeddingCollection") or ()):
-        return None
-    settings = vars(layer)["_settings"]  # `get_config` would serialize pretrained rows.
-    return settings.tables, settings.features
 
 
 def stacks_of(objects: Mapping[str, Any], named: Mapping[str, names.Name]) -> dict[str, Stack]:

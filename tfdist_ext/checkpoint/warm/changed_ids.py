@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import keras
 
 from tfdist_ext import compat
-from tfdist_ext.checkpoint.tensors import saved_vocabularies, table_views, vocabularies
+from tfdist_ext.checkpoint.tensors import saved_vocabularies, vocabularies
 from tfdist_ext.checkpoint.tensors.saved_vocabularies import Difference, Saved
 from tfdist_ext.checkpoint.tensors.snapshot import VariableList
 
@@ -52,7 +52,7 @@ def check_vocabularies(
 
 def _affected(variables: VariableList, layer: keras.Layer, inputs: set[str] | None) -> list[str]:
     """Returns the keys of a layer's weights, without the tables of a collection that `inputs` cannot reach."""
-    here, configs = variables.by_table, table_views.configs_of(layer)
+    here, configs = variables.by_table, compat.collection_configs(layer)
     keys = here.parts(variables.keys_of(layer.weights))
     # A subclass may pass its inputs to other features.
     if configs is None or inputs is None or not type(layer).__module__.startswith("tfdist_ext."):
