@@ -16,7 +16,7 @@ from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.testing import WorkerPool
 
 GOLDEN = pathlib.Path(__file__).parent / "golden"
-RELEASES = sorted(path.name for path in GOLDEN.iterdir())
+RELEASES = sorted(path.name for path in GOLDEN.iterdir() if path.name != "collection")
 
 
 def train_with_a_stream_per_replica(**arguments):
