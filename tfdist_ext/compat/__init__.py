@@ -19,7 +19,6 @@ from tfdist_ext.compat.checkpoints import (
     IndexLookup,
     Trackable,
     TrackableObjectGraph,
-    collection_configs,
     connections,
     generated_name,
     global_generator,
@@ -256,6 +255,7 @@ from tfdist_ext.compat.keras_optimizers import (
 from tfdist_ext.compat.keras_state import (
     LookupTable,
     attribute_values,
+    collection_configs,
     first_epoch,
     hidden_settings,
     keras_files,

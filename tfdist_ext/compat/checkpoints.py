@@ -151,13 +151,6 @@ def next_layers_with_weights(layer: keras.Layer) -> Iterator[tuple[keras.Layer, 
         yield node.operation, {name for name in first if is_reached(first[name])} if is_known else None
 
 
-def collection_configs(layer: keras.Layer) -> tuple[dict[str, Any], dict[str, Any]] | None:
-    """Returns the tables and the features of an `EmbeddingCollection` by name, or None for another layer."""
-    if not isinstance(layer, keras.saving.get_registered_object("tfdist_ext>EmbeddingCollection") or ()):
-        return None
-    return layer._settings.tables, layer._settings.features  # `get_config` would serialize pretrained rows.
-
-
 def connections(model: keras.Model) -> list[tuple[int, str, list[tuple[int, str]]]]:
     """Returns the depth, the class and the sources of each call in the Functional models within a model."""
     found = []

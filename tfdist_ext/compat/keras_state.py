@@ -43,6 +43,13 @@ def attribute_values(owner: object) -> list[tuple[str, object]]:
     return [item for item in sorted(vars(owner).items()) if not item[0].startswith(_BOOKKEEPING)]
 
 
+def collection_configs(layer: keras.Layer) -> tuple[dict[str, Any], dict[str, Any]] | None:
+    """Returns the tables and the features of an `EmbeddingCollection` by name, or None for another layer."""
+    if not isinstance(layer, keras.saving.get_registered_object("tfdist_ext>EmbeddingCollection") or ()):
+        return None
+    return layer._settings.tables, layer._settings.features  # `get_config` would serialize pretrained rows.
+
+
 def hidden_settings(owner: object) -> dict[str, object]:
     """Returns the arguments of a built-in loss, or a layer's dtype policy, compiled loss and `keras.ops` calls."""
     if not isinstance(owner, keras.Layer):
@@ -51,6 +58,13 @@ def hidden_settings(owner: object) -> dict[str, object]:
     loss = getattr(owner, "_compile_loss", None)
     if loss is not None:
         found.update(loss=loss._user_loss, loss_weights=loss._user_loss_weights)
+    if (configs := collection_configs(owner)) is not None:
+        # Like a `capacity`, the size of a table with raw IDs can grow.
+        found["tables"] = [
+            (name, t.raw_ids or t.input_dim, t.output_dim, t.trainable, t.min_count, t.eviction)
+            for name, t in configs[0].items()
+        ]
+        found["features"] = [(name, *vars(feature).values()) for name, feature in configs[1].items()]
     if isinstance(owner, keras.Function):
         found["operations"] = [
             (node.operation, node.arguments.args, node.arguments.kwargs)

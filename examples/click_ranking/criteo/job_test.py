@@ -114,8 +114,7 @@ def test_a_model_with_a_non_finite_weight_is_not_exported(tmp_path):
     options = argparse.Namespace(table_rows=10, directory=tmp_path, checkpoints=f"{tmp_path}/checkpoints")
     options.table_dtypes, options.test = ["float32"], None
     model = build_model(options.table_rows)
-    (table,) = model.get_layer("C26").weights
-    table.assign(tf.tensor_scatter_nd_update(table, [[9, 0]], [np.nan]))
+    model.get_layer("categories").assign("C26", [9], np.full((1, 16), np.nan))
     manager = TrainingCheckpointManager(TrainingState(model, allow_missing=["input"]), options.checkpoints)
     manager.save()
     manager.wait()

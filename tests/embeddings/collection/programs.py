@@ -160,6 +160,17 @@ def on_servers(cluster, **options):
         return run(models.strategy(cluster, "synchronous"), **options)
 
 
+def rejects_another_order_of_features():
+    """A set of names has another order in each process."""
+    with (strategy := tfdist_ext.MultiWorkerMirroredStrategy()).scope():
+        names = ["ab", "ba"][strategy.cluster_resolver.task_id]
+        layer = EmbeddingCollection(dict.fromkeys(names, TableConfig(9, 2)), concatenate=True, name="c")
+        model = keras.Sequential([keras.Input((2,), dtype="int64"), layer])
+        model.compile("sgd", "mse")
+    with pytest.raises(tfdist_ext.errors.ConfigurationMismatchError, match="`features` of layer `c`"):
+        model.fit(np.zeros((4, 2), int), np.ones((4, 4)), verbose=0)
+
+
 def rejects_an_invalid_id(strategy=None):
     """Only the last example has an invalid ID, which is a row of the next table."""
     with (strategy or tfdist_ext.MultiWorkerMirroredStrategy()).scope():

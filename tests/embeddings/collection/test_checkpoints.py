@@ -291,10 +291,10 @@ def test_a_stock_checkpoint_provides_layers_but_no_stacks(tmp_path):
 def test_the_settings_of_a_model_include_its_tables_and_features():
     def changes(sizes):
         before = model_settings.of_model(build({"b": 3, "c": 4, "raw_b": 5}))
-        return model_settings.of_model(build(sizes)).changes_since(before)
+        return [one.split()[0] for one in model_settings.of_model(build(sizes)).changes_since(before)]
 
-    assert changes({"b": 4, "c": 3, "raw_b": 5}) == ["the tables of features"]
-    assert changes({"c": 4, "b": 3, "raw_b": 5}) == ["the features of features"]
+    assert changes({"b": 4, "c": 3, "raw_b": 5}) == ["features.tables"]
+    assert changes({"c": 4, "b": 3, "raw_b": 5}) == ["features.features"]
     assert changes({"b": 3, "c": 4, "raw_b": 50}) == []
 
 

@@ -50,10 +50,14 @@ def test_local_replicas(count):
     oracle.assert_same_run(programs.run(oracle.mirrored(count)), alone(), 1e-12)
 
 
-@pytest.mark.parametrize("optimizer", short(["adagrad"], ["adagrad", "lazy", "row_wise"]))
+@pytest.mark.full
+@pytest.mark.parametrize("optimizer", ["adagrad", "lazy", "row_wise"])
 def test_parameter_servers(optimizer, chief):
-    options = {} if optimizer == "adagrad" else {"optimizer": optimizer}
-    oracle.assert_same_run(chief(programs.on_servers, **options), alone(**options), 1e-12)
+    oracle.assert_same_run(chief(programs.on_servers, optimizer=optimizer), alone(optimizer=optimizer), 1e-12)
+
+
+def test_workers_must_have_the_same_features(worker_pool):
+    worker_pool.run(programs.rejects_another_order_of_features, timeout_seconds=240)
 
 
 def test_every_worker_reports_an_invalid_id(worker_pool):

@@ -132,6 +132,18 @@ def test_rows_are_assigned_listed_and_removed_by_table():
         layer.assign("c", [9], np.ones((1, 2)))
 
 
+def test_loading_the_same_id_into_another_table_renews_the_hash_table():
+    first, second = (
+        EmbeddingCollection(dict.fromkeys("ab", TableConfig(3, 1, raw_ids=True)), concatenate=True)
+        for _ in "ab"
+    )
+    for layer, name in ((first, "a"), (second, "b")):
+        layer.build()
+        layer.assign(name, [5], [[1.0]])
+    first.set_weights(second.get_weights())
+    assert first(np.array([[5, 5]])).numpy().tolist() == [[0, 1]]
+
+
 def test_a_compiled_update_leaves_held_values_alone():
     """An asynchronous save holds the buffers in the same way."""
     with oracle.mirrored(1).scope():

@@ -166,10 +166,11 @@ def _export(
             columns = [column for table in tables for column in table.columns.values()]
             writer = BundleWriter(folder, sum(one.shape.num_elements() * one.dtype.size for one in columns))
         stack.enter_context(tf.device(HERE))
-        for table, own, (variable, saved) in zip(tables, keys, weights.tables, strict=True):
+        for table, own, (_, saved) in zip(tables, keys, weights.tables, strict=True):
             for chunk in saved.chunks():
                 with _without_fallback():
-                    _require_numbers(variable.path, chunk.rows, record.step)
+                    for row, _ in tf.where(tf.math.is_nan(chunk.rows))[:1].numpy():
+                        _require_numbers(table.owner_of(chunk, row)[0], chunk.rows, record.step)
                     for name, values in table.encoded(chunk).items():
                         writer.add(own[name], saved.num_rows, chunk.start, values)
         with _without_fallback():

@@ -74,13 +74,13 @@ class ServedTable:
             if np.isfinite(value)
             else "If training has diverged, export an earlier `step`. `table_dtype=None` keeps such values."
         )
-        table, number = self._owner_of(chunk, row)
+        table, number = self.owner_of(chunk, row)
         raise ValueError(
             f"Table `{table}` cannot be exported as {self._dtype.name}: the row of ID {number} contains {value:g}. "
             + fix
         )
 
-    def _owner_of(self, chunk: Chunk, row: int) -> tuple[str, int]:
+    def owner_of(self, chunk: Chunk, row: int) -> tuple[str, int]:
         """Returns the name of a row's table, and its ID."""
         if (members := members_of(self._variable)) is None:
             return self._variable.path, chunk.start + row if chunk.keys is None else ids_of(chunk.keys)[row]

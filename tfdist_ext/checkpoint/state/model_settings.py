@@ -174,16 +174,6 @@ def of_model(model: keras.Model | None, optimizer: Any = None, dataset: object =
         label += f"[{seen[label] - 1}]" * (seen[label] > 1)
         settings.model[label] = type(one.layer).__name__
         settings.add_attributes(f"{label}." if one.name else "", one.layer, is_model=True)
-        if (configs := compat.collection_configs(one.layer)) is not None:
-            tables, features = configs
-            # Like a `capacity`, the size of a table with raw IDs can grow.
-            shapes = [
-                (name, t.raw_ids or t.input_dim, t.output_dim, t.trainable, t.min_count, t.eviction)
-                for name, t in tables.items()
-            ]
-            settings.model[f"the tables of {label}"] = digest(shapes)
-            uses = [(name, f.table, f.combiner, f.mask_zero, f.columns) for name, f in features.items()]
-            settings.model[f"the features of {label}"] = digest(uses)
     if optimizer is not None:
         settings.add("optimizer", optimizer, is_model=True)
     if model is not None:  # `build` can add layers.

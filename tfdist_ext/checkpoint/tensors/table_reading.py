@@ -14,7 +14,7 @@ from tfdist_ext.checkpoint.tensors import conversion
 from tfdist_ext.checkpoint.tensors.contents import Contents, View
 from tfdist_ext.checkpoint.tensors.server_tensors import HERE
 from tfdist_ext.sharding.dynamic import keys
-from tfdist_ext.sharding.dynamic.maps import KEY, PRIME, Total
+from tfdist_ext.sharding.dynamic.maps import KEY
 from tfdist_ext.sharding.dynamic.table import MAP_NAMES
 
 
@@ -54,8 +54,6 @@ class Reader:
         if target.stack.weight in MAP_NAMES:
             ids_of = keys.ids_of if view is None else keys.ids_in_stack
             return conversion.mapped(parts, functools.partial(_with_keys, ids_of, target.member))
-        if target.stack.weight.removesuffix("_totals") in MAP_NAMES:
-            return conversion.mapped(parts, functools.partial(_with_new_digests, target.member))
         return parts
 
 
@@ -66,14 +64,6 @@ def _with_keys(ids_of: Callable[[np.ndarray], np.ndarray], member: int, value: t
         ids = tf.constant(ids_of(entries[is_used, KEY]))
         entries[is_used, KEY] = keys.stacked_keys(ids, tf.constant(member, tf.int64))
         return tf.constant(entries)
-
-
-def _with_new_digests(member: int, value: tf.Tensor) -> tf.Tensor:
-    """Invalidates a hash table that has the same IDs under the keys of another table."""
-    totals = np.array(value)
-    totals[:, Total.DIGEST] = totals[:, Total.DIGEST] * (member + 2) % PRIME
-    with tf.device(HERE):
-        return tf.constant(totals)
 
 
 def with_whole_stacks(sources: Mapping[str, str], saved: Contents, here: Contents) -> dict[str, str]:

@@ -84,7 +84,11 @@ class Maps:
         self._shifts, self.shard_of = tf.cumsum(num_own, exclusive=True) - firsts, self._partitions.owners()
         self.sizes = tf.gather(sizes, Parts(num_own).owners())
         rows, starts = (tf.cumsum(one, exclusive=True) for one in (self.sizes, self._partitions.lengths))
-        self.first_rows = rows - tf.gather(rows, tf.gather(starts, self.shard_of))
+        starts = tf.gather(starts, self.shard_of)
+        self.first_rows, self._numbers = (
+            rows - tf.gather(rows, starts),
+            tf.range(tf.size(rows, tf.int64)) - starts,
+        )
 
     def within_table(self, keys: tf.Tensor) -> tf.Tensor:
         """Returns keys in a form that does not depend on the other tables of their variable."""
@@ -158,7 +162,9 @@ class Maps:
         tf.cond(tf.reduce_any(is_due | is_crowded), rebuild, lambda: is_due)
 
     def _versions(self, totals: tf.Tensor) -> tf.Tensor:
-        return _version(tf.math.unsorted_segment_sum(totals[:, Total.DIGEST], self.shard_of, self.count))
+        return _version(
+            tf.math.unsorted_segment_sum(_digests(totals, self._numbers), self.shard_of, self.count)
+        )
 
 
 def scatter(
@@ -184,7 +190,8 @@ def _refreshed(
     """Rebuilds one hash table if it needs that."""
 
     def version() -> tf.Tensor:
-        return _version(tf.reduce_sum(_read(totals, len(Total))[:, Total.DIGEST]))
+        own = _read(totals, len(Total))
+        return _version(tf.reduce_sum(_digests(own, tf.range(tf.shape(own, tf.int64)[0]))))
 
     def if_due(function: Callable[[], tf.Tensor]) -> tf.Tensor:
         is_due = is_crowded | tf.not_equal(index.versions([table])[0], version())
@@ -202,6 +209,11 @@ def _read(handle: tf.Tensor, width: int) -> tf.Tensor:
     value = tf.raw_ops.ReadVariableOp(resource=handle, dtype=tf.int64)
     value.set_shape([None, width])
     return value
+
+
+def _digests(totals: tf.Tensor, numbers: tf.Tensor) -> tf.Tensor:
+    """Weights digests by their position in the shard, since equal IDs have equal ones in all tables of a stack."""
+    return totals[:, Total.DIGEST] * (numbers + 1) % PRIME
 
 
 def _version(digest: tf.Tensor) -> tf.Tensor:

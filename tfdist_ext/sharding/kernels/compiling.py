@@ -97,7 +97,7 @@ def row_operation(formula: Callable[..., Sequence[Any]]) -> Any:
 
     def operation(_: Any, matrices: Any, rows: Any, scalars: Any) -> Any:
         indices = numba.types.UniTuple(numba.int64, len(matrices))
-        return numba.void(matrices, indices, numba.types.UniTuple(matrices[0].dtype, len(scalars))), generate
+        return numba.void(matrices, indices, numba.types.Tuple([matrices[0].dtype] * len(scalars))), generate
 
     return numba.extending.intrinsic(operation)
 

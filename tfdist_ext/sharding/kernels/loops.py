@@ -13,7 +13,7 @@ from tfdist_ext.sharding.kernels.compiling import kernel, prefetch, row_operatio
 _AHEAD = 24
 _GOLDEN_RATIO = np.uint64(0x9E3779B97F4A7C15)
 
-_assign = row_operation(lambda ir, _, row, factor: [ir.fmul(row, factor)])
+_assign = row_operation(lambda ir, _, row: [row])
 _add = row_operation(lambda ir, total, row, factor: [ir.fadd(total, ir.fmul(row, factor))])
 
 
@@ -132,7 +132,7 @@ def take(rows: np.ndarray, sources: np.ndarray, found: np.ndarray) -> None:
     _check(sources, len(found), len(rows))
     for i in range(len(sources)):
         prefetch(rows, sources[min(i + _AHEAD, len(sources) - 1)])
-        _assign((found, rows), (i, sources[i]), (1.0,))
+        _assign((found, rows), (i, sources[i]), ())
 
 
 @kernel
