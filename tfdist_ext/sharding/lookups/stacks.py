@@ -59,7 +59,7 @@ class Request(NamedTuple):
     tables: Sequence[Storage]
     ids: Sequence[tf.Tensor]
     states: Sequence[Sequence[tf.Tensor]]
-    problems: Sequence[tf.Tensor]
+    problems: Sequence[tf.Tensor] = ()
 
 
 # Returns, for each request, the joined results of `Storage.read` for its IDs.
