@@ -57,6 +57,9 @@ class EmbeddingCollection(keras.Layer):
     computes per variable, such as `clipnorm`, therefore applies to these tables together. Checkpoints, warm starts
     and exports address each table by its name.
 
+    The IDs of a feature have shape `[batch]`, or `[batch, ids]` and are dense, ragged or sparse. Entries of the input
+    that are not features are ignored.
+
     The gradients of repeated IDs are summed, with or without a strategy. XLA does not compile the layer.
 
     Args:
@@ -71,8 +74,7 @@ class EmbeddingCollection(keras.Layer):
         **kwargs: As for `keras.Layer`.
 
     Call arguments:
-        inputs: A dictionary with the IDs of each feature, of shape `[batch]`, or `[batch, ids]` and dense, ragged or
-            sparse. Other entries are ignored. Or one dense matrix with the `columns` of all features in their order.
+        inputs: A dictionary with the IDs of each feature, or one matrix with the `columns` of all in their order.
         weights: A weight for each ID: a dictionary for some of the features, or a matrix like `inputs`.
         training: See `DynamicEmbedding`.
 
