@@ -125,6 +125,21 @@ def always_compiled():
     return mock.patch.object(repeats, "MIN_COMPILED_IDS", 0)
 
 
+@contextlib.contextmanager
+def serial_reasons():
+    """Yields a list that receives the reason of each step that one replica computes alone."""
+    reasons = []
+    listener = events.subscribe(
+        lambda event, fields: (
+            event == "step_planned" and fields["reason"] and reasons.append(fields["reason"])
+        )
+    )
+    try:
+        yield reasons
+    finally:
+        events.unsubscribe(listener)
+
+
 def run(strategy, model="Ranker", optimizer="adagrad", compiling=None, **options):
     """Returns the results of `fit`, `evaluate` and `predict`."""
 
@@ -133,15 +148,10 @@ def run(strategy, model="Ranker", optimizer="adagrad", compiling=None, **options
         built.compile(OPTIMIZERS[optimizer](), "mse", **compiling or {})
         return built
 
-    reasons = []
-    listener = events.subscribe(
-        lambda event, fields: event == "step_planned" and reasons.append(fields["reason"])
-    )
-    with always_compiled(), contextlib.ExitStack() as stack:
-        stack.callback(events.unsubscribe, listener)
+    with always_compiled(), serial_reasons() as reasons:
         result = oracle.train(strategy, build, dataset(), epochs=3, evaluates=False)
         result["weights"].append(result.pop("model").predict(dataset(), verbose=0))
-    return {**result, "serial": list(filter(None, reasons))}
+    return {**result, "serial": reasons}
 
 
 def on_workers(all_reduce=None, has_kernels=(True, True, True), **options):

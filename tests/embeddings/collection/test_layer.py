@@ -166,6 +166,31 @@ def test_a_compiled_update_leaves_held_values_alone():
     np.testing.assert_array_equal(held, copies)
 
 
+@pytest.mark.parametrize("is_coupled", [False, True])
+def test_other_entries_of_the_input_leave_a_step_data_parallel(is_coupled):
+    """The first entry is floating-point and mixes the examples. A feature that does so must be noticed."""
+
+    class Ranker(keras.Model):
+        def __init__(self):
+            super().__init__()
+            self.features = EmbeddingCollection({"id": TableConfig(9, 2, initializer="ones")})
+
+        def call(self, ids):
+            others = tf.cumsum(tf.cast(ids, self.compute_dtype))
+            return self.features({"age": others, "id": tf.sort(ids) if is_coupled else ids})["id"]
+
+    def build():
+        model = Ranker()
+        model.compile("sgd", "mse")
+        return model
+
+    data = oracle.batched((np.array([5, 1, 0, 3]), np.arange(8.0).reshape(4, 2)), 4)
+    with programs.serial_reasons() as reasons:
+        result = oracle.train(oracle.mirrored(2), build, data, evaluates=False)
+    assert reasons == []
+    oracle.assert_same_run(result, oracle.train(None, build, data, evaluates=False), 1e-12)
+
+
 def test_an_invalid_id_is_named_and_applies_nothing():
     programs.rejects_an_invalid_id(tf.distribute.get_strategy())
 

@@ -19,6 +19,7 @@ from tfdist_ext.layers.collection import bags as bags_lib
 from tfdist_ext.layers.collection import operations, stacks
 from tfdist_ext.layers.collection.configs import FeatureConfig, TableConfig, checked_features
 from tfdist_ext.layers.collection.inputs import check_inputs
+from tfdist_ext.step_analysis import trace
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -142,7 +143,11 @@ class EmbeddingCollection(keras.Layer):
         for group, bags in zip(settings.groups, all_bags, strict=True):
             pooled.append(tf.cast(group.pool(bags, bool(training)), self.compute_dtype))
             pooled[-1].set_shape([batch_size, None])
-        return self._arranged(pooled)
+        outputs = self._arranged(pooled)
+        if (analysis := trace.current()) is not None:  # It cannot follow the examples through deduplication.
+            used = [inputs[name] for name in settings.features] if isinstance(inputs, Mapping) else inputs
+            analysis.trust((used, weights), outputs)
+        return outputs
 
     def _bags(self, inputs: Any, weights: Any) -> Iterator[bags_lib.Bags]:
         if isinstance(inputs, Mapping):
