@@ -112,8 +112,9 @@ def train_program(
         options["verdict"] = _checked_verdict(model, strategy, spec, peek)
     if options["round_size"] > 1 and _may_draw(model, options["verdict"]):
         options["spans"] = spans()
-    if options["round_size"] > 1:
-        _note_differences(model, options["verdict"])
+    _note_differences(
+        model, divides_batch=options["round_size"] > 1 and not options["verdict"].needs_whole_batch
+    )
     variables = [*model.variables, *model.metrics_variables]
 
     def program(whole=()):
@@ -148,9 +149,9 @@ def _may_draw(model: keras.Model, verdict: Verdict) -> bool:
     )
 
 
-def _note_differences(model: keras.Model, verdict: Verdict) -> None:
+def _note_differences(model: keras.Model, divides_batch: bool) -> None:
     remedy = "train without parameter servers, with `match_single_device=True` or `tfdist-ext train`"
-    if not verdict.needs_whole_batch and batch_statistics.has_local_statistics(model):
+    if divides_batch and batch_statistics.has_local_statistics(model):
         differences.note("`BatchNormalization` uses the statistics of each worker's batch", remedy)
     if any(
         isinstance(layer, keras.layers.Embedding)

@@ -40,3 +40,24 @@ def test_a_cause_is_named_if_and_only_if_the_weights_differ(chief, name):
     is_equal, lines = chief(compared, policy=policy, options=options)
     assert is_equal == (cause is None)
     assert [cause in line for line in lines] == ([True] if cause else [])
+
+
+def compared_with_repeated_ids(cluster, optimizer):
+    models.in_double_precision()
+    weights, ids = [], np.array([1, 1, 2, 1, 0, 2, 2, 3])
+    with logged() as lines:
+        for strategy in (models.strategy(cluster, "bounded 0"), None):
+            with oracle.scope_of(strategy):
+                table = keras.layers.Embedding(4, 1, embeddings_initializer="ones")
+                model = keras.Sequential([keras.Input((), dtype="int64"), table])
+                model.compile(optimizer, "mse")
+            model.fit(models.batched((ids, 9.0 * ids[:, None]), 4), shuffle=False, verbose=0)
+            weights.append(model.get_weights()[0])
+    return bool(np.allclose(*weights)), [line for line in lines if "differ from one process" in line]
+
+
+@pytest.mark.parametrize("optimizer", short(["adagrad"], ["adagrad", "sgd"]))
+def test_repeated_ids_are_named_without_rounds(chief, optimizer):
+    is_equal, lines = chief(compared_with_repeated_ids, optimizer=optimizer)
+    assert is_equal == (optimizer == "sgd")
+    assert ["repeated embedding IDs" in line for line in lines] == ([] if is_equal else [True])
