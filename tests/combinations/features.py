@@ -14,6 +14,7 @@ class Job:
     restart: bool = False
     shard_optimizer: bool = False
     shard_weights: bool = False
+    shard_tables: bool = False
     tensor: int = 1
     pipeline: int = 1
     compression: bool = False
@@ -38,7 +39,7 @@ class Job:
         is_split = self.shard_optimizer or self.shard_weights or self.tensor * self.pipeline > 1
         if self.all_reduce or self.compression or is_split:
             return self.strategy == "workers"
-        return self.strategy != "mirrored" or not (self.elastic or self.transfer_dtype)
+        return self.strategy != "mirrored" or not (self.elastic or self.transfer_dtype or self.shard_tables)
 
     @property
     def is_exact(self):
@@ -89,6 +90,8 @@ ROWS = {
     "Sharded table": _TABLE,
     "`lazy` table": {"model": "lazy"},
     "`DynamicEmbedding`": {"model": "dynamic"},
+    "`EmbeddingCollection`": {"model": "collection"},
+    "`shard_tables`": {"shard_tables": True, "sharded_table": False},
     "Weight regularizers": {"model": "regularizers"},
     "Weight constraints": {"model": "constraints"},
     "Synchronized `BatchNormalization`": {"model": "normalization"},

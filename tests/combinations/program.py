@@ -15,6 +15,7 @@ from tfdist_ext import layers
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
 from tfdist_ext.checkpoint.format import chains
 from tfdist_ext.checkpoint.tensors import row_changes
+from tfdist_ext.sharding import large_tables
 
 NUM_EXAMPLES, GLOBAL_BATCH_SIZE = 16, 4
 # Each ID occurs once, because repeated IDs are a documented difference from one device.
@@ -32,6 +33,7 @@ def make_strategy(job):
             update_policy=tfdist_ext.Synchronous() if job.strategy == "rounds" else tfdist_ext.Asynchronous(),
             transfer_dtype=job.transfer_dtype,
             elastic=elastic,
+            shard_tables=job.shard_tables,
         )
     return tfdist_ext.MultiWorkerMirroredStrategy(
         all_reduce=job.all_reduce,
@@ -39,9 +41,28 @@ def make_strategy(job):
         transfer_dtype=job.transfer_dtype,
         shard_optimizer=job.shard_optimizer,
         shard_weights=job.shard_weights,
+        shard_tables=job.shard_tables,
         layout=tfdist_ext.Layout(tensor=job.tensor, pipeline=job.pipeline),
         elastic=elastic,
     )
+
+
+class ThreeColumns(keras.Layer):
+    def call(self, ids):
+        return keras.ops.tile(ids, (1, 3))
+
+
+def make_collection():
+    def table(rows, seed, **options):
+        initializer = keras.initializers.RandomNormal(stddev=0.5, seed=seed)
+        return layers.TableConfig(rows, 4, initializer=initializer, **options)
+
+    tables = {
+        "a": table(NUM_EXAMPLES, 1),
+        "b": table(NUM_EXAMPLES + 3, 4),
+        "raw": table(NUM_EXAMPLES // 2, 5, raw_ids=True, eviction=None),
+    }
+    return layers.EmbeddingCollection(tables, concatenate=True)
 
 
 def make_blocks(job):
@@ -60,6 +81,8 @@ def make_blocks(job):
             embeddings_initializer=keras.initializers.RandomNormal(stddev=0.5, seed=1),
             shard_over_workers=job.sharded_table and not job.on_servers,
         )
+    elif job.model == "collection":
+        table = make_collection()
     elif job.sharded_table or job.model == "lazy":
         options = {
             "shard_over_workers": job.sharded_table and not job.on_servers,
@@ -71,6 +94,7 @@ def make_blocks(job):
     is_split = job.tensor > 1
     return [
         keras.Input((1,), dtype="int32"),
+        *([ThreeColumns()] if job.model == "collection" else []),
         table,
         keras.layers.Flatten(),
         *([keras.layers.BatchNormalization(synchronized=True)] if job.model == "normalization" else []),
@@ -82,6 +106,8 @@ def make_blocks(job):
 def make_optimizer(job):
     if job.optimizer == "lamb":
         return keras.optimizers.Lamb(0.05)
+    if job.model == "collection":  # It has a compiled update.
+        return keras.optimizers.Adagrad(0.1)
     options = {
         "accumulation": {"gradient_accumulation_steps": 2},
         "clipping": {"global_clipnorm": 0.5, "weight_decay": 0.1, "use_ema": True, "ema_momentum": 0.5},
@@ -280,6 +306,7 @@ def whole_tracebacks():
         tf.debugging.enable_traceback_filtering()
 
 
+@mock.patch.object(large_tables, "MIN_TABLE_BYTES", 1)
 def run(fields, folder):
     """Runs on every worker. Returns the error of a check that rejects the job, or what it has trained."""
     job = Job(**fields)
