@@ -175,8 +175,8 @@ def create(
     kind: Callable[..., WorkerShardedVariable] = _Table if is_table else WorkerShardedVariable
     if is_table and groups.model is not None:
         raise ValueError(
-            f"`{initial.path}` has `shard_over_workers=True`, which is unsupported with {groups.layout}. Remove the "
-            "argument; under tensor parallelism, use `VocabularyParallelEmbedding`."
+            f"`{initial.path}` has `shard_over_workers=True`, which is unsupported with {groups.layout}. Set it to "
+            "False; under tensor parallelism, use `VocabularyParallelEmbedding`."
         )
     if initial.partitioned is not None:
         partition, kind = initial.partitioned.partition, initial.partitioned.variable_class or kind
