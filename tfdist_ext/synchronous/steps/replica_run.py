@@ -94,25 +94,29 @@ class ReplicaRun:
             static_rows=(own, self.batch.size) if self.batch.size else None,
         )
         is_first, has_rows = step_batches.is_first_with_rows(self.batch.rows, place.index), place.has_rows
+        # Outside of the branches below, this shares its kernels with the rest of the step.
+        span = parts.Span.among(self.batch.rows, place.index, replica_values.is_read_apart(self.batch.data))
         is_filled = bool(verdict.needs_whole_batch or verdict.split)
         if not is_filled and self._matches_statistics:
             data, is_filled = stand_ins.rows_or_stand_in(self._model, place, data, is_first), True
         if not self.batch.may_be_empty:
-            return self._compute(dataclasses.replace(place, has_rows=None), data, is_first)
+            return self._compute(dataclasses.replace(place, has_rows=None), span, data, is_first)
         always_runs = self.plan.communicates or tf.executing_eagerly()
         if verdict.writes_tables:
             local = compat.local_replica(tf.distribute.get_replica_context())
             always_runs = step_batches.updates_tables(local, always_runs)
         if always_runs:
             data = data if is_filled else step_batches.rows_or_zeros(has_rows, data)
-            results, num_outputs = self._compute(place, data, is_first), len(self._output_specs)
+            results, num_outputs = self._compute(place, span, data, is_first), len(self._output_specs)
             return [
                 *(output[: tf.where(has_rows, tf.int32.max, 0)] for output in results[:num_outputs]),
                 *place.mask_sparse(results[num_outputs:]),
             ]
 
         def with_rows() -> list[Any]:
-            return self._compute(dataclasses.replace(place, has_rows=None, guarded=True), data, is_first)
+            return self._compute(
+                dataclasses.replace(place, has_rows=None, guarded=True), span, data, is_first
+            )
 
         def without_rows() -> list[Any]:
             outputs = map(batches.empty_batch, self._output_specs)
@@ -127,8 +131,7 @@ class ReplicaRun:
         runs_everywhere = self.plan.communicates or tf.executing_eagerly()
         return is_matched and runs_everywhere and batch_statistics.has_local_statistics(self._model)
 
-    def _compute(self, place: ReplicaState, data: Any, is_first: tf.Tensor) -> list[Any]:
-        span = parts.Span.among(self.batch.rows, place.index, replica_values.is_read_apart(self.batch.data))
+    def _compute(self, place: ReplicaState, span: parts.Span, data: Any, is_first: tf.Tensor) -> list[Any]:
         if self.plan.communicates:
             results = xla.clustered(self._model, lambda: self._capture(place, span, data, is_first))
         else:  # A compiled function cannot communicate either.
