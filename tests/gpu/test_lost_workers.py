@@ -23,7 +23,8 @@ needs_mpi = pytest.mark.skipif(not mpi.is_installed(), reason="needs mpi4py and 
 
 @pytest.fixture
 def expected(reference):  # noqa: F811
-    return reference(**PROGRAM)
+    # Keras compiles steps on GPUs, and XLA draws other dropout masks than TensorFlow's kernels.
+    return reference(**PROGRAM, compile={"jit_compile": True})
 
 
 class Job(Workers):
