@@ -39,6 +39,7 @@ LAYOUTS = {
 # Plain Keras itself gives other results on a GPU for these cases, so their reference is one GPU.
 DEPEND_ON_THE_DEVICE = {
     "boundary: one seeded scale",  # XLA draws other numbers from a seed.
+    "boundary: assignment in a loop",  # Likewise, for dropout.
     "masked LSTM",  # At padded steps cuDNN returns zeros, and a CPU repeats the last output.
 }
 MAIN_LAYOUTS = ("one host", "NCCL 2x1", "one host", "NCCL 2x2")

@@ -108,7 +108,8 @@ class CountsInALoop(keras.layers.Layer):
             self.total.assign_add(tf.reduce_sum(x))
             return index + 1, self.dropout(tf.tanh(x), training=training)
 
-        return tf.while_loop(lambda index, _: index < 2, body, (0, x))[1]
+        # Plain Keras on a GPU needs the bound to compile the gradient.
+        return tf.while_loop(lambda index, _: index < 2, body, (0, x), maximum_iterations=2)[1]
 
     def compute_output_shape(self, shape):
         return shape
