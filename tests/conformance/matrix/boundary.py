@@ -99,6 +99,10 @@ def softmax_over_examples():
 
 
 class CountsInALoop(keras.layers.Layer):
+    def __init__(self, bound=None):
+        super().__init__()
+        self.bound = bound
+
     def build(self, shape):
         self.total = self.add_weight((), "zeros", trainable=False)
         self.dropout = keras.layers.Dropout(0.2)
@@ -108,8 +112,7 @@ class CountsInALoop(keras.layers.Layer):
             self.total.assign_add(tf.reduce_sum(x))
             return index + 1, self.dropout(tf.tanh(x), training=training)
 
-        # Plain Keras on a GPU needs the bound to compile the gradient.
-        return tf.while_loop(lambda index, _: index < 2, body, (0, x), maximum_iterations=2)[1]
+        return tf.while_loop(lambda index, _: index < 2, body, (0, x), maximum_iterations=self.bound)[1]
 
     def compute_output_shape(self, shape):
         return shape

@@ -369,6 +369,9 @@ ANALYZED_STEPS = {
     "boundary: assignment in a loop": Case(
         lambda: boundary.network(boundary.CountsInALoop()), tolerance=1e-9, train=fit, serial=SERVERS
     ),
+    "boundary: assignment in a bounded loop": Case(
+        lambda: boundary.network(boundary.CountsInALoop(bound=2)), tolerance=1e-9, train=fit, serial=SERVERS
+    ),
     **variants("boundary", boundary.with_seeds, boundary.ONE_EXCHANGE, train=fit),
     **variants(
         "boundary",

@@ -123,7 +123,7 @@ class StepOperations:
 @functools.cache
 def _report(target: Target, obstacles: str) -> None:
     logging.warning(
-        "XLA cannot compile %s in %s, so only the operations around it are compiled. Only speed is affected. Move that "
-        "code into the input pipeline, or pass `jit_compile=False`.",
+        "XLA cannot compile %s in %s, so only the operations around it are compiled, which is slower. Move that code "
+        "into the input pipeline. Or pass `jit_compile=False`, which also changes the random numbers.",
         *(obstacles, target.name),
     )

@@ -101,9 +101,9 @@ def compiled(model: keras.Model, compute: _Compute) -> list[Any]:
             return tf.nest.map_structure(tf.identity, results, expand_composites=True) if checks else results
     logging.log_first_n(
         logging.WARNING,
-        "XLA cannot compile %s in model `%s`, so only the operations around it are compiled. Only speed is affected. "
-        "Create all variables in the strategy's scope and move other such code into the input pipeline, or pass "
-        "`jit_compile=False`.",
+        "XLA cannot compile %s in model `%s`, so only the operations around it are compiled, which is slower. "
+        "Create all variables in the strategy's scope and move other such code into the input pipeline. Or pass "
+        "`jit_compile=False`, which also changes the random numbers.",
         *(1, ", ".join(obstacles), model.name),
     )
     return clustered(model, compute)
