@@ -35,7 +35,8 @@ def accepts(address, port):
 @pytest.mark.parametrize(
     ("flags", "strategy", "num_ports"),
     [
-        ("", "ParameterServerStrategy(tfdist_ext.cluster.in_process(2, 1))", 4),
+        # The job `localhost` has a server beside those of the four tasks.
+        ("", "ParameterServerStrategy(tfdist_ext.cluster.in_process(2, 1))", 5),
         ("--chief --workers 1 --ps 1", "ParameterServerStrategy()", 3),
         ("--workers 2", "MultiWorkerMirroredStrategy(all_reduce='tensorflow')", 4),
     ],
