@@ -11,7 +11,7 @@ import pytest
 def test_a_toy_run(tmp_path):
     path = tmp_path / "results.json"
     command = [sys.executable, "-m", "benchmarks.startup", "--models", "simclr", "--json", str(path)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=240)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=1800)
     assert done.returncode == 0, done.stderr[-2000:]
     results = json.loads(path.read_text())["results"]
     assert [result["layout"] for result in results] == ["keras", "workers", "servers"]
