@@ -17,6 +17,8 @@ from tfdist_ext.testing import WorkerPool
 
 GOLDEN = pathlib.Path(__file__).parent / "golden"
 RELEASES = sorted(path.name for path in GOLDEN.iterdir() if path.name != "collection")
+WITH_A_STREAM_PER_REPLICA = ("71c41f2", "fb5d0f8", "e41bcde", "88a9149", "0.4.0")
+TRAIN = "tests.compatibility.golden_programs:train"
 
 
 def train_with_a_stream_per_replica(**arguments):
@@ -36,7 +38,7 @@ def resume(
     expected = json.loads((GOLDEN / release / f"{setup}.json").read_text())
     has_servers = expected["rows_applied"] is not None
     results = pool.run(
-        train_with_a_stream_per_replica,
+        train_with_a_stream_per_replica if release in WITH_A_STREAM_PER_REPLICA else TRAIN,
         num_workers=2 if setup == "two_workers" else 1,
         fresh=has_servers,
         timeout_seconds=240,
@@ -83,9 +85,7 @@ def test_two_workers_continue_with_the_dropout_masks_of_one_device(release, work
     shutil.copytree(GOLDEN / release / "one_device", tmp_path, dirs_exist_ok=True)
     expected = json.loads((GOLDEN / release / "one_device.json").read_text())
     arguments = {"setup": "two_workers", "directory": str(tmp_path), "save_every_steps": 100}
-    for result in worker_pool.run(
-        "tests.compatibility.golden_programs:train", timeout_seconds=240, **arguments
-    ):
+    for result in worker_pool.run(TRAIN, timeout_seconds=240, **arguments):
         assert result["restored_step"] == expected["restored_step"]
         np.testing.assert_allclose(result["weights"], expected["weights"], rtol=0, atol=2e-6)
 

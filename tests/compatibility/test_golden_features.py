@@ -14,7 +14,7 @@ from tfdist_ext.launch.tuning import settings_file
 from tfdist_ext.launch.tuning.settings import Settings, worker_runtime
 
 GOLDEN = pathlib.Path(__file__).parent / "golden"
-RELEASES = tiers.short(["88a9149"], ["88a9149", "0.4.0"])
+RELEASES = tiers.short(["88a9149"], ["88a9149", "0.4.0", "0.5.0"])
 NUM_WORKERS = {"raw_ids_workers": 2, "sharded_weights": 2, "phases_sharded": 2, "increments_workers": 2}
 
 
@@ -69,10 +69,11 @@ def test_the_first_fit_is_skipped_and_the_second_resumes(release, setup, worker_
 @pytest.mark.parametrize(
     "setup", tiers.short(["increments_workers"], ["increments_workers", "increments_servers"])
 )
-def test_a_chain_of_increments_resumes_within_a_parquet_file(setup, worker_pool, tmp_path):
-    assert len(open_directory(GOLDEN / "0.4.0" / setup).newest_first()[0].bases) == 2
+@pytest.mark.parametrize("release", tiers.short(["0.4.0"], ["0.4.0", "0.5.0"]))
+def test_a_chain_of_increments_resumes_within_a_parquet_file(release, setup, worker_pool, tmp_path):
+    assert len(open_directory(GOLDEN / release / setup).newest_first()[0].bases) == 2
     program = "tests.compatibility.golden_increments:train"
-    results, expected = resume(worker_pool, program, "0.4.0", setup, tmp_path)
+    results, expected = resume(worker_pool, program, release, setup, tmp_path)
     for result in results:
         assert result["restored_step"] == expected["restored_step"]
         assert result["trained_rows"] == expected["trained_rows"]

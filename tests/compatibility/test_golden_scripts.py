@@ -1,4 +1,4 @@
-"""The directory of a script from 0.4.0, which has neither identities nor vocabularies."""
+"""The directories of a script. That of 0.4.0 has neither identities nor vocabularies."""
 
 import json
 import pathlib
@@ -32,3 +32,14 @@ def test_what_it_lacks_is_reported(tmp_path):
     assert not report.initialized and "`prices` are not recorded" in report.warnings[0]
     with pytest.raises(errors.CheckpointMismatchError, match="vocabulary of `items` differs"):
         export_model(golden_scripts.build(golden_scripts.IDS + 1), GOLDEN / "model-1", tmp_path / "served")
+
+
+def test_a_directory_with_identities_and_vocabularies_resumes(tmp_path, monkeypatch, request):
+    monkeypatch.setattr("tfdist_ext.scripts.checkpoints._script", None)
+    request.addfinalizer(lambda: tf.random.set_seed(None))
+    golden = GOLDEN.parents[1] / "0.5.0/script"
+    steps, directory = [], shutil.copytree(golden, tmp_path / "run")
+    assert read_vocabularies(directory / "model-2")["items"] == [5, 9, 7, 2]
+    found = golden_scripts.script(directory, lambda *step: steps.append(step))
+    np.testing.assert_allclose(found, json.loads(golden.with_suffix(".json").read_text()), rtol=1e-6)
+    assert steps == [(1, 2), (1, 3)]
