@@ -107,7 +107,10 @@ def test_equals_one_cpu_device(gpus, reference, name, layout):
     results = gpus.call(run_on_gpus, **shape, numerics=True, name=name, layout=layout)
     assert_identical(results)
     oracle.assert_same_run(results[0], reference(name), case.tolerance)
-    is_serial = (WORKERS if place.num_workers > 1 else MIRRORED) in case.serial
+    # The devices of one worker share its iterators, as those of a single host do.
+    is_serial = (place.num_workers > 1 and WORKERS in case.serial) or (
+        place.devices > 1 and MIRRORED in case.serial
+    )
     assert bool(results[0]["serial"]) == is_serial, results[0]["serial"]
 
 
