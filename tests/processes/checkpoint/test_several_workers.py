@@ -2,6 +2,7 @@
 
 import functools
 import os
+from unittest import mock
 
 import keras
 import numpy as np
@@ -14,6 +15,7 @@ from tests.unit.checkpoint import jobs
 from tfdist_ext import errors
 from tfdist_ext.checkpoint import EverySteps, LatestN, TrainingCheckpointManager, TrainingState
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
+from tfdist_ext.checkpoint.workers import participants
 
 ROWS = 24
 
@@ -199,8 +201,26 @@ def test_stock_workers_save_and_resume_within_an_epoch(tmp_path):
     # 0 + ... + 39, twice. In processes of their own: a stock strategy cannot be made anew in a process.
     for steps, expected in [(13, None), (99, 1560)]:
         with tfdist_ext.testing.WorkerPool() as pool:
-            results = pool.run(stock_loop, num_workers=2, directory=str(tmp_path), steps=steps)
+            results = pool.run(
+                stock_loop, num_workers=2, directory=str(tmp_path), steps=steps, timeout_seconds=180
+            )
         assert results == [expected, expected]
+
+
+def stock_exchanges():
+    strategy = tf.distribute.MultiWorkerMirroredStrategy()
+    group = participants.of_strategy(strategy)
+    with mock.patch.object(strategy, "gather", wraps=strategy.gather) as gather:
+        answers = [group.gather("x" * (size * group.index), "text") for size in (3, 500, 0)]
+    return answers, gather.call_count
+
+
+@pytest.mark.full
+def test_stock_workers_trace_one_exchange_for_all_sizes():
+    with tfdist_ext.testing.WorkerPool() as pool:
+        for answers, num_traces in pool.run(stock_exchanges, num_workers=2, timeout_seconds=180):
+            assert answers == [["", "xxx"], ["", "x" * 500], ["", ""]]
+            assert num_traces == 1
 
 
 def sum_in_a_loop(directory, steps, distributed=True):

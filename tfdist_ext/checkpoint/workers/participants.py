@@ -151,14 +151,18 @@ class StockGroup(_WithoutFlag):
             f"{job}:{index}" for job in ("chief", "worker") for index in range(len(jobs.get(job, ())))
         )
         self.index = self.task_names.index(f"{resolver.task_type}:{resolver.task_id}")
+        # An eager `strategy.gather` would trace a new function for every exchange.
+        self._gathered = tf.function(
+            self._concatenate, input_signature=[tf.TensorSpec([None], tf.int32)], autograph=False
+        )
 
     def gather(self, value: Any, name: str, *, stream: str = "steps") -> list[Any]:
         """Returns everybody's value, by index; waits as long as TensorFlow's collectives do."""
         # TensorFlow gathers no bytes.
         text = np.frombuffer(plain_data.dumps(value, name), np.uint8).astype(np.int32)
-        sizes = self._gathered(np.array([len(text)], np.int32))
+        sizes = self._gathered(np.array([len(text)], np.int32)).numpy()
         ends = np.cumsum(sizes)
-        everything = self._gathered(text)
+        everything = self._gathered(text).numpy()
         return [
             plain_data.loads(everything[end - size : end].astype(np.uint8).tobytes())
             for end, size in zip(ends, sizes, strict=True)
@@ -168,15 +172,15 @@ class StockGroup(_WithoutFlag):
         """See `Participants.send`."""
         return self.gather(payload, "file", stream=stream)[source]
 
-    def _gathered(self, array: np.ndarray) -> np.ndarray:
+    def _concatenate(self, array: tf.Tensor) -> tf.Tensor:
         """Returns the arrays of all workers one after another; only the first replica of each brings its own."""
 
         def of_replica(context):
             first = context.replica_id_in_sync_group % self._replicas_of_worker == 0
-            return tf.constant(array if first else array[:0])
+            return array if first else array[:0]
 
         values = self._strategy.experimental_distribute_values_from_function(of_replica)
-        return self._strategy.gather(values, axis=0).numpy()
+        return self._strategy.gather(values, axis=0)
 
     @property
     def _replicas_of_worker(self) -> int:
