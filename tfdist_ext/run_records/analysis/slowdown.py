@@ -48,7 +48,7 @@ class SlowdownWatch:
         elif kind == "epoch_ended":
             self._epoch_ended = record["at"]
         elif kind in AFTERWARDS and self._completes_period(record):
-            found = _slowdown(kind, self._fit, [_typical(some) for some in self._windows.values()])
+            found = _slowdown(kind, self._fit, [_typical(some) for some in self._times.values()])
             self._has_found = found is not None
             self._restart(None if found else self._fit)
             return found
@@ -56,7 +56,8 @@ class SlowdownWatch:
 
     def _restart(self, fit: Record | None) -> None:
         self._fit = fit
-        self._windows: dict[str, list[Record]] = {}
+        # The seconds of each step, by task and phase.
+        self._times: dict[str, dict[str, list[float]]] = {}
         self._steps, self._seconds = -_WARM_UP_STEPS, 0.0
 
     def _completes_period(self, window: Record) -> bool:
@@ -67,19 +68,16 @@ class SlowdownWatch:
         self._steps += window["count"]
         if has_paused or not is_warm:
             return False
-        self._windows.setdefault(window["task"], []).append(window)
+        times = self._times.setdefault(window["task"], {})
+        for phase, seconds in window["seconds"].items():
+            times.setdefault(phase, []).extend(seconds / window["count"] for _ in range(window["count"]))
         self._seconds += window["ended"] - window["began"]
-        return self._steps >= _FEWEST_STEPS and self._seconds >= _FEWEST_SECONDS * len(self._windows)
+        return self._steps >= _FEWEST_STEPS and self._seconds >= _FEWEST_SECONDS * len(self._times)
 
 
-def _typical(windows: Sequence[Record]) -> dict[str, float]:
+def _typical(times: Mapping[str, Sequence[float]]) -> dict[str, float]:
     """Returns the median step by phase, which pauses such as validation and checkpoints do not affect."""
-    return {
-        phase: statistics.median(
-            one["seconds"][phase] / one["count"] for one in windows for _ in range(one["count"])
-        )
-        for phase in windows[0]["seconds"]
-    }
+    return {phase: statistics.median(seconds) for phase, seconds in times.items()}
 
 
 def _slowdown(kind: str, fit: Mapping[str, Any], workers: Sequence[Mapping[str, float]]) -> Slowdown | None:
