@@ -7,8 +7,10 @@ often, and all workers of a job wait for the one that it happens to.
 
 from __future__ import annotations
 
+import threading
 import weakref
 
+from tfdist_ext import operating_system, process_exit
 from tfdist_ext.daemon_threads import DaemonThread
 
 # What a pipeline itself needs in order to end, its last element included: the next pass may share its Python objects.
@@ -33,8 +35,10 @@ class HeldIterator:
 
     def close_with(self, owner) -> None:
         """Closes it once `owner` is garbage, who must not hold the iterator itself."""
-        # When the process ends, nobody needs to close anything.
+        # Exit handlers may still read or save the iterator.
         weakref.finalize(owner, self.close).atexit = False
+        _owned.add(self)
+        process_exit.register(process_exit.Stage.CLOSE, _close_remaining)
 
     def close(self) -> None:
         """Closes it in a thread of its own, and waits for a moment only."""
@@ -50,3 +54,18 @@ class HeldIterator:
     def _close(self) -> None:
         self.iterator = None  # It is destroyed here, before the next line.
         self.is_closed = True
+
+
+def _close_remaining() -> None:
+    """Closes open iterators, for each of which the interpreter's shutdown could wait a minute.
+
+    Those that share state are left to the shutdown, so that an incomplete file cache removes its lock file.
+    """
+    if threading.current_thread() is threading.main_thread():  # Otherwise, the program may still be reading.
+        for held in list(_owned):
+            if held.iterator is not None and not held.shares_state:
+                held.close()
+
+
+_owned: weakref.WeakSet[HeldIterator] = weakref.WeakSet()
+operating_system.after_fork(_owned.clear)

@@ -90,3 +90,32 @@ def test_a_thread_that_outlives_the_interpreter_changes_neither_exit_code_nor_fi
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="later versions may block the thread")
 def test_an_ordinary_daemon_thread_that_outlives_the_interpreter_crashes(tmp_path):
     assert run_until(AFTER_SHUTDOWN, tmp_path, False, 60, 0).returncode == -signal.SIGSEGV
+
+
+STILL_OPEN = """
+import atexit, functools, os, sys
+import tensorflow as tf
+from tfdist_ext.data.replicas.distributed_dataset import passes_share_state
+from tfdist_ext.data.replicas.whole_batches import WholePass
+
+
+class Stuck(map):
+    # Like TensorFlow's destructor, it has no frame that would keep the globals alive.
+    __del__ = staticmethod(functools.partial(os.read, os.pipe()[0], 1))
+
+
+cached = tf.data.Dataset.range(1000).cache(os.path.join(sys.argv[1], "cache"))
+partial = WholePass(cached, passes_share_state(cached))
+next(partial)
+assert any(name.endswith(".lockfile") for name in os.listdir(sys.argv[1]))
+stuck = WholePass(Stuck(int, "7"), shares_state=False)
+atexit.register(lambda: print(next(stuck)))
+"""
+
+
+def test_an_open_iterator_neither_delays_the_exit_nor_leaves_a_cache_locked(tmp_path):
+    done = subprocess.run(
+        [sys.executable, "-c", STILL_OPEN, tmp_path], capture_output=True, text=True, timeout=180
+    )
+    assert (done.returncode, done.stdout) == (0, "7\n"), done.stderr
+    assert not list(tmp_path.glob("*.lockfile"))

@@ -122,12 +122,7 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
 
     @functools.cached_property
     def _shares_state(self) -> bool:
-        """Whether passes may share Python objects, variables or a cache."""
-        stages = [stage for source in self.source_datasets for stage in compat.dataset_nodes(source)]
-        kinds = {
-            kind for one in stages for kind in (compat.dataset_type_name(one), *costs.operation_types(one))
-        }
-        return not stages or any(part in kind for kind in kinds for part in _SHARED)
+        return passes_share_state(*self.source_datasets)
 
     @functools.cached_property
     def counts_passes(self) -> bool:
@@ -376,6 +371,13 @@ def from_global_dataset(
     if distributed.is_one_sequence and not local_passes.may_mix_batch_sizes(dataset):
         distributed.batch_size = batches.static_num_rows(dataset.element_spec)
     return distributed
+
+
+def passes_share_state(*sources: tf.data.Dataset) -> bool:
+    """Returns whether passes over these datasets may share Python objects, variables or a cache."""
+    stages = [stage for source in sources for stage in compat.dataset_nodes(source)]
+    kinds = {kind for one in stages for kind in (compat.dataset_type_name(one), *costs.operation_types(one))}
+    return not stages or any(part in kind for kind in kinds for part in _SHARED)
 
 
 def require_batched(dataset) -> None:

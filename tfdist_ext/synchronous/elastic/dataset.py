@@ -112,6 +112,7 @@ class _Reader:
         self.num_workers = extended.num_workers
         self.batch_size = batches.static_num_rows(dataset.element_spec)
         self.calls_python = owner.calls_python
+        self.shares_state = distributed_dataset.passes_share_state(dataset)
         self.batch_spec = owner.batch_spec
         self.length = owner.cardinality
         # A pass can be counted through without reading it if the order of later ones does not depend on that.
@@ -167,6 +168,7 @@ class Pass:
         self._reader = reader
         self.is_compared = False
         self._source = HeldIterator(reader.open())
+        self._source.shares_state = reader.shares_state
         self._source.close_with(self)
         self._window = _Window(self._source)
         self._index = 0
