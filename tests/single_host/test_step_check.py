@@ -132,10 +132,11 @@ def test_the_check_is_quiet_on_noise_and_leaves_no_trace(steps_per_execution, ch
         return tf.data.Dataset.from_tensor_slices(oracle.regression_data(22)).shuffle(22, seed=1).batch(6)
 
     checked = oracle.train(oracle.mirrored(2), make, shuffled)
-    assert checks == [check.Outcome()] * 2 and not warnings(caplog)
+    # Each trace is checked. The generator makes `evaluate` discard its trace for many batches, and trace again.
+    assert checks == [check.Outcome()] * 3 and not warnings(caplog)
     monkeypatch.setenv("TFDIST_EXT_STEP_CHECK", "0")
     oracle.assert_same_run(checked, oracle.train(oracle.mirrored(2), make, shuffled), tolerance=0)
-    assert len(checks) == 2
+    assert len(checks) == 3
 
 
 @pytest.mark.full
