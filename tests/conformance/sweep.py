@@ -13,7 +13,8 @@ from tests.conformance.programs import PROGRAMS
 from tests.conformance.runs import run_items
 from tfdist_ext.testing import WorkerPool
 
-TIMEOUT_SECONDS = 400
+# RandAugment takes minutes to trace: Keras sums over the batch once for each bin of its histograms.
+TIMEOUT_SECONDS = 1800
 
 
 @dataclasses.dataclass(frozen=True)

@@ -1,7 +1,7 @@
 """Runs Keras' own tests under the strategies of this package, and says what fails that passes on one device.
 
 `python -m tests.peers [--places outside mirrored parameter_servers] [--folders losses optimizers callbacks trainers]`.
-Some minutes; ends with 1 where a test fails for no reason that `known.py` has. At the place `outside`, strategies are
+Ends with 1 where a test fails for no reason that `known.py` has. At the place `outside`, strategies are
 created but no scope is entered, and every test must have the same outcome as without tfdist_ext.
 Keras' package brings its tests up to version 3.15.
 """
@@ -19,7 +19,7 @@ from tests.peers.known import reason_of
 
 FOLDERS = ("losses", "optimizers", "callbacks", "trainers")
 PLACES = ("outside", "mirrored", "parameter_servers")
-_MOST_SECONDS = 1800
+_MOST_SECONDS = 5400
 
 
 def results_at(place, folders):
