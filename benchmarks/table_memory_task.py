@@ -32,6 +32,7 @@ class Peaks:
         files = sorted(folder.glob("*.pid")) if self.is_chief else []
         self._processes = {file.stem: pathlib.Path("/proc", file.read_text()) for file in files}
         self._idle = {task: self._mebibytes(task, "VmRSS") for task in self._processes}
+        self._libraries = {task: self._mebibytes(task, "RssFile") for task in self._processes}
         self._records: list[dict[str, str | float]] = []
 
     def _mebibytes(self, task: str, field: str) -> float:
@@ -48,7 +49,9 @@ class Peaks:
         self._group.gather(None, f"after {name}")
         seconds = time.monotonic() - started
         for task, idle in self._idle.items():
-            peak = self._mebibytes(task, "VmHWM")
+            # The kernel can evict unused pages of libraries, which would hide as much growth.
+            evicted = max(0.0, self._libraries[task] - self._mebibytes(task, "RssFile"))
+            peak = self._mebibytes(task, "VmHWM") + evicted
             self._records.append(
                 {"phase": name, "task": task, "seconds": seconds, "idle_mib": idle, "peak_mib": peak}
             )
