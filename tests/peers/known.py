@@ -22,12 +22,6 @@ KNOWN = (
         )
     ),
     (
-        "parameter_servers",
-        "test_rng_updated_during_predict",
-        "not greater than",
-        "It has a layer assign a variable in `predict`, which is dropped.",
-    ),
-    (
         None,
         "test_swap_ema_weights_with_tf_distribute",
         "Mixing different tf.distribute.Strategy",

@@ -27,6 +27,7 @@ def test_outside_of_a_scope_every_changed_outcome_is_wrong():
 
 
 def test_a_reason_holds_at_its_place():
-    test, words = "LayerTest::test_rng_updated_during_predict", "AssertionError: 2 not greater than 2"
-    assert reason_of("parameter_servers", test, words)
-    assert reason_of("mirrored", test, words) is None
+    test, words = "OptimizerSparseTest::test_sparse_gradients", "AssertionError: False != True"
+    assert "optimizer's methods" in reason_of("parameter_servers", test, words)
+    assert "mirrored variable" in reason_of("mirrored", test, words)
+    assert reason_of("outside", test, words) is None
