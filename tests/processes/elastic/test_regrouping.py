@@ -105,12 +105,14 @@ def test_the_leader_is_killed_and_joins_again(tmp_path, reference, request, monk
     if "checkpoints" in variant:
         for name, value in {**request.getfixturevalue("bucket"), "TFDIST_EXT_SPILL": str(tmp_path)}.items():
             monkeypatch.setenv(name, value)
+    # XLA draws other dropout masks, also on one device.
+    compiled = variant if "jit_compile" in variant.get("compile", {}) else {}
     with Workers(tmp_path, 3, **STANDARD, **variant, elastic={"min_workers": 2}) as workers:
         workers.close_gate(16).start().until_step(16)
         workers.kill(0)
         workers.start(0).until_members(0, 1, 2)
         for result in workers.results(0, 1, 2):
-            assert_close(result, reference(**STANDARD))
+            assert_close(result, reference(**STANDARD, **compiled))
     last = workers.notes("checkpoint_committed")[-1]
     assert (last["by"], last["step"]) == ("worker:1", STEPS)
     assert not any("could not be" in workers.output(index) for index in range(3))
