@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import contextlib
 import json
 import os
 import pathlib
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -38,20 +40,38 @@ class Peaks:
     def _mebibytes(self, task: str, field: str) -> float:
         return int((self._processes[task] / "status").read_text().split(f"{field}:")[1].split()[0]) / 1024
 
+    def _reset(self, task: str) -> float:
+        """Resets the high-water mark, and returns the MiB of libraries that the kernel has evicted so far."""
+        evicted = max(0.0, self._libraries[task] - self._mebibytes(task, "RssFile"))
+        (self._processes[task] / "clear_refs").write_text("5")
+        return evicted
+
+    def _watch(self, evicted: dict[str, float], done: threading.Event) -> dict[str, float]:
+        # Evicted pages would hide as much growth. Short intervals add only those that left before a peak.
+        peaks, is_last = dict.fromkeys(evicted, 0.0), False
+        while not is_last:
+            is_last = done.wait(0.2)
+            for task in peaks:
+                peaks[task] = max(peaks[task], self._mebibytes(task, "VmHWM") + evicted[task])
+                evicted[task] = self._reset(task)
+        return peaks
+
     @contextlib.contextmanager
     def phase(self, name: str) -> Iterator[None]:
         """Measures a block that all synchronous workers run."""
-        for process in self._processes.values():
-            (process / "clear_refs").write_text("5")  # Resets the high-water mark.
-        self._group.gather(None, f"before {name}")
-        started = time.monotonic()
-        yield
-        self._group.gather(None, f"after {name}")
+        done = threading.Event()
+        with concurrent.futures.ThreadPoolExecutor(1) as executor:
+            peaks = executor.submit(self._watch, {task: self._reset(task) for task in self._processes}, done)
+            try:
+                self._group.gather(None, f"before {name}")
+                started = time.monotonic()
+                yield
+                self._group.gather(None, f"after {name}")
+            finally:
+                done.set()
         seconds = time.monotonic() - started
         for task, idle in self._idle.items():
-            # The kernel can evict unused pages of libraries, which would hide as much growth.
-            evicted = max(0.0, self._libraries[task] - self._mebibytes(task, "RssFile"))
-            peak = self._mebibytes(task, "VmHWM") + evicted
+            peak = peaks.result()[task]
             self._records.append(
                 {"phase": name, "task": task, "seconds": seconds, "idle_mib": idle, "peak_mib": peak}
             )
