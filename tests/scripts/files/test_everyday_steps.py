@@ -328,6 +328,21 @@ STEPS = {
         see(os.system("gzip -n b; rm -r raw"))
         versions["_MAX_PRECAUTION_BYTES"] = usual
         """,
+    "reused_inodes": """
+        import posix  # Its functions are not intercepted.
+        append(own := f"{tempfile.mkdtemp()}/own", "2"), append("kept", "1")
+        with leader_first():
+            append("names", own + "\\n"), os.link("kept", link := own + ".link")
+        append("a", "1"), os.link("a", "b")
+        see(os.path.samefile("a", own), Path(own).samefile("a"), os.lstat("a").st_ino != os.stat(own).st_ino)
+        see(os.path.samefile("a", "b"), os.path.samefile(own, own), os.path.samefile("kept", link))
+        with open(own) as file:
+            see(os.path.samestat(os.stat(own), os.fstat(file.fileno())))
+        # The other workers' files get the inode of "a", as new files can once it is removed.
+        for name in read("names").splitlines()[1:] if RANK == 0 else ():
+            posix.unlink(name), posix.link("a", name)
+        shutil.rmtree(os.path.dirname(own)), remove("a"), remove("names")
+        """,
     "steps_of_the_leader": """
         if RANK == 0:
             append("log", "1")

@@ -15,7 +15,7 @@ import zipfile
 from collections.abc import Iterator
 from typing import Any
 
-from tfdist_ext.scripts.files import operations, paths
+from tfdist_ext.scripts.files import inodes, operations, paths
 from tfdist_ext.scripts.files.handlers import changes, fills, moves, queries
 from tfdist_ext.scripts.files.interception import Call, Handler
 from tfdist_ext.scripts.files.opening import Access, open_file
@@ -85,12 +85,20 @@ def _open_descriptor(call: Call) -> int:
 
 
 def _stat(call: Call) -> os.stat_result:
+    is_recorded = True
+
     def run(path: Any) -> list[Any]:
+        nonlocal is_recorded
+        is_recorded = False
         fields, further = call.on(_PATH)(path).__reduce__()[1]
         return [*fields, *further.values()]
 
-    place = call.place(_PATH, follows=call.original.__name__ == "stat", is_query=True)
-    return os.stat_result(operations.query(call.view, place, run))
+    follows = call.kwargs.get("follow_symlinks", call.original.__name__ == "stat")
+    place = call.place(_PATH, follows=follows, is_query=True)
+    mode, inode, *rest = operations.query(call.view, place, run)
+    if is_recorded:
+        return os.stat_result([mode, inodes.recorded(place, inode, follows=follows), *rest])
+    return os.stat_result([mode, inodes.current(call.view, place, inode), *rest])
 
 
 def _text_query(call: Call) -> str | bytes:
