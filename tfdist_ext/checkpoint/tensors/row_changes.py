@@ -115,12 +115,6 @@ class Scanner:
         with concurrent.futures.ThreadPoolExecutor(num_threads, "checkpoint scanner") as threads:
             return list(threads.map(lambda pair: scan(*pair), tracked))
 
-    def digest(self, variable: tf.Variable) -> tf.Tensor:
-        """Returns one fingerprint of all rows of a variable, on the task that owns it."""
-        self._trace(variable)
-        with tf.device(_device_of(variable)):
-            return _of_rows(tf.expand_dims(self._fingerprints(variable), 0))
-
     def _trace(self, variable: tf.Variable) -> None:
         if (kind := (_device_of(variable), variable.dtype)) not in self._functions:
             self._functions[kind] = _in_chunks(*kind)
@@ -128,11 +122,27 @@ class Scanner:
     def _fingerprints(self, value: tf.Tensor | tf.Variable) -> tf.Tensor:
         if not isinstance(value, tf.Variable):
             return _of_rows(value)
-        with tf.device(HERE):
-            sizes = tf.constant([value.shape[0], max(1, _CHUNK_BYTES // _row_bytes(value))], tf.int64)
-        found = self._functions[_device_of(value), value.dtype](value.handle, sizes)
-        _end_sparse_reads(value)
-        return found
+        return _read_chunks(self._functions[_device_of(value), value.dtype], value)
+
+
+def digests(variables: Sequence[tf.Variable]) -> list[bytes]:
+    """Returns one fingerprint for each variable. All parameter servers work at once, with no memory per row."""
+    functions = {kind: _chained(*kind) for kind in {(_device_of(one), one.dtype) for one in variables}}
+
+    def digest(variable: tf.Variable) -> bytes:
+        with compat.own_executor(), tf.device(device := _device_of(variable)):
+            return _read_chunks(functions[device, variable.dtype], variable).numpy().tobytes()
+
+    with concurrent.futures.ThreadPoolExecutor(len(functions) or 1, "checkpoint scanner") as threads:
+        return list(threads.map(digest, variables))
+
+
+def _read_chunks(function: Callable[..., tf.Tensor], variable: tf.Variable) -> tf.Tensor:
+    with tf.device(HERE):
+        sizes = tf.constant([variable.shape[0], max(1, _CHUNK_BYTES // _row_bytes(variable))], tf.int64)
+    found = function(variable.handle, sizes)
+    _end_sparse_reads(variable)
+    return found
 
 
 def _in_chunks(device: str, dtype: tf.DType) -> Callable[..., tf.Tensor]:
@@ -151,9 +161,32 @@ def _in_chunks(device: str, dtype: tf.DType) -> Callable[..., tf.Tensor]:
             loop = tf.while_loop(lambda start, _: start < num_rows, add_chunk, (tf.zeros_like(step), empty))
             return loop[1].concat()
 
+    return _traced(fingerprints, device)
+
+
+def _chained(device: str, dtype: tf.DType) -> Callable[..., tf.Tensor]:
+    """Like `_in_chunks`, for one fingerprint. Even one result per chunk would fragment the heap."""
+
+    def digest(handle: tf.Tensor, sizes: tf.Tensor) -> tf.Tensor:
+        def add_chunk(start: tf.Tensor, found: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+            indices = tf.range(start, tf.minimum(start + step, num_rows))
+            rows = tf.raw_ops.ResourceGather(resource=handle, indices=indices, dtype=dtype)
+            return start + step, _of_rows(tf.stack([found, _of_rows(tf.reshape(rows, [1, -1]))], axis=1))
+
+        with tf.device(device):
+            num_rows, step = tf.unstack(sizes)
+            initial = tf.zeros_like(step), tf.zeros([1], tf.int64)
+            return tf.while_loop(
+                lambda start, _: start < num_rows, add_chunk, initial, parallel_iterations=1
+            )[1]
+
+    return _traced(digest, device)
+
+
+def _traced(function: Callable[..., tf.Tensor], device: str) -> Callable[..., tf.Tensor]:
     with tf.device(device):
         specs = tf.TensorSpec([], tf.resource), tf.TensorSpec([2], tf.int64)
-        return tf.function(fingerprints, autograph=False).get_concrete_function(*specs)
+        return tf.function(function, autograph=False).get_concrete_function(*specs)
 
 
 def _of_rows(rows: tf.Tensor) -> tf.Tensor:

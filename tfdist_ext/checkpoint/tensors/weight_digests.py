@@ -16,6 +16,7 @@ from tfdist_ext.data import fingerprints
 from tfdist_ext.sharding.disk_table import on_disk
 
 # By the `id` of each weight, in the model's order: the shapes of this task's parts, a colon, and their fingerprint.
+# Checkpoints store them, so another kind of fingerprint needs another text before the colon.
 Digests = dict[int, str]
 
 
@@ -26,7 +27,7 @@ def of_model(model: keras.Model | None) -> Digests:
 
 def of_variables(variables: Sequence[keras.Variable]) -> Digests:
     """Like `of_model`, for any Keras variables."""
-    scanner, found = row_changes.Scanner(), {}
+    parts_of = {}
     for weight in variables:
         stored = compat.stored_variable(weight)
         if stored is None or on_disk(weight) is not None:
@@ -34,8 +35,13 @@ def of_variables(variables: Sequence[keras.Variable]) -> Digests:
         first = stored.values[0] if isinstance(stored, compat.DistributedVariable) else stored
         is_sharded = isinstance(stored, compat.ShardedVariable)
         parts = [shard.copies[0] for shard in shards.addressable(weight)] if is_sharded else [first]
-        digest = fingerprints.of_bytes("".join(_of_part(part, scanner) for part in parts).encode())
-        found[id(weight)] = f"{' '.join(str(part.shape) for part in parts)}:{digest}"
+        parts_of[id(weight)] = parts
+    large = [part for parts in parts_of.values() for part in parts if _is_scanned(part)]
+    scanned, found = dict(zip(map(id, large), row_changes.digests(large), strict=True)), {}
+    for key, parts in parts_of.items():
+        shapes = (f"{part.shape}{' in chunks' if id(part) in scanned else ''}" for part in parts)
+        digests = (scanned.get(id(part)) or _of_part(part).encode() for part in parts)
+        found[key] = f"{' '.join(shapes)}:{fingerprints.of_bytes(b''.join(digests))}"
     return found
 
 
@@ -50,8 +56,10 @@ def comparable(now: Digests, saved: Sequence[str]) -> Digests:
     return {key: old for (key, new), old in pairs if old.partition(":")[0] == new.partition(":")[0]}
 
 
-def _of_part(part: tf.Variable, scanner: row_changes.Scanner) -> str:
-    if server_of(part.device) and (part.shape.num_elements() or 0) * part.dtype.size > SLICE_BYTES:
-        return fingerprints.of_tensor(scanner.digest(part))
+def _is_scanned(part: tf.Variable) -> bool:
+    return bool(server_of(part.device)) and (part.shape.num_elements() or 0) * part.dtype.size > SLICE_BYTES
+
+
+def _of_part(part: tf.Variable) -> str:
     with contextlib.nullcontext() if server_of(part.device) else tf.device(part.device):
         return fingerprints.of_tensor(compat.read_without_copy(part))
