@@ -338,6 +338,10 @@ STEPS = {
         see(os.path.samefile("a", "b"), os.path.samefile(own, own), os.path.samefile("kept", link))
         with open(own) as file:
             see(os.path.samestat(os.stat(own), os.fstat(file.fileno())))
+            see([os.path.samestat(os.stat("a"), status(file.fileno())) for status in (os.fstat, os.stat)])
+            see(os.fstat(fd=file.fileno()).st_mtime_ns == posix.fstat(file.fileno()).st_mtime_ns)
+        found = {one.name: one.inode() for folder in (".", os.path.dirname(own)) for one in os.scandir(folder)}
+        see([found[name] == os.stat(path).st_ino for name in ("a", "own") for path in ("a", own)])
         # The other workers' files get the inode of "a", as new files can once it is removed.
         for name in read("names").splitlines()[1:] if RANK == 0 else ():
             posix.unlink(name), posix.link("a", name)

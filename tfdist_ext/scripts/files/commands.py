@@ -9,6 +9,7 @@ import fcntl
 import itertools
 import os
 import pathlib
+import posix
 import re
 import shlex
 import threading
@@ -219,7 +220,7 @@ class Command:
                 found[root] = found.get(root) or [index, root, products.describe(root, before, self._keep)]
             elif index in changed:
                 found[path] = [index, None, products.describe(path, {}, self._keep)]
-        outputs = [self.pack(os.pread(one, os.fstat(one).st_size, 0)) for one in self._outputs]
+        outputs = [self.pack(os.pread(one, posix.fstat(one).st_size, 0)) for one in self._outputs]
         return {"paths": list(found.values()), "outputs": outputs}
 
     def _temporary_root(self, path: str) -> str:

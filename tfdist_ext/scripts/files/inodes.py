@@ -1,7 +1,7 @@
 """Distinguishes a file that the first worker has removed from a private file that reuses its inode.
 
 A repeating worker sees both at once. `os.path.samefile`, and so `shutil.move` and `shutil.copy`, would treat them as
-one file. Both keep their numbers, which must still match those from `os.fstat` and from other turns.
+one file. Both keep their numbers, which must still match those of kept versions and from other turns.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import posix
 
 from tfdist_ext.scripts.files import paths
-from tfdist_ext.scripts.files.view import Place, View
+from tfdist_ext.scripts.files.view import View
 
 
 class _Inode(int):
@@ -38,20 +38,25 @@ class _Private(_Inode):
     """The inode of a file that belongs to this worker alone."""
 
 
-def recorded(place: Place, inode: int, *, follows: bool) -> int:
+def recorded(path: str, inode: int, *, follows: bool) -> int:
     """Returns `st_ino` for a status that another worker has recorded."""
     try:
-        is_current = posix.stat(place.path, follow_symlinks=follows).st_ino == inode
+        is_current = posix.stat(path, follow_symlinks=follows).st_ino == inode
     except OSError:
         is_current = False
     return inode if is_current else _Removed(inode)
 
 
-def current(view: View, place: Place, inode: int) -> int:
+def current(view: View, path: str, inode: int) -> int:
     """Returns `st_ino` for a status that this worker has read from the file system."""
-    if not (view.disks.rank and place.path):
+    if not (view.disks.rank and path):
         return inode
-    is_private = view.overlay.covers(place.path) or (
-        view.temporaries and view.is_temporary(paths.resolve(place.path))
-    )
+    is_private = view.overlay.covers(path) or (view.temporaries and view.is_temporary(paths.resolve(path)))
+    return _Private(inode) if is_private else inode
+
+
+def of_descriptor(view: View, descriptor: int, inode: int) -> int:
+    """Returns `st_ino` for an open file."""
+    path = paths.of_descriptor(descriptor) if view.disks.rank else None
+    is_private = path and (view.is_temporary(path) or view.is_temporary(path.removesuffix(" (deleted)")))
     return _Private(inode) if is_private else inode

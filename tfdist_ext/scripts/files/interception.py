@@ -89,7 +89,7 @@ def _only_reads(original: Function, args: tuple[Any, ...], kwargs: dict[str, Any
             "rb",
             "rt",
         )
-    return original.__name__ == "stat"
+    return original.__name__ in ("stat", "fstat")
 
 
 def intercepted(original: Function, handler: Handler) -> Function:

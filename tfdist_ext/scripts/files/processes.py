@@ -7,6 +7,7 @@ import functools
 import inspect
 import io
 import os
+import posix
 import re
 import stat
 import subprocess
@@ -99,7 +100,7 @@ def _file(stream: Any) -> int | None:
     """Returns the descriptor of an output that is a file."""
     with contextlib.suppress(AttributeError, OSError, ValueError):
         descriptor = stream if isinstance(stream, int) else stream.fileno()
-        if descriptor > 2 and stat.S_ISREG(os.fstat(descriptor).st_mode):
+        if descriptor > 2 and stat.S_ISREG(posix.fstat(descriptor).st_mode):
             return descriptor
     return None
 

@@ -8,6 +8,7 @@ import glob
 import itertools
 import json
 import os
+import posix
 import socket
 import tempfile
 import threading
@@ -116,7 +117,7 @@ class Scratch:
         """Applies the changes of other processes."""
         if self._is_shared:
             with self._lock:
-                size = min(os.fstat(self._journal).st_size - self._offset, _READ_BYTES)
+                size = min(posix.fstat(self._journal).st_size - self._offset, _READ_BYTES)
                 for line in os.pread(self._journal, size, self._offset).split(b"\n")[:-1]:
                     self._apply(*json.loads(line))
                     self._offset += len(line) + 1
@@ -170,7 +171,7 @@ def _remove_abandoned(prefix: str) -> None:
         with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
             descriptor = os.open(root := os.path.dirname(journal), os.O_RDONLY | os.O_NOFOLLOW)
             stack.callback(os.close, descriptor)
-            if os.fstat(descriptor).st_uid == os.getuid():
+            if posix.fstat(descriptor).st_uid == os.getuid():
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 _unlink_all(os.path.realpath(root))
                 paths.discard(root)

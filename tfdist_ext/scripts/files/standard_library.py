@@ -5,6 +5,7 @@ from __future__ import annotations
 import builtins
 import email
 import fcntl
+import functools
 import http.client
 import os
 import shutil
@@ -12,7 +13,7 @@ import tarfile
 import tempfile
 import urllib.request
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from tfdist_ext.scripts.files import inodes, operations, paths
@@ -31,6 +32,7 @@ def handlers() -> list[tuple[Any, str, Handler]]:
         (builtins, "open", _open),
         (os, "open", _open_descriptor),
         (os, "stat lstat", _stat),
+        (os, "fstat", _stat_descriptor),
         (os, "access listxattr", queries(_PATH)),
         (os, "getxattr readlink", _text_query),
         (os, "listdir scandir", _list),
@@ -84,7 +86,15 @@ def _open_descriptor(call: Call) -> int:
     return open_file(call.view, call.place(_PATH), access, call.on(_PATH), needs_name=True)
 
 
+def _stat_descriptor(call: Call) -> os.stat_result:
+    (mode, inode, *rest), further = call.run().__reduce__()[1]
+    inode = inodes.of_descriptor(call.view, call.get("0 fd path"), inode)
+    return os.stat_result([mode, inode, *rest, *further.values()])
+
+
 def _stat(call: Call) -> os.stat_result:
+    if isinstance(call.get(_PATH), int):
+        return _stat_descriptor(call)
     is_recorded = True
 
     def run(path: Any) -> list[Any]:
@@ -97,8 +107,8 @@ def _stat(call: Call) -> os.stat_result:
     place = call.place(_PATH, follows=follows, is_query=True)
     mode, inode, *rest = operations.query(call.view, place, run)
     if is_recorded:
-        return os.stat_result([mode, inodes.recorded(place, inode, follows=follows), *rest])
-    return os.stat_result([mode, inodes.current(call.view, place, inode), *rest])
+        return os.stat_result([mode, inodes.recorded(place.path, inode, follows=follows), *rest])
+    return os.stat_result([mode, inodes.current(call.view, place.path, inode), *rest])
 
 
 def _text_query(call: Call) -> str | bytes:
@@ -114,8 +124,18 @@ def _list(call: Call) -> Any:
     place = call.with_(_PATH, given := "." if given is None else given).place(_PATH, is_query=True)
     if not place.path:
         return call.run()
+    is_recorded = True
+
+    def inode_of(name: str, inode: int) -> int:
+        path = os.path.join(place.path, name)
+        with observing(False):
+            if is_recorded:
+                return inodes.recorded(path, inode, follows=False)
+            return inodes.current(call.view, path, inode)
 
     def run(path: Any) -> list[Any]:
+        nonlocal is_recorded
+        is_recorded = False
         if not is_scan:
             return [[os.fsdecode(name)] for name in os.listdir(path)]
         with os.scandir(path) as found:
@@ -124,7 +144,10 @@ def _list(call: Call) -> Any:
     convert: Any = os.fsencode if isinstance(os.fspath(given), bytes) else str
     entries = operations.listing(call.view, place, run)
     if is_scan:
-        return _Scan(_Entry(given, convert(name), *rest) for name, *rest in entries)
+        return _Scan(
+            _Entry(given, convert(name), functools.partial(inode_of, name, inode), kind)
+            for name, inode, kind in entries
+        )
     return [convert(name) for (name,) in entries]
 
 
@@ -135,7 +158,7 @@ def _type_of(entry: os.DirEntry[Any]) -> str:
 class _Entry:
     """An `os.DirEntry`, which Python code cannot create."""
 
-    def __init__(self, directory: Any, name: Any, inode: int, kind: str):
+    def __init__(self, directory: Any, name: Any, inode: Callable[[], int], kind: str):
         self.name, self.path, self._inode, self._kind = name, os.path.join(directory, name), inode, kind
         self._statuses: dict[bool, os.stat_result] = {}
 
@@ -150,7 +173,7 @@ class _Entry:
         return f"<DirEntry {self.name!r}>"
 
     def inode(self) -> int:
-        return self._inode
+        return self._inode()
 
     def is_dir(self, *, follow_symlinks: bool = True) -> bool:
         return self._kind == "d" or (self._kind == "l" and follow_symlinks and os.path.isdir(self.path))
