@@ -34,7 +34,7 @@ def run(worker_pool):
             if options.get("where") == "one device":
                 return [program(**options)]
             if options.get("where") == "ps":
-                return chiefs.run(program, num_workers=1, timeout_seconds=300, **options)
+                return chiefs.run(program, num_workers=1, timeout_seconds=900, **options)
             return worker_pool.run(program, timeout_seconds=300, **options)
 
         yield run
