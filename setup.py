@@ -81,7 +81,8 @@ setuptools.setup(
         "cloudpickle>=3.0",
         "cryptography>=47.0",
         "keras>=3.15,<3.17",
-        "numpy>=1.26",
+        # TensorFlow allows NumPy 2.6, but cannot be imported with it.
+        "numpy>=1.26,<2.6",
         "pyyaml>=6.0",
         "pyzmq>=25.0",
         "tensorflow-datasets>=4.9.6",
