@@ -14,10 +14,9 @@ from typing import Any
 
 import numpy as np
 
-from tfdist_ext import builds
 from tfdist_ext.cluster import environment
 from tfdist_ext.cluster.ports import ReservedPorts
-from tfdist_ext.launch import demo_report
+from tfdist_ext.launch import demo_report, installation
 from tfdist_ext.launch.machine import describe_machine
 from tfdist_ext.launch.plan import JobShape, plan_environments
 from tfdist_ext.launch.report import write
@@ -50,8 +49,9 @@ def main(argv: Sequence[str]) -> int:
     """
     parser = _parser()
     arguments = parser.parse_args(list(argv))
-    if builds.is_missing():
-        sys.stderr.write(f"tfdist-ext demo: {builds.MISSING}\n")
+    _say("Importing TensorFlow ...")
+    if problem := installation.import_problem():
+        sys.stderr.write(f"tfdist-ext demo: {problem}\n")
         return 1
     out = pathlib.Path(arguments.out)
     try:
@@ -141,6 +141,7 @@ def train(files: pathlib.Path, *, epochs: int, num_workers: int, report: pathlib
     for task, variables in environments.items():
         # The comparison is about processes: on CPUs, so that it is the same everywhere.
         variables["CUDA_VISIBLE_DEVICES"] = "-1"
+        variables[environment.KERAS_BACKEND] = "tensorflow"
         variables.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
         variables.pop(environment.REPORT, None)
         if num_workers == 1:

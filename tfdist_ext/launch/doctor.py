@@ -56,29 +56,35 @@ def main(argv: Sequence[str]) -> int:
     arguments = _parser().parse_args(list(argv))
     if arguments.patches:
         return _tell(Diagnosis(*map(tuple, patches_report.lines())))
-    # A readiness probe must not wait for TensorFlow's import.
-    installed, about_builds = ([], []) if arguments.ready else patches_report.about_installation()
+    diagnosis = _check_cluster(arguments)
+    # A readiness probe must not wait for TensorFlow's import. It comes last, because other copies of
+    # `--connect` wait for this one only for a limited time.
+    facts, problems = ([], []) if arguments.ready else patches_report.about_installation()
+    return _tell(Diagnosis((*facts, *diagnosis.facts), (*problems, *diagnosis.problems)))
+
+
+def _check_cluster(arguments: argparse.Namespace) -> Diagnosis:
     try:
         text = _tf_config(arguments.tf_config)
     except (OSError, ValueError) as error:
-        return _tell(Diagnosis((), (str(error), *about_builds)))
+        return Diagnosis((), (str(error),))
     # A readiness probe accepts whatever the task accepts, including what it only warns about.
     faults = () if text is None or arguments.ready else faults_in(text)
     around = engines()
     if faults:
-        return _tell(Diagnosis(tuple(engine.fact for engine in around), (*faults, *about_builds)))
+        return Diagnosis(tuple(engine.fact for engine in around), tuple(faults))
     try:
         cluster = from_environment()[0] if text is None else from_tf_config(text)
     except (TfdistError, ImportError, ValueError) as error:
-        return _tell(Diagnosis(tuple(engine.fact for engine in around), (str(error), *about_builds)))
+        return Diagnosis(tuple(engine.fact for engine in around), (str(error),))
     if arguments.ready:
-        return _say_whether_ready(cluster, arguments.timeout_seconds)
+        return _check_ready(cluster, arguments.timeout_seconds)
     secret = environment.cluster_secret()
     try:
         is_protected, is_trusted = environment.protects_traffic(), environment.trusts_network()
         start_seconds = environment.start_timeout_seconds(default=_START_SECONDS)
     except ValueError as error:
-        return _tell(Diagnosis((), (str(error), *about_builds)))
+        return Diagnosis((), (str(error),))
     diagnosis = diagnose(
         cluster, has_secret=secret is not None, is_protected=is_protected, is_trusted=is_trusted
     )
@@ -88,8 +94,8 @@ def main(argv: Sequence[str]) -> int:
     elif job := mpirun.job_of(cluster):
         missing += job.unshared.values()
     diagnosis = Diagnosis(
-        (*installed, *(engine.fact for engine in around), *diagnosis.facts, *listeners.proxy_facts()),
-        (*diagnosis.problems, *missing, *_problems_with_secret(secret), *about_builds),
+        (*(engine.fact for engine in around), *diagnosis.facts, *listeners.proxy_facts()),
+        (*diagnosis.problems, *missing, *_problems_with_secret(secret)),
     )
     if arguments.connect and cluster is not None:
         others = [member for member in cluster.members if member[0] != cluster.task]
@@ -108,23 +114,21 @@ def main(argv: Sequence[str]) -> int:
             facts=(*diagnosis.facts, *_first(_table(probes))),
             problems=(*diagnosis.problems, *problems, *_problems_of(probes)),
         )
-    return _tell(diagnosis)
+    return diagnosis
 
 
-def _say_whether_ready(cluster: ClusterSpecification | None, timeout_seconds: float) -> int:
+def _check_ready(cluster: ClusterSpecification | None, timeout_seconds: float) -> Diagnosis:
     """Says whether this task listens at its address, as others will expect; for a readiness probe."""
     if cluster is None or cluster.address is None:
-        return _tell(Diagnosis(("This task accepts no connections.",)))
+        return Diagnosis(("This task accepts no connections.",))
     _, port = split_address(cluster.address)
     (probe,) = probe_all([(cluster.task, f"127.0.0.1:{port}")], timeout_seconds=timeout_seconds)
     if probe.outcome != ANSWERS and not is_loopback(cluster.address):
         # Our links listen at the address alone, and not on loopback.
         (probe,) = probe_all([(cluster.task, cluster.address)], timeout_seconds=timeout_seconds)
     if probe.outcome == ANSWERS:
-        return _tell(Diagnosis((f"{cluster.task} listens at {cluster.address}.",)))
-    return _tell(
-        Diagnosis((), (f"{cluster.task} does not listen at {cluster.address} yet: {probe.outcome}.",))
-    )
+        return Diagnosis((f"{cluster.task} listens at {cluster.address}.",))
+    return Diagnosis((), (f"{cluster.task} does not listen at {cluster.address} yet: {probe.outcome}.",))
 
 
 def diagnose(

@@ -7,12 +7,19 @@ import importlib.metadata
 import textwrap
 
 from tfdist_ext import builds, errors, releases
+from tfdist_ext.launch import installation
 
 _WIDTH = 110
 
 
 def lines() -> tuple[list[str], list[str]]:
     """Returns the table of patched functions, and a message for each patch that cannot be applied."""
+    if problem := installation.import_problem():
+        return [], [problem]
+    return _compare_patches()
+
+
+def _compare_patches() -> tuple[list[str], list[str]]:
     # TensorFlow takes seconds.
     try:
         from tfdist_ext.compat import c_api, patches, versions
@@ -44,7 +51,7 @@ def lines() -> tuple[list[str], list[str]]:
 def about_installation() -> tuple[list[str], list[str]]:
     """Returns the installed versions and their problems.
 
-    TensorFlow is imported to check the patches only if its version or build, or the version of Keras, is untested.
+    The patches are checked only if the version or build of TensorFlow, or the version of Keras, is untested.
     """
     if builds.is_missing():
         return [], [builds.MISSING]
@@ -56,6 +63,8 @@ def about_installation() -> tuple[list[str], list[str]]:
         versions["Keras"] = importlib.metadata.version("keras")
     facts = [f"Installed: {', '.join(f'{name} {version}' for name, version in versions.items())}."]
     problems = releases.problems(versions)
-    if problems or "tensorflow" not in found or len(versions) < len(releases.TESTED):
-        problems += lines()[1]
+    if problem := installation.import_problem():
+        problems.append(problem)
+    elif problems or "tensorflow" not in found or len(versions) < len(releases.TESTED):
+        problems += _compare_patches()[1]
     return facts if versions else [], problems

@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Sequence
 
 from tfdist_ext import errors
+from tfdist_ext.launch import installation
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -41,8 +42,14 @@ def main(argv: Sequence[str]) -> int:
     arguments = parser.parse_args(list(argv))
     if not 1 <= arguments.megabytes <= 1024:
         parser.error(f"--megabytes must be from 1 to 1024; received {arguments.megabytes}")
-    from tfdist_ext.launch import selftest_checks as checks
-    from tfdist_ext.launch import selftest_steps
+    try:
+        from tfdist_ext.launch import selftest_checks as checks
+        from tfdist_ext.launch import selftest_steps
+    except Exception:
+        if not (problem := installation.import_problem()):
+            raise
+        _print("import", f"FAILED: {problem}")
+        return 1
 
     label = "cluster"
     try:

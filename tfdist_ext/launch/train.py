@@ -15,11 +15,11 @@ import sys
 import traceback
 from collections.abc import Sequence
 
-from tfdist_ext import builds, errors
+from tfdist_ext import errors
 from tfdist_ext.cluster import ClusterSpecification, elastic_launch, environment, gpu_hardware
 from tfdist_ext.cluster.resolver import from_environment, is_one_task
 from tfdist_ext.cluster.tpu_chips import find_tpu
-from tfdist_ext.launch import run, train_flags
+from tfdist_ext.launch import installation, run, train_flags
 from tfdist_ext.launch.defaults import given
 from tfdist_ext.launch.supervision.output import say
 from tfdist_ext.scripts.output import show_once
@@ -115,7 +115,10 @@ def _start_tasks(
         arguments.workers = 1
     command = [*_TASK, f"--drawn-seed={secrets.randbelow(2**31)}", *argv]
     variables = {} if _has_hash_seed() else {_HASH_SEED: "0"}
-    return run.launch(parser, arguments, command, variables, as_one_process=True)
+    code = run.launch(parser, arguments, command, variables, as_one_process=True)
+    if code in installation.CRASH_CODES and (problem := installation.import_problem()):
+        say(problem)
+    return code
 
 
 def _shards(arguments: argparse.Namespace) -> bool:
@@ -161,17 +164,17 @@ def _run_task(parser: argparse.ArgumentParser, arguments: argparse.Namespace, sc
         if arguments.drawn_seed is None and not elastic_launch.requested():
             show_once(str(cluster.task), cluster.is_chief or cluster.task.type == "evaluator")
         environment.set_variable(environment.KERAS_BACKEND, "tensorflow")
-        from tfdist_ext.scripts.task import Task
-
+        try:
+            from tfdist_ext.scripts.task import Task
+        except Exception:
+            if not (problem := installation.import_problem()):
+                raise
+            say(problem)
+            return 2
         task = Task(script, _request(arguments, cluster), cluster)
     except (errors.TfdistError, ValueError) as error:
         say(f"{type(error).__name__}: {error}")
         return 1
-    except ModuleNotFoundError as error:
-        if error.name not in ("keras", "tensorflow"):
-            raise
-        say(builds.MISSING)
-        return 2
     task.run()
     return 0
 

@@ -4,6 +4,7 @@ import json
 import math
 import subprocess
 import sys
+import types
 
 import numpy as np
 import pytest
@@ -171,3 +172,16 @@ def test_the_real_demo(tmp_path):
     scaling = json.loads((tmp_path / "run" / "report.json").read_text())["scaling"]
     assert scaling["num_workers"] == 2 and not scaling["is_weak"]
     assert scaling["efficiency"] == pytest.approx(scaling["speed"] / scaling["one_device_speed"] / 2)
+
+
+def test_the_tasks_use_tensorflow_whatever_backend_is_configured(monkeypatch, tmp_path):
+    planned = {}
+
+    def supervisor(program, plan, **options):
+        planned.update(plan(0))
+        return types.SimpleNamespace(run=lambda: 0)
+
+    monkeypatch.setenv("KERAS_BACKEND", "torch")
+    monkeypatch.setattr(demo, "Supervisor", supervisor)
+    demo.train(tmp_path / "results", epochs=1, num_workers=2)
+    assert [variables["KERAS_BACKEND"] for variables in planned.values()] == ["tensorflow"] * 2

@@ -9,6 +9,8 @@ from tfdist_ext import builds
 from tfdist_ext.cluster import Task, addresses, listeners
 from tfdist_ext.launch import connection, doctor
 
+pytestmark = pytest.mark.usefixtures("preloaded_python")
+
 LOCAL = {"worker": ["127.0.0.1:2222", "127.0.0.1:2223"], "chief": ["127.0.0.1:2221"]}
 REMOTE = {"worker": ["10.0.0.1:2222", "10.0.0.2:2222"]}
 
