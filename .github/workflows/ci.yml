@@ -23,7 +23,10 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          # The last one is the default and runs the tests. The other checks the wheel.
+          python-version: |
+            3.14
+            3.11
           cache: pip
-          cache-dependency-path: setup.py
+          cache-dependency-path: constraints.txt
       - run: .ci/run

@@ -8,7 +8,27 @@ on:
 permissions:
   contents: read
 
+# No job installs with constraints.txt, so that a new release of a dependency that breaks the package is found.
 jobs:
+  install:
+    name: demo on Python ${{ matrix.python }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14"]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+      - name: Install the package and run the demo
+        run: |
+          python -m venv "$RUNNER_TEMP/venv"
+          "$RUNNER_TEMP/venv/bin/pip" install '.[cpu]'
+          "$RUNNER_TEMP/venv/bin/tfdist-ext" demo
+
   full:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
@@ -93,7 +113,6 @@ jobs:
         include:
           - name: oldest
             python: "3.11"
-            # TensorFlow 2.20 allows NumPy 2.6, but does not import with it.
             pins: tensorflow==2.20.0 keras==3.15.0 pyarrow==15.0.0 numpy==1.26.*
           - name: newest
             python: "3.14"
