@@ -81,7 +81,8 @@ def remaining_hooks(error: BaseException, name: str) -> list[Callable[[], None]]
             continue
         if frame.f_code.co_name.lstrip("_") != name:  # An asynchronous hook has raised earlier.
             return None
-        if "callback" in (values := frame.f_locals):
+        # Since Python 3.13, `f_locals` is a proxy whose keys are not a set.
+        if "callback" in (values := dict(frame.f_locals)):
             members = values["self"].callbacks
             keywords = {"logs": values["logs"]} if "batch" in values else {}
             arguments = [values[key] for key in ("epoch", "batch", "logs") if key in values.keys() - keywords]
