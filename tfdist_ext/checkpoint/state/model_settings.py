@@ -135,6 +135,9 @@ class Settings:
                 self.other[f"{name} in {subject}"] = object_settings.describe(constant)
         code = [list(_instructions(one.__code__)) for one in functions]
         self.other[f"the code of {subject}{DIGEST}{sys.implementation.cache_tag}"] = digest(code)
+        # A separate subject, because stored digests of the code do not cover these.
+        if slices := [found for one in functions for found in _slices(one.__code__)]:
+            self.other[f"the slices in {subject}{DIGEST}{sys.implementation.cache_tag}"] = digest(slices)
 
 
 def _constants(name: str, value: Any, code: types.CodeType) -> Iterator[tuple[str, Any]]:
@@ -159,6 +162,15 @@ def _instructions(code: types.CodeType) -> Iterator[object]:
         if isinstance(constant, types.CodeType):
             yield from _instructions(constant)
         elif isinstance(constant, numbers.Number | tuple):
+            yield constant
+
+
+def _slices(code: types.CodeType) -> Iterator[slice]:
+    """Yields slices such as that of `x[:3]`. Python 3.14 stores them as constants, in place of their bounds."""
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from _slices(constant)
+        elif isinstance(constant, slice):
             yield constant
 
 
