@@ -5,6 +5,7 @@ Each line is one entry: `[kind, name, *details]`. Entries are never removed.
 
 import ast
 import contextlib
+import enum
 import functools
 import inspect
 import io
@@ -25,6 +26,9 @@ Entry = list[Any]
 
 def parameters(function: Callable[..., object]) -> list[str] | None:
     """Returns a signature such as `["a", "b=1", "*", "c=None"]`, or None if Python cannot determine it."""
+    if isinstance(function, enum.EnumType):
+        # The signature is Python's own, and differs between its versions. This is that of 3.11.
+        return "value names=None * module=None qualname=None type=None start=1 boundary=None".split()
     try:
         signature = inspect.signature(function)
     except ValueError:
