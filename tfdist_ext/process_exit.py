@@ -287,7 +287,9 @@ def _has_ended_program(frames: TracebackType) -> bool:
     `PyErr_Print`, pytest and consoles also set `sys.last_value`, but for an exception that was caught further in.
     """
     frame, source = frames.tb_frame, frames.tb_frame.f_code
-    if sys.flags.inspect or ("ps1" in vars(sys) and source.co_filename.startswith("<stdin")):
+    # Python 3.14 clears `inspect` when it shows the prompt.
+    has_prompt = sys.flags.inspect or sys.flags.interactive
+    if has_prompt or ("ps1" in vars(sys) and source.co_filename.startswith("<stdin")):
         return False  # Python's own prompt continues after an error.
     is_entry_point = source.co_name in _ENTRY_POINTS if _entry_point is None else source is _entry_point
     if not is_entry_point or frame.f_back is not None:
