@@ -4,6 +4,7 @@ import dataclasses
 import gc
 import json
 import random
+import time
 import types
 
 import keras
@@ -111,6 +112,13 @@ def test_garbage_of_earlier_runs_is_freed_before_the_clock_starts(monkeypatch):
 
     gc.disable()
     try:
+        # `gc.collect` does nothing while a thread of an earlier test is still collecting.
+        SlowToFree()
+        deadline = time.monotonic() + 120
+        while not clock.now:
+            assert time.monotonic() < deadline, "Another thread never finished its collection."
+            gc.collect()
+        clock.now = 0.0
         SlowToFree()
         (found,) = compare_policies(make_model, DATASET(), [None]).runs
         assert clock.now == 20.0
