@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import keras
@@ -15,9 +17,20 @@ def random_seed() -> int | None:
     return rng_utils.get_random_seed()
 
 
-def dtype_policy() -> keras.DTypePolicy | None:
-    """Returns the global policy, if there is one. The public getter would create it."""
-    return global_state.get_global_attribute("dtype_policy")
+def thread_settings() -> Iterator[Callable[[], object]]:
+    """Yields functions that set the options which Keras stores per thread. Not all have a public getter."""
+    for name in (
+        "dtype_policy",
+        "flash_attention",
+        "interactive_logging",
+        "safe_mode_saving",
+        "traceback_filtering",
+    ):
+        value = global_state.get_global_attribute(name)
+        # A policy that equals `floatx` becomes unset, so that a later change of `floatx` takes effect.
+        if name == "dtype_policy" and value is not None and value.name == keras.config.floatx():
+            value = None
+        yield functools.partial(global_state.set_global_attribute, name, value)
 
 
 def reduce_untraced(function: Any) -> tuple[Any, ...]:

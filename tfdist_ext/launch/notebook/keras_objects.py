@@ -25,11 +25,9 @@ def settings() -> Iterator[Callable[[], object]]:
     yield functools.partial(config.set_floatx, config.floatx())
     yield functools.partial(config.set_epsilon, config.epsilon())
     yield functools.partial(config.set_image_data_format, config.image_data_format())
-    # A policy that equals `floatx` stays unset, so that the function can still change `floatx`.
-    if (policy := process_copies.dtype_policy()) is not None and policy.name != config.floatx():
-        yield functools.partial(config.set_dtype_policy, policy)
-    if not config.is_traceback_filtering_enabled():
-        yield config.disable_traceback_filtering
+    yield functools.partial(config.set_max_epochs, config.max_epochs())
+    yield functools.partial(config.set_max_steps_per_epoch, config.max_steps_per_epoch())
+    yield from process_copies.thread_settings()
     if (seed := process_copies.random_seed()) is not None:
         yield functools.partial(keras.utils.set_random_seed, seed)
     for name, value in keras.saving.get_custom_objects().items():

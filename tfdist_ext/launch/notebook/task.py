@@ -32,9 +32,7 @@ def main(path: str) -> None:
         "the model in its scope."
     )
     try:
-        function, args, definitions = transfer.read_call(directory)
-        result = function(*args)
-        transfer.write_result(directory if cluster.is_chief else None, result, definitions)
+        transfer.run_call(directory, is_leader=cluster.is_chief)
     except Exception:
         failures.record_uncaught(directory, str(cluster.task))
         raise  # The strategies notify the other tasks of an uncaught error.

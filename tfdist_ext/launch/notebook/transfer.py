@@ -1,6 +1,6 @@
 """Pickles a call for the tasks of `notebook_launcher`, and its result for the caller.
 
-This is the only module that unpickles. It reads two files, both in a private directory that the caller has created.
+This is the only module that unpickles. It reads files only in a private directory that the caller has created.
 
 The *definitions* of a call are the classes and functions in it. A result refers to them by index, because cloudpickle
 would otherwise replace the methods of the notebook's classes with copies that no longer see the notebook's globals.
@@ -12,20 +12,23 @@ import contextlib
 import dis
 import importlib
 import inspect
+import json
 import linecache
 import os
 import pathlib
 import pickle  # noqa: TID251
 import sys
 import types
-from collections.abc import Callable, Iterator, Sequence
+import warnings
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Any, BinaryIO
 
 import cloudpickle  # type: ignore[import-untyped]
 
 from tfdist_ext.errors import TaskFailedError, TfdistError
+from tfdist_ext.launch.notebook import changes
 
-_CALL, _RESULT = "call.pickle", "result.pickle"
+_CALL, _RESULT, _CHANGED = "call.pickle", "result.pickle", "changed.json"
 _RETURN_DATA = "Return plain data instead, such as `history.history` or `model.get_weights()`."
 
 
@@ -46,7 +49,8 @@ def write_call(
     with (directory / _CALL).open("wb") as file:
         pickler = _CallPickler(file, has_ps)
         try:
-            pickler.dump((function, args, settings))
+            for part in (len(settings), *settings, (function, args)):
+                pickler.dump(part)
         except (OSError, MemoryError):
             raise
         except Exception as error:
@@ -60,25 +64,50 @@ def read_call(directory: pathlib.Path) -> tuple[Callable[..., Any], Sequence[Any
     """Installs the caller's sources and settings, and returns the function, the arguments and the definitions."""
     with (directory / _CALL).open("rb") as file:
         unpickler = pickle.Unpickler(file)
-        function, args, settings = unpickler.load()
+        settings = []
+        # A layer is rebuilt with the settings and the custom objects of the moment.
+        for _ in range(unpickler.load()):
+            settings.append(unpickler.load())
+            settings[-1]()
+        function, args = unpickler.load()
         definitions, sources = unpickler.load()
     for name, lines in sources.items():
         # An entry without a modification time is never invalidated.
         linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
-    for apply in settings:
+    for (
+        apply
+    ) in settings:  # Rebuilding objects uses random numbers, and imported modules may change settings.
         apply()
     return function, args, definitions
 
 
-def write_result(directory: pathlib.Path | None, result: object, definitions: list[Any]) -> None:
+def run_call(directory: pathlib.Path, is_leader: bool) -> None:
+    """Calls the function. The leader writes its result, and the names of the variables whose changes it lacks."""
+    function, args, definitions = read_call(directory)
+
+    def snapshot() -> changes.Snapshot:
+        variables = [("function", function), *((name, one) for name, _, one in _inputs(args, definitions))]
+        return changes.Snapshot(variables if is_leader else [])
+
+    before = snapshot()
+    returned = write_result(directory if is_leader else None, function(*args), definitions)
+    if is_leader:
+        (directory / _CHANGED).write_text(json.dumps(snapshot().changed_since(before, returned)))
+
+
+def write_result(directory: pathlib.Path | None, result: object, definitions: list[Any]) -> Container[int]:
     """Writes the leader's result. Other tasks pass no directory; they only take part in reading sharded variables.
+
+    Returns:
+        The IDs of the objects in the result.
 
     Raises:
         TypeError: The leader's result cannot be pickled.
     """
     with open(directory / _RESULT if directory else os.devnull, "wb") as file:
+        pickler = _ResultPickler(file, definitions)
         try:
-            _ResultPickler(file, definitions).dump(result)
+            pickler.dump(result)
         except (OSError, MemoryError, TfdistError):
             raise
         except Exception as error:
@@ -87,6 +116,18 @@ def write_result(directory: pathlib.Path | None, result: object, definitions: li
                     f"The function's result, of type `{type(result).__name__}`, cannot be sent to the caller: "
                     f"{str(error).rstrip('.')}. {_RETURN_DATA}"
                 ) from None
+    return pickler.memo.copy()
+
+
+def warn_of_changes(directory: pathlib.Path) -> None:
+    """Warns the caller of `notebook_launcher` about the changes that the leader has not returned."""
+    if (directory / _CHANGED).exists() and (names := json.loads((directory / _CHANGED).read_text())):
+        warnings.warn(
+            f"The tasks changed only their own copies of {', '.join(f'`{name}`' for name in names)}; yours are "
+            "unchanged. Create callbacks and containers inside the function, and return what you need, such as "
+            "`history.history`.",
+            stacklevel=3,
+        )
 
 
 def read_result(directory: pathlib.Path, definitions: list[Any]) -> Any:
@@ -193,17 +234,17 @@ def _error_of(value: object, pickler: type[_CallPickler], has_ps: bool) -> Excep
 
 def _explain(error: Exception, args: Sequence[Any], definitions: list[Any], has_ps: bool) -> str:
     subject = "the function"
-    for name, value in _inputs(args, definitions):
+    for name, user, value in _inputs(args, definitions):
         if own := _error_of(value, _DataPickler, has_ps):
-            subject, error = name, own
+            subject, error = f"`{name}`, which `{user}` uses," if user else f"`{name}`", own
             break
     remedy = "" if isinstance(error, _UnsendableError) else " Create it inside the function."
     return f"Cannot send {subject} to the tasks: {str(error).rstrip('.')}.{remedy}"
 
 
-def _inputs(args: Sequence[Any], definitions: list[Any]) -> Iterator[tuple[str, object]]:
-    """Yields the arguments and the variables that copied definitions use, each with a description."""
-    yield from ((f"`args[{index}]`", value) for index, value in enumerate(args))
+def _inputs(args: Sequence[Any], definitions: list[Any]) -> Iterator[tuple[str, str | None, object]]:
+    """Yields the arguments and the variables that copied definitions use: the name, that definition and the value."""
+    yield from ((f"args[{index}]", None, value) for index, value in enumerate(args))
     for one in definitions:
         if one.__module__ != "__main__" and "<" not in one.__qualname__:
             continue  # The tasks import it.
@@ -218,7 +259,7 @@ def _inputs(args: Sequence[Any], definitions: list[Any]) -> Iterator[tuple[str, 
             for name, cell in zip(one.__code__.co_freevars, one.__closure__ or (), strict=True):
                 with contextlib.suppress(ValueError):  # The variable is not assigned yet.
                     used[name] = cell.cell_contents
-        yield from ((f"`{name}`, which `{one.__name__}` uses,", value) for name, value in used.items())
+        yield from ((name, one.__name__, value) for name, value in used.items())
 
 
 def _global_names(code: types.CodeType) -> Iterator[str]:
