@@ -14,6 +14,13 @@ NAMES = ("label", *(f"I{i + 1}" for i in range(NUM_COUNTS)), *(f"C{i + 1}" for i
 # How Hive, databases, Spark, pandas and R write a missing value as text, other than as nothing.
 MISSING = ("\\N", "NULL", "null", "NaN", "nan", "NA")
 NUMBER_PATTERN = r" *[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)? *"
+# Spreadsheets in many languages write 2331 as 2.331.
+THOUSANDS_PATTERN = r" *[-+]?[1-9][0-9]{0,2}\.[0-9]{3} *"
+SEPARATED_PATTERN = " *[-+]?[0-9]+([.,' \u00a0\u2019\u202f][0-9]+)+ *"
+SEPARATED_NUMBER = (
+    "a count that appears to have a thousands separator or a decimal comma. Save the file without digit grouping, as "
+    "in 2331, and write fractions with a point and not exactly three decimals, as in 2.3310."
+)
 # For the label and each count: the cause of an error, and the fix.
 INVALID_NUMBER = (
     "an example without a label of 0 or 1. Correct the label or remove the example.",

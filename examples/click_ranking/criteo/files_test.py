@@ -165,6 +165,34 @@ def test_a_damaged_line_is_reported_with_its_file_and_number(column, value, caus
     assert message.startswith(f"Cannot read {path}, line 2103: {cause}")
 
 
+def with_count(value, row=ROWS[0]):
+    return [*row[:5], value, *row[6:]]
+
+
+@pytest.mark.parametrize(
+    ("separator", "count"),
+    [
+        (";", "2.331"),
+        *(full(separator, "2.331") for separator in "\t,"),
+        *(full(";", v) for v in ("-12.000", "1.234.567", "2,331", "1.234,5", "2 331", "2\u202f331", "2'331")),
+    ],
+)
+def test_a_count_with_digit_grouping_is_reported(separator, count, tmp_path):
+    rows = [NAMES, [*ROWS[0][:-1], "0.5"], with_count(count)]  # A category shows nothing about the counts.
+    path = write(tmp_path / "b.csv", text(rows, separator=separator))
+    decimal = write(tmp_path / "a.csv", text([NAMES, with_count(0.5)], separator=separator))
+    assert (
+        failure([decimal, path]) == f"Cannot read {path}, line 3: I5 is `{count}`: {columns.SEPARATED_NUMBER}"
+    )
+
+
+@pytest.mark.parametrize(("other", "template"), [(0.125, "{}"), full(3.0, '"{}"'), full(1234.567, "{}")])
+def test_three_decimals_are_read_if_another_count_has_a_decimal_point(other, template, tmp_path):
+    rows = [with_count(2.331), *ROWS, with_count(other)]
+    path = write(tmp_path / "a.csv", text(rows, template=template, separator=";"))
+    assert_examples(files.read([path], 4, None), rows)
+
+
 def unfinished_gzip(content):
     compressor = zlib.compressobj(wbits=31)
     return compressor.compress(content) + compressor.flush(zlib.Z_SYNC_FLUSH)
@@ -177,6 +205,13 @@ DAMAGED = {
         text([[*NAMES[:-1], "site"], *ROWS]),
         ", line 1: unknown columns 'site'; missing columns C26",
     ),
+    "mac.csv": (text([NAMES, *ROWS], separator=";").replace(b"\n", b"\r"), ", line 1: lines end with a bare"),
+    "mac.gz": (
+        gzip.compress(text().replace(b"\n", b"\r")),
+        ", line 1: lines end with a bare carriage return",
+    ),
+    "mixed.tsv": (text([NAMES]) + text().replace(b"\n", b"\r"), ", line 2: lines end with a bare"),
+    "unicode.txt": (text().decode().encode("utf-16"), ": the text is encoded as UTF-16"),
     "empty.tsv": (text([NAMES]), ": there are no examples"),
     "truncated.parquet": (b"PAR1" + bytes(100), ": the Parquet data is truncated"),
     "positions.parquet": (

@@ -29,13 +29,14 @@ class File:
         path: Its path.
         is_gzip: Whether it is compressed.
         header: Its header line, or None.
-        layout: The separator of the fields, their number, and the position of each column of `NAMES`.
+        layout: The separator of the fields, their number, the position of each column of `NAMES`, and whether
+            the file's first numbers show that a point is a decimal point.
     """
 
     path: str
     is_gzip: bool
     header: bytes | None
-    layout: tuple[str, int, tuple[int, ...]]
+    layout: tuple[str, int, tuple[int, ...], bool]
 
 
 def inspect(path: str) -> File | None:
@@ -48,7 +49,13 @@ def inspect(path: str) -> File | None:
             _check_gzip(path, tf.io.gfile.stat(path).mtime_nsec)
         # `GFile.readline` has no size limit, and a file of another format may have no line breaks.
         start = (gzip.GzipFile(fileobj=raw) if is_gzip else raw).read(_BLOCK_BYTES)
-    for number, line in enumerate(start.removeprefix(codecs.BOM_UTF8).replace(b"\r", b"").split(b"\n"), 1):
+    is_whole = len(start) < _BLOCK_BYTES
+    if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise errors.ClickLogError(path, "the text is encoded as UTF-16. Save the file as UTF-8.")
+    lines = start.removeprefix(codecs.BOM_UTF8).split(b"\n")
+    for number, line in enumerate(lines, 1):
+        _check_line_ends(line, f"{path}, line {number}")
+        line = line.replace(b"\r", b"")
         if re.fullmatch(_EMPTY_LINE.encode(), line) or line == header:
             continue
         if header is None:
@@ -63,9 +70,38 @@ def inspect(path: str) -> File | None:
                 )
                 continue
             layout = separator, *layout[1:]
-        return File(path=path, is_gzip=is_gzip, header=header, layout=layout)
-    is_whole = len(start) < _BLOCK_BYTES
-    return None if is_whole else File(path=path, is_gzip=is_gzip, header=header, layout=layout)
+        break
+    else:
+        if is_whole:
+            return None
+    has_points = b"." in start and _has_decimal_points(lines if is_whole else lines[:-1], *layout)
+    return File(path=path, is_gzip=is_gzip, header=header, layout=(*layout, has_points))
+
+
+def _check_line_ends(line: bytes, location: str) -> None:
+    """Rejects several rows in one line. TensorFlow ends lines only at LF, and drops every CR."""
+    if sum(len(re.findall(b"[\t,;]", row)) >= len(NAMES) - 1 for row in line.split(b"\r")) > 1:
+        raise errors.ClickLogError(
+            location,
+            "lines end with a bare carriage return (CR), as in the format CSV (Macintosh). Save the file with LF or "
+            "CRLF line ends.",
+        )
+
+
+def _has_decimal_points(
+    lines: Sequence[bytes], separator: str, num_fields: int, positions: Sequence[int]
+) -> bool:
+    """Returns whether a number has a point that cannot separate thousands, as in 0.125 or 3.0."""
+    for line in lines:
+        text = line.decode(errors="replace").replace("\r", "")
+        if separator != "\t":
+            text = re.sub('"[^"]*"', lambda quoted: quoted[0].replace(separator, "?"), text)
+        fields = text.split(separator)
+        for number in (fields[p].strip('" ') for p in positions[:NUM_NUMBERS] if len(fields) == num_fields):
+            if "." in number and re.fullmatch(columns.NUMBER_PATTERN, number):
+                if not re.fullmatch(columns.THOUSANDS_PATTERN, number):
+                    return True
+    return False
 
 
 def _is_header(fields: list[str]) -> bool:
@@ -117,12 +153,14 @@ def read(files: Sequence[File], batch_size: int, shard: tuple[int, int]) -> tf.d
     @tf.autograph.experimental.do_not_convert
     def parse_share(lines: tf.Tensor, origins: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
         share = slice(shard_index, None, num_shards)
-        separator, *layout = files[0].layout
+        separator, *layout, has_decimal_points = files[0].layout
         lines = lines[share] if separator == "\t" else _with_tabs(lines[share], separator)
         return tf.cond(
-            tf.reduce_all(tf.strings.regex_full_match(lines, _plain_line_pattern(*layout))),
+            tf.reduce_all(
+                tf.strings.regex_full_match(lines, _plain_line_pattern(*layout, has_decimal_points))
+            ),
             lambda: _parse_plain(lines, *layout),
-            lambda: _parse(lines, origins[share], paths, *layout),
+            lambda: _parse(lines, origins[share], paths, *layout, has_decimal_points),
         )
 
     return (
@@ -135,13 +173,13 @@ def read(files: Sequence[File], batch_size: int, shard: tuple[int, int]) -> tf.d
     )
 
 
-def _plain_line_pattern(num_fields: int, positions: Sequence[int]) -> str:
+def _plain_line_pattern(num_fields: int, positions: Sequence[int], has_decimal_points: bool) -> str:
     """Returns a pattern for valid lines without quotes, words for missing values or spaces around a field."""
     initials = re.escape("".join(sorted({word[0] for word in columns.MISSING})))
     fields = [rf'([^\s\v"{initials}]([^\t]*[^\s\v])?)?'] * num_fields
     fields[positions[0]] = r"[01](\.0)?"
     for position in positions[1:NUM_NUMBERS]:
-        fields[position] = r"(-?[0-9]{1,12}(\.[0-9]{1,12})?)?"
+        fields[position] = r"(-?[0-9]{1,12}(\.[0-9]{1,12})?)?" if has_decimal_points else "(-?[0-9]{1,12})?"
     return r"\t".join(fields)
 
 
@@ -154,7 +192,12 @@ def _parse_plain(lines: tf.Tensor, num_fields: int, positions: Sequence[int]) ->
 
 
 def _parse(
-    lines: tf.Tensor, origins: tf.Tensor, paths: Sequence[str], num_fields: int, positions: Sequence[int]
+    lines: tf.Tensor,
+    origins: tf.Tensor,
+    paths: Sequence[str],
+    num_fields: int,
+    positions: Sequence[int],
+    has_decimal_points: bool,
 ) -> tuple[tf.Tensor, tf.Tensor]:
     """Validates and converts lines. `origins` has the index in `paths` and the line number of each."""
 
@@ -178,7 +221,9 @@ def _parse(
         lambda: _unquoted(fields),
         lambda: fields,
     )
-    numbers = values.numbers_of(tf.gather(fields, positions[:NUM_NUMBERS], axis=1), location)
+    numbers = values.numbers_of(
+        tf.gather(fields, positions[:NUM_NUMBERS], axis=1), location, has_decimal_points
+    )
     return numbers, values.categories_of(tf.gather(fields, positions[NUM_NUMBERS:], axis=1))
 
 

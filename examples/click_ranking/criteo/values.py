@@ -24,8 +24,13 @@ def categories_of(words: tf.Tensor) -> tf.Tensor:
     )
 
 
-def numbers_of(fields: tf.Tensor, location: Callable[[tf.Tensor], tf.Tensor]) -> tf.Tensor:
-    """Returns the labels and counts of `[batch, 14]` strings or floats; fails at the `location` of an invalid row."""
+def numbers_of(
+    fields: tf.Tensor, location: Callable[[tf.Tensor], tf.Tensor], has_decimal_points: bool = True
+) -> tf.Tensor:
+    """Returns the labels and counts of `[batch, 14]` strings or floats; fails at the `location` of an invalid row.
+
+    A string such as 2.331 is ambiguous, and so invalid, unless the file is known to use decimal points.
+    """
     numbers = fields
     if fields.dtype == tf.string:
         texts = tf.strings.strip(fields)
@@ -34,9 +39,10 @@ def numbers_of(fields: tf.Tensor, location: Callable[[tf.Tensor], tf.Tensor]) ->
         )
         counts = tf.where(is_any_of(texts[:, 1:], ["", *columns.MISSING]), "0", texts[:, 1:])
         texts = tf.concat([labels, counts], 1)
-        numbers = tf.strings.to_number(
-            tf.where(tf.strings.regex_full_match(texts, columns.NUMBER_PATTERN), texts, "inf")
-        )
+        is_number = tf.strings.regex_full_match(texts, columns.NUMBER_PATTERN)
+        if not has_decimal_points:
+            is_number &= ~tf.strings.regex_full_match(texts, columns.THOUSANDS_PATTERN)
+        numbers = tf.strings.to_number(tf.where(is_number, texts, "inf"))
     is_valid = tf.concat([(numbers[:, :1] == 0) | (numbers[:, :1] == 1), ~tf.math.is_inf(numbers[:, 1:])], 1)
 
     def fail() -> tf.Tensor:
@@ -48,15 +54,9 @@ def numbers_of(fields: tf.Tensor, location: Callable[[tf.Tensor], tf.Tensor]) ->
             if value.dtype == tf.string
             else tf.as_string(value, shortest=True)
         )
-        problem = tf.strings.join(
-            [
-                tf.gather(columns.NAMES, column),
-                " is `",
-                text,
-                "`: ",
-                tf.gather(columns.INVALID_NUMBER, column),
-            ]
-        )
+        is_separated = (column > 0) & tf.strings.regex_full_match(text, columns.SEPARATED_PATTERN)
+        cause = tf.where(is_separated, columns.SEPARATED_NUMBER, tf.gather(columns.INVALID_NUMBER, column))
+        problem = tf.strings.join([tf.gather(columns.NAMES, column), " is `", text, "`: ", cause])
         with tf.control_dependencies([errors.check(is_valid[row, column], location(row), problem)]):
             return tf.identity(numbers)
 
