@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
+import gc
 import random
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
+import keras
 import numpy as np
 import tensorflow as tf
 from keras.src.backend.common import global_state
@@ -39,6 +42,7 @@ def isolated_keras_state() -> Iterator[None]:
     context = eager_context.context()
     of_python, of_numpy = random.getstate(), np.random.get_state()
     seed, of_tensorflow = context._seed, copy.copy(getattr(context, "_rng", None))
+    rewinds = list(_generator_rewinds())
     try:
         yield
     finally:
@@ -47,6 +51,32 @@ def isolated_keras_state() -> Iterator[None]:
         if of_tensorflow and of_tensorflow.getstate() != context._rng.getstate():
             context._set_global_seed(seed)  # Also resets the kernels that have used the operation seeds.
             context._rng = of_tensorflow
+        for rewind in rewinds:
+            rewind()
         global_state.GLOBAL_STATE_TRACKER = tracker  # `clear_session` replaces it.
         state.clear()
         state.update(saved)
+
+
+def _generator_rewinds() -> Iterator[Callable[[], object]]:
+    """Yields a function for each random generator of the process that restores its current state."""
+    of_tensors = (tf.random.Generator, keras.random.SeedGenerator)
+    kinds = (np.random.BitGenerator, np.random.RandomState, random.Random, *of_tensors)
+    # An initializer or a layer can reach a generator through any module. `isinstance` would load lazy ones.
+    for one in [one for one in gc.get_objects() if issubclass(type(one), kinds)]:
+        if isinstance(one, np.random.BitGenerator):
+            yield functools.partial(setattr, one, "state", one.state)
+        elif isinstance(one, np.random.RandomState):
+            yield functools.partial(one.set_state, one.get_state(legacy=False))
+        elif type(one) is random.Random:
+            yield functools.partial(one.setstate, one.getstate())
+        elif isinstance(one, of_tensors):
+            state = getattr(one, "state", None)
+            variable = getattr(state, "_value", state)
+            # Reading another task's variable could block, and connecting to a cluster invalidates local ones.
+            if (
+                type(variable) is resource_variable_ops.ResourceVariable
+                and "/job:localhost/" in variable.device
+            ):
+                with contextlib.suppress(tf.errors.OpError):
+                    yield functools.partial(variable.assign, variable.numpy())
