@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import random
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import keras
@@ -50,6 +50,20 @@ def note_lazy_tables(model: keras.Model) -> None:
         optimizer = optimizer.inner_optimizer
     if has_lazy_table and not sparse_gradients.is_exact_by_rows(optimizer):
         differences.note("a lazy embedding table updates only the rows of each batch", "pass `lazy=False`")
+
+
+def note_loss_scaling(optimizer: keras.Optimizer, dtypes: Iterable[str]) -> None:
+    """Notes that parts of a batch overflow at other steps than the whole, given the dtypes that a step computes in."""
+    if isinstance(optimizer, keras.optimizers.LossScaleOptimizer) and "float16" in dtypes:
+        differences.note(
+            "loss scaling can skip other steps, because float16 gradients overflow separately for each part of a batch",
+            "use `mixed_bfloat16`, or the optimizer's fixed `loss_scale_factor` with `auto_scale_loss=False`",
+        )
+
+
+def compute_dtypes(model: keras.Model) -> Iterator[str]:
+    """Yields the dtype that each layer computes in."""
+    return (layer.compute_dtype for layer in compat.layers_of(model))
 
 
 def note_padding(model: keras.Model) -> None:

@@ -10,7 +10,14 @@ import keras
 
 from tfdist_ext import compat
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import analyzed_steps, batch_statistics, differences, known_code, repeated_ids
+from tfdist_ext.keras_seams import (
+    analyzed_steps,
+    batch_statistics,
+    difference_causes,
+    differences,
+    known_code,
+    repeated_ids,
+)
 from tfdist_ext.parameter_server import elastic_setup
 from tfdist_ext.parameter_server.engine.driver import Driver
 from tfdist_ext.parameter_server.executions.driver import ExecutionDriver
@@ -153,6 +160,8 @@ def _note_differences(model: keras.Model, divides_batch: bool) -> None:
     remedy = "train without parameter servers, with `match_single_device=True` or `tfdist-ext train`"
     if divides_batch and batch_statistics.has_local_statistics(model):
         differences.note("`BatchNormalization` uses the statistics of each worker's batch", remedy)
+    if divides_batch:
+        difference_causes.note_loss_scaling(model.optimizer, difference_causes.compute_dtypes(model))
     if any(
         isinstance(layer, keras.layers.Embedding)
         and layer.trainable

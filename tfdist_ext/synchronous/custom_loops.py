@@ -19,7 +19,7 @@ from tfdist_ext import compat
 from tfdist_ext.contracts import savable
 from tfdist_ext.data import fingerprints
 from tfdist_ext.graph_walk import consumers, producers, reachable
-from tfdist_ext.keras_seams import repeated_ids
+from tfdist_ext.keras_seams import difference_causes, repeated_ids
 from tfdist_ext.sharding.sparse_gradients import values_of
 from tfdist_ext.step import overwritten, reach, replica_state
 from tfdist_ext.step.capture import Application
@@ -57,6 +57,9 @@ def check_application(replica: ReplicaState, application: Application) -> None:
     # A gradient penalty takes the norm of an inner tape's result, which the outer tape's result hides.
     results = {op for _, raw in tapes for op in raw}
     applied = _operations(map(values_of, application.gradients))
+    dtypes = (tensor.dtype.name for op in reachable(applied, producers) for tensor in op.outputs)
+    # An eager step has no graph to inspect, and float16 is the usual reason to scale a loss.
+    difference_causes.note_loss_scaling(application.optimizer, dtypes if applied else ["float16"])
     above = set(reachable(applied, lambda op: () if op in results else producers(op)))
     for targets, raw in tapes:
         for problem in _problems(above, raw, targets, replica.num_replicas):

@@ -103,6 +103,8 @@ class SynchronousHooks:
         """See `KerasHooks`."""
         self._synchronize_first_batch()
         difference_causes.note_lazy_tables(model)
+        if self.strategy.num_replicas_in_sync > 1 or self._is_pipelined:
+            difference_causes.note_loss_scaling(model.optimizer, difference_causes.compute_dtypes(model))
         if self.strategy.extended.num_workers > 1:
             difference_causes.note_transfer(self.strategy)
         clock = None if environment.switches_diagnostics_off() else self._clock
