@@ -9,7 +9,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from logging import LogRecord
 from typing import Any
 
 import tensorflow as tf
@@ -41,6 +42,21 @@ from tfdist_ext.step import replica_state
 from tfdist_ext.update_policies import Asynchronous, Synchronous
 
 _TOO_FEW = ("wait", "shrink", "fail")
+
+
+@contextlib.contextmanager
+def _without_info_of_tensorflow() -> Iterator[None]:
+    """Drops this thread's INFO records, which notebooks show. TensorFlow's describe a strategy that is replaced."""
+    thread = threading.get_ident()
+
+    def is_shown(record: LogRecord) -> bool:
+        return record.levelname != "INFO" or record.thread != thread
+
+    tf.get_logger().addFilter(is_shown)
+    try:
+        yield
+    finally:
+        tf.get_logger().removeFilter(is_shown)
 
 
 class _Applying(threading.local):
@@ -291,9 +307,12 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
             specification, secret, environment.seconds_to_start(startup_timeout_seconds), unresponsive_seconds
         )
         resolver = clusters.as_tf_resolver(specification)
-        super().__init__(resolver, variable_partitioner)
-        # Again, with an extended object of ours in place of TensorFlow's.
-        tf.distribute.Strategy.__init__(self, ParameterServerExtended(self, resolver, variable_partitioner))
+        with _without_info_of_tensorflow():
+            super().__init__(resolver, variable_partitioner)
+            # Again, with an extended object of ours in place of TensorFlow's.
+            tf.distribute.Strategy.__init__(
+                self, ParameterServerExtended(self, resolver, variable_partitioner)
+            )
         self.extended.placer.shards_tables = bool(shard_tables)
         tell_of_shutdown_at_exit(specification)
         self.idle_gpus = check_tasks(specification)

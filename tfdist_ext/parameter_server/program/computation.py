@@ -318,7 +318,8 @@ class WorkerComputation(BatchProgram):
         if not self._trains:
             undivided.check_accumulates(run.contribution)
             undivided.check_keeps_seeds(run.replica.capture.assigned.values(), self._metrics)
-        if self._trains and not applications:
+        # A scheduled function has no model, and may evaluate or update its variables directly.
+        if self._trains and not applications and self._model is not None and self.traced is None:
             logging.warning(
                 "The training step applies no gradients: steps are counted, and nothing is trained. Apply "
                 "gradients with the optimizer in `train_step`."
