@@ -111,6 +111,10 @@ def launch(
         mpi = LocalMpi(command, job.plan, shape) if uses_mpi else None
     except ValueError as error:
         parser.error(str(error))
+    if as_one_process:  # The tasks print nothing until they have imported TensorFlow.
+        servers = f" and {shape.num_ps} parameter server{'s' * (shape.num_ps > 1)}" if shape.num_ps else ""
+        num_workers = shape.num_workers if shape.num_ps else shape.num_trainers
+        say(f"starting {num_workers} worker{'s' * (num_workers > 1)}{servers}")
     started, plan = (mpi.command, mpi.plan) if mpi else (command, job.plan)
     try:
         with mpi or contextlib.nullcontext(), contextlib.ExitStack() as stack:

@@ -163,6 +163,8 @@ def _run_task(parser: argparse.ArgumentParser, arguments: argparse.Namespace, sc
         # Any elastic worker can become the leader.
         if arguments.drawn_seed is None and not elastic_launch.requested():
             show_once(str(cluster.task), cluster.is_chief or cluster.task.type == "evaluator")
+        if arguments.drawn_seed is None and cluster.is_chief:  # A local launcher has printed its own line.
+            say(f"starting {cluster.task}")
         environment.set_variable(environment.KERAS_BACKEND, "tensorflow")
         try:
             from tfdist_ext.scripts.task import Task
