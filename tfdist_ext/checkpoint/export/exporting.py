@@ -16,7 +16,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors, operating_system
-from tfdist_ext.checkpoint.export import building
+from tfdist_ext.checkpoint.export import building, keyed_signature
 from tfdist_ext.checkpoint.export.bundle import BundleWriter
 from tfdist_ext.checkpoint.export.served_table import TABLE_DTYPES, ServedTable
 from tfdist_ext.checkpoint.export.weights import SavedWeights
@@ -44,9 +44,10 @@ def export_model(
 
     Tables are copied one slice at a time. The export has no optimizer state, needs only TensorFlow, and appears at
     `destination` when it is complete. Like that of `model.export`, it has the function `serve` and the signatures
-    "serve" and "serving_default". Weights are matched by name, as in `warm_start`, so the model may be a part of the
-    saved one. Its own weights are neither exported nor changed. Vocabularies and bucket boundaries come from the
-    checkpoint too, so the layers need no `adapt`.
+    "serve" and "serving_default". If the model takes a dictionary, the signature "serve_by_key" names its inputs after
+    the keys. Weights are matched by name, as in `warm_start`, so the model may be a part of the saved one. Its own
+    weights are neither exported nor changed. Vocabularies and bucket boundaries come from the checkpoint too, so the
+    layers need no `adapt`.
 
     Runs on: any one process, without communication. Among the synchronous workers of the model's strategy, only the
     leader writes, and the others return at once.
@@ -209,7 +210,10 @@ def _save_without_tables(
         )
     root.tables = [table.columns for table in tables]
     root.weights, root.resources = list(traced.variables), compat.captured_resources(traced)
-    tf.saved_model.save(root, folder, signatures={"serve": root.serve, "serving_default": root.serve})
+    signatures = {"serve": root.serve, "serving_default": root.serve}
+    if (by_key := keyed_signature.of(root.serve, signature)) is not None:
+        signatures["serve_by_key"] = by_key
+    tf.saved_model.save(root, folder, signatures=signatures)
     graph = snapshot.saved_graph(os.path.join(folder, "variables", "variables"))
     nodes = (object_graph.children_at(graph, f"tables/{number}") for number in range(len(tables)))
     return [
