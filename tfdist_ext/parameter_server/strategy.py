@@ -374,6 +374,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         """Returns a context without effect, since only the chief runs the script; see the synchronous strategies."""
         return contextlib.nullcontext()
 
+    @compat.autograph_artifact  # AutoGraph cannot convert this method, and would warn. It still converts `fn`.
     def run(self, fn, args=(), kwargs=None, options=None):
         """See `tf.distribute.Strategy.run`. In a scheduled step, updates follow the update policy."""
         if (replica := replica_state.current_replica()) is None:

@@ -1,5 +1,6 @@
 """Parameter servers log only what the user needs."""
 
+import contextlib
 import logging
 
 import keras
@@ -11,18 +12,24 @@ from tests.processes.in_process_cluster import models
 from tests.processes.multi_worker.agreement import logged
 
 
-def records_of_tensorflow(cluster):
+@contextlib.contextmanager
+def logged_by_tensorflow():
     logger, messages, handler = tf.get_logger(), [], logging.Handler()
     handler.emit = lambda record: messages.append(record.getMessage())
     level = logger.level
     logger.setLevel("INFO")  # As in a notebook.
     logger.addHandler(handler)
     try:
-        models.strategy(cluster)
-        logger.info("later")
+        yield messages
     finally:
         logger.removeHandler(handler)
         logger.setLevel(level)
+
+
+def records_of_tensorflow(cluster):
+    with logged_by_tensorflow() as messages:
+        models.strategy(cluster)
+        tf.get_logger().info("later")
     return messages
 
 
@@ -35,21 +42,26 @@ def scheduled_evaluation(cluster):
     with strategy.scope():
         mean = keras.metrics.Mean()
 
+    def update(values):
+        if tf.reduce_all(values > 0):  # This needs AutoGraph.
+            values = 2 * values
+        mean.update_state(values)
+
     @tf.function
     def score(batches):
-        strategy.run(mean.update_state, args=(next(batches),))
+        strategy.run(update, args=(next(batches),))
 
     coordinator = tfdist_ext.ClusterCoordinator(strategy)
     batches = coordinator.create_per_worker_dataset(lambda: tf.data.Dataset.from_tensors([3.0]).repeat())
-    with logged() as lines:
+    with logged() as lines, logged_by_tensorflow() as of_tensorflow:
         coordinator.schedule(score, args=(iter(batches),))
         coordinator.join()
-    return float(mean.result()), lines
+    return float(mean.result()), lines, of_tensorflow
 
 
 def test_a_scheduled_evaluation_does_not_warn(chief):
-    mean, lines = chief(scheduled_evaluation)
-    assert mean == 3 and not [line for line in lines if "nothing is trained" in line]
+    mean, lines, of_tensorflow = chief(scheduled_evaluation)
+    assert mean == 6 and not of_tensorflow and not [line for line in lines if "nothing is trained" in line]
 
 
 def fit_without_gradients(cluster):
