@@ -28,11 +28,7 @@ def kernel(function: Any) -> Callable[..., Any]:
     @functools.cache
     def compiled(*kinds: Any) -> Callable[..., Any]:
         # Workers that add different variants to one index of Numba's cache can overwrite each other's code.
-        variant = (
-            kinds,
-            llvmlite.binding.get_host_cpu_features().flatten(),
-            pathlib.Path(__file__).read_bytes(),
-        )
+        variant = (kinds, _cpu_features(), pathlib.Path(__file__).read_bytes())
         own = types.FunctionType(function.__code__, function.__globals__)
         own.__qualname__ = f"{function.__name__}_{zlib.crc32(repr(variant).encode()):x}"
         jit = functools.partial(numba.njit, kinds, nogil=True, error_model="numpy")
@@ -54,6 +50,13 @@ def kernel(function: Any) -> Callable[..., Any]:
         return variants[key](*arguments)
 
     return call
+
+
+def _cpu_features() -> str:
+    try:
+        return llvmlite.binding.get_host_cpu_features().flatten()
+    except RuntimeError:  # LLVM cannot detect them on every system. Numba then compiles for none.
+        return ""
 
 
 def _contiguous_type(value: Any) -> Any:
