@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import pathlib
+import urllib.parse
 from types import ModuleType
 from typing import Any
 
@@ -27,12 +28,24 @@ def _hdf5(call: Call) -> None:
 
 def _sqlite(call: Call) -> Any:
     """Every worker uses the real database, unless the turn has just created or reset it."""
+    uri = urllib.parse.urlsplit(os.fsdecode(call.get("0 database")) if call.kwargs.get("uri") else "")
+    if uri.scheme == "file":  # `shelve` uses one since Python 3.13.
+        if uri.path in ("", ":memory:") or "mode=memory" in uri.query:
+            return call.run()
+        connect_to = call.on("0 database")
+
+        def connect(path: str) -> Any:
+            return connect_to(f"file:{urllib.parse.quote(os.fsencode(path))}?{uri.query}")
+
+        call = Call(
+            call.view, call.site, connect, (urllib.parse.unquote(uri.path, errors="surrogateescape"),), {}
+        )
     view, given, run = call.view, call.get("0 database"), call.on("0 database")
     if given in ("", ":memory:") or (place := call.place("0 database")).role is Role.DIRECT:
         return locates("0 database")(call)
     if place.role is Role.FIRST:
         is_reset = view.recorder.time_of_change(place.path) or not os.path.exists(place.path)
-        if is_reset and not call.kwargs.get("uri"):
+        if is_reset:
             return open_file(view, place, Access.UPDATE, run)
         view.recorder.unseen_effect()
         return call.run()

@@ -8,7 +8,9 @@ import fcntl
 import functools
 import http.client
 import os
+import posix
 import shutil
+import stat
 import tarfile
 import tempfile
 import urllib.request
@@ -21,7 +23,7 @@ from tfdist_ext.scripts.files.handlers import changes, fills, moves, queries
 from tfdist_ext.scripts.files.interception import Call, Handler
 from tfdist_ext.scripts.files.opening import Access, open_file
 from tfdist_ext.scripts.files.operations import Change
-from tfdist_ext.scripts.files.view import Role, observing
+from tfdist_ext.scripts.files.view import Place, Role, observing
 
 _PATH = "0 path"
 
@@ -83,11 +85,26 @@ def _open(call: Call) -> Any:
 def _open_descriptor(call: Call) -> int:
     # Libraries for locks check that their file is still linked.
     access = access_of(call.get("1 flags", 0))
-    return open_file(call.view, call.place(_PATH), access, call.on(_PATH), needs_name=True)
+    place, run = call.place(_PATH), call.on(_PATH)
+    if access is Access.READ and place.role is not Role.DIRECT:
+        probe = Place(place.role, place.site, f"{place.key} type", place.path, place.present, place.owner)
+        was_directory = operations.query(call.view, probe, os.path.isdir)
+        if was_directory and not os.path.isdir(place.present):  # The first worker has removed it since.
+            os.makedirs(mirror := call.view.overlay.mirror(place.path), exist_ok=True)
+            place = Place(place.role, place.site, place.key, place.path, mirror, place.owner)
+    return open_file(call.view, place, access, run, needs_name=True)
+
+
+def _directory_of(descriptor: int) -> str | None:
+    """Returns the path of an open directory, by which calls on it are recorded."""
+    path = paths.of_descriptor(descriptor)
+    return path if path and paths.is_real_directory(path) else None
 
 
 def _stat_descriptor(call: Call) -> os.stat_result:
     (mode, inode, *rest), further = call.run().__reduce__()[1]
+    if stat.S_ISDIR(mode) and (path := _directory_of(call.get("0 fd path"))):
+        return _stat(Call(call.view, call.site, posix.stat, (path,), {}))
     inode = inodes.of_descriptor(call.view, call.get("0 fd path"), inode)
     return os.stat_result([mode, inode, *rest, *further.values()])
 
@@ -121,6 +138,8 @@ def _text_query(call: Call) -> str | bytes:
 
 def _list(call: Call) -> Any:
     given, is_scan = call.get(_PATH), call.original.__name__ == "scandir"
+    if is_descriptor := isinstance(given, int):
+        given = _directory_of(given) or given
     place = call.with_(_PATH, given := "." if given is None else given).place(_PATH, is_query=True)
     if not place.path:
         return call.run()
@@ -145,7 +164,7 @@ def _list(call: Call) -> Any:
     entries = operations.listing(call.view, place, run)
     if is_scan:
         return _Scan(
-            _Entry(given, convert(name), functools.partial(inode_of, name, inode), kind)
+            _Entry(given, convert(name), functools.partial(inode_of, name, inode), kind, is_descriptor)
             for name, inode, kind in entries
         )
     return [convert(name) for (name,) in entries]
@@ -158,8 +177,9 @@ def _type_of(entry: os.DirEntry[Any]) -> str:
 class _Entry:
     """An `os.DirEntry`, which Python code cannot create."""
 
-    def __init__(self, directory: Any, name: Any, inode: Callable[[], int], kind: str):
-        self.name, self.path, self._inode, self._kind = name, os.path.join(directory, name), inode, kind
+    def __init__(self, directory: Any, name: Any, inode: Callable[[], int], kind: str, is_relative: bool):
+        self.name, self._path, self._inode, self._kind = name, os.path.join(directory, name), inode, kind
+        self.path = name if is_relative else self._path
         self._statuses: dict[bool, os.stat_result] = {}
 
     @property  # type: ignore[misc]
@@ -176,10 +196,10 @@ class _Entry:
         return self._inode()
 
     def is_dir(self, *, follow_symlinks: bool = True) -> bool:
-        return self._kind == "d" or (self._kind == "l" and follow_symlinks and os.path.isdir(self.path))
+        return self._kind == "d" or (self._kind == "l" and follow_symlinks and os.path.isdir(self._path))
 
     def is_file(self, *, follow_symlinks: bool = True) -> bool:
-        return self._kind == "f" or (self._kind == "l" and follow_symlinks and os.path.isfile(self.path))
+        return self._kind == "f" or (self._kind == "l" and follow_symlinks and os.path.isfile(self._path))
 
     def is_symlink(self) -> bool:
         return self._kind == "l"
@@ -189,7 +209,7 @@ class _Entry:
 
     def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
         if follow_symlinks not in self._statuses:
-            self._statuses[follow_symlinks] = os.stat(self.path, follow_symlinks=follow_symlinks)
+            self._statuses[follow_symlinks] = os.stat(self._path, follow_symlinks=follow_symlinks)
         return self._statuses[follow_symlinks]
 
 
