@@ -141,6 +141,7 @@ class Trial:
 
     def __init__(self):
         self.number, self.study, self.intermediate_values = 0, self, {}
+        self.rungs = []
 
     def get_trials(self, deepcopy):
         return [self]
@@ -149,6 +150,9 @@ class Trial:
         assert step not in self.intermediate_values
         self.intermediate_values[step] = value
 
+    def should_prune(self):
+        self.rungs.append(max(self.intermediate_values))
+
 
 def test_a_pruner_gets_the_reports_of_restored_epochs(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "optuna", types.SimpleNamespace(Trial=Trial))
@@ -156,9 +160,10 @@ def test_a_pruner_gets_the_reports_of_restored_epochs(tmp_path, monkeypatch):
     def reports(*arguments):
         one = Trial()
         report = keras.callbacks.LambdaCallback(
-            on_epoch_end=lambda epoch, logs: one.report(logs["loss"], epoch)
+            on_epoch_end=lambda epoch, logs: (one.report(logs["loss"], epoch), one.should_prune())
         )
         results([{"epochs": 2, "more": [report]}], *arguments)
+        assert one.rungs == list(one.intermediate_values)
         return one.intermediate_values
 
     expected = reports()

@@ -29,6 +29,7 @@ def restore(callbacks: Iterable[object], reports: Sequence[Reports]) -> None:
         for step, value in values:
             if step not in known:
                 trial.report(value, step)
+                trial.should_prune()  # Successive halving and Hyperband record a trial's rungs only when asked.
 
 
 def _trials(callbacks: Iterable[object]) -> list[Any]:
