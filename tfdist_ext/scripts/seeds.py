@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import pathlib
 import random
 import secrets
+import uuid
+from typing import Any
 
 import numpy as np
 
-from tfdist_ext import errors
+from tfdist_ext import after_import, errors
 from tfdist_ext.checkpoint.format import file_system, plain_data
 from tfdist_ext.checkpoint.state import random_streams
 from tfdist_ext.checkpoint.stores.object_store import FsspecStore
@@ -74,19 +77,39 @@ class SharedRandomness:
     That includes NumPy generators without a seed, such as `default_rng()`. Forked processes keep the system's entropy,
     so that the processes of a data loader do not repeat each other's numbers.
 
+    It also includes the default names of Optuna's in-memory studies, from which Hyperband derives its brackets. No
+    other `uuid4` is shared, because those name files and locks, or are secrets.
+
     Args:
         group: The workers, or None for one process.
         seed: The same on all workers.
+        run: Identifies the run across restarts. With None, names are new even for a seed that was used before, so that
+            files named after a study are not overwritten.
     """
 
-    def __init__(self, group: ProcessGroup | None, seed: int):
+    def __init__(self, group: ProcessGroup | None, seed: int, run: str | None = None):
         self._group, self._seed = group, seed
         self._num_alignments = 0
         self._entropy = random.Random(f"{seed}/0")
         self._numpy = vars(np.random.bit_generator)
         self._system_entropy = self._numpy["randbits"]
         self._numpy["randbits"] = self._entropy.getrandbits
+        own = np.int64(random.Random(run).getrandbits(63))
+        shared = own if group is None else group.broadcast(own, name="script/run")
+        self._names: random.Random | None = random.Random(int(shared))
+        after_import.call("optuna.storages", self._name_studies)
         os.register_at_fork(after_in_child=self.close)
+
+    def _name_studies(self, storages: Any) -> None:
+        original = storages.InMemoryStorage.create_new_study
+
+        @functools.wraps(original)
+        def create_new_study(storage: Any, directions: Any, study_name: str | None = None) -> Any:
+            if study_name is None and self._names is not None:
+                study_name = f"no-name-{uuid.UUID(int=self._names.getrandbits(128), version=4)}"
+            return original(storage, directions, study_name)
+
+        storages.InMemoryStorage.create_new_study = create_new_study
 
     def align(self) -> None:
         """Adopts the leader's streams, which threads that prefetch input advance differently on each worker."""
@@ -99,5 +122,6 @@ class SharedRandomness:
                 random_streams.restore_process(plain_data.loads(leaders))
 
     def close(self) -> None:
-        """Gives NumPy the system's entropy again."""
+        """Gives NumPy and Optuna the system's entropy again."""
+        self._names = None
         self._numpy["randbits"] = self._system_entropy

@@ -46,6 +46,7 @@ class WholeScript:
         strategy: The strategy.
         seed: The same on all workers.
         takes_turns: Whether the workers run the script's own code one after another.
+        checkpoints: The directory from which the script resumes, if any.
 
     Attributes:
         strategy: The strategy.
@@ -53,11 +54,20 @@ class WholeScript:
         has_run_a_loop: Whether a Keras loop has run under the strategy.
     """
 
-    def __init__(self, strategy: tf.distribute.Strategy, seed: int, *, takes_turns: bool = True):
+    def __init__(
+        self,
+        strategy: tf.distribute.Strategy,
+        seed: int,
+        *,
+        takes_turns: bool = True,
+        checkpoints: str | None = None,
+    ):
         global current
         group = fixed_group(strategy)
         self.strategy, self.has_run_a_loop = strategy, False
-        self.randomness = SharedRandomness(group, seed)
+        # Elastic workers start at any time, and share only the seed.
+        run = f"{seed}/{checkpoints}" if checkpoints is not None or _is_elastic(strategy) else None
+        self.randomness = SharedRandomness(group, seed, run)
         self.turns = Turns(group) if group is not None and takes_turns else None
         self._scope: contextlib.AbstractContextManager[object] | None = None
         self._has_handed_over = False
