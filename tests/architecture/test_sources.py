@@ -115,7 +115,7 @@ def test_private_names_of_tensorflow_and_keras_only_in_compat(violations):
 def test_private_attributes_of_other_objects_only_in_compat(violations):
     def rule(tree):
         # These functions of `os` and `sys` are documented despite their names.
-        public = ("_exit", "_current_exceptions", "_getframe")
+        public = ("_exit", "_current_exceptions", "_current_frames", "_getframe")
         return [found for found in foreign_private_attributes(tree) if found[0] not in public]
 
     # Python has no public way to run the exit handlers, or to act before it waits for threads.

@@ -30,6 +30,7 @@ class Future:
 
     Attributes:
         finished_at: When it was finished, in Unix seconds; 0 before.
+        waiting_thread: The identifier of a thread that sleeps in `result`, or None.
         receive_until: Lets `result` receive in its own thread before it sleeps; see `Mesh.receive_until`.
     """
 
@@ -44,6 +45,7 @@ class Future:
         self._trackers: Sequence[Tracker] = ()
         self._finished = False
         self.finished_at = 0.0
+        self.waiting_thread: int | None = None
         self.receive_until: Callable[[Callable[[], bool], float], None] | None = None
 
     def done(self) -> bool:
@@ -70,8 +72,12 @@ class Future:
                 self.receive_until(self.done, seconds)
             if not self._finished:
                 remaining = -1 if timeout_seconds is None else max(0.0, begin + seconds - time.monotonic())
-                if not self._unfinished.acquire(timeout=remaining):
-                    raise describe_timeout(time.monotonic() - begin)
+                self.waiting_thread = threading.get_ident()
+                try:
+                    if not self._unfinished.acquire(timeout=remaining):
+                        raise describe_timeout(time.monotonic() - begin)
+                finally:
+                    self.waiting_thread = None
                 self._unfinished.release()
         if self._error is not None:
             raise self._error

@@ -75,6 +75,9 @@ class Kind(enum.IntEnum):
     STREAM_FAILED = 4
     ABANDON = 5
     NOTICE = 6
+    # "At which line is your program, and which operation blocks it?", and its answer.
+    WHERE = 7
+    HERE = 8
 
 
 _KINDS = {kind.value: kind for kind in Kind}

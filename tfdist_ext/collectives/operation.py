@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import threading
 import time
 from collections.abc import Callable
 from typing import Any
 
 from tfdist_ext import errors
 from tfdist_ext.collectives.future import Future, StreamAbandoned
+from tfdist_ext.collectives.lines import REMEDY, explain_mismatch
 from tfdist_ext.collectives.message import Collective, pack_names
 from tfdist_ext.collectives.outbox import Outbox
 from tfdist_ext.transport import topology
@@ -17,6 +19,12 @@ from tfdist_ext.transport.links import Tracker
 
 # How long a task waits beyond the deadline of the task that knows who is absent, for the error of that task.
 _REPORT_SECONDS = 2.0
+_FIRST_QUESTION_SECONDS, _LONGEST_PAUSE_SECONDS = 1.0, 30.0
+
+
+def is_background(stream: str) -> bool:
+    """Returns whether a stream runs ahead of or behind the program, as input and the commit of a checkpoint do."""
+    return stream.startswith("input/") or "/commit" in stream
 
 
 @functools.lru_cache(maxsize=1024, typed=True)
@@ -42,6 +50,7 @@ class Operation:
         outbox: What it has to send, and who is known to have entered it too.
         flag: The OR of this task's flag and those received so far; see `flags.py`.
         on_result: Called before the result is handed out.
+        mismatch: A rank that has entered another operation, and its signature. The error waits for that rank's line.
     """
 
     kind: str
@@ -56,6 +65,7 @@ class Operation:
     outbox: Outbox
     flag: bool = False
     on_result: Callable[[Operation], None] | None = None
+    mismatch: tuple[int, str] | None = None
 
     def __post_init__(self):
         self.signature, self.names = _signature_and_names(self.kind, self.name, self.details, self.stream)
@@ -64,6 +74,7 @@ class Operation:
         self.asked = False
         self.deadline = self.begin + self.timeout_seconds
         self._witness: int | None = None
+        self._next_question_seconds = _FIRST_QUESTION_SECONDS
         self.trackers: list[Tracker] = []
 
     @property
@@ -94,13 +105,40 @@ class Operation:
 
     def note_answer(self, rank: int) -> None:
         """Leaves the timeout to the witness, if it is the rank that has answered."""
-        if rank == self._witness:
+        if rank == self._witness and self.mismatch is None:
             self.deadline = time.monotonic() + self.timeout_seconds + _REPORT_SECONDS
+
+    def note_mismatch(self, rank: int, signature: str) -> None:
+        """Gives a rank that has entered another operation a short time to report its line."""
+        self.mismatch, self.deadline = (rank, signature), time.monotonic() + _REPORT_SECONDS
+
+    @property
+    def blocks_main_thread(self) -> bool:
+        """Whether the main thread is waiting for it."""
+        return self.future.waiting_thread == threading.main_thread().ident
+
+    @property
+    def blocks_program(self) -> bool:
+        """Whether the program is waiting for it, in the main thread or in a step on one of TensorFlow's threads."""
+        if self.future.waiting_thread is None or is_background(self.stream):
+            return False
+        return self.blocks_main_thread or self.stream.startswith("step")
+
+    def rank_to_locate(self) -> int | None:
+        """Returns an absent rank to ask where it is, at growing intervals while this operation blocks the program."""
+        waited = self.waited_seconds
+        if waited < self._next_question_seconds or not self.blocks_program:
+            return None
+        self._next_question_seconds = waited + min(waited, _LONGEST_PAUSE_SECONDS)
+        return min(self._absent, default=None)
+
+    @property
+    def _absent(self) -> set[int]:
+        return (self.missing if self._witness is None else {self._witness}) - self.outbox.joined
 
     def timeout_error(self, waited_seconds: float) -> errors.CollectiveTimeoutError:
         """Nobody is dead, but it takes too long."""
-        asked = self.missing if self._witness is None else {self._witness}
-        absent = [self.task_names[rank] for rank in sorted(asked - self.outbox.joined)]
+        absent = [self.task_names[rank] for rank in sorted(self._absent)]
         if absent:
             text = f"{topology.listed(absent)} did not join {self._where} within {waited_seconds:.1f} s of {self._me}."
         elif self._witness is not None:
@@ -125,13 +163,13 @@ class Operation:
             text = f"{self._me} lost {peer} ({reason}) after waiting {waited} in {self._where}."
         return errors.PeerLostError(text, **self._facts(peer))
 
-    def left_error(self, rank: int) -> errors.PeerLostError:
+    def left_error(self, rank: int, lines: str) -> errors.PeerLostError:
         """A task that this operation needs has announced its end."""
         peer = self.task_names[rank]
         text = (
             f"{peer} left the group (its program ended, failed or closed the group), but {self._me} still needs it in "
-            f"{self._where}, where it waited {self.waited_seconds:.1f} s. Check its output, and that all tasks run the "
-            "same number of steps."
+            f"{self._where}, where it waited {self.waited_seconds:.1f} s.{lines} Check its output, and that all tasks "
+            "make the same calls and run the same number of steps."
         )
         return errors.PeerLostError(text, **self._facts(peer))
 
@@ -142,12 +180,20 @@ class Operation:
         error.reason = reason
         return error
 
-    def mismatch_text(self, rank: int, signature: str, sequence: int) -> str:
+    def mismatch_text(self, rank: int, signature: str, sequence: int, lines: str) -> str:
         """Another task has entered something else."""
-        return (
+        text = (
             f"Operation {sequence} of stream {self.stream!r} is {self.signature} on {self._me}, but {signature} on "
             f"{self.task_names[rank]}. All tasks must enter the same operations in the same order, with tensors of "
             "the same dtype and shape."
+        )
+        return explain_mismatch(text, lines)
+
+    def deadlock_text(self, rank: int, signature: str, lines: str) -> str:
+        """Another task waits for this one in another stream."""
+        return (
+            f"The workers have taken different paths, and wait for each other.{lines} {REMEDY} "
+            f"{self.task_names[rank]} waits in {signature}."
         )
 
     def error(

@@ -18,7 +18,7 @@ from tfdist_ext.collectives.buffer_pool import BufferPool
 from tfdist_ext.collectives.exchange import AllToAll, Broadcast
 from tfdist_ext.collectives.future import Future
 from tfdist_ext.collectives.message import Collective
-from tfdist_ext.collectives.operation import Operation
+from tfdist_ext.collectives.operation import Operation, is_background
 from tfdist_ext.collectives.streams import StreamTable
 from tfdist_ext.transport import MAX_PAYLOAD_BYTES, Identity, Mesh
 from tfdist_ext.transport.alone import Alone
@@ -67,6 +67,7 @@ class ProcessGroup:
         task_names: Names of all tasks, by rank.
         hellos: What each task said about itself at the start, by rank.
         step: Training step for error messages, counted since this start; set by whoever counts steps, or None.
+        lines: Where the program of each task is, for error messages.
         step_flag: A flag that travels with the all-reduces of the stream "step".
 
     Example:
@@ -87,6 +88,7 @@ class ProcessGroup:
         self.observers: list[OperationObserver] = []
         self._mesh = mesh
         self._table = table
+        self.lines = table.lines
         self.step_flag = flags.StepFlag()
         self._timeout_seconds: float = options["collective_timeout_seconds"]
         self._chunk_bytes: int = options["ring_chunk_bytes"]
@@ -369,12 +371,7 @@ class ProcessGroup:
         seconds = self._timeout_seconds / 2 if timeout_seconds is None else timeout_seconds
         deadline, table = time.monotonic() + seconds, self._table
         while key not in table.notices and time.monotonic() < deadline:
-            # Input and the commit of a checkpoint run in the background, ahead of or behind the program.
-            awaited = [
-                name
-                for name in table.awaited_streams
-                if not name.startswith("input/") and "/commit" not in name
-            ]
+            awaited = [name for name in table.awaited_streams if not is_background(name)]
             if awaited or table.departed_ranks or isinstance(table.last_failure, errors.PeerLostError):
                 break
             time.sleep(_POLL_SECONDS)

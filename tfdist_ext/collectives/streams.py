@@ -3,6 +3,9 @@
 Operations of one stream are matched by counting them: the k-th of a stream on one task belongs to the k-th of
 that stream on the others. Different streams know nothing of each other. Everything in this file happens under
 the lock of the transport's engine.
+
+Tasks that take different paths through a program either enter different operations of one stream, or wait for each
+other in different streams. A task that sees the former, or has long been waiting, asks the other task where it is.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from typing import Any
 
 from tfdist_ext import errors
 from tfdist_ext.collectives.future import StreamAbandoned
+from tfdist_ext.collectives.lines import Lines
 from tfdist_ext.collectives.message import Body, Kind, Message, pack_body, pack_names, unpack_body
 from tfdist_ext.collectives.operation import Operation
 from tfdist_ext.collectives.outbox import Budget, Outbox
@@ -23,6 +27,7 @@ from tfdist_ext.transport.engine import TICK_SECONDS
 
 _ASK_AFTER_SECONDS = 1.0
 _REASON_LENGTH = 2000
+_MPI_STREAM = "step in MPI"
 _PENDING = operator.attrgetter("pending")
 _STREAM_ERRORS = {
     error.__name__: error
@@ -38,6 +43,10 @@ class StreamTable:
         task_names: Names of all tasks, by rank.
         early_limit_bytes: Bound on what peers may send ahead of this task.
         ahead_limit_bytes: Bound on what this task sends to each peer ahead of it.
+
+    Attributes:
+        num_in_mpi: How many operations of the whole group this task has entered in MPI instead.
+        awaited_in_mpi: The number and signature of the one that the program is waiting for, or None.
     """
 
     def __init__(
@@ -57,6 +66,15 @@ class StreamTable:
         self._closed: Exception | None = None
         self.last_failure: errors.CollectiveError | None = None
         self.notices: dict[str, bytes] = {}
+        self.lines = Lines(task_names, rank)
+        self.num_in_mpi = 0
+        self.awaited_in_mpi: tuple[int, str] | None = None
+
+    @property
+    def deadlock_in_mpi(self) -> Failure | None:
+        """Set once a task waits elsewhere for one that waits in MPI. Any thread."""
+        stream = self._streams.get(_MPI_STREAM)
+        return None if stream is None else stream.failure
 
     @property
     def departed_ranks(self) -> list[int]:
@@ -131,7 +149,7 @@ class StreamTable:
             return
         stream = self._streams.pop(name, None) or Stream()
         body = pack_body(Kind.ABANDON, 0, stream.first_incomplete, 0, pack_names(name, ""))
-        payload = memoryview(framing.pack_json({"reason": reason[:_REASON_LENGTH]}))
+        payload = memoryview(framing.pack_json({"reason": reason[:_REASON_LENGTH], "line": self.lines.own()}))
         if self._mesh is not None:
             self._mesh.announce(body, payload)
         for operation in stream.pending.values():
@@ -161,6 +179,9 @@ class StreamTable:
     def receive(self, source: int, body: bytes, payload: memoryview) -> None:
         """Takes a message of a peer."""
         kind, hop, sequence, piece, name, signature, _ = head = unpack_body(body)
+        if kind is Kind.WHERE:
+            self._report_position(source, head)
+            return
         if name in self._abandoned or self._lost is not None or self._closed is not None:
             return
         if kind is Kind.NOTICE:
@@ -182,11 +203,15 @@ class StreamTable:
             stream.pending[sequence].note_answer(source)
             self._note_joined(stream, sequence, source)
             self._finish_if_done(stream, sequence)
+        elif kind is Kind.HERE and sequence in stream.pending:
+            self._hear_position(stream, sequence, source, framing.unpack_json(payload))
         elif kind is Kind.STREAM_FAILED:
             self._hear_failure(stream, source, payload)
         elif kind is Kind.ABANDON:
             stream.abandoned_from[source] = sequence
-            stream.reasons[source] = str(framing.unpack_json(payload).get("reason", ""))[:_REASON_LENGTH]
+            fields = framing.unpack_json(payload)
+            stream.reasons[source] = str(fields.get("reason", ""))[:_REASON_LENGTH]
+            self.lines.note(self._task_names[source], fields.get("line"))
             self._fail_without_departed(name, stream)
         self._send_for_relief()
 
@@ -201,6 +226,7 @@ class StreamTable:
 
     def peer_left(self, rank: int, last_words: Mapping[str, Any]) -> None:
         """Fails only what still needs the peer."""
+        self.lines.note(self._task_names[rank], last_words.get("line"))
         streams = last_words.get("streams")
         streams = streams if isinstance(streams, dict) else {}
         self._left[rank] = {name: count for name, count in streams.items() if isinstance(count, int)}
@@ -213,7 +239,8 @@ class StreamTable:
         for stream in self._streams.values():
             for sequence, operation in stream.pending.items():
                 self._send(operation, sequence, operation.outbox.empty())
-        return {"streams": {name: stream.first_incomplete for name, stream in self._streams.items()}}
+        streams = {name: stream.first_incomplete for name, stream in self._streams.items()}
+        return {"streams": streams, "line": self.lines.own()}
 
     def tick(self) -> float:
         """Looks for operations that take long."""
@@ -224,11 +251,12 @@ class StreamTable:
                 is_waiting = True
                 waited = operation.waited_seconds
                 if time.monotonic() >= operation.deadline and sequence in stream.pending:
-                    error = operation.timeout_error(waited)
-                    self._fail_stream(stream, operation.stream, Failure(type(error), str(error), error.task))
+                    self._time_out(stream, sequence)
                 elif not operation.asked and waited >= min(_ASK_AFTER_SECONDS, operation.timeout_seconds / 4):
                     for rank in operation.ranks_to_ask():
                         self._mesh.send(rank, pack_body(Kind.ASK, 0, sequence, 0, operation.names))
+                elif self.lines.are_exchanged and (absent := operation.rank_to_locate()) is not None:
+                    self._mesh.send(absent, pack_body(Kind.WHERE, 0, sequence, 0, operation.names))
         self._send_for_relief()
         return TICK_SECONDS if is_waiting else 1.0
 
@@ -275,7 +303,7 @@ class StreamTable:
         sequence = head.sequence
         operation = stream.pending[sequence]
         if head.signature != operation.signature:
-            self._fail_on_mismatch(stream, sequence, message.peer, head.signature)
+            self._note_mismatch(stream, sequence, message.peer, head.signature)
             return
         operation.flag |= head.flag
         try:
@@ -293,7 +321,7 @@ class StreamTable:
 
     def _finish_if_done(self, stream: Stream, sequence: int) -> None:
         operation = stream.pending.get(sequence)
-        if operation is not None and operation.is_over:
+        if operation is not None and operation.is_over and operation.mismatch is None:
             del stream.pending[sequence]
             operation.outbox.close()
             if operation.on_result is not None:
@@ -318,16 +346,75 @@ class StreamTable:
             return
         operation = stream.pending.get(sequence)
         if operation is not None and operation.signature != signature:
-            self._fail_on_mismatch(stream, sequence, source, signature)
+            self._note_mismatch(stream, sequence, source, signature)
             return
         if operation is not None:
             self._note_joined(stream, sequence, source)
             self._finish_if_done(stream, sequence)
         self._mesh.send(source, pack_body(Kind.JOINED, 0, sequence, 0, pack_names(name, signature)))
 
-    def _fail_on_mismatch(self, stream: Stream, sequence: int, peer: int, signature: str) -> None:
+    def _time_out(self, stream: Stream, sequence: int) -> None:
         operation = stream.pending[sequence]
-        text = operation.mismatch_text(peer, signature, sequence)
+        if operation.mismatch is not None:
+            self._fail_on_mismatch(stream, sequence, *operation.mismatch, lines="")
+            return
+        error = operation.timeout_error(operation.waited_seconds)
+        text = f"{error}{self.lines.compare(error.task) if operation.blocks_program else ''}"
+        self._fail_stream(stream, operation.stream, Failure(type(error), text, error.task))
+
+    def _note_mismatch(self, stream: Stream, sequence: int, peer: int, signature: str) -> None:
+        operation = stream.pending[sequence]
+        if not self.lines.are_exchanged:
+            self._fail_on_mismatch(stream, sequence, peer, signature, lines="")
+        elif operation.mismatch is None:
+            operation.note_mismatch(peer, signature)
+            self._mesh.send(peer, pack_body(Kind.WHERE, 0, sequence, 0, operation.names))
+
+    def _has_entered(self, name: str, sequence: int) -> bool:
+        """An operation of a stream that has ended counts as entered, because it cannot block a peer."""
+        stream = self._streams.get(name) or Stream()
+        count = self.num_in_mpi if name == _MPI_STREAM else stream.next_sequence
+        return name in self._abandoned or stream.failure is not None or sequence < count
+
+    def _report_position(self, peer: int, head: Body) -> None:
+        """Answers with this task's line, and with what keeps it from entering the peer's operation."""
+        blocker = None if self._has_entered(head.stream, head.sequence) else self._find_blocker(peer)
+        body = pack_body(Kind.HERE, 0, head.sequence, 0, pack_names(head.stream, ""))
+        payload = framing.pack_json({"line": self.lines.own(), "blocker": blocker})
+        self._mesh.send(peer, body, memoryview(payload))
+
+    def _find_blocker(self, peer: int) -> tuple[str, int, str, bool] | None:
+        """Returns an operation in which the program waits for a peer."""
+        for name, stream in self._streams.items():
+            for sequence, operation in stream.pending.items():
+                if operation.blocks_program and peer in operation.missing:
+                    return name, sequence, operation.signature, operation.blocks_main_thread
+        awaited = self.awaited_in_mpi
+        return None if awaited is None else (_MPI_STREAM, *awaited, False)
+
+    def _hear_position(self, stream: Stream, sequence: int, peer: int, fields: Mapping[str, Any]) -> None:
+        operation, task = stream.pending[sequence], self._task_names[peer]
+        self.lines.note(task, fields.get("line"))
+        if operation.mismatch is not None:
+            if operation.mismatch[0] == peer:
+                self._fail_on_mismatch(stream, sequence, *operation.mismatch, lines=self.lines.compare(task))
+            return
+        match fields.get("blocker"):
+            # The peer still waits if this task has not entered its operation since. Two steps do not prove a deadlock,
+            # because their graphs may run independent operations in any order.
+            case [str(name), int(number), str(signature), bool(blocks_main_thread)] if (
+                operation.blocks_program
+                and (blocks_main_thread or operation.blocks_main_thread)
+                and not self._has_entered(name, number)
+            ):
+                text = operation.deadlock_text(peer, signature, self.lines.compare(task))
+                failure = Failure(errors.SignatureMismatchError, text, task)
+                self._fail_stream(self._streams.setdefault(name, Stream()), name, failure)
+                self._fail_stream(stream, operation.stream, failure)
+
+    def _fail_on_mismatch(self, stream: Stream, sequence: int, peer: int, signature: str, lines: str) -> None:
+        operation = stream.pending[sequence]
+        text = operation.mismatch_text(peer, signature, sequence, lines)
         failure = Failure(errors.SignatureMismatchError, text, self._task_names[peer])
         self._fail_stream(stream, operation.stream, failure)
 
@@ -366,7 +453,7 @@ class StreamTable:
                 if sequence >= stream.abandoned_from.get(rank, sequence + 1):
                     error = operation.abandoned_error(rank, stream.reasons.get(rank, ""))
                 elif rank in self._left and sequence >= self._left[rank].get(name, 0):
-                    error = operation.left_error(rank)
+                    error = operation.left_error(rank, self.lines.compare(self._task_names[rank]))
                 else:
                     continue
                 del stream.pending[sequence]

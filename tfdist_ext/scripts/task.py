@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import logging as python_logging
 import sys
+import traceback
 
 import keras
 import tensorflow as tf
@@ -12,12 +13,14 @@ from absl import logging
 
 from tfdist_ext import compat, process_exit
 from tfdist_ext.cluster import ClusterSpecification, environment
+from tfdist_ext.collectives import lines
 from tfdist_ext.keras_seams import trainer
 from tfdist_ext.loop.loop import Loop
 from tfdist_ext.scripts import checkpoints, seeds, shared_warnings, standard_input, whole_script
 from tfdist_ext.scripts.request import Request
 from tfdist_ext.scripts.source import Script
 from tfdist_ext.strategies import strategy_from_environment
+from tfdist_ext.synchronous import process_groups
 
 _OF_A_CLUSTER = (tf.distribute.MultiWorkerMirroredStrategy, tf.distribute.ParameterServerStrategy)
 _SHARD_BYTES = 256 << 10
@@ -78,7 +81,9 @@ class Task:
         )
         if cluster.is_chief:
             sys.stderr.write(f"[tfdist-ext] {_describe(strategy, cluster)}, --seed {seed}\n")
-        self._whole = whole_script.WholeScript(strategy, seed, takes_turns=request.takes_turns)
+        self._whole = whole_script.WholeScript(
+            strategy, seed, takes_turns=request.takes_turns, checkpoints=request.checkpoints
+        )
         shared_warnings.compare_warnings(whole_script.fixed_group(strategy))
         self._whole.enter_scope()
         keras.utils.set_random_seed(seed)
@@ -98,6 +103,8 @@ class Task:
         try:
             self._script.run(self._request.arguments)
         except BaseException as error:
+            if (group := process_groups.latest_group()) is not None:
+                group.lines.remember(lines.line_in(list(traceback.walk_tb(error.__traceback__))[::-1]))
             if turns is not None and not isinstance(error, SystemExit):
                 turns.explain(error)
             raise

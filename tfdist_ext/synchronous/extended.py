@@ -185,7 +185,8 @@ class SynchronousExtended(_Extended):
             )
             me = group.task_names[group.rank]
             error = errors.PeerInputError(
-                f"{abandoned.task} no longer reads the dataset that {me} is reading: {reason}.",
+                f"{abandoned.task} no longer reads the dataset that {me} is reading: {reason}."
+                + ("" if abandoned.reason else group.lines.compare(abandoned.task)),
                 task=abandoned.task,
                 collective=stream,
                 step=group.step,

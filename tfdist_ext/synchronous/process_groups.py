@@ -170,6 +170,7 @@ def join(cluster: cluster_lib.ClusterSpecification, all_reduce: str, options: Op
             ring_chunk_bytes=RING_CHUNK_BYTES,
         )
         cluster_lib.check_records(group.hellos, on_mismatch=options.on_mismatch)
+        group.lines.are_exchanged = len({hello.get("tfdist_ext_version") for hello in group.hellos}) == 1
         if mpi_session.current is not None:
             mpi_session.current.watch(group, options.timeout_seconds)
         ending.end_together(group)

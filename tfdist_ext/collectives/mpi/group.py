@@ -36,6 +36,7 @@ class MpiGroup(Subgroup):
         self._channel = channel
         if self.size == parent.size:
             self._suffix = ""  # The whole group keeps its streams.
+            channel.table = self._table
 
     @classmethod
     def over(cls, group: ProcessGroup, session: Session, timeout_seconds: float) -> MpiGroup:

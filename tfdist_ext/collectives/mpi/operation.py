@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import threading
 import time
 from collections.abc import Callable
@@ -13,8 +14,10 @@ from tfdist_ext import errors
 from tfdist_ext.cluster.mpi_session import Session, lost_peer
 from tfdist_ext.collectives.flags import StepFlag
 from tfdist_ext.collectives.future import Future
+from tfdist_ext.collectives.lines import explain_mismatch
 from tfdist_ext.collectives.mpi.communicator import Communicator
 from tfdist_ext.collectives.process_group import ProcessGroup
+from tfdist_ext.collectives.streams import StreamTable
 
 _POLL_SECONDS = 0.1
 # How far MPI and the process group may lag behind each other.
@@ -28,11 +31,13 @@ class Channel:
         session: MPI in this process.
         communicator: The group's ranks.
         step_flag: The flag that their all-reduces carry; None in a subgroup.
+        table: The group's other streams, which must know when the program waits in MPI; None in a subgroup.
         mismatch: The error of the first operation that differed between ranks. It fails all later ones.
     """
 
     def __init__(self, session: Session, communicator: Communicator, step_flag: StepFlag | None = None):
         self.session, self.communicator, self.step_flag = session, communicator, step_flag
+        self.table: StreamTable | None = None
         self.mismatch: errors.SignatureMismatchError | None = None
 
 
@@ -77,6 +82,9 @@ class Operation(Future):
         self._finishing = threading.Lock()
         # When the communicator last made progress after a member had left, and its count of requests then.
         self._progress: tuple[float, int] | None = None
+        if channel.table is not None:
+            self._number = channel.table.num_in_mpi
+            channel.table.num_in_mpi += 1
         if kind == "all_reduce" and channel.step_flag is not None:
             channel.step_flag.carry(self)
         self._session.submit(lambda: self._run(transfer))
@@ -90,6 +98,8 @@ class Operation(Future):
         """See `Future.result`."""
         end = time.monotonic() + (float("inf") if timeout_seconds is None else timeout_seconds)
         self._session.awaited.add(self)
+        if (table := self._channel.table) is not None:
+            table.awaited_in_mpi = self._number, self._signature
         try:
             while not self.done():
                 with contextlib.suppress(TimeoutError):
@@ -101,6 +111,8 @@ class Operation(Future):
             return super().result()
         finally:
             self._session.awaited.discard(self)
+            if table is not None:
+                table.awaited_in_mpi = None
 
     def _run(self, transfer: Callable[[Communicator], Any]) -> None:
         communicator = self._channel.communicator
@@ -110,9 +122,8 @@ class Operation(Future):
             digest = hashlib.blake2b(self._signature.encode(), digest_size=7).digest()
             are_equal, self.flag = communicator.compare(int.from_bytes(digest), self.flag)
             if not are_equal:
-                self._channel.mismatch = self._mismatch_error(
-                    communicator.all_gather_bytes(self._signature.encode())
-                )
+                own = json.dumps([self._signature, self._group.lines.own()]).encode()
+                self._channel.mismatch = self._mismatch_error(communicator.all_gather_bytes(own))
                 raise self._channel.mismatch
             value = transfer(communicator)
             communicator.confirm_delivery()
@@ -136,6 +147,8 @@ class Operation(Future):
     def _find_failure(self) -> Exception | None:
         if failure := self._session.failure or self._lost_error():
             return failure
+        if self._channel.table is not None and (deadlock := self._channel.table.deadlock_in_mpi):
+            return deadlock.error_class(deadlock.text, **self._facts(deadlock.task))
         now, num_completed = time.monotonic(), self._channel.communicator.num_completed
         # A rank that has left may have completed its part, with the data still in flight.
         if departed := [task for task in self._group.departed_tasks if task in self._group.task_names]:
@@ -160,8 +173,8 @@ class Operation(Future):
 
     def _left_error(self, task: str) -> errors.PeerLostError:
         return errors.PeerLostError(
-            f"{task} exited while {self._me} still needs it in {self._where}. Check its log, and that all workers "
-            "run the same number of steps.",
+            f"{task} exited while {self._me} still needs it in {self._where}.{self._group.lines.compare(task)} "
+            "Check its log, and that all workers run the same number of steps.",
             **self._facts(task),
         )
 
@@ -173,13 +186,16 @@ class Operation(Future):
             **facts,
         )
 
-    def _mismatch_error(self, signatures: list[bytes]) -> errors.SignatureMismatchError:
-        others = zip(self._group.task_names, map(bytes.decode, signatures), strict=True)
-        task, other = next(pair for pair in others if pair[1] != self._signature)
-        return errors.SignatureMismatchError(
+    def _mismatch_error(self, answers: list[bytes]) -> errors.SignatureMismatchError:
+        others = zip(self._group.task_names, map(json.loads, answers), strict=True)
+        task, (other, position) = next(pair for pair in others if pair[1][0] != self._signature)
+        self._group.lines.note(task, position)
+        text = (
             f"The next operation is {self._signature} on {self._me}, but {other} on {task}. All tasks must enter the "
-            "same operations in the same order, with tensors of the same dtype and shape.",
-            **self._facts(task),
+            "same operations in the same order, with tensors of the same dtype and shape."
+        )
+        return errors.SignatureMismatchError(
+            explain_mismatch(text, self._group.lines.compare(task)), **self._facts(task)
         )
 
     @property

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from tfdist_ext import compat
+from tfdist_ext import compat, errors
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.loop.loop import Loop
 from tfdist_ext.loop.participant import Logs, Participant, Stage
@@ -21,13 +21,35 @@ class Consistency(Participant):
 
     def __init__(self, loop: Loop, group: ProcessGroup):
         self._loop, self._group = loop, group
+        self._has_ended_an_epoch = False
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         """See `Participant`."""
-        yield
+        lines = "" if self._loop.is_within_fit or self._loop.kind.endswith("_on_batch") else self._meet()
+        try:
+            yield
+        except errors.ConfigurationMismatchError as error:
+            error.args = (f"{error}{lines}",)
+            raise
         if self._loop.kind == "fit":
             checks.record_baselines(self._loop.model)
+
+    def _meet(self) -> str:
+        """Checks that all workers call the same method. Returns a sentence if they do so at different lines.
+
+        That alone is no error, because a program may pass other callbacks on the leader, for example.
+        """
+        group = self._group
+        own = group.lines.remember().encode(errors="backslashreplace")
+        first, *_ = lines = group.all_gather_bytes(own, name=f"start of {self._loop.kind}")
+        for task, line in zip(group.task_names, lines, strict=True):
+            if line != first:
+                return (
+                    f" {group.task_names[0]} called `{self._loop.kind}` at {first.decode()}, and {task} at "
+                    f"{line.decode()}."
+                )
+        return ""
 
     @contextlib.contextmanager
     def beginning(self) -> Iterator[None]:
@@ -48,8 +70,14 @@ class Consistency(Participant):
             )
             compat.set_first_epoch(loop.model, int(epoch))
 
+    def epoch_begins(self, epoch: int) -> None:
+        """See `Participant`. A worker that waited for input instead could not tell that another has left `fit`."""
+        if self._has_ended_an_epoch:
+            self._group.barrier("fit/next epoch")
+
     @contextlib.contextmanager
     def ending_epoch(self, epoch: int, logs: Logs) -> Iterator[None]:
         """See `Participant`."""
         checks.verify(self._loop.model, self._group)
+        self._has_ended_an_epoch = True
         yield
