@@ -72,7 +72,7 @@ def _generator_rewinds() -> Iterator[Callable[[], object]]:
             yield functools.partial(one.setstate, one.getstate())
         elif isinstance(one, of_tensors):
             state = getattr(one, "state", None)
-            variable = getattr(state, "_value", state)
+            variable: Any = getattr(state, "_value", state)
             # Reading another task's variable could block, and connecting to a cluster invalidates local ones.
             if (
                 type(variable) is resource_variable_ops.ResourceVariable
