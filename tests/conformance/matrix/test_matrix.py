@@ -4,18 +4,13 @@ The quick tier is a pairwise slice: each group of cases under each kind of strat
 that a case asks for, and the `full` tier all remaining pairs of case and kind.
 """
 
-import functools
-
 import pytest
 
 from tests.conformance.matrix import elastic
-from tests.conformance.matrix.cases import CASES, COLLECTIVES, GROUPS, WORKERS
-from tests.conformance.matrix.running import LAYOUTS, MPI, run_case
-from tests.processes.mpi.ranks import MpiPool
+from tests.conformance.matrix.cases import CASES, GROUPS, WORKERS
 from tests.processes.multi_worker.agreement import assert_identical
 from tests.single_host import oracle
-from tfdist_ext.launch import mpi
-from tfdist_ext.testing import WorkerJobError, WorkerPool
+from tfdist_ext.testing import WorkerJobError
 
 KINDS = ("mirrored 2", "workers", "rounds", "one at a time")
 
@@ -34,34 +29,6 @@ def cells():
         assert covered >= set(KINDS)
 
 
-@pytest.fixture(scope="module")
-def run():
-    """Returns each worker's result for a case and layout. Results are cached, so a reference is trained once."""
-    # A process that has started an in-process cluster or TensorFlow's collectives keeps them.
-    with (
-        WorkerPool() as replicas,
-        WorkerPool() as servers,
-        WorkerPool() as collectives,
-        WorkerPool() as regrouping,
-        MpiPool() as ranks,
-    ):
-
-        @functools.cache
-        def results(name, layout):
-            place = LAYOUTS[layout]
-            pool = servers if "ParameterServer" in place.title else replicas
-            return {COLLECTIVES: collectives, elastic.LAYOUT: regrouping, MPI: ranks}.get(layout, pool).run(
-                run_case,
-                num_workers=place.num_workers,
-                devices=place.devices,
-                timeout_seconds=240,
-                name=name,
-                layout=layout,
-            )
-
-        yield results
-
-
 @pytest.mark.parametrize(("name", "layout"), list(cells()))
 def test_equals_one_device(run, name, layout):
     (expected,) = run(name, "one device")
@@ -69,17 +36,6 @@ def test_equals_one_device(run, name, layout):
     assert_identical(results)
     oracle.assert_same_run(results[0], expected, CASES[name].tolerance)
     assert bool(results[0]["serial"]) == (layout in CASES[name].serial), results[0]["serial"]
-
-
-@pytest.mark.full
-@pytest.mark.skipif(not mpi.is_installed(), reason="needs mpi4py and mpiexec")
-@pytest.mark.parametrize("name", CASES)
-def test_equals_one_device_over_mpi(run, name):
-    (expected,) = run(name, "one device")
-    results = run(name, MPI)
-    assert_identical(results)
-    oracle.assert_same_run(results[0], expected, CASES[name].tolerance)
-    assert bool(results[0]["serial"]) == (WORKERS in CASES[name].serial), results[0]["serial"]
 
 
 ELASTIC_IN_CI = ("Adam with global_clipnorm", "GAN")
