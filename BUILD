@@ -461,6 +461,7 @@ py_library(
         "tests/durations.py",
         "tests/fake_time.py",
         "tests/four_devices.py",
+        "tests/shards.py",
         "tests/tiers.py",
         "tests/timeouts.py",
         "tests/unit/__init__.py",

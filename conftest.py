@@ -94,6 +94,9 @@ def pytest_xdist_setupnodes():
 
 def pytest_collection_modifyitems(config, items):
     """Deselects the tests of other tiers."""
+    # Test IDs and `--last-failed` collect only some cases of a test.
+    if not any("::" in target for target in config.args) and not config.getoption("lf", False):
+        tiers.check_ci_cases(items)
     selected = tiers.selected_tiers(config)
     config.hook.pytest_deselected(items=[item for item in items if tiers.tier_of(item) not in selected])
     items[:] = [item for item in items if tiers.tier_of(item) in selected]

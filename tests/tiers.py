@@ -11,10 +11,26 @@ QUICK_FOLDERS = ("tests/unit/", "tests/architecture/", "tests/strategies/")
 
 def tier_of(item: pytest.Item) -> str:
     """Returns a test's tier. Its own marks override its module's, and the latest of its tiers wins."""
-    for node in reversed(item.listchain()):
+    tier = "quick" if item.nodeid.startswith(QUICK_FOLDERS) else "ci"
+    for node in item.listchain():
         if marked := [mark.name for mark in node.own_markers if mark.name in TIERS]:
-            return max(marked, key=TIERS.index)
-    return "quick" if item.nodeid.startswith(QUICK_FOLDERS) else "ci"
+            tier = max(marked, key=TIERS.index)
+    if tier == "ci" and (chosen := item.get_closest_marker("ci_cases")):
+        return "ci" if item.callspec.id in chosen.args else "full"
+    return tier
+
+
+def check_ci_cases(items: Iterable[pytest.Item]) -> None:
+    """Raises if `ci_cases` names a case that is not in the `ci` tier, for example after a rename."""
+    named, found = set(), set()
+    for item in items:
+        if chosen := item.get_closest_marker("ci_cases"):
+            function = item.nodeid.partition("[")[0]
+            named.update(f"{function}[{case}]" for case in chosen.args)
+            if tier_of(item) == "ci":
+                found.add(item.nodeid)
+    if unknown := sorted(named - found):
+        raise pytest.UsageError(f"`ci_cases` names cases that do not exist or are in another tier: {unknown}")
 
 
 def selected_tiers(config: pytest.Config) -> Collection[str]:

@@ -29,36 +29,30 @@ jobs:
           "$RUNNER_TEMP/venv/bin/pip" install '.[cpu]'
           "$RUNNER_TEMP/venv/bin/tfdist-ext" demo
 
-  full:
+  plan:
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 5
+    outputs:
+      shards: ${{ steps.plan.outputs.shards }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: plan
+        run: |
+          shards=$(.ci/full --json)
+          echo "shards=$shards" >> "$GITHUB_OUTPUT"
+
+  full:
+    name: ${{ matrix.shard }}
+    needs: plan
+    runs-on: ubuntu-24.04
+    # A shard is planned for at most 40 minutes, but many of the times are estimates.
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
-        # The areas of .ci/full; tests/architecture/test_workflows.py compares the lists.
-        area:
-          - matrix
-          - combinations
-          - models
-          - papers
-          - conformance
-          - datasets
-          - fuzz
-          - keras
-          - notebooks
-          - colab
-          - lab
-          - ray
-          - kubectl
-          - kubernetes
-          - bazel
-          - gcs
-          - elastic
-          - mpi
-          - gpu
-          - extended
+        include: ${{ fromJSON(needs.plan.outputs.shards) }}
     env:
-      AREA: ${{ matrix.area }}
+      SHARD: ${{ matrix.shard }}
       FUZZ_SEED: ${{ github.run_number }}
     steps:
       - uses: actions/checkout@v4
@@ -93,12 +87,12 @@ jobs:
       - name: Install micromamba
         if: matrix.area == 'kubernetes'
         uses: mamba-org/setup-micromamba@v2
-      - name: Run the area as root
+      - name: Run the shard as root
         if: matrix.area == 'lab' || matrix.area == 'kubernetes'
-        run: sudo env "PATH=$PATH" .ci/full "$AREA"
-      - name: Run the area
+        run: sudo env "PATH=$PATH" .ci/full "$SHARD"
+      - name: Run the shard
         if: matrix.area != 'lab' && matrix.area != 'kubernetes'
-        run: .ci/full "$AREA"
+        run: .ci/full "$SHARD"
         env:
           COLAB_PYTHON: ${{ steps.colab.outputs.python-path }}
 

@@ -82,3 +82,17 @@ def test_the_longest_files_start_first_and_their_durations_are_stored(tmp_path):
     updated = durations.load(tmp_path)
     assert list(updated["ci"]) == ["tests/test_a.py", "tests/test_b.py", "tests/test_c.py"]
     assert updated["ci"]["tests/test_c.py"] != 500 and updated["full"] == {"tests/test_a.py": 900}
+
+
+def test_a_measurement_replaces_an_estimate_but_a_part_or_a_skip_does_not(tmp_path):
+    header = "import pytest\npytestmark = pytest.mark.full\n"
+    files = {
+        "tests/test_a.py": header + "def test_runs(): ...",
+        "tests/test_b.py": header + "def test_skips(): pytest.skip('no prerequisite')",
+        durations.FILE: json.dumps({durations.ESTIMATED: {"tests/test_a.py": 9000, "tests/test_b.py": 9000}}),
+    }
+    for arguments, section in [(["--part=1/2"], durations.ESTIMATED), ([], "full")]:
+        output = run(tmp_path, files, "--store-durations", *arguments)
+        updated = durations.load(tmp_path)
+        assert updated[section].pop("tests/test_a.py") != 9000, output
+        assert updated == {section: {}, durations.ESTIMATED: {"tests/test_b.py": 9000}}

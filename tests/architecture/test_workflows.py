@@ -1,22 +1,29 @@
-"""The weekly workflow and CONTRIBUTING.md list the areas of `.ci/full`, and its pins follow setup.py."""
+"""The weekly workflow and CONTRIBUTING.md cover all of `.ci/full`, and the pins follow setup.py."""
 
+import json
 import pathlib
 import re
+import subprocess
 
 import yaml
 
+from tests import shards
+
 ROOT = pathlib.Path(__file__).parents[2]
-AREAS = re.search(r"(?m)^all=\((.+)\)$", (ROOT / ".ci/full").read_text())[1].split()
 
 
-def test_the_weekly_workflow_runs_every_area():
-    workflow = yaml.safe_load((ROOT / ".github/workflows/full.yml").read_text())
-    assert workflow["jobs"]["full"]["strategy"]["matrix"]["area"] == AREAS
+def test_the_weekly_workflow_runs_every_shard():
+    jobs = yaml.safe_load((ROOT / ".github/workflows/full.yml").read_text())["jobs"]
+    assert ".ci/full --json" in jobs["plan"]["steps"][-1]["run"]
+    assert jobs["full"]["strategy"]["matrix"] == {"include": "${{ fromJSON(needs.plan.outputs.shards) }}"}
+    listed = json.loads(subprocess.check_output([ROOT / ".ci/full", "--json"], timeout=120))
+    assert listed == [{"shard": one.name, "area": one.area} for one in shards.plan(shards.load())]
+    assert set(re.findall(r"matrix\.area [=!]= '(\w+)'", str(jobs))) <= set(shards.AREAS)
 
 
 def test_every_area_is_documented():
     table = (ROOT / "CONTRIBUTING.md").read_text().split("| Area | Contents |")[1].split("\n\n")[0]
-    assert re.findall(r"(?m)^\| `(\w+)` \|", table) == AREAS
+    assert re.findall(r"(?m)^\| `(\w+)` \|", table) == list(shards.AREAS)
 
 
 def test_the_weekly_workflow_pins_the_bounds_of_setup():
