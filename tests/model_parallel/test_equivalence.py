@@ -17,6 +17,7 @@ MODES = {"eager": {"run_eagerly": True}, "xla": {"jit_compile": True}, "loop": {
 CASES = {
     **{f"zero {name}": (ZERO, {"optimizer": name}, {}) for name in programs.OPTIMIZERS},
     **{f"zero {name}": (ZERO, {}, mode) for name, mode in MODES.items()},
+    "zero everything, few weights": (ZERO, {"model": "convolutions", "optimizer": "everything"}, {}),
     "zero three workers": (ZERO, {"model": "convolutions", "optimizer": "sgd"}, {"num_workers": 3}),
     "zero nine workers": (ZERO, {"optimizer": "everything", "swaps": True}, {"num_workers": 9}),
     "zero two devices": (ZERO, {"optimizer": "everything", "swaps": True}, {"devices": 2}),
@@ -37,7 +38,7 @@ CASES = {
 reference = functools.cache(functools.partial(programs.run, None))
 
 
-@pytest.mark.parametrize("name", short(["zero everything"], CASES))
+@pytest.mark.parametrize("name", short(["zero everything, few weights"], CASES))
 def test_fit_evaluate_and_predict(name, worker_pool):
     strategy, options, of_workers = CASES[name]
     expected = reference(**options)
@@ -72,9 +73,8 @@ def test_sharding_does_not_change_16_bit_transfer(dtype, layout, of_workers, wor
         assert result["num_slots"] <= 0.55 * expected["num_slots"]
 
 
-@pytest.mark.parametrize(
-    "name", short(["tensor transformer"], ["tensor transformer", "zero adam", "zero lamb"])
-)
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["tensor transformer", "zero adam", "zero lamb"])
 def test_resume_is_exact_and_works_on_one_device(name, worker_pool, tmp_path):
     strategy, options, _ = CASES[name]
     options = {**options, "folder": str(tmp_path)}

@@ -25,6 +25,7 @@ CASES = {
     "sparse empty shards": ({}, {"model": "convolutions", "optimizer": "sgd"}, {"num_workers": 9}),
     "clipnorm": ({}, {"optimizer": "clipnorm"}, {}),
     "everything": ({}, EVERYTHING, {}),
+    "everything, few weights": ({}, {"model": "convolutions", "optimizer": "everything"}, {}),
     "empty shards": ({}, EVERYTHING, {"num_workers": 9}),
     "with shard_optimizer": ({"shard_optimizer": True}, EVERYTHING, {"num_workers": 3}),
     "tensorflow": (TENSORFLOW, EVERYTHING, FRESH | MODES["loop"]),
@@ -40,7 +41,7 @@ def assert_all_close(results, expected):
             np.testing.assert_allclose(found, right, rtol=0, atol=1e-12)
 
 
-@pytest.mark.parametrize("name", short(["everything"], CASES))
+@pytest.mark.parametrize("name", short(["everything, few weights"], CASES))
 def test_fit_evaluate_predict_and_call(name, worker_pool):
     strategy, options, of_workers = CASES[name]
     results = worker_pool.run(
@@ -76,6 +77,7 @@ def test_tensorflow_checkpoint(worker_pool, tmp_path):
         assert_all_close([read], saved)
 
 
+@pytest.mark.full
 def test_weights_are_gathered_again_in_the_backward_pass(worker_pool):
     # The last layer's weight is still there, and the input needs no gradient. One gather is always ahead.
     assert worker_pool.run(fully_sharded.on_workers, program="collectives") == ["g" * 6 + "grrgrgrgrr"] * 2

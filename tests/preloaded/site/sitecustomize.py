@@ -17,7 +17,11 @@ def _program(arguments):
         arguments = arguments[1:]
     if not arguments or (arguments[0].startswith("-") and arguments[0] not in ("-m", "-c")):
         return None
-    return None if arguments[0] == "-m" and arguments[1] in _STAY_HERE else arguments
+    command = arguments[2:3] if arguments[1:2] == ["tfdist_ext.launch.command"] else []
+    imports_tensorflow = command == ["selftest"] or (command == ["inspect"] and "--verify" in arguments)
+    return (
+        None if arguments[0] == "-m" and arguments[1] in _STAY_HERE and not imports_tensorflow else arguments
+    )
 
 
 def _open_descriptors():

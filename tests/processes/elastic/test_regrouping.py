@@ -7,6 +7,7 @@ import time
 import pytest
 
 from tests.processes.elastic.workers import Workers, assert_close
+from tests.tiers import short
 
 STANDARD = {"program": "standard", "epochs": 10}
 STEPS = 10 * 11
@@ -16,28 +17,31 @@ def assert_each_example_once(result):
     assert set(result["history"]["fewest"]) == set(result["history"]["most"]) == {1.0}
 
 
-def test_the_chief_is_killed_and_joins_again(tmp_path, reference):
+@pytest.mark.parametrize("epochs", short([4], [4, 10]))
+def test_the_chief_is_killed_and_joins_again(tmp_path, reference, epochs):
+    job = {**STANDARD, "epochs": epochs}
     faults = {"worker:0 step 16": "SIGKILL"}
-    with Workers(tmp_path, 3, **STANDARD, elastic={"min_workers": 2}, faults=faults) as workers:
+    with Workers(tmp_path, 3, **job, elastic={"min_workers": 2}, faults=faults) as workers:
         workers.close_gate(30).start()
         assert workers.wait(0) == -signal.SIGKILL
         workers.until_members(1, 2)
         workers.start(0).until_members(0, 1, 2)
         results = workers.results(0, 1, 2)
     for result in results:
-        assert_close(result, reference(**STANDARD))
+        assert_close(result, reference(**job))
         assert_each_example_once(result)
     changes = [
         (note["lost"], note["joined"], note["leader"]) for note in workers.notes("membership_changed", 2)
     ]
     assert changes == [([], [], "worker:0"), (["worker:0"], [], "worker:1"), ([], ["worker:0"], "worker:1")]
     assert workers.notes("membership_changed", 2)[1]["step"] == 16
-    assert [note["step"] for note in workers.notes("step", 2)] == list(range(1, STEPS + 1))
-    assert workers.saved_steps()[-1] == STEPS
+    assert [note["step"] for note in workers.notes("step", 2)] == list(range(1, epochs * 11 + 1))
+    assert workers.saved_steps()[-1] == epochs * 11
     assert "worker:0 left. Training continues on 2 of the workers" in workers.output(1)
     assert "Traceback" not in workers.output(1) + workers.output(2)
 
 
+@pytest.mark.full
 def test_a_spare_replaces_a_worker_and_an_unused_one_exits(tmp_path, reference):
     elastic = {"min_workers": 2, "max_workers": 2}
     with Workers(tmp_path, 4, **STANDARD, elastic=elastic, faults={"worker:1 epoch 2": "SIGKILL"}) as workers:
