@@ -36,6 +36,7 @@ def rows_of(dataset):
     return np.stack([np.concatenate(column) for column in zip(*batches, strict=True)])
 
 
+@pytest.mark.full
 def test_a_row_is_the_same_in_any_batch_and_shard():
     whole = rows_of(SMALL.train(1000, 1000))
     np.testing.assert_array_equal(rows_of(SMALL.train(1000, 64)), whole)
@@ -76,6 +77,7 @@ def test_quality_by_hand():
     assert abs(quality.entropy(0.5) - np.log(2)) < 1e-15
 
 
+@pytest.mark.full
 def test_a_cluster_reaches_the_log_loss_of_one_device():
     """One device here, `bounded` there; `examples/time_to_quality` compares all policies."""
     alone = train.train(

@@ -50,6 +50,7 @@ def test_synchronous_steps_are_those_of_one_device(worker_pool, tmp_path):
     assert again["test_accuracy"] == both["test_accuracy"]
 
 
+@pytest.mark.full
 def test_parameter_servers(tmp_path):
     program = [sys.executable, "-m", "examples.custom_loop.main", "--strategy", "parameter_servers"]
     done = subprocess.run(

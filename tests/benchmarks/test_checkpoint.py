@@ -63,6 +63,7 @@ def test_who_does_not_restore_what_was_saved_is_not_compared(tmp_path):
     assert list((tmp_path / "Synchronous").iterdir()) == []
 
 
+@pytest.mark.full
 def test_a_toy_run(tmp_path):
     path = tmp_path / "checkpoint.json"
     command = [sys.executable, "-m", "benchmarks.checkpoint", "--megabytes", "2", "--rounds", "2"]

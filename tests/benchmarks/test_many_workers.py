@@ -10,6 +10,7 @@ import pytest
 CASES = [(16, "--kill 0"), (16, "--kill 9 --secret"), (256, "--kill 0")]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("size", "options"), [*CASES[:1], *(pytest.param(*one, marks=pytest.mark.full) for one in CASES[1:])]
 )

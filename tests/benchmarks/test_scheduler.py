@@ -14,6 +14,7 @@ def calls_per_push(name, size):
     return sum(entry.callcount for entry in profile.getstats()) / num_pushes
 
 
+@pytest.mark.ci_cases("Synchronous(2)")
 @pytest.mark.parametrize("name", scheduler.POLICIES)
 def test_eight_times_the_workers_take_less_than_twice_the_function_calls(name):
     assert calls_per_push(name, 64) < 2 * calls_per_push(name, 8)

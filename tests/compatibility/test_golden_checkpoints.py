@@ -11,7 +11,6 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from tests.tiers import short
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.testing import WorkerPool
 
@@ -54,6 +53,17 @@ def resume(
     return results, expected
 
 
+@pytest.mark.ci_cases(
+    "one_device-0.4.0",
+    "one_device-0.5.0",
+    "one_device-71c41f2",
+    "one_device-88a9149",
+    "one_device-e41bcde",
+    "one_device-fb5d0f8",
+    "two_workers-0.5.0",
+    "two_workers-71c41f2",
+    "parameter_servers-0.5.0",
+)
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("setup", ["one_device", "two_workers", "parameter_servers"])
 def test_a_resumed_run_matches_the_uninterrupted_run(
@@ -68,7 +78,8 @@ def test_a_resumed_run_matches_the_uninterrupted_run(
             np.testing.assert_allclose(result["history"][key], expected["history"][key], rtol=0, atol=2e-6)
 
 
-@pytest.mark.parametrize("release", short(["71c41f2"], RELEASES))
+@pytest.mark.full
+@pytest.mark.parametrize("release", RELEASES)
 def test_either_default_of_late_resumes_with_one_update_per_batch(
     release: str, worker_pool: WorkerPool, tmp_path: pathlib.Path
 ) -> None:
@@ -80,7 +91,8 @@ def test_either_default_of_late_resumes_with_one_update_per_batch(
     assert result["iterations"] == ledger["version"] + batches_left
 
 
-@pytest.mark.parametrize("release", short(["0.4.0"], RELEASES))
+@pytest.mark.full
+@pytest.mark.parametrize("release", RELEASES)
 def test_two_workers_continue_with_the_dropout_masks_of_one_device(release, worker_pool, tmp_path):
     shutil.copytree(GOLDEN / release / "one_device", tmp_path, dirs_exist_ok=True)
     expected = json.loads((GOLDEN / release / "one_device.json").read_text())
@@ -100,7 +112,8 @@ def train_after_a_callback_on_worker_1(**arguments):
     return golden_programs.train(**arguments)
 
 
-@pytest.mark.parametrize("release", short(["71c41f2"], RELEASES))
+@pytest.mark.full
+@pytest.mark.parametrize("release", RELEASES)
 def test_workers_resume_alike_whether_a_checkpoint_callback_or_a_strategy_came_first(
     release, worker_pool, tmp_path
 ):

@@ -40,12 +40,10 @@ def assert_same_training(result, expected):
     np.testing.assert_allclose(result["history"]["loss"], expected["history"]["loss"], rtol=0, atol=2e-6)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "setup",
-    tiers.short(
-        ["raw_ids_workers", "sharded_weights"],
-        ["raw_ids", "raw_ids_workers", "raw_ids_servers", "sharded_weights"],
-    ),
+    ["raw_ids", "raw_ids_workers", "raw_ids_servers", "sharded_weights"],
 )
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_resumed_run_matches_the_uninterrupted_run(release, setup, worker_pool, tmp_path):

@@ -6,7 +6,6 @@ import pytest
 from tests.conformance import contract_programs
 from tests.conformance.contract_programs import BATCH, KINDS, NUM_ROWS
 from tests.conformance.places import PLACES
-from tests.tiers import short
 from tfdist_ext.testing import WorkerPool
 
 
@@ -24,7 +23,8 @@ def run():
         yield on_all
 
 
-@pytest.mark.parametrize("place", short(["mirrored 2"], PLACES))
+@pytest.mark.full
+@pytest.mark.parametrize("place", PLACES)
 def test_a_strategy_says_what_is_to_be_saved(run, place):
     for seen in run(contract_programs.of_a_strategy, place):
         assert seen["saves with"] == PLACES[place].num_workers
@@ -33,6 +33,7 @@ def test_a_strategy_says_what_is_to_be_saved(run, place):
         assert seen["ledger"] == ("ParameterServer" in PLACES[place].title)
 
 
+@pytest.mark.full
 def test_what_differs_between_workers_is_restored_on_each():
     with WorkerPool() as pool:
         for grown in pool.run(contract_programs.own_arrays_after_a_restore, num_workers=2, devices=1):
@@ -41,6 +42,18 @@ def test_what_differs_between_workers_is_restored_on_each():
             np.testing.assert_allclose(kernel, np.ones([4, 1]), rtol=0, atol=2.0**-20)
 
 
+@pytest.mark.ci_cases(
+    "plain-one device",
+    "plain-mirrored 2",
+    "plain-mirrored 3",
+    "plain-one at a time",
+    "distributed-one device",
+    "distributed-rounds",
+    "distributed-one at a time",
+    "of a function-one device",
+    "of a function-mirrored 3",
+    "of a function-rounds",
+)
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_dataset_goes_on_where_it_was(run, place, kind):

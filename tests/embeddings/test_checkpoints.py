@@ -5,7 +5,6 @@ import pytest
 import tensorflow as tf
 
 from tests.embeddings import checkpoint_programs as programs
-from tests.tiers import short
 from tfdist_ext.checkpoint import assert_resumes_exactly
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
 from tfdist_ext.checkpoint.format.increments import stored_slices
@@ -72,7 +71,8 @@ def test_verify_resume():
     assert_resumes_exactly(programs.make_state, 2, 3, num_workers=2)
 
 
-@pytest.mark.parametrize("job", short(["3 shards"], JOBS))
+@pytest.mark.full
+@pytest.mark.parametrize("job", JOBS)
 def test_checkpoints_move_between_jobs(run, trained, tmp_path, job):
     source, expected, _ = trained
     for number, options in enumerate([JOBS[job], {"where": "one device"}, JOBS[job], JOBS["2 workers"]]):
@@ -113,6 +113,7 @@ def test_missing_rows_are_an_error(tmp_path):
         stored_slices(str(tmp_path / "state"))
 
 
+@pytest.mark.ci_cases("{rank}-relay-1")
 @pytest.mark.parametrize(
     ("folder", "fault", "rank"),
     [("0", "write", 1), ("{rank}", "write", 1), ("{rank}", "relay", 0), ("{rank}", "relay", 1)],

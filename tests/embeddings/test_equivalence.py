@@ -32,9 +32,8 @@ def test_workers(name, worker_pool):
         assert result["serial"] == []
 
 
-@pytest.mark.parametrize(
-    "optimizer", short(["adagrad"], ["adagrad", "sgd", "clipnorm", "clipvalue", "scaled"])
-)
+@pytest.mark.full
+@pytest.mark.parametrize("optimizer", ["adagrad", "sgd", "clipnorm", "clipvalue", "scaled"])
 def test_one_replica_treats_repeated_ids_as_plain_keras_does(optimizer):
     one, plain = (
         programs.run(s, optimizer=optimizer, sharded=False, sums=False) for s in (oracle.mirrored(1), None)

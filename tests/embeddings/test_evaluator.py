@@ -49,7 +49,8 @@ def assert_same_predictions(model, original, inputs=IDS):
     np.testing.assert_array_equal(model.predict(inputs, verbose=0), original.predict(inputs, verbose=0))
 
 
-@pytest.mark.parametrize("dtype", short(["float32"], ["float32", "mixed_bfloat16", "bfloat16"]))
+@pytest.mark.full
+@pytest.mark.parametrize("dtype", ["float32", "mixed_bfloat16", "bfloat16"])
 def test_evaluation_loads_neither_tables_nor_slots(monkeypatch, tmp_path, dtype):
     original = network(dtype=dtype)
     original.optimizer.build(original.trainable_variables)
@@ -70,6 +71,7 @@ def test_evaluation_loads_neither_tables_nor_slots(monkeypatch, tmp_path, dtype)
     np.testing.assert_equal(model.get_weights(), original.get_weights())
 
 
+@pytest.mark.full
 def test_a_subclassed_model_with_ragged_ids_and_no_strategy(monkeypatch, tmp_path):
     monkeypatch.setattr(initial_values, "LARGE_TABLE_BYTES", 0)
     original, data = programs.Ranker(), programs.dataset()
@@ -124,6 +126,7 @@ def fill_the_disk(model, folder):
         transfer(network(), model, folder)
 
 
+@pytest.mark.ci_cases("save")
 @pytest.mark.parametrize(
     "use",
     short([export, save], [export, save, load_weights, train, compile_with_xla, checkpoint, fill_the_disk]),

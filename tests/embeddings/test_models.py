@@ -85,7 +85,7 @@ def train(name, distributed=True):
     return {**result, "model": None}
 
 
-@pytest.mark.parametrize("name", short(["chunked", "mixed"], MODELS))
+@pytest.mark.parametrize("name", short(["mixed"], MODELS))
 def test_equals_one_device(name, worker_pool):
     expected = train(name, distributed=False)
     for result in worker_pool.run(train, timeout_seconds=240, name=name):

@@ -57,7 +57,8 @@ def test_row_wise_adagrad_equals_numpy(run, job):
     assert_close(results(run, programs.trained, **(JOBS | DIVIDED)[job]), programs.in_numpy())
 
 
-@pytest.mark.parametrize("job", short(["one device"], ["one device", "one replica", "workers", "ps"]))
+@pytest.mark.full
+@pytest.mark.parametrize("job", ["one device", "one replica", "workers", "ps"])
 def test_repeated_ids_are_summed_before_clipping(run, job):
     assert_close(results(run, programs.trained, optimizer="clipped", **JOBS[job]), programs.in_numpy(0.02))
 
@@ -79,8 +80,9 @@ def test_options_and_wrappers_equal_one_device(run, optimizer, job):
     assert_close(results(run, programs.trained, optimizer=optimizer, **JOBS[job]), expected)
 
 
-@pytest.mark.parametrize("job", short(["two replicas"], list(JOBS)[2:]))
-@pytest.mark.parametrize("optimizer", short(["custom"], ["custom", "custom vector"]))
+@pytest.mark.full
+@pytest.mark.parametrize("job", list(JOBS)[2:])
+@pytest.mark.parametrize("optimizer", ["custom", "custom vector"])
 def test_custom_slots_have_rows(run, optimizer, job):
     assert_close(results(run, programs.trained, optimizer=optimizer, **JOBS[job]), programs.in_numpy())
 
@@ -179,6 +181,7 @@ def test_no_operation_computes_a_table_on_one_device():
     assert [t for op in graph.get_operations() for t in op.outputs if t.shape[:1] == [1001]] == []
 
 
+@pytest.mark.full
 def test_lookups_on_one_device_do_not_copy_the_table():
     model = programs.build("one device")
     programs.fit(model)

@@ -19,12 +19,14 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("name", short(["chained and lazy"], CASES))
+@pytest.mark.full
+@pytest.mark.parametrize("name", CASES)
 def test_synchronous_rounds_equal_one_device(chief, name):
     chief(server_programs.equals_one_device, **CASES[name])
 
 
-@pytest.mark.parametrize("is_partitioned", short([False], [False, True]))
+@pytest.mark.full
+@pytest.mark.parametrize("is_partitioned", [False, True])
 def test_large_tables_are_never_created_or_read_whole(chief, is_partitioned):
     chief(server_programs.never_whole, is_partitioned=is_partitioned)
 
@@ -38,9 +40,10 @@ def test_interleaved_tables_are_saved_and_exported(chief, tmp_path):
         np.testing.assert_array_equal(served, expected)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("many", "optimizer"),
-    [(4, "lazy"), pytest.param(26, "adagrad", marks=pytest.mark.full)],
+    [(4, "lazy"), (26, "adagrad")],
 )
 def test_transfers_do_not_grow_with_the_number_of_tables(chief, many, optimizer):
     few, more = (chief(server_programs.transfers, num_tables=n, optimizer=optimizer) for n in (2, many))

@@ -30,6 +30,7 @@ def address(variable):
     return np.asarray(memoryview(compat.stored(variable).values[0].read_value())).ctypes.data
 
 
+@pytest.mark.ci_cases("lazy-1")
 @pytest.mark.parametrize("replicas", [1, 2])
 @pytest.mark.parametrize(
     "name",

@@ -40,6 +40,7 @@ class TwoUpdates(keras.Model):
         return {f"row {index}": row for index, row in enumerate(tf.unstack(tf.concat(found, 0), 6))}
 
 
+@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("in_groups", [False, True])
 def test_lookups_of_a_stack_see_the_updates_before_them_and_none_after(in_groups):
     with oracle.mirrored(1).scope():
@@ -84,6 +85,7 @@ def assign_in_a_step():
         tf.function(lambda: strategy.run(step))()
 
 
-@pytest.mark.parametrize("devices", [1, pytest.param(2, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("devices", [1, 2])
 def test_a_table_cannot_be_assigned_after_a_lookup_or_by_several_replicas(devices, worker_pool):
     worker_pool.run(assign_in_a_step, devices=devices, timeout_seconds=240)

@@ -8,7 +8,6 @@ from tests.embeddings.dynamic.programs import TwoUpdates
 from tests.processes.in_process_cluster import models
 from tests.processes.in_process_cluster.conftest import chief as chief
 from tests.single_host import oracle
-from tests.tiers import short
 from tfdist_ext.layers import DynamicEmbedding, ShardedEmbedding
 
 pytestmark = pytest.mark.usefixtures("float64")
@@ -50,8 +49,9 @@ def train(cluster, optimizer, run_eagerly):
     return {table.name: table(np.arange(4)).numpy() for table in model.tables}
 
 
-@pytest.mark.parametrize("run_eagerly", short([False], [False, True]))
-@pytest.mark.parametrize("optimizer", short(["adagrad"], OPTIMIZERS))
+@pytest.mark.full
+@pytest.mark.parametrize("run_eagerly", [False, True])
+@pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_repeated_ids(chief, optimizer, run_eagerly):
     expected = train(None, optimizer, run_eagerly)
     actual = chief(train, optimizer=optimizer, run_eagerly=run_eagerly)

@@ -86,6 +86,7 @@ def train_and_save(folder, distributed=True):
     return history["val_loss"], model(IDS).numpy(), loaded.predict(IDS, verbose=0)
 
 
+@pytest.mark.full
 def test_saved_and_exported_models_hold_the_whole_table(worker_pool, tmp_path):
     (tmp_path / "one").mkdir()
     losses, expected, _ = train_and_save(tmp_path / "one", distributed=False)
@@ -111,6 +112,7 @@ def custom_loop(distributed=True):
     return model.get_weights()
 
 
+@pytest.mark.full
 def test_a_custom_loop_equals_one_device(worker_pool):
     for weights in worker_pool.run(custom_loop, timeout_seconds=240):
         for actual, expected in zip(weights, custom_loop(distributed=False), strict=True):
@@ -136,6 +138,7 @@ def misuse(name, folder):
     return str(raised.value)
 
 
+@pytest.mark.ci_cases("backup-TrainingCheckpointManager")
 @pytest.mark.parametrize(
     ("name", "message"),
     [

@@ -21,10 +21,8 @@ def runner():
         yield runner
 
 
-SHOWN = [name for name in FOUND if "communicate" in name or "a regularizer beside" in name]
-
-
-@pytest.mark.parametrize("name", short(SHOWN, FOUND))
+@pytest.mark.full
+@pytest.mark.parametrize("name", FOUND)
 def test_a_program_that_differed_once_is_equal_to_one_device(runner, name):
     verdict = runner.verdict(FOUND[name])
     assert verdict.kind == "equal", verdict.text
@@ -90,6 +88,7 @@ def _counted_search(strategies):
     return Search(verdict_of, 5, seconds=600, strategies=strategies, shrink_seconds=5000, clock=clock)
 
 
+@pytest.mark.full
 def test_a_difference_is_shrunk_to_the_parts_that_matter():
     search = _counted_search(("mirrored", "servers", "workers"))
     search.run()
@@ -98,6 +97,7 @@ def test_a_difference_is_shrunk_to_the_parts_that_matter():
     assert programs.parts_of(smallest) == {("strategy", "mirrored", False), ("layers", "lstm")}
 
 
+@pytest.mark.full
 def test_a_search_goes_on_behind_a_finding_and_does_not_report_it_again():
     search = _counted_search(("mirrored",))
     search.run()
@@ -120,6 +120,7 @@ def test_what_is_known_is_not_drawn_or_not_reported():
     assert known.refusal(programs.Program(), "assigns the trainable variable kernel") is None
 
 
+@pytest.mark.full
 def test_every_piece_of_source_compiles():
     generator = random.Random(1)
     for _ in range(300):

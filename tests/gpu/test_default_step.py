@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 
 from tests.gpu import default_step
-from tests.tiers import short
 
 pytestmark = pytest.mark.gpu
 full = pytest.mark.full
@@ -44,6 +43,7 @@ def test_kernels_outside_of_xla_do_not_grow_with_the_model(emulated_gpus, num_wo
     assert result["python"] == 0 and result["largest_to_host"] <= 64
 
 
+@full
 @pytest.mark.parametrize("num_workers", WORKERS)
 def test_tables_stay_on_the_gpus_in_a_loop_of_steps(emulated_gpus, num_workers):
     result = check_tables(emulated_gpus, num_workers, "adam", steps_per_execution=2)
@@ -67,9 +67,8 @@ def test_an_unknown_optimizer_gets_no_padding(emulated_gpus):
     assert check_tables(emulated_gpus, 1, "custom")["programs"] == 4
 
 
-@pytest.mark.parametrize(
-    "optimizer", short(["scaled"], ["sgd", "adagrad", "adamw", "accumulating", "scaled"])
-)
+@full
+@pytest.mark.parametrize("optimizer", ["sgd", "adagrad", "adamw", "accumulating", "scaled"])
 def test_repeated_rows_that_reach_the_optimizer_are_added_in_order(emulated_gpus, optimizer):
     result = check_tables(emulated_gpus, 2, optimizer, keeps_repeats=True, jit_compile=False)
     assert result["python"] == 0
@@ -92,6 +91,7 @@ def test_eager_steps_sum_tables(emulated_gpus):
     check_tables(emulated_gpus, 1, "sgd", run_eagerly=True)
 
 
+@full
 @pytest.mark.parametrize("num_workers", WORKERS)
 def test_without_xla_an_all_reduce_starts_during_backpropagation(emulated_gpus, num_workers):
     for seen in emulated_gpus.call(default_step.overlapping_step, num_workers=num_workers):
@@ -139,6 +139,7 @@ def test_a_variable_on_one_gpu_does_not_stop_the_compiled_step(emulated_gpus):
     assert any("a variable on GPU:0" in warning for warning in result["warnings"])
 
 
+@full
 @pytest.mark.parametrize("num_workers", WORKERS)
 def test_local_replicas_that_drift_are_repaired_after_the_epoch(emulated_gpus, num_workers):
     results = emulated_gpus.call(default_step.drifted_replica, num_workers=num_workers)

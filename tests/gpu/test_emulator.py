@@ -119,6 +119,7 @@ def test_collectives_reach_nccl(emulated_gpus, op):
     assert calls == [["GPU:0", f"{name} float"], ["GPU:1", f"{name} float"]]
 
 
+@pytest.mark.full
 def test_nccl_rejects_bfloat16(emulated_gpus):
     ((error, _),) = emulated_gpus.call(
         over_nccl, op="CollectiveReduceV2", key=1, dtype="bfloat16", fresh=True
@@ -135,6 +136,7 @@ print(over_nccl("CollectiveReduceV2", 1)[0])
 """
 
 
+@pytest.mark.full
 def test_nccl_rejects_two_ranks_on_one_gpu(emulated_gpus):
     assert "Duplicate GPU detected" in emulated_gpus.run("-c", TWO_RANKS, num_gpus=1).stdout
 
@@ -159,6 +161,7 @@ def in_order_of_rank():
         return error.message
 
 
+@pytest.mark.full
 def test_nccl_rejects_calls_in_different_orders(emulated_gpus):
     for message in emulated_gpus.call(in_order_of_rank, num_workers=2, gpus_per_worker=1, fresh=True):
         assert "NCCL would hang or mix" in message
@@ -260,6 +263,7 @@ def with_and_without_cudnn(kind):
     return results
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["LSTM", "GRU"])
 def test_cudnn_layers_equal_those_of_keras(emulated_gpus, kind):
     ((actual, expected),) = emulated_gpus.call(with_and_without_cudnn, kind=kind)
@@ -268,6 +272,7 @@ def test_cudnn_layers_equal_those_of_keras(emulated_gpus, kind):
         np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-13)
 
 
+@pytest.mark.full
 def test_a_command_that_hangs_is_killed_with_its_children(emulated_gpus, tmp_path):
     script = f"sleep 600 & echo $! > {tmp_path}/pid; wait"
     with pytest.raises(AssertionError, match="did not end within 3 s"):

@@ -35,9 +35,8 @@ def dataset():
     return oracle.batched(oracle.regression_data(), 8)
 
 
-@pytest.mark.parametrize(
-    ("num_gpus", "words"), [pytest.param(1, "1 GPU:", marks=pytest.mark.full), (2, "2 GPUs:")]
-)
+@pytest.mark.full
+@pytest.mark.parametrize(("num_gpus", "words"), [(1, "1 GPU:"), (2, "2 GPUs:")])
 def test_memory_grows_in_a_new_process(gpus, num_gpus, words):
     assert f"MirroredStrategy on {words}" in gpus.run("-c", GROWTH, num_gpus=num_gpus).stdout
 
@@ -65,6 +64,7 @@ def inspect_a_step():
     device_graphs.check_training_step(tfdist_ext.MirroredStrategy())
 
 
+@pytest.mark.full
 def test_a_float32_step_stays_on_the_gpus(gpus):
     gpus.call(inspect_a_step)
 

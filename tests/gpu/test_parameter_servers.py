@@ -157,6 +157,7 @@ print("weight", model.get_weights()[0].item(), strategy.extended.backend, strate
 """
 
 
+@pytest.mark.full
 def test_two_workers_share_the_only_gpu_without_a_warning(emulated_gpus):
     output = emulated_gpus.run("-c", SHARING, "", "", "AUTO", launch="--workers 2", num_gpus=1).stdout
     assert output.count("weight 2.5 tfdist_ext ring GPU:0") == 2 and "WARNING" not in output, output

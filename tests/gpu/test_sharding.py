@@ -15,7 +15,6 @@ from tests.gpu.emulator import traffic
 from tests.model_parallel import fully_sharded, programs
 from tests.single_host import oracle
 from tests.single_host.conftest import float64  # noqa: F401
-from tests.tiers import short
 from tfdist_ext import compat
 from tfdist_ext.sharding import device_exchange
 from tfdist_ext.sharding.layout import RowLayout
@@ -111,7 +110,8 @@ CASES = {
 reference = functools.cache(train)
 
 
-@pytest.mark.parametrize("name", short(["zero 2x2 lamb"], CASES))
+@pytest.mark.full
+@pytest.mark.parametrize("name", CASES)
 def test_training_equals_one_device(name, gpus):
     cluster, strategy, options, of_workers = CASES[name]
     # Keras creates LoRA weights in float32 under any policy.

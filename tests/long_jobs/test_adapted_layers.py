@@ -63,6 +63,7 @@ def trained(tmp_path_factory):
     return model, folder
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("sample", [None, TOMORROW], ids=["unadapted", "adapted again"])
 def test_a_restore_and_an_export_have_the_trained_scores(sample, trained, tmp_path, warnings):
     expected, model = trained[0](TODAY), build(sample)
@@ -126,6 +127,7 @@ def test_a_chain_stores_a_vocabulary_when_it_changes(tmp_path):
     assert len(list(tmp_path.glob("*/vocabularies.index"))) == 2 and len(checkpoints.steps()) == 4
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("feature", ["shop", "price"])
 def test_layers_of_the_input_pipeline(feature, tmp_path, warnings):
     def train(sample, folder, epochs):

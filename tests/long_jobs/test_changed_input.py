@@ -69,24 +69,27 @@ REPEATED = {
 }
 
 
-@pytest.mark.parametrize("case", short(["smaller batches", "unknown length", "repeated examples"], EXACT))
+@pytest.mark.parametrize("case", short(["repeated examples"], EXACT))
 def test_training_continues_at_the_same_example(case, tmp_path):
     step, before, after, both = EXACT[case]
     assert restart(tmp_path, step, before, after, **both) == (TWICE, [])
 
 
-@pytest.mark.parametrize("case", short(["no common boundary", "more examples", "longer generator"], REPEATED))
+@pytest.mark.full
+@pytest.mark.parametrize("case", REPEATED)
 def test_other_changes_warn_once_and_skip_nothing(case, tmp_path):
     step, before, after, expected, change = REPEATED[case]
     found, (warning,) = restart(tmp_path, step, before, after)
     assert found == expected and change in warning
 
 
+@pytest.mark.full
 def test_another_seed_replays_the_epoch(tmp_path):
     found, (warning,) = restart(tmp_path, 2, {"seed": 1}, {"seed": 2})
     assert sorted(found[:24]) == [2] * 16 + [3] * 8 and "shuffle seed" in warning
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("folder", ["monday", "tuesday"])
 def test_a_job_that_died_on_other_files_reads_all_of_the_new_ones(folder, tmp_path):
     train(tmp_path / "job", epochs=1, interrupt_at=5, files=write_files(tmp_path / "monday", range(24)))
@@ -94,6 +97,7 @@ def test_a_job_that_died_on_other_files_reads_all_of_the_new_ones(folder, tmp_pa
     assert found == counts((1, 20), (0, 4), (1, 24)) and "the files" in warning
 
 
+@pytest.mark.full
 def test_a_copy_of_the_files_is_the_same_input(tmp_path):
     files = write_files(tmp_path / "first", range(24))
     shutil.copytree(tmp_path / "first", tmp_path / "second")
@@ -101,6 +105,7 @@ def test_a_copy_of_the_files_is_the_same_input(tmp_path):
     assert restart(tmp_path / "job", 4, {"files": files}, {"files": copies}) == (TWICE, [])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("repeat", [None, "examples"])
 def test_daily_files_need_no_warning(repeat, tmp_path):
     for day, ids in enumerate([range(8), range(8, 40), range(40, 48)]):
@@ -177,9 +182,8 @@ def test_a_custom_loop_continues_with_other_batches_more_epochs_and_new_data(tmp
     assert not warnings
 
 
-@pytest.mark.parametrize(
-    "case", short(["shuffled, second epoch"], [name for name in EXACT if name != "saved iterator"])
-)
+@pytest.mark.full
+@pytest.mark.parametrize("case", [name for name in EXACT if name != "saved iterator"])
 @pytest.mark.parametrize("where", ["two workers", "parameter servers"])
 def test_distributed_training_continues_at_the_same_example(where, case, worker_pool, chiefs, tmp_path):
     step, before, after, both = EXACT[case]

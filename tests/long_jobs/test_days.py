@@ -123,7 +123,7 @@ def check(kind, folder, **options):
         np.testing.assert_allclose(script(kind, folder, directory, **options), expected, rtol=0, atol=2e-6)
 
 
-@pytest.mark.parametrize("kind", short(["overwritten_file", "generators"], KINDS))
+@pytest.mark.parametrize("kind", short(["generators"], KINDS))
 def test_each_day_is_trained_and_resumed(kind, tmp_path):
     check(kind, tmp_path)
 
@@ -149,7 +149,8 @@ def test_strategies(where, num_workers, chiefs, worker_pool, tmp_path):
     )
 
 
-@pytest.mark.parametrize("kind", short(["arrays", "one_generator"], ["arrays", "one_generator", "folders"]))
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["arrays", "one_generator", "folders"])
 def test_the_same_data_continues_the_epochs(kind, tmp_path):
     model, days = new_model(), Days(tmp_path)
     for epochs in (1, 2, 3):
@@ -157,11 +158,13 @@ def test_the_same_data_continues_the_epochs(kind, tmp_path):
     assert int(model.optimizer.iterations) == 9
 
 
+@pytest.mark.full
 def test_a_day_is_trained_if_its_data_cannot_be_inspected(tmp_path, monkeypatch):
     monkeypatch.setattr("tfdist_ext.checkpoint.state.input_description._inspected", int)  # Raises TypeError.
     np.testing.assert_equal(script("arrays", tmp_path, tmp_path), script("arrays", tmp_path))
 
 
+@pytest.mark.full
 def test_other_data_with_one_more_epoch_trains_all_epochs_and_says_so(tmp_path, warnings):
     model = new_model()
     for day in (0, 1):
@@ -169,6 +172,7 @@ def test_other_data_with_one_more_epoch_trains_all_epochs_and_says_so(tmp_path, 
     assert int(model.optimizer.iterations) == 9 and "pass initial_epoch=1" in warnings[-1]
 
 
+@pytest.mark.full
 def test_a_day_that_raised_is_resumed_by_a_new_state(tmp_path):
     model, days = new_model(), Days(tmp_path)
     for days.day, crash_at in ((0, None), (1, 2), (1, None), (2, None)):
@@ -177,6 +181,7 @@ def test_a_day_that_raised_is_resumed_by_a_new_state(tmp_path):
     np.testing.assert_array_equal(found, script("arrays", tmp_path)[-1])
 
 
+@pytest.mark.full
 def test_two_states_take_turns(tmp_path):
     def train(directory, crash_in=None):
         model = new_model()
@@ -197,6 +202,7 @@ def test_two_states_take_turns(tmp_path):
     np.testing.assert_equal(train(tmp_path), train(None))
 
 
+@pytest.mark.full
 def test_a_new_process_with_other_data_and_no_epoch_left_says_so(tmp_path, warnings):
     for day in (0, 1):
         fit(new_model(), Dataset.from_tensor_slices(values(day)), tmp_path)
@@ -219,6 +225,7 @@ def test_a_resume_within_an_input_that_cannot_be_compared_warns(kind, tmp_path, 
     )
 
 
+@pytest.mark.full
 def test_other_variables_in_the_pipeline_warn(tmp_path, warnings):
     def numbers(size):
         shift = tf.Variable(tf.zeros(size))

@@ -9,7 +9,6 @@ import tensorflow as tf
 
 import tfdist_ext
 from tests.long_jobs.test_phases import Job
-from tests.tiers import short
 from tests.unit.checkpoint.jobs import Interrupt
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
 from tfdist_ext.layers import DynamicEmbedding
@@ -68,7 +67,8 @@ def overwritten(warnings):
 CASES = [f"{when}{ema}" for when in MOMENTS for ema in ("", " with EMA")]
 
 
-@pytest.mark.parametrize("case", short(["before", "restored with EMA", "train_end"], CASES))
+@pytest.mark.full
+@pytest.mark.parametrize("case", CASES)
 def test_edits_by_id_are_kept(case, tmp_path, warnings):
     check_days(tmp_path, case.split()[0], use_ema="EMA" in case)
     assert not overwritten(warnings)
@@ -128,6 +128,7 @@ def test_edits_by_id_that_are_too_large_to_repeat_are_reported(tmp_path, warning
     assert len(overwritten(warnings)) == 1
 
 
+@pytest.mark.full
 def test_discarded_weights_are_named(tmp_path, warnings):
     options = {"layer": plain_table, "edit": set_rows}
     first = run_day(tmp_path, 0, **options)
@@ -144,6 +145,7 @@ def test_an_edit_outlasts_a_call_with_nothing_left_to_train(tmp_path):
     assert run_day(tmp_path, 0, "restored", **options) == [0, 7]
 
 
+@pytest.mark.full
 def test_an_edit_of_a_large_table_between_two_states_is_kept(tmp_path):
     table = keras.layers.Embedding(100_000, 1)
     model = keras.Sequential([keras.Input((), dtype="int64"), table])

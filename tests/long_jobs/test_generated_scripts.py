@@ -3,10 +3,10 @@
 import pytest
 
 from tests.long_jobs import scripts
-from tests.tiers import short
 
 
-@pytest.mark.parametrize("seed", short([7], range(40)))
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(40))
 def test_one_device(seed, tmp_path):
     scripts.check(seed, "one device", tmp_path)
 

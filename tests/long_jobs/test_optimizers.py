@@ -76,7 +76,7 @@ def check(holder, where, directory):
     )
 
 
-@pytest.mark.parametrize("holder", short(["list", "compiled and attribute", "earlier release"], HOLDERS))
+@pytest.mark.parametrize("holder", short(["list"], HOLDERS))
 def test_a_gan_resumes(holder, tmp_path, monkeypatch):
     if holder == "earlier release":
         monkeypatch.setattr(TrainingState, "_keys_of_optimizers", lambda state: {})
@@ -98,6 +98,7 @@ def test_strategies(where, holder, chiefs, worker_pool, tmp_path):
     )
 
 
+@pytest.mark.full
 def test_a_custom_loop_with_an_optimizer_for_each_network_resumes(tmp_path):
     def loop(directory, last_step):
         keras.utils.set_random_seed(1)

@@ -85,7 +85,7 @@ def check(loop, where="parameter servers", directory=None, augments=False):
     np.testing.assert_allclose(found, expected, rtol=1e-6, atol=1e-3)
 
 
-@pytest.mark.parametrize("loop", short(["steps of a whole epoch", "evaluated"], LOOPS))
+@pytest.mark.parametrize("loop", short(["evaluated"], LOOPS))
 def test_parameter_servers(loop, chiefs):
     chiefs.run(check, num_workers=1, timeout_seconds=300, loop=loop)
 
@@ -100,11 +100,13 @@ RESUMED = [
 ]
 
 
-@pytest.mark.parametrize("loop", short(["cut epochs"], RESUMED))
+@pytest.mark.full
+@pytest.mark.parametrize("loop", RESUMED)
 def test_restarts_on_parameter_servers(loop, chiefs, tmp_path):
     chiefs.run(check, num_workers=1, timeout_seconds=300, loop=loop, directory=str(tmp_path))
 
 
+@pytest.mark.full
 def test_workers_with_an_unseeded_augmentation(worker_pool):
     worker_pool.run(check, timeout_seconds=300, loop="cut epochs", where="workers", augments=True)
 
@@ -144,7 +146,8 @@ def train_on_both_parts(where):
     return int(np.count_nonzero(model.get_weights()[0]))
 
 
-@pytest.mark.parametrize("where", short(["parameter servers"], ["parameter servers", "workers"]))
+@pytest.mark.full
+@pytest.mark.parametrize("where", ["parameter servers", "workers"])
 def test_the_parts_of_an_unseeded_shuffle_with_one_order_do_not_overlap(where, chiefs, worker_pool):
     pool, num_workers = (worker_pool, 2) if where == "workers" else (chiefs, 1)
     assert set(pool.run(train_on_both_parts, num_workers=num_workers, timeout_seconds=300, where=where)) == {

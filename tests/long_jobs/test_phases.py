@@ -115,6 +115,7 @@ def test_a_restore_before_the_first_fit_does_not_fail_on_the_model_of_the_second
     np.testing.assert_equal(two_phases(job), expected)
 
 
+@pytest.mark.full
 def test_rolling_back_into_the_first_call(directory):
     job = Job(directory)
     job.manager.restore_or_initialize(8)
@@ -147,6 +148,7 @@ def test_a_call_whose_checkpoints_are_damaged_starts_over(directory, expected, w
     assert sum("Skipping unusable checkpoint" in text for text in warnings) == 1
 
 
+@pytest.mark.full
 def test_a_save_between_calls_replaces_neither_a_final_state_nor_later_progress(tmp_path):
     def script(job, *interrupts):
         job.fit()
@@ -163,6 +165,7 @@ def test_a_save_between_calls_replaces_neither_a_final_state_nor_later_progress(
     assert seen.epochs == [1]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("second", ["checkpoints", "other"])
 def test_phases_with_their_own_states(second, tmp_path):
     def script(job, *interrupts):
@@ -183,6 +186,7 @@ def test_phases_with_their_own_states(second, tmp_path):
     np.testing.assert_equal(script(start(tmp_path / "checkpoints")), script(start()))
 
 
+@pytest.mark.full
 def test_a_new_state_does_not_restore_over_a_new_learning_rate(tmp_path):
     def script(job, *interrupts):
         job.fit()
@@ -194,6 +198,7 @@ def test_a_new_state_does_not_restore_over_a_new_learning_rate(tmp_path):
     np.testing.assert_equal(script(Job(tmp_path)), script(Job()))
 
 
+@pytest.mark.full
 def test_a_new_state_for_an_unchanged_model_continues_the_epochs(tmp_path):
     job = Job(tmp_path)
     for day in (1, 2, 3):
@@ -218,6 +223,7 @@ def test_a_phase_that_starts_from_the_best_checkpoint_resumes(tmp_path):
     assert seen.batches == [2, 3]
 
 
+@pytest.mark.full
 def test_a_call_that_is_repeated_after_an_error_keeps_its_number(tmp_path):
     job = Job(tmp_path)
     for steps in (3, 6):
@@ -228,6 +234,7 @@ def test_a_call_that_is_repeated_after_an_error_keeps_its_number(tmp_path):
     assert job.manager.state.fit == 1 and seen.epochs == [1]
 
 
+@pytest.mark.full
 def test_a_custom_loop_after_fit_resumes(tmp_path):
     def script(job, last_step=None):
         job.fit()
@@ -253,6 +260,7 @@ class CustomLogger(keras.callbacks.CSVLogger):
     pass
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("logger", [keras.callbacks.CSVLogger, CustomLogger])
 def test_a_csv_log_ends_as_in_the_uninterrupted_run(logger, tmp_path):
     def script(job, *interrupts, name="cut.csv"):
@@ -274,6 +282,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_the_last_checkpoint_has_the_final_weights_and_still_resumes_exactly(ending, tmp_path):
     def train(epochs, directory=None, restores_first=False):
@@ -292,6 +301,7 @@ def test_the_last_checkpoint_has_the_final_weights_and_still_resumes_exactly(end
     np.testing.assert_equal(train(4, tmp_path, restores_first=True), train(4))
 
 
+@pytest.mark.full
 def test_an_error_in_on_train_end_loses_no_training(tmp_path):
     def fail(logs):
         raise OSError("The export failed.")
@@ -321,6 +331,7 @@ def test_a_stopped_run_says_so_and_can_continue_at_its_step(tmp_path, warnings):
     np.testing.assert_array_equal(job.weights, plain.weights)
 
 
+@pytest.mark.full
 def test_more_epochs_after_early_stopping(tmp_path, warnings):
     def stopping(patience):
         return keras.callbacks.EarlyStopping("loss", min_delta=1e9, patience=patience)

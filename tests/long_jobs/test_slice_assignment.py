@@ -64,5 +64,6 @@ def test_workers(kind, worker_pool):
     assert found == [{"over workers": 2, "mirrored": 0}.get(kind, 6)] * 2
 
 
+@pytest.mark.full
 def test_parameter_servers(chiefs):
     assert chiefs.run(assign_slices, num_workers=1, timeout_seconds=240, kind="parameter servers") == [6]

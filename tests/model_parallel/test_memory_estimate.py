@@ -11,7 +11,6 @@ import tensorflow as tf
 import tfdist_ext
 from benchmarks.model_parallel.task import held_bytes
 from tests.model_parallel import composed, programs
-from tests.tiers import short
 from tfdist_ext import Layout, layers
 
 estimate = functools.partial(tfdist_ext.estimate_memory, num_workers=2, global_batch_size=8)
@@ -74,8 +73,9 @@ def held(case):
     return [held_bytes(model.weights), held_bytes(model.optimizer.variables)]
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("float64")
-@pytest.mark.parametrize("case", short(["zero everything", "tensor", "pipeline"], CASES))
+@pytest.mark.parametrize("case", CASES)
 def test_weights_and_slots_equal_those_of_the_fullest_worker(case, worker_pool):
     build, count, options = CASES[case]
     layout = Layout(tensor=options.get("tensor", 1), pipeline=options.get("pipeline", 1))
@@ -123,6 +123,7 @@ def test_tensor_parallelism_divides_each_stage():
     assert (first.weight_bytes, first.activation_bytes) == (2**38, 2 * 4 * width * 4)
 
 
+@pytest.mark.full
 def test_the_table_tells_of_sharded_weights_and_of_omitted_methods():
     def build():
         return compiled(keras.Input([2**14]), *(keras.layers.Dense(2**14, use_bias=False) for _ in range(16)))
@@ -135,6 +136,7 @@ def test_the_table_tells_of_sharded_weights_and_of_omitted_methods():
     assert "pipeline=2" in pipeline and "PipelineModel" in pipeline
 
 
+@pytest.mark.full
 def test_later_models_are_unaffected():
     def build():
         noise = keras.random.normal([]).numpy() + np.random.rand() + random.random()

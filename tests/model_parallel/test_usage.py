@@ -194,7 +194,7 @@ def test_unsupported_programs_fail_before_training(worker_pool):
     assert worker_pool.run(unsupported, timeout_seconds=240) == ["raised"] * 2
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_serialization_keeps_the_classes():
     model = block(None)
     for copy in (keras.layers.deserialize(keras.layers.serialize(model)), keras.models.clone_model(model)):

@@ -47,6 +47,14 @@ def _run(base, name, options):
     return True
 
 
+@pytest.mark.ci_cases(
+    "_test_all_reduce_mean",
+    "_test_all_reduce_sum",
+    "_test_call_and_merge_exceptions",
+    "_test_numpy_dataset",
+    "_test_replica_id",
+    "_test_trainable_variable",
+)
 @pytest.mark.parametrize("name", sorted({name for _, name, _ in _cases()}))
 def test_a_test_of_tensorflow_passes_eagerly_and_in_a_function(name):
     ran = [_run(base, found, options) for base, found, options in _cases() if found == name]

@@ -30,6 +30,7 @@ def run(*arguments, **options):
     return subprocess.run([sys.executable, *arguments], capture_output=True, text=True, timeout=60, **options)
 
 
+@pytest.mark.full
 def test_a_script_finds_what_it_was_given(tmp_path, monkeypatch):
     (tmp_path / "tells.py").write_text(TELLS)
     monkeypatch.setenv("OF_A_TEST", "seen")
@@ -69,6 +70,7 @@ def test_both_processes_end_by_the_same_signal(signum, hits):
     process.stdout.close()
 
 
+@pytest.mark.full
 def test_the_pid_is_recorded_only_while_the_program_runs():
     program = "import os, sys\nprint(os.getpid(), flush=True)\nsys.stdin.read()"
     for _ in range(10):

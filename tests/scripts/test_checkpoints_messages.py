@@ -42,6 +42,7 @@ def short(callbacks, units=4, x=X, **options):
     return fitted(callbacks, x, Y, model=network(units), **{"epochs": 1, "batch_size": 16} | options)
 
 
+@pytest.mark.full
 def test_state_that_cannot_be_saved_is_named_once_and_training_resumes(tmp_path, warned):
     class Locking(keras.callbacks.Callback):
         def __init__(self):
@@ -90,6 +91,7 @@ def test_state_outside_a_callback_is_named(tmp_path, warned):
     assert len(warned()) == 2
 
 
+@pytest.mark.full
 def test_a_changed_model_is_one_error_and_other_data_is_trained_on(tmp_path, warned):
     run(short, tmp_path)
     assert not warned()
@@ -207,7 +209,8 @@ def test_sigterm_saves_without_an_interval(tmp_path):
     np.testing.assert_equal(run(short, tmp_path, every_steps=None), run(short))
 
 
-@pytest.mark.parametrize("is_url", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("is_url", [False, True])
 def test_inspect_lists_every_model(is_url, tmp_path, capsys):
     directory = f"memory://{tmp_path.name}/run" if is_url else str(tmp_path)
     first = run(lambda callbacks: [short(callbacks), short(callbacks, batch_size=24)], directory)

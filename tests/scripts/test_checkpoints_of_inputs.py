@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 
 from tests.scripts import resumable_programs as programs
-from tests.tiers import short
 from tfdist_ext.checkpoint import TrainingCheckpointManager, TrainingState
 
 IN_CI = (programs.py_dataset,)
@@ -34,9 +33,8 @@ def test_several_steps_per_execution(tmp_path):
     programs.check(program, tmp_path, [5])
 
 
-@pytest.mark.parametrize(
-    "program", short([programs.arrays], [programs.arrays, programs.infinite_generator, programs.phases])
-)
+@pytest.mark.full
+@pytest.mark.parametrize("program", [programs.arrays, programs.infinite_generator, programs.phases])
 def test_a_manager_without_a_dataset_tracks_what_fit_reads(program, tmp_path):
     programs.check(program, tmp_path, [9], uses_manager=True)
 

@@ -10,7 +10,6 @@ import pytest
 
 from tests.scripts import resumable_programs as programs
 from tests.scripts.resumable_programs import Interruption, X, Y, fitted, run
-from tests.tiers import short
 from tfdist_ext import errors
 
 
@@ -80,7 +79,8 @@ SEARCHES = {
 }
 
 
-@pytest.mark.parametrize("kind", short(["penalty", "fold"], list(SEARCHES)))
+@pytest.mark.full
+@pytest.mark.parametrize("kind", list(SEARCHES))
 def test_a_search_that_skips_finished_trials(kind, tmp_path):
     name, values = SEARCHES[kind]
     first, second, third = ({name: value} for value in values)
@@ -115,6 +115,7 @@ def test_a_change_of_the_only_model_is_named(tmp_path, caplog):
     assert Interruption.num_steps == 2 and "changes in loss (from 'mse' to 'mae')" in caplog.text
 
 
+@pytest.mark.full
 def test_a_daily_job_continues_on_new_data(tmp_path, caplog):
     for day in range(2):
         results([{"data": lambda day=day: (X + day, Y), "epochs": day + 1}], tmp_path)
@@ -122,6 +123,7 @@ def test_a_daily_job_continues_on_new_data(tmp_path, caplog):
     assert "model-1, which does not reflect changes in the data." in caplog.text
 
 
+@pytest.mark.full
 def test_a_later_call_is_compared_except_for_what_training_has_changed(tmp_path):
     def program(callbacks, loss):
         model = programs.network()
@@ -154,6 +156,7 @@ class Trial:
         self.rungs.append(max(self.intermediate_values))
 
 
+@pytest.mark.full
 def test_a_pruner_gets_the_reports_of_restored_epochs(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "optuna", types.SimpleNamespace(Trial=Trial))
 

@@ -56,6 +56,7 @@ def test_arguments_imports_and_traceback_are_those_of_python(tmp_path):
     assert found.stderr.endswith(expected.stderr) and found.stderr.count("Traceback") == 1
 
 
+@pytest.mark.full
 def test_workers_take_turns_and_the_leader_runs_the_end_alone(tmp_path):
     source = """
         import shutil, time
@@ -115,6 +116,7 @@ def test_a_hand_written_loop_is_one_error_but_other_tapes_work(tmp_path):
     assert "synchronous-training.md#custom-training-loops" in done.stderr.splitlines()[-1]
 
 
+@pytest.mark.full
 def test_predictions_use_the_leaders_arrays(tmp_path):
     source = """
         from parts import *
@@ -140,12 +142,13 @@ OWN_STRATEGY = """
     """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("strategy", "num_workers", "num_streams"),
     [
         ("tfdist_ext.MultiWorkerMirroredStrategy(peer_timeout_seconds=60)", 2, 2),
-        pytest.param("tf.distribute.MirroredStrategy()", 1, 1, marks=pytest.mark.full),
-        pytest.param("getattr(tfdist_ext, 'MultiWorkerMirroredStrategy')()", 2, 1, marks=pytest.mark.full),
+        ("tf.distribute.MirroredStrategy()", 1, 1),
+        ("getattr(tfdist_ext, 'MultiWorkerMirroredStrategy')()", 2, 1),
     ],
 )
 def test_a_script_keeps_its_strategy(strategy, num_workers, num_streams, tmp_path):
@@ -156,6 +159,7 @@ def test_a_script_keeps_its_strategy(strategy, num_workers, num_streams, tmp_pat
     assert ("still share one random seed" in done.stderr) == (num_streams < num_workers)
 
 
+@pytest.mark.full
 def test_a_strategy_for_one_process_gets_one_worker(tmp_path):
     source = "def main():\n    tf.distribute.MirroredStrategy()\nopen('once', 'x')"
     done = jobs.succeeded(jobs.train(tmp_path, "--workers", "2", script(tmp_path, source)))
@@ -183,6 +187,7 @@ def test_without_turns_all_workers_run_everything(tmp_path):
     assert done.stderr.count("Nothing was distributed") == 1
 
 
+@pytest.mark.full
 def test_under_tf_config_it_is_one_task(tmp_path, monkeypatch):
     monkeypatch.delenv("PRELOADED_PYTHON")  # Its processes have their own hash seeds.
     monkeypatch.setenv(

@@ -57,7 +57,7 @@ def expected(expected_of, preloaded_python):
     return expected_of(SCRIPT)
 
 
-@pytest.mark.parametrize("cluster", short(["two workers", "servers"], CLUSTERS))
+@pytest.mark.parametrize("cluster", short(["two workers"], CLUSTERS))
 def test_the_same_command_resumes_after_a_kill(cluster, expected, tmp_path):
     flags, victim = CLUSTERS[cluster]
     step = random.SystemRandom().randint(1, NUM_STEPS)
@@ -94,7 +94,8 @@ def test_without_checkpoints(flags, expected, tmp_path):
         assert_equal(json.loads(line), expected)
 
 
-@pytest.mark.parametrize("cluster", short(["two workers"], ["two workers", "servers", "one process"]))
+@pytest.mark.full
+@pytest.mark.parametrize("cluster", ["two workers", "servers", "one process"])
 def test_code_outside_fit_has_the_results_of_one_process(cluster, expected_of, tmp_path):
     script = jobs.PROGRAMS / "eager_code.py"
     jobs.succeeded(jobs.train(tmp_path, *CLUSTERS[cluster][0], "--seed", SEED, script))
@@ -103,15 +104,15 @@ def test_code_outside_fit_has_the_results_of_one_process(cluster, expected_of, t
     assert_equal(found, expected)
 
 
-@pytest.mark.parametrize(
-    "cluster", short(["two workers"], ["two workers", "sharded optimizer", "sharded weights", "mpi"])
-)
+@pytest.mark.full
+@pytest.mark.parametrize("cluster", ["two workers", "sharded optimizer", "sharded weights", "mpi"])
 def test_repeated_ids_have_the_effect_that_they_have_in_keras(cluster, expected_of, tmp_path):
     script = jobs.PROGRAMS / "embeddings.py"
     jobs.succeeded(jobs.train(tmp_path, *CLUSTERS[cluster][0], "--seed", SEED, script))
     assert_equal(results_in(tmp_path), expected_of(script))
 
 
+@pytest.mark.full
 def test_dropout_and_batch_normalization_resume_on_fewer_workers(expected_of, tmp_path):
     script = jobs.PROGRAMS / "regularized.py"
     command = ["--seed", SEED, "--checkpoints", "run", "--checkpoint-every", 2, script]

@@ -29,6 +29,7 @@ def fit_linear(num_devices, optimizer, x, y, batch_size, loss="mse", **arguments
     return model, history
 
 
+@pytest.mark.ci_cases("1")
 @pytest.mark.parametrize("num_devices", [1, pytest.param(2, marks=pytest.mark.full), 4])
 def test_S1_loss_and_weights_do_not_depend_on_replicas(num_devices):
     # K#19891. Dense(10) on one batch of 12 rows: the gradient of the mean over 12 rows and 10 outputs.
@@ -55,12 +56,14 @@ def test_S2_ragged_last_batch_has_its_full_weight():
     assert history["loss"] == [9.0]
 
 
+@pytest.mark.full
 def test_S3_only_batch_is_ragged():
     # K#19246. One batch of 3 rows: w = 2 * mean(3, 3, 6) = 8. Stock fails with an AddN shape error.
     model, _ = fit_linear(2, lambda: keras.optimizers.SGD(1.0), [1] * 3, [3, 3, 6], 4)
     assert model.get_weights()[0].item() == 8.0
 
 
+@pytest.mark.full
 def test_S4_empty_replica_with_a_loss_that_divides_by_its_size():
     # TF#36224. sum / size is 0 / 0 on the empty replica. Batches [1,1,1,1] then [5]: w = 2, then 2 + 2*(5-2) = 8.
     def sum_over_size(y, prediction):
@@ -109,6 +112,7 @@ def test_metrics_stay_finite_and_equal_over_2000_steps():
     assert int(model.optimizer.iterations) == 2001
 
 
+@pytest.mark.full
 def test_S7_integer_variable_with_mean_aggregation():
     # K#20700. A layer counts its calls: one a step, on however many replicas.
     class Counting(keras.layers.Layer):
@@ -143,6 +147,7 @@ def test_S8_gradient_accumulation_equals_one_device():
     assert model.get_weights()[0].item() == 8.0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("bad", [np.inf, np.nan])
 def test_S9_overflow_on_one_replica_skips_the_step_everywhere(bad):
     # K#18666. Rows of batch 1: replica 1 sees the bad value. Batch 2 is fine: one applied step, scale halved once.
@@ -170,6 +175,7 @@ def test_S10_jit_compile_runs_on_one_device():
     assert model.get_weights()[0].item() == 12.0
 
 
+@pytest.mark.full
 def test_S11_repeated_embedding_rows_are_summed():
     # TF#53160. Ids 3,3,5 on replica 0 and 3,5,7 on replica 1; each id's row gets the sum of its gradients.
     ids = np.array([[3, 3, 5], [3, 5, 7]], "int32")
@@ -206,6 +212,7 @@ def test_S13_clipping_sees_the_sum_over_replicas():
     np.testing.assert_allclose(model.get_weights()[0].ravel(), [0.6, 0.8], rtol=1e-6)
 
 
+@pytest.mark.full
 def test_S14_two_strategies_in_one_process_and_back():
     # TF#62790. Models of five and of four variables.
     def make(strategy, layers):
@@ -277,6 +284,7 @@ def applies_in_a_branch(variable, optimizer, loss_object):
     return step
 
 
+@pytest.mark.full
 def test_S17_apply_in_a_nested_function_passed_to_run():
     # TF#27716. strategy.run takes a tf.function.
     def make_step(variable, optimizer, loss_object):
@@ -315,6 +323,7 @@ def test_S18_fifty_runs_on_fixed_shapes_trace_at_most_twice():
     assert run.experimental_get_tracing_count() <= 2
 
 
+@pytest.mark.full
 def test_S21_fit_and_custom_loop_agree_on_ragged_batches():
     # TF#45923. The oracle is S2: 12 on one device, also for the custom loop with a Keras loss object.
     weight, _, _ = custom_loop(oracle.mirrored(2), applies, oracle.batched(LINEAR_DATA, 4))
@@ -331,6 +340,7 @@ CROSS_DEVICE_OPS = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("choice", sorted(CROSS_DEVICE_OPS))
 def test_S22_gather_and_fit_with_each_cross_device_choice(choice):
     # TF#62065.
@@ -367,6 +377,7 @@ def dropout_masks(num_devices, seed, steps=2):
     return [np.stack([mask.numpy() for mask in masks()]) for _ in range(steps)]
 
 
+@pytest.mark.full
 def test_S24_dropout_masks_differ_between_replicas_and_repeat_under_a_seed():
     # K#20611. Stock TensorFlow draws the same mask on every replica.
     first, again, other_seed = dropout_masks(2, seed=1), dropout_masks(2, seed=1), dropout_masks(2, seed=2)
@@ -383,6 +394,7 @@ def test_S24_slot_zero_has_the_one_device_stream():
     np.testing.assert_array_equal(dropout_masks(4, seed=3)[1][0], dropout_masks(1, seed=3)[1][0])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("num_devices", [2, 4])
 def test_K2_predict_keeps_rows_and_their_order(num_devices):
     # transformers#11265. Five rows in batches of 4.
@@ -399,6 +411,7 @@ def test_K2_predict_keeps_rows_and_their_order(num_devices):
     np.testing.assert_array_equal(model.predict(x, batch_size=4, verbose=0), x)
 
 
+@pytest.mark.full
 def test_no_warning_is_shown_for_a_plain_fit(caplog):
     with warnings.catch_warnings(record=True) as caught, caplog.at_level("WARNING", logger="absl"):
         warnings.simplefilter("always")
@@ -426,6 +439,7 @@ def test_optimizer_made_outside_the_scope_is_refused_with_the_fix():
         linear_model(optimizer)
 
 
+@pytest.mark.full
 def test_compile_by_name_outside_the_scope():
     strategy = oracle.mirrored(2)
     with strategy.scope():

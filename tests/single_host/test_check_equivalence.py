@@ -18,6 +18,7 @@ def strategy():
     return tfdist_ext.MirroredStrategy(["CPU:0", "CPU:1"])
 
 
+@pytest.mark.ci_cases("normalization-float32")
 @pytest.mark.parametrize(
     ("case", "dtype"),
     planted_faults.cases(["zero_gradient", "normalization", "scaled+dropout"], omit=["unsharded"]),

@@ -47,7 +47,7 @@ UPDATES = {
 }
 
 
-@pytest.mark.parametrize("name", short(["AdamW", "Nesterov", "RMSprop"], list(UPDATES)))
+@pytest.mark.parametrize("name", short(["AdamW"], list(UPDATES)))
 def test_fused_update(name, monkeypatch):
     monkeypatch.setattr(fused_updates, "_MIN_KERNEL_ELEMENTS", 10)
     monkeypatch.setattr(fused_updates, "_MIN_XLA_ELEMENTS", 10)
@@ -62,7 +62,8 @@ def test_fused_update(name, monkeypatch):
     assert used | {"XLA" for _ in marked(nodes, "_XlaMustCompile")} == {expected} - {None}
 
 
-@pytest.mark.parametrize("in_place", short([False], [False, True]))
+@pytest.mark.full
+@pytest.mark.parametrize("in_place", [False, True])
 def test_jit_compile_false_keeps_xla_out_of_the_update(in_place, monkeypatch):
     monkeypatch.setattr(fused_updates, "_MIN_KERNEL_ELEMENTS", 10)
     monkeypatch.setattr(fused_updates, "_MIN_XLA_ELEMENTS", 10)
@@ -88,6 +89,7 @@ def test_adams_kernel_gets_no_size_that_overflows_int32(size, uses_kernel):
     assert (kernel.called, keras_rule.called) == (uses_kernel, not uses_kernel)
 
 
+@pytest.mark.full
 def test_each_replica_is_one_xla_program():
     model = assert_equal_to_one_device(
         lambda: models.dense_model(models.sgd, jit_compile=True), regression()
@@ -103,6 +105,7 @@ def counted_in_python(model, x, y):
     return custom.STEP_LOSSES["mean"](model, x, y)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("loss", [analyzed.PARALLEL_LOSSES["per token"], counted_in_python])
 def test_parts_between_collectives_or_python_calls_are_clustered(loss):
     run = oracle.train(oracle.mirrored(2), lambda: custom.by_hand(loss, jit_compile=True), regression())

@@ -67,6 +67,7 @@ CASES = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("words", CASES)
 def test_only_the_form_that_differs_is_reported(words, caplog, monkeypatch):
     monkeypatch.setattr(custom_loops, "_reported", set())
@@ -105,6 +106,7 @@ def sum_above_two(x):
     return total
 
 
+@pytest.mark.full
 def test_autograph_converts_what_a_lambda_or_a_nested_function_calls():
     strategy = oracle.mirrored(2)
 

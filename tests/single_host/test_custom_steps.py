@@ -32,6 +32,7 @@ def test_an_inconclusive_step_warns_once_with_the_line_the_cost_and_the_fix(capl
     assert "analyzed.py:" in warning and "2 times" in warning and "batch.per_example" in warning
 
 
+@pytest.mark.full
 def test_a_step_declared_global_does_not_warn(caplog):
     assert_equal_to_one_device(
         lambda: analyzed.declared(("global", analyzed.SERIAL_LOSSES["Python"])), regression()
@@ -39,6 +40,7 @@ def test_a_step_declared_global_does_not_warn(caplog):
     assert not warnings(caplog)
 
 
+@pytest.mark.full
 def test_known_and_declared_code_is_not_analyzed(monkeypatch):
     analyzed_functions = []
     monkeypatch.setattr(planning, "analyze", analyzed_functions.append)
@@ -49,6 +51,7 @@ def test_known_and_declared_code_is_not_analyzed(monkeypatch):
     assert not analyzed_functions
 
 
+@pytest.mark.full
 def test_the_analysis_executes_nothing():
     seen = []
 
@@ -64,6 +67,7 @@ def test_the_analysis_executes_nothing():
     assert sorted(seen) == [2, 2, 3, 3]
 
 
+@pytest.mark.ci_cases("<lambda>-True1")
 @pytest.mark.parametrize(
     ("loss", "is_parallel"),
     [
@@ -91,6 +95,7 @@ def test_a_step_that_changes_between_traces_runs_on_one_replica(caplog):
     assert "different calls" in warnings(caplog)[0]
 
 
+@pytest.mark.full
 def test_an_adjusted_step_runs_eagerly(caplog):
     loss = analyzed.PARALLEL_LOSSES["per token"]
     assert_equal_to_one_device(lambda: custom.by_hand(loss, run_eagerly=True), regression())
@@ -124,6 +129,7 @@ class Decorated(Unbuilt):
         return super().train_step((x, y))
 
 
+@pytest.mark.ci_cases("Unbuilt")
 @pytest.mark.parametrize("kind", [Unbuilt, Decorated])
 def test_a_step_builds_its_layers(kind, caplog):
     def make():
@@ -164,6 +170,7 @@ def test_an_eager_model_keeps_what_build_assigns(kind):
     np.testing.assert_allclose(runs[0]["weights"][0][:, 0], [1, 2, 3], atol=0.1)
 
 
+@pytest.mark.full
 def test_batch_operations_in_a_custom_loop():
     strategy, x = oracle.mirrored(3), np.array([[1.0, 2.0], [3.0, 5.0]])
 
@@ -255,6 +262,7 @@ def test_prediction_advances_a_generator_on_empty_replicas_too():
     assert first == second != before
 
 
+@pytest.mark.full
 def test_unseeded_noise_resumes_exactly(tmp_path):
     def loss(model, x, y):
         return tf.reduce_mean(analyzed.errors(model, x + keras.random.normal(tf.shape(x)), y))

@@ -9,7 +9,6 @@ import pytest
 from tests.fuzz import derivatives
 from tests.single_host import oracle
 from tests.single_host.test_custom_steps import warnings
-from tests.tiers import short
 
 pytestmark = pytest.mark.usefixtures("float64")
 SERIAL = {
@@ -41,7 +40,8 @@ def train(strategy, name, folder):
     return oracle.train(strategy, make, data, epochs=1, evaluates=False)
 
 
-@pytest.mark.parametrize("name", short(["vectorized gradients"], derivatives.STEPS))
+@pytest.mark.full
+@pytest.mark.parametrize("name", derivatives.STEPS)
 def test_equals_one_device(name, tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("TFDIST_EXT_STEP_CHECK", "0")
     oracle.assert_same_run(train(oracle.mirrored(2), name, tmp_path), train(None, name, tmp_path))

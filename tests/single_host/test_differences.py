@@ -7,7 +7,6 @@ import tensorflow as tf
 
 import tfdist_ext
 from tests.single_host import oracle
-from tests.tiers import short
 
 X, Y = oracle.regression_data(12)
 
@@ -91,7 +90,8 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("name", short(["generator"], CASES))
+@pytest.mark.full
+@pytest.mark.parametrize("name", CASES)
 def test_a_cause_is_named_if_and_only_if_the_weights_differ(caplog, name):
     make, cause = CASES[name]
     one, two = (fit(strategy, make).get_weights()[-2] for strategy in (None, oracle.mirrored(2)))
@@ -103,6 +103,7 @@ def two_causes():
     return {"layers": [Noise(tf.random.normal)], "data": augmented(num_parallel_calls=2)}
 
 
+@pytest.mark.full
 def test_causes_share_a_line_and_later_ones_are_named_once(caplog):
     model = fit(oracle.mirrored(2), two_causes)
     for _ in range(2):

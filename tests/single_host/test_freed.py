@@ -4,12 +4,14 @@ import gc
 import threading
 import weakref
 
+import pytest
 import tensorflow as tf
 
 import tfdist_ext
 from tests.single_host.freed_programs import left_of_models, num_graphs
 
 
+@pytest.mark.full
 def test_h15_functions_that_ran_on_replicas_are_freed_with_their_graphs():
     strategy = tfdist_ext.MirroredStrategy(["CPU:0", "CPU:1"])
 
@@ -29,6 +31,7 @@ def test_h15_functions_that_ran_on_replicas_are_freed_with_their_graphs():
     assert not any(function() for function in functions)
 
 
+@pytest.mark.full
 def test_h15_models_are_freed_with_their_graphs():
     assert left_of_models(tfdist_ext.MirroredStrategy(["CPU:0", "CPU:1"])) == (0, 0)
 

@@ -28,6 +28,7 @@ def test_a_step_stays_on_its_devices(strategy):
     device_graphs.check_training_step(strategy)
 
 
+@pytest.mark.ci_cases("eager")
 @pytest.mark.parametrize("wrap", [tf.function, lambda function: function], ids=["graph", "eager"])
 def test_sums_of_all_dtypes_are_exact(strategy, wrap):
     pairs = [tf.constant([1.5, 2.0], dtype) for dtype in (tf.float16, tf.bfloat16, tf.float32, tf.float64)]
@@ -43,6 +44,7 @@ def test_sums_of_all_dtypes_are_exact(strategy, wrap):
             np.testing.assert_array_equal(total.numpy(), (pair[0] + pair[1]).numpy(), strict=True)
 
 
+@pytest.mark.full
 def test_shapes_may_change_between_the_iterations_of_a_loop(strategy):
     @tf.function
     def loop():
@@ -111,6 +113,7 @@ def test_strings_stay_on_the_host(strategy):
     assert [part.device[-5:] for part in batch.values] == ["CPU:0"] * 2
 
 
+@pytest.mark.full
 def test_fit_saves_its_iterator_on_request_and_predicts_in_order(strategy, tmp_path):
     with strategy.scope():
         model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, kernel_initializer="ones")])

@@ -37,13 +37,14 @@ class SemiSupervised(keras.Sequential):
         return {"objective": loss}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("first", "second"),
     [
         ((8, False), (3, False)),
         ((3, True), (8, True)),
-        pytest.param((8, True), (3, False), marks=pytest.mark.full),
-        pytest.param((8, False), (4, False), marks=pytest.mark.full),  # The last batches have one size.
+        ((8, True), (3, False)),
+        ((8, False), (4, False)),  # The last batches have one size.
     ],
 )
 def test_zipped_batches_of_two_sizes_train_as_on_one_device(float64, first, second):
@@ -83,5 +84,6 @@ def fit_endless_py_dataset(strategy):
     return history["loss"], len(taken)
 
 
+@pytest.mark.full
 def test_a_threaded_py_dataset_is_not_read_between_epochs():
     assert fit_endless_py_dataset(oracle.mirrored(2)) == ([0.5, 2.5, 4.5], 6)

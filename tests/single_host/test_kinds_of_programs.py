@@ -36,6 +36,7 @@ class CountsNegatives(keras.layers.Layer):
         return x
 
 
+@pytest.mark.full
 def test_a_count_of_negative_values_is_summed():
     x, y = oracle.regression_data(rows=11)
 
@@ -75,6 +76,7 @@ def test_a_running_maximum_is_exact_and_data_parallel(caplog):
     assert "not data-parallel" not in caplog.text
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("eager", [False, True])
 def test_f9_counts_and_totals_of_a_layer(eager):
     # Two epochs of 13 rows in 4 steps each: 26 rows, 8 steps, one row in the last.
@@ -91,6 +93,7 @@ def test_f9_counts_and_totals_of_a_layer(eager):
     }
 
 
+@pytest.mark.full
 def test_f9_a_number_of_the_last_batch_is_no_total():
     """From zero a sum of changes and a sum of values look alike. The last batch of 11 rows in fours has 3."""
     run = assert_equal_to_one_device(
@@ -112,6 +115,7 @@ def test_f9_a_float_step_counter_is_exact_for_thousands_of_steps():
     assert (int(counting.rows), int(counting.steps), float(counting.float_steps)) == (29970, 9990, 9990.0)
 
 
+@pytest.mark.full
 def test_f11_a_merge_call_in_a_step_is_refused():
     def merged(model, x, y):
         context = tf.distribute.get_replica_context()
@@ -141,6 +145,7 @@ def _joined_gradients(strategy):
     return [node.name for node in nodes if len({value.name for value in node.inputs}) > 2]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_f11_no_update_passes_a_read(replicas):
     """What `tests/one_device.py` tells of Keras without a strategy, which is the control."""
@@ -148,6 +153,7 @@ def test_f11_no_update_passes_a_read(replicas):
     assert _joined_gradients(None)
 
 
+@pytest.mark.full
 def test_f11_values_that_are_reduced_together_are_not_joined():
     """A list is summed value by value: what comes of one does not wait for the other, in the graph either."""
     strategy = oracle.mirrored(2)
@@ -180,6 +186,7 @@ STATEFUL = {
 }
 
 
+@pytest.mark.ci_cases("ConvLSTM1D-4")
 @pytest.mark.parametrize("rows", [2, 4])
 @pytest.mark.parametrize("name", sorted(STATEFUL))
 def test_f12_stateful_layers_are_refused_by_name(name, rows):
@@ -200,6 +207,7 @@ def test_f12_stateful_layers_are_refused_by_name(name, rows):
             call()
 
 
+@pytest.mark.full
 def test_a_variable_without_gradient_is_keras_own_warning():
     def without_keys(model, x, y):
         return tf.reduce_mean(tf.square(y - model.net(x)))
@@ -213,6 +221,7 @@ def test_a_variable_without_gradient_is_keras_own_warning():
     assert len(told) == 1 and kernel in told[0] and bias in told[0]
 
 
+@pytest.mark.full
 def test_no_gradient_flows_through_an_assignment():
     """All rows are alike, so that the mean over the rows of a replica is that over the batch."""
 

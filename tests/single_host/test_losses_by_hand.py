@@ -35,7 +35,8 @@ COMPILED_LOSSES = {
 }
 
 
-@pytest.mark.parametrize("name", short(["a function that returns the mean"], sorted(COMPILED_LOSSES)))
+@pytest.mark.full
+@pytest.mark.parametrize("name", sorted(COMPILED_LOSSES))
 def test_compiled_loss_without_keras_own_mean(name):
     data = oracle.batched(oracle.regression_data(rows=13), 4)
     runs = [
@@ -81,7 +82,8 @@ LOOP_LOSSES = {
 }
 
 
-@pytest.mark.parametrize("as_function", short([True], [False, True]))
+@pytest.mark.full
+@pytest.mark.parametrize("as_function", [False, True])
 @pytest.mark.parametrize("name", sorted(LOOP_LOSSES))
 def test_custom_loops_follow_tf_distributes_convention(name, as_function):
     # A function given to strategy.run must know the rows of its batch as one that is called in a function does.
@@ -90,6 +92,7 @@ def test_custom_loops_follow_tf_distributes_convention(name, as_function):
         np.testing.assert_allclose(one, other, rtol=0, atol=oracle.TOLERANCE)
 
 
+@pytest.mark.full
 def test_a_metric_shared_by_a_custom_loop_and_evaluate():
     # Counts true positives: 3 in `evaluate`; the loop adds 3 more of its own batch.
     strategy = oracle.mirrored(2)
@@ -173,6 +176,7 @@ def test_a_number_for_a_batch_of_weighted_rows_is_refused_as_by_keras():
         logs_of_masked_rows(oracle.mirrored(2), root_of_mean, 4, weighted=True)
 
 
+@pytest.mark.full
 def test_more_labels_than_examples_fail_as_on_one_device():
     def make():
         return compiled("mse")
@@ -203,6 +207,7 @@ def test_a_model_of_another_scope_is_refused_with_the_fix():
         model.fit(oracle.batched(oracle.regression_data(rows=8), 4), verbose=0)
 
 
+@pytest.mark.full
 def test_plain_models_load_with_their_optimizer_while_strategies_are_in_use(tmp_path):
     assert issubclass(tfdist_ext.MirroredStrategy, tf.distribute.MirroredStrategy)  # The bridge is installed.
     model = compiled("mse")
@@ -215,6 +220,7 @@ def test_plain_models_load_with_their_optimizer_while_strategies_are_in_use(tmp_
     assert int(loaded.optimizer.iterations) == 4
 
 
+@pytest.mark.full
 def test_the_logged_loss_of_an_output_is_the_mean_over_rows():
     """One device gives a last batch of another size the weight of one row (3.16), or all batches the same (3.15)."""
     x = np.arange(11.0)[:, None]

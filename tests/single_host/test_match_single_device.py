@@ -40,6 +40,7 @@ def test_prediction_in_training_mode():
     np.testing.assert_allclose(*(m.predict(normalized.data(), verbose=0) for m in (several, one)), atol=1e-9)
 
 
+@pytest.mark.full
 def test_one_exchange_per_pass_and_a_stable_variance():
     keras.config.set_floatx("float32")
     x, strategy = np.random.default_rng(0).normal(1e4, 1, (9, 2)).astype("float32"), matching()
@@ -89,6 +90,7 @@ def test_custom_loop(is_traced):
     )
 
 
+@pytest.mark.full
 def test_the_default_reports_local_statistics(noted, caplog):
     strategy = oracle.mirrored(2)
     normalized.train(strategy, "plain")["model"].fit(normalized.data(), verbose=0)

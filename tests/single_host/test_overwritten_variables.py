@@ -59,9 +59,8 @@ def test_float8_training_is_data_parallel(caplog):
     assert not warnings(caplog)
 
 
-@pytest.mark.parametrize(
-    "make", [with_custom_state, pytest.param(lambda: float8(CustomStep), marks=pytest.mark.full)]
-)
+@pytest.mark.full
+@pytest.mark.parametrize("make", [with_custom_state, lambda: float8(CustomStep)])
 def test_other_steps_run_on_one_replica(make, caplog):
     oracle.assert_same_run(train(oracle.mirrored(2), make), train(None, make), TOLERANCE)
     assert len(warnings(caplog)) == 1

@@ -57,7 +57,8 @@ def causes(monkeypatch):
     return noted
 
 
-@pytest.mark.parametrize("name", short(["stock with shared draws", "samplers", "layouts"], CASES))
+@pytest.mark.full
+@pytest.mark.parametrize("name", CASES)
 def test_training_equals_one_device(name, causes, caplog):
     branches, options = CASES[name]
     # The last batch leaves one replica empty.
@@ -78,7 +79,8 @@ def noise_of(function, strategy):
     return model.predict(np.ones((13, 3, 5)), batch_size=4, verbose=0)
 
 
-@pytest.mark.parametrize("name", short(["integer seed"], ["integer seed", "no seed", "time major"]))
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["integer seed", "no seed", "time major"])
 def test_predictions_equal_one_device(name):
     expected, actual = (noise_of(programs.CUSTOM[name], strategy) for strategy in (None, oracle.mirrored(2)))
     np.testing.assert_array_equal(actual, expected)

@@ -13,7 +13,6 @@ from tests.single_host import oracle
 from tests.single_host import programs_of_a_kind as custom
 from tests.single_host.test_custom_steps import warnings
 from tests.single_host.test_kinds_of_programs import assert_equal_to_one_device, regression
-from tests.tiers import short
 from tfdist_ext import batch
 from tfdist_ext.keras_seams import analyzed_steps
 from tfdist_ext.step import replica_state
@@ -41,7 +40,8 @@ def wrongly_declared():
     return analyzed.declared(("mean", custom.STEP_LOSSES["ratio of sums"]))
 
 
-@pytest.mark.parametrize("name", short(["boundary: attention over examples"], MISSED))
+@pytest.mark.full
+@pytest.mark.parametrize("name", MISSED)
 def test_the_check_alone_catches_a_step_that_the_analysis_accepts(name, monkeypatch, caplog):
     monkeypatch.setattr(analyzed_steps, "verdict_of", lambda *args, **kwargs: Verdict())
 
@@ -62,6 +62,7 @@ def test_a_wrong_declaration_runs_on_one_replica(caplog):
     assert "kernel` differs" in warning and ".py:" in warning and "does not hold" in warning
 
 
+@pytest.mark.full
 def test_a_step_whose_split_trial_fails_runs_on_one_replica(monkeypatch, caplog):
     monkeypatch.setattr(check.Trial, "split", lambda *args: 1 / 0)
     assert_equal_to_one_device(wrongly_declared, regression())
@@ -69,6 +70,7 @@ def test_a_step_whose_split_trial_fails_runs_on_one_replica(monkeypatch, caplog)
     assert "it fails when 4 examples are split over two replicas (ZeroDivisionError" in warning
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("loss", "warns"), [("per token", True), ("gradient reversal", False)])
 def test_an_unchecked_step_warns_if_it_gathers_or_rescales(loss, warns, monkeypatch, caplog):
     monkeypatch.setattr(check.Trial, "whole", lambda *args: 1 / 0)

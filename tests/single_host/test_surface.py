@@ -9,7 +9,6 @@ import tensorflow as tf
 
 import tfdist_ext
 from tests.single_host import oracle
-from tests.tiers import short
 
 pytestmark = pytest.mark.usefixtures("float64")
 layers = keras.layers
@@ -85,7 +84,8 @@ ROWS = {
 }
 
 
-@pytest.mark.parametrize("kind", short(["ragged, subclassed"], sorted(ROWS)))
+@pytest.mark.full
+@pytest.mark.parametrize("kind", sorted(ROWS))
 def test_h1_h3_rows_of_every_kind_train_evaluate_and_predict(kind):
     # 5 rows in batches of 4: the last leaves a replica without rows. R2Score makes its variables on the way.
     make_model, rows = ROWS[kind][0], ROWS[kind][1]()
@@ -104,6 +104,7 @@ def test_h1_h3_rows_of_every_kind_train_evaluate_and_predict(kind):
         np.testing.assert_allclose(*predicted, rtol=0, atol=oracle.TOLERANCE)
 
 
+@pytest.mark.full
 def test_h20_random_crop_trains():
     with oracle.mirrored(2).scope():
         model = keras.Sequential(
@@ -117,6 +118,7 @@ def test_h20_random_crop_trains():
 
 
 # --- datasets in functions -------------------------------------------------------------------------
+@pytest.mark.ci_cases("captured-3")
 @pytest.mark.parametrize("replicas", [pytest.param(1, marks=pytest.mark.full), 3])
 @pytest.mark.parametrize("way", ["argument", "captured", "iterator", "optional", "shuffled"])
 def test_h18_a_distributed_dataset_is_walked_in_a_function(way, replicas):
@@ -307,6 +309,7 @@ def tags_of(folder):
     return [value.tag for event in events for value in event.summary.value]
 
 
+@pytest.mark.full
 def test_h5_summaries_have_the_tags_of_one_device(tmp_path):
     for name, strategy in (("one", None), ("two", oracle.mirrored(2))):
         keras.backend.clear_session()
@@ -323,6 +326,7 @@ def test_h5_summaries_have_the_tags_of_one_device(tmp_path):
     assert all(tag.endswith("/mean") and "cond" not in tag for tag in tags)
 
 
+@pytest.mark.full
 def test_h27_a_model_that_was_never_called_predicts_and_evaluates_on_a_batch():
     # Ones times a kernel of ones: 3, and (3 - 0)**2 = 9.
     class Ones(keras.Model):
@@ -342,6 +346,7 @@ def test_h27_a_model_that_was_never_called_predicts_and_evaluates_on_a_batch():
     assert model.train_on_batch(x, np.zeros((3, 2))) == [9.0, 9.0]
 
 
+@pytest.mark.full
 def test_h27_prediction_moves_a_seed_generator_on():
     class AlwaysDropping(layers.Layer):
         def __init__(self):

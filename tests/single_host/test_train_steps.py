@@ -35,6 +35,7 @@ def layout_run(num_devices, make_layers):
     return model
 
 
+@pytest.mark.full
 def test_dropout_trains_the_same_again_under_one_seed():
     def layers():
         return [
@@ -49,6 +50,7 @@ def test_dropout_trains_the_same_again_under_one_seed():
         np.testing.assert_array_equal(one, other)
 
 
+@pytest.mark.full
 def test_seed_state_moves_on_as_on_one_device():
     layers = lambda: [keras.layers.Dropout(0.4, seed=1), dense(1)]  # noqa: E731
     states = []
@@ -85,6 +87,7 @@ def test_generator_state_is_one_on_all_replicas_after_ragged_batches():
     assert len(states) == 1
 
 
+@pytest.mark.full
 def test_stateful_random_ops_are_reported(caplog):
     caplog.set_level("WARNING", logger="absl")
 
@@ -100,6 +103,7 @@ def test_stateful_random_ops_are_reported(caplog):
     assert "SeedGenerator" in messages[0]
 
 
+@pytest.mark.full
 def test_callbacks_see_the_global_values(tmp_path):
     def run(strategy):
         keras.utils.set_random_seed(2)
@@ -148,6 +152,7 @@ def test_checkpoint_of_metrics_restores_the_whole_value(tmp_path):
     del metric
 
 
+@pytest.mark.full
 def test_metric_in_a_custom_loop_is_summed_over_replicas():
     strategy = oracle.mirrored(4)
     with strategy.scope():

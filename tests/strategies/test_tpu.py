@@ -124,7 +124,7 @@ def test_the_state_of_a_tpu_is_restored_elsewhere(monkeypatch, tmp_path, other, 
     assert_same_bits(model, trained)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_state_of_one_device_is_restored_on_a_tpu(monkeypatch, tmp_path):
     trained = train(tf.distribute.get_strategy(), tmp_path)
     strategy = tpu_stand_in.make_strategy(monkeypatch)

@@ -59,6 +59,7 @@ def failure(paths, shard=(1, 0)):
     return errors.message_of(raised.value)
 
 
+@pytest.mark.full
 def test_a_directory_of_parts_in_ordinary_forms_gives_the_clean_examples(tmp_path):
     header = text([NAMES])
     forms = [

@@ -68,8 +68,7 @@ class Case:
         reference: Returns the single-device model, if that is a different one.
         floatx: Keras' default dtype.
         tolerance: Largest allowed absolute difference.
-        ci: Layouts that run in the `ci` tier.
-        full: Additional layouts for the `full` tier.
+        layouts: Layouts besides the four kinds of strategy that every case runs under.
         serial: Layouts in which one replica computes the whole batch. All others must be data-parallel.
     """
 
@@ -80,17 +79,16 @@ class Case:
     reference: Callable | None = None
     floatx: str = "float64"
     tolerance: float = oracle.TOLERANCE
-    ci: tuple[str, ...] = ()
-    full: tuple[str, ...] = ()
+    layouts: tuple[str, ...] = ()
     serial: tuple[str, ...] = ()
 
 
-def variants(label, build, table, ci=None, **arguments):
-    """Returns a case for each entry of a table; `ci` maps some of its keys to their layouts in that tier."""
-    ci = ci or {}
-    assert ci.keys() <= table.keys()
+def variants(label, build, table, layouts=(), more=None, **arguments):
+    """Returns a case for each entry of a table; `more` maps some of its keys to further layouts."""
+    more = more or {}
+    assert more.keys() <= table.keys()
     return {
-        f"{label}: {name}": Case(partial(build, value), ci=ci.get(name, ()), **arguments)
+        f"{label}: {name}": Case(partial(build, value), layouts=more.get(name, ()) + layouts, **arguments)
         for name, value in table.items()
     }
 
@@ -115,28 +113,24 @@ plain = partial(models.dense_model, models.sgd)
 OPTIMIZERS = {
     "Adam with global_clipnorm": Case(
         partial(models.dense_model, lambda: keras.optimizers.Adam(0.01, global_clipnorm=0.05)),
-        ci=("workers 2x2",),
-        full=("workers 3", COLLECTIVES),
+        layouts=("workers 2x2", "workers 3", COLLECTIVES),
     ),
     **variants(
         "optimizer",
         models.dense_model,
         models.OPTIMIZERS,
-        {"loss_scale": (MIRRORED,), "accumulation": (WORKERS,)},
         train=fit,
     ),
     **variants(
         "custom optimizer",
         custom.with_optimizer,
         custom.OWN_OPTIMIZERS,
-        {"own apply in a MultiOptimizer": (WORKERS,)},
         train=fit,
     ),
     **variants(
         "optimizer arguments",
         lambda case: optimizer_arguments.model_of(*case),
         {name: optimizer_arguments.CALLS[name] for name in ("positional", "one entry per variable", "mixin")},
-        {},
         train=fit,
     ),
     # Activations are float16 (2**-11 relative), and weights move by at most 0.1 * gradient in each of 8 steps.
@@ -145,8 +139,7 @@ OPTIMIZERS = {
         lambda: tuple(array.astype("float32") for array in regression()),
         floatx="float32",
         tolerance=8 * 0.1 * 2**-11,
-        ci=(WORKERS,),
-        full=(COLLECTIVES,),
+        layouts=(COLLECTIVES,),
     ),
 }
 
@@ -155,23 +148,21 @@ REDUCTIONS = {
         "weighted reduction",
         models.with_reduction,
         models.LOSSES,
-        {"sum": (MIRRORED,), "mean_with_sample_weight": (ROUNDS,)},
         data=weighted(regression),
     ),
     **variants("reduction", models.with_reduction, models.LOSSES),
-    **variants("compiled compute_average_loss", plain, models.AVERAGE_LOSSES, {"global size": (MIRRORED,)}),
+    **variants("compiled compute_average_loss", plain, models.AVERAGE_LOSSES),
     "ignored class": Case(partial(models.classifier, ignore_class=0), three_classes),
     "regularizer and sum of weights": Case(
         partial(models.classifier, reduction="mean_with_sample_weight"), weighted(three_classes)
     ),
-    "regularizers and add_loss": Case(models.regularized, ci=(MIRRORED,)),
+    "regularizers and add_loss": Case(models.regularized),
     "add_loss of a sum": Case(partial(models.around, custom.SumsUp)),
-    "several outputs": Case(models.several_outputs, models.several_outputs_data, ci=(MIRRORED,)),
+    "several outputs": Case(models.several_outputs, models.several_outputs_data),
     "stateful metrics": Case(
         models.with_stateful_metrics,
         labelled(lambda x, index: (x[:, :1] > 0).astype("int32")),
-        ci=(MIRRORED,),
-        full=("mirrored 3",),
+        layouts=("mirrored 3",),
     ),
 }
 
@@ -179,7 +170,7 @@ BATCH_WIDE_LOSSES = {
     "weighted Dice": Case(
         lambda: custom.compiled(keras.losses.Dice()),
         weighted(fractions),
-        full=("mirrored 3", "workers 2x2", COLLECTIVES),
+        layouts=("mirrored 3", "workers 2x2", COLLECTIVES),
     ),
     "weighted custom __call__": Case(lambda: custom.compiled(custom.RatioOfSums()), weighted(fractions)),
     "weighted in-batch negatives": Case(
@@ -190,7 +181,6 @@ BATCH_WIDE_LOSSES = {
         "batch-wide metrics",
         models.with_batch_wide_metrics,
         {"mse": "mse", "in-batch negatives": custom.in_batch_negatives, "sum": custom.sum_over_batch_size},
-        {"in-batch negatives": (ROUNDS,)},
         data=fractions,
     ),
     # Its exponents are of order 100 (gamma 80), which amplifies rounding by that factor.
@@ -206,19 +196,17 @@ BATCH_WIDE_LOSSES = {
 }
 
 CUSTOM_STEPS = {
-    "compute_loss in the logs": Case(partial(models.built, models.ComputeLossInLogs), full=("workers 2x2",)),
+    "compute_loss in the logs": Case(
+        partial(models.built, models.ComputeLossInLogs), layouts=("workers 2x2",)
+    ),
     "custom mean": Case(partial(models.built, models.HandMadeLoss)),
-    "mean teacher": Case(partial(models.built, models.MeanTeacher), ci=(MIRRORED,), serial=(SEQUENTIAL,)),
-    "custom compute_loss": Case(partial(models.built, custom.OwnComputeLoss, loss=None), ci=(ROUNDS,)),
-    "GAN": Case(models.gan, train=fit, serial=SERVERS, ci=(MIRRORED,), full=("mirrored 3", COLLECTIVES)),
+    "mean teacher": Case(partial(models.built, models.MeanTeacher), serial=(SEQUENTIAL,)),
+    "custom compute_loss": Case(partial(models.built, custom.OwnComputeLoss, loss=None)),
+    "GAN": Case(models.gan, train=fit, serial=SERVERS, layouts=("mirrored 3", COLLECTIVES)),
     **variants(
         "step",
         partial(custom.by_hand, counts=True),
         custom.STEP_LOSSES,
-        {
-            "ratio of sums": (WORKERS, ROUNDS),
-            "sum over the batch size": (WORKERS,),
-        },
         train=fit,
     ),
     "eager step": Case(
@@ -230,7 +218,6 @@ CUSTOM_STEPS = {
         "regularized step",
         partial(models.logging_step, logs_of=models.plain_log),
         models.STEP_LOSSES,
-        {"keras loss plus the model's losses": (MIRRORED,)},
         train=fit,
     ),
     **variants(
@@ -243,21 +230,19 @@ CUSTOM_STEPS = {
         "scaled step",
         models.logging_step,
         models.SCALED_LOSSES,
-        {"compute_average_loss": (ROUNDS,)},
         train=fit,
     ),
     **variants(
         "two optimizers scale",
         custom.two_optimizers,
         {name: name for name in ("one loss for both", "the first", "the second", "each", "none")},
-        {"one loss for both": (WORKERS,)},
         train=fit,
     ),
     **variants(
         "collective",
         custom.with_collective,
         {name: loss for name, loss in custom.COLLECTIVES.items() if name != "all_gather of both sides"},
-        {"all_gather of negatives": ("workers 2x2",), "all_reduce of a sum": (MIRRORED,)},
+        more={"all_gather of negatives": ("workers 2x2",)},
         serial=(ROUNDS,),
         train=fit,
     ),
@@ -267,7 +252,7 @@ CUSTOM_STEPS = {
             size, drop_remainder=True
         ),
         train=fit,
-        full=("mirrored 3", COLLECTIVES),
+        layouts=("mirrored 3", COLLECTIVES),
         serial=(ROUNDS,),
     ),
     "mean over gathered examples": Case(
@@ -278,39 +263,34 @@ CUSTOM_STEPS = {
 
 DIVIDING = (MIRRORED, WORKERS, ROUNDS)
 ANALYZED_STEPS = {
-    "gathered compute_loss": Case(analyzed.towers, full=("mirrored 3", "workers 2x2", COLLECTIVES)),
+    "gathered compute_loss": Case(analyzed.towers, layouts=("mirrored 3", "workers 2x2", COLLECTIVES)),
     **variants(
         "analyzed",
         analyzed.step,
         analyzed.PARALLEL_LOSSES,
-        {"per token": (WORKERS,), "gather": (MIRRORED,)},
         train=fit,
     ),
     **variants(
         "analyzed",
         analyzed.step,
         analyzed.SEVERAL_EXCHANGES,
-        {"all_gather with offsets": ("mirrored 3",), "centered outputs": (ROUNDS,)},
+        more={"all_gather with offsets": ("mirrored 3",)},
         train=fit,
         serial=(ROUNDS,),
     ),
-    **variants(
-        "analyzed", analyzed.step, analyzed.SERIAL_LOSSES, {"Python": (WORKERS,)}, train=fit, serial=DIVIDING
-    ),
+    **variants("analyzed", analyzed.step, analyzed.SERIAL_LOSSES, train=fit, serial=DIVIDING),
     **variants("analyzed", analyzed.step, analyzed.SPLIT_LOSSES, train=fit, serial=(ROUNDS,)),
-    **variants("declared", analyzed.declared, analyzed.DECLARED, {"sum": (MIRRORED,)}, train=fit),
+    **variants("declared", analyzed.declared, analyzed.DECLARED, train=fit),
     **variants(
         "analyzed",
         lambda update: analyzed.step(update=update),
         analyzed.UPDATES,
-        {"unseeded noise": DIVIDING},
         train=fit,
     ),
     **variants(
         "analyzed",
         lambda update: analyzed.step(update=update),
         analyzed.AVERAGES,
-        {"trainable averaged copy": (MIRRORED,)},
         train=fit,
         serial=(SEQUENTIAL,),
     ),
@@ -318,7 +298,6 @@ ANALYZED_STEPS = {
         "analyzed",
         lambda update: analyzed.step(update=update),
         analyzed.SERIAL_ON_SERVERS,
-        {"sharpness-aware": (MIRRORED,)},
         train=fit,
         serial=SERVERS,
     ),
@@ -329,13 +308,10 @@ ANALYZED_STEPS = {
         partial(analyzed.step, update=analyzed.assigns_value),
         train=fit,
         serial=(ROUNDS,),
-        ci=(ROUNDS,),
     ),
     "analyzed: variable in a compiled loss": Case(analyzed.variable_in_compiled_loss),
     "analyzed: wide outputs": Case(analyzed.wide_outputs),
-    "analyzed: growing vocabulary": Case(
-        analyzed.growing_vocabulary, analyzed.new_ids, serial=DIVIDING, ci=(WORKERS,)
-    ),
+    "analyzed: growing vocabulary": Case(analyzed.growing_vocabulary, analyzed.new_ids, serial=DIVIDING),
     "analyzed: large table after apply": Case(
         analyzed.large_table_after_apply, analyzed.new_ids, serial=(ROUNDS, SEQUENTIAL)
     ),
@@ -377,22 +353,20 @@ ANALYZED_STEPS = {
         "boundary",
         boundary.with_seeds,
         boundary.ON_WORKERS_ONLY,
-        {"mixup": (WORKERS,)},
         train=fit,
         serial=(ROUNDS,),
-        full=("workers 2x2",),
+        layouts=("workers 2x2",),
     ),
     **variants(
         "boundary: in branches",
         boundary.with_update,
         boundary.IN_BRANCHES,
-        {"accumulation": (MIRRORED,)},
         train=fit,
         serial=SERVERS,
-        full=("workers 2x2",),
+        layouts=("workers 2x2",),
     ),
     "boundary: queue": Case(partial(boundary.with_update, boundary.queue), train=fit, serial=(ROUNDS,)),
-    "boundary: uneven prediction": Case(analyzed.step, train=boundary.predict_unevenly, ci=(WORKERS,)),
+    "boundary: uneven prediction": Case(analyzed.step, train=boundary.predict_unevenly),
     "boundary: second dataset": Case(boundary.second_dataset, train=fit, serial=(MIRRORED, ROUNDS)),
     "boundary: eager switch": Case(boundary.eager_switch, train=boundary.fit_in_phases, serial=SERVERS),
     "boundary: changed loss": Case(
@@ -409,14 +383,13 @@ LAYERS = {
         partial(models.with_table, keras.layers.Embedding),
         models.sequence_data,
         reference=partial(models.with_table, models.DenseEmbedding),
-        ci=("workers 3",),
-        full=(COLLECTIVES,),
+        layouts=("workers 3", COLLECTIVES),
     ),
     "sparse gradients with steps_per_execution": Case(
         partial(models.in_executions, partial(models.with_table, keras.layers.Embedding)),
         models.sequence_data,
         reference=partial(models.with_table, models.DenseEmbedding),
-        full=(COLLECTIVES,),
+        layouts=(COLLECTIVES,),
     ),
     # Values are of order 1, and an epsilon of 1 amplifies nothing. Each of 8 steps moves them by 0.1 times one
     # 16-bit rounding per replica, or by a few float32 roundings.
@@ -427,7 +400,7 @@ LAYERS = {
             train=fit,
             floatx="float32",
             tolerance=tolerance,
-            ci=(COLLECTIVES,),
+            layouts=(COLLECTIVES,),
             serial=(ROUNDS,),
         )
         for policy, tolerance in {
@@ -437,24 +410,21 @@ LAYERS = {
     },
     "SpectralNormalization": Case(
         partial(models.around, lambda: keras.layers.SpectralNormalization(keras.layers.Dense(3))),
-        ci=(MIRRORED,),
         serial=(ROUNDS, SEQUENTIAL),
     ),
-    "masked LSTM": Case(models.masked_lstm, models.sequence_data, ci=(MIRRORED,), full=("workers 2x2",)),
+    "masked LSTM": Case(models.masked_lstm, models.sequence_data, layouts=("workers 2x2",)),
     # E[x^2] - E[x]^2 loses about two bits more than the two-pass formula, and 1 / sqrt(var + 1e-3) multiplies that
     # by at most 500.
     "synchronized BatchNormalization": Case(
         partial(models.around, partial(keras.layers.BatchNormalization, synchronized=True)),
         tolerance=500 * oracle.TOLERANCE,
-        ci=("workers 2x2",),
-        full=("mirrored 3", "workers 3"),
+        layouts=("workers 2x2", "mirrored 3", "workers 3"),
         serial=(ROUNDS,),
     ),
     **variants(
         "running maximum from",
         models.with_running_maximum,
         {"zeros": "zeros", "ones": "ones"},
-        {"ones": (MIRRORED,)},
     ),
 }
 
@@ -463,17 +433,14 @@ INPUT_AND_LOOPS = {
         plain,
         partial(oracle.regression_data, 13),
         lambda arrays, size: tf.data.Dataset.from_tensor_slices(arrays).shuffle(13, seed=5).batch(size),
-        full=(COLLECTIVES,),
+        layouts=(COLLECTIVES,),
     ),
-    "shuffled arrays": Case(
-        plain, partial(oracle.regression_data, 11), train=fit_shuffled_arrays, ci=(MIRRORED,)
-    ),
+    "shuffled arrays": Case(plain, partial(oracle.regression_data, 11), train=fit_shuffled_arrays),
     "PyDataset with named inputs": Case(
         models.named_inputs,
         partial(oracle.regression_data, 11),
         models.Batches,
-        ci=(WORKERS,),
-        full=(COLLECTIVES,),
+        layouts=(COLLECTIVES,),
     ),
     # A pass has four batches, so epochs begin in the middle of one.
     "steps_per_epoch": Case(
@@ -481,21 +448,19 @@ INPUT_AND_LOOPS = {
         partial(oracle.regression_data, 15),
         lambda arrays, size: oracle.batched(arrays, size).repeat(),
         partial(fit_and_evaluate, epochs=3, steps_per_epoch=3, steps=5),
-        ci=(WORKERS,),
     ),
     "class_weight and validation": Case(
-        partial(models.classifier, 2), two_classes, train=fit_with_class_weight, ci=(MIRRORED,)
+        partial(models.classifier, 2), two_classes, train=fit_with_class_weight
     ),
-    "train_on_batch": Case(plain, train=on_batches, ci=("workers 2x2",), full=(COLLECTIVES,)),
+    "train_on_batch": Case(plain, train=on_batches, layouts=("workers 2x2", COLLECTIVES)),
     **variants(
         "compile",
         lambda options: plain(**options),
         {
             "steps_per_execution": {"steps_per_execution": 3},
         },
-        {"steps_per_execution": (MIRRORED, WORKERS)},
         reference=plain,
-        full=(COLLECTIVES,),
+        layouts=(COLLECTIVES,),
     ),
     **variants(
         "compile",
@@ -504,9 +469,8 @@ INPUT_AND_LOOPS = {
             "run_eagerly": {"run_eagerly": True},
             "both": {"steps_per_execution": 3, "run_eagerly": True},
         },
-        {"run_eagerly": (MIRRORED,)},
         reference=plain,
-        full=(COLLECTIVES,),
+        layouts=(COLLECTIVES,),
         serial=SERVERS,
     ),
 }

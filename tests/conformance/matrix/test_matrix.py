@@ -1,7 +1,7 @@
 """Every case equals the single-device run under every kind of strategy.
 
-The quick tier is a pairwise slice: each group of cases under each kind of strategy. The `ci` tier adds the layouts
-that a case asks for, and the `full` tier all remaining pairs of case and kind.
+The quick tier is a pairwise slice: each group of cases under each kind of strategy. The `ci` tier adds the cells
+of `IN_CI`, and the `full` tier all remaining pairs of case and layout.
 """
 
 import pytest
@@ -13,17 +13,27 @@ from tests.single_host import oracle
 from tfdist_ext.testing import WorkerJobError
 
 KINDS = ("mirrored 2", "workers", "rounds", "one at a time")
+IN_CI = {
+    ("Adam with global_clipnorm", "workers 2x2"),
+    ("mixed precision", "workers"),
+    ("GAN", "mirrored 2"),
+    ("analyzed: all_gather with offsets", "mirrored 3"),
+    ("analyzed: unseeded noise", "rounds"),
+    ("analyzed: assigns variable.value", "rounds"),
+    ("BatchNormalization in float32", "tensorflow 2x2"),
+}
 
 
 def cells():
+    assert all(layout in (*KINDS, *CASES[name].layouts) for name, layout in IN_CI)
     for cases in GROUPS.values():
         covered = set()
         for name, case in cases.items():
-            for layout in dict.fromkeys([*KINDS, *case.ci, *case.full]):
+            for layout in dict.fromkeys([*KINDS, *case.layouts]):
                 if layout in KINDS and layout not in covered:
                     tier = pytest.mark.quick
                 else:
-                    tier = pytest.mark.ci if layout in case.ci else pytest.mark.full
+                    tier = pytest.mark.ci if (name, layout) in IN_CI else pytest.mark.full
                 covered.add(layout)
                 yield pytest.param(name, layout, marks=tier)
         assert covered >= set(KINDS)
@@ -38,7 +48,7 @@ def test_equals_one_device(run, name, layout):
     assert bool(results[0]["serial"]) == (layout in CASES[name].serial), results[0]["serial"]
 
 
-ELASTIC_IN_CI = ("Adam with global_clipnorm", "GAN")
+ELASTIC_IN_CI = ("Adam with global_clipnorm",)
 UNSUPPORTED_WHEN_ELASTIC = {
     "train_on_batch": "Custom training loops",
     "analyzed: growing vocabulary": "lookup table",

@@ -161,6 +161,7 @@ def test_an_evaluator_keeps_the_tables_on_disk(monkeypatch, saved, sizes):
     assert num_on_disk(model) == 4
 
 
+@pytest.mark.full
 def test_a_warm_start_reports_freezes_and_excludes_tables(saved):
     sizes = TABLES | {"a": 5, "b": 100, "raw_b": 50}
     model = build(sizes, frozen=["b", "raw_d"])
@@ -172,6 +173,7 @@ def test_a_warm_start_reports_freezes_and_excludes_tables(saved):
     assert report.warnings == ()
 
 
+@pytest.mark.full
 def test_rename_exchanges_tables_of_a_model_in_use(tmp_path):
     model = build({"b": 9, "c": 9, "raw_b": 9, "raw_c": 9})
     for name in ("b", "raw_b"):
@@ -298,6 +300,7 @@ def test_the_settings_of_a_model_include_its_tables_and_features():
     assert changes({"b": 3, "c": 4, "raw_b": 50}) == []
 
 
+@pytest.mark.full
 def test_an_edit_is_identified_by_its_table_and_not_by_its_position():
     def digest(table, *others):
         model = build(dict.fromkeys([table, *others], 9))

@@ -8,7 +8,6 @@ import pytest
 from tests.embeddings.collection import programs
 from tests.processes.in_process_cluster.conftest import chief as chief
 from tests.single_host import oracle
-from tests.tiers import short
 
 pytestmark = pytest.mark.usefixtures("float64")
 
@@ -36,7 +35,8 @@ def test_training_equals_a_layer_per_feature(optimizer):
     np.testing.assert_allclose(one["weights"][-1], many["weights"][-1], rtol=0, atol=1e-12)
 
 
-@pytest.mark.parametrize("name", short(["one lacks numba"], CASES))
+@pytest.mark.full
+@pytest.mark.parametrize("name", CASES)
 def test_workers(name, worker_pool):
     options, of_workers = CASES[name]
     for result in worker_pool.run(programs.on_workers, timeout_seconds=400, **options, **of_workers):

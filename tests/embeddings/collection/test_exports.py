@@ -23,6 +23,7 @@ from tfdist_ext.checkpoint import export_model
 from tfdist_ext.errors import CheckpointMismatchError
 
 
+@pytest.mark.full
 def test_a_serving_model_has_some_of_the_tables(saved, tmp_path):
     sizes = {"raw_d": 1, "d": 130, "raw_c": 1, "b": 300}
     served = export(lambda: build(sizes), saved, tmp_path / "1", table_dtype="float16")
@@ -85,6 +86,7 @@ def test_a_subclassed_model_with_every_kind_of_feature(tmp_path):
     )  # The order of sums.
 
 
+@pytest.mark.full
 def test_other_tables_are_not_exported(saved, tmp_path):
     with pytest.raises(
         CheckpointMismatchError, match=r"features/cc/embeddings \(not in.*features/b/embeddings \(300"

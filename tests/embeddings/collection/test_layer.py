@@ -43,6 +43,7 @@ def expected_of(layer, weighted):
     return results
 
 
+@pytest.mark.ci_cases("forms2")
 @pytest.mark.parametrize("forms", [*([form] * 4 for form in FORMS), list(FORMS)])
 def test_features_of_any_form(forms):
     layer, convert = (
@@ -132,6 +133,7 @@ def test_rows_are_assigned_listed_and_removed_by_table():
         layer.assign("c", [9], np.ones((1, 2)))
 
 
+@pytest.mark.full
 def test_loading_the_same_id_into_another_table_renews_the_hash_table():
     first, second = (
         EmbeddingCollection(dict.fromkeys("ab", TableConfig(3, 1, raw_ids=True)), concatenate=True)
@@ -166,6 +168,7 @@ def test_a_compiled_update_leaves_held_values_alone():
     np.testing.assert_array_equal(held, copies)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_coupled", [False, True])
 def test_other_entries_of_the_input_leave_a_step_data_parallel(is_coupled):
     """The first entry is floating-point and mixes the examples. A feature that does so must be noticed."""

@@ -81,6 +81,7 @@ def test_evaluation_uses_the_fallback_row_and_inserts_nothing():
     np.testing.assert_equal(layer.get_weights(), before)
 
 
+@pytest.mark.full
 def test_lookups_follow_assigned_weights():
     layer = DynamicEmbedding(2, 2)
     states = []

@@ -89,7 +89,7 @@ def copy_of(trained, tmp_path):
     return str(shutil.copytree(trained[0], tmp_path / "copy"))
 
 
-@pytest.mark.parametrize("job", short(["2 workers", "servers"], JOBS))
+@pytest.mark.parametrize("job", short(["2 workers"], JOBS))
 def test_resuming_on_any_job_equals_the_whole_run(run, trained, tmp_path, job):
     for result in run(train, folder=copy_of(trained, tmp_path), step=12, seed=2, **JOBS[job]):
         for actual, expected in zip(result["values"], trained[1]["values"], strict=True):
@@ -116,6 +116,7 @@ def saved(model, folder):
     return model
 
 
+@pytest.mark.full
 def test_a_smaller_capacity_needs_a_warm_start_and_keeps_the_latest_ids(tmp_path, caplog):
     old, new = saved(fit(network(capacity=700, min_count=1)), tmp_path), network(capacity=20, min_count=1)
     with pytest.raises(tfdist_ext.errors.CheckpointMismatchError, match="warm_start"):

@@ -91,6 +91,7 @@ BATCHES = strategies.lists(
 )
 
 
+@pytest.mark.ci_cases("(64, 1, 1, 'age')")
 @pytest.mark.parametrize("settings", short([(5, 3, 3, "frequency"), (64, 1, 1, "age")], SETTINGS), ids=str)
 @hypothesis.settings(max_examples=12, suppress_health_check=list(hypothesis.HealthCheck))
 @hypothesis.given(batches=BATCHES, num_ids=strategies.sampled_from([8, 30, 300]))

@@ -13,7 +13,6 @@ from tests.embeddings.dynamic import programs
 from tests.embeddings.test_checkpoints import run as run
 from tests.processes.in_process_cluster import models
 from tests.single_host import oracle
-from tests.tiers import short
 from tfdist_ext.layers import DynamicEmbedding
 from tfdist_ext.optimizers import RowWiseAdagrad
 from tfdist_ext.sharding import variable
@@ -59,8 +58,9 @@ def test_keys_are_inverted():
     np.testing.assert_array_equal(keys.ids_of(keys.keys_of(tf.constant(IDS)).numpy()), IDS)
 
 
-@pytest.mark.parametrize("num_edits", short([20], [20, 100]))
-@pytest.mark.parametrize("eviction", short(["age"], ["age", "frequency", None]))
+@pytest.mark.full
+@pytest.mark.parametrize("num_edits", [20, 100])
+@pytest.mark.parametrize("eviction", ["age", "frequency", None])
 def test_random_edits_follow_a_dictionary(eviction, num_edits):
     (model, table), random, expected = network(eviction=eviction), np.random.default_rng(0), {}
     for _ in range(num_edits):
@@ -91,7 +91,8 @@ def test_random_edits_follow_a_dictionary(eviction, num_edits):
     assert counts["occupied"] > 40
 
 
-@pytest.mark.parametrize("optimizer", short(["adam with an average"], OPTIMIZERS))
+@pytest.mark.full
+@pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_edited_rows_have_the_slots_of_a_new_optimizer(optimizer):
     model, table = network(4, optimizer)
     model.optimizer.build(model.trainable_variables)
@@ -108,6 +109,7 @@ def test_edited_rows_have_the_slots_of_a_new_optimizer(optimizer):
         np.testing.assert_array_equal(slot, rows if slot.name.endswith("average") else value)
 
 
+@pytest.mark.full
 def test_strings_are_listed_as_fingerprints_and_removal_forgets_counts():
     (model, table), words = network(dtype="string", min_count=2), tf.constant(["tea", "milk", "tea"])
     table.assign(words, VECTORS[[0, 1, 0]])
@@ -121,6 +123,7 @@ def test_strings_are_listed_as_fingerprints_and_removal_forgets_counts():
     assert table.contains(words).numpy().tolist() == [False, True]
 
 
+@pytest.mark.full
 def test_earlier_weights_bring_a_removed_id_back():
     _, table = network()
     table.assign(IDS[:9], VECTORS[:9])
@@ -188,7 +191,8 @@ JOBS = {
 }
 
 
-@pytest.mark.parametrize("job", short(["2 workers"], JOBS))
+@pytest.mark.full
+@pytest.mark.parametrize("job", JOBS)
 def test_training_between_edits_equals_one_device(run, job):
     shared = {name: JOBS[job][name] for name in ("eviction", "optimizer") if name in JOBS[job]}
     expected = edit_and_train("one device", **shared)

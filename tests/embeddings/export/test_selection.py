@@ -56,12 +56,14 @@ def test_the_newest_intact_checkpoint_is_exported(run, tmp_path, caplog):
     assert sorted(os.listdir(tmp_path / "served")) == ["a", "b", "c"]
 
 
+@pytest.mark.full
 def test_a_checkpoint_in_an_object_store(tmp_path):
     url = f"memory://{tmp_path.name}/run"
     save(network(3), url)
     assert (export(network, url, tmp_path / "1").serve(IDS).numpy() == 3).all()
 
 
+@pytest.mark.full
 def test_a_full_disk_is_not_taken_for_damage_and_nothing_appears(run, tmp_path):
     def fail(*_):
         assert not (tmp_path / "served/1").exists()
@@ -91,6 +93,7 @@ def test_values_that_do_not_fit_are_an_error_without_fallback(run, tmp_path, val
     np.testing.assert_array_equal(export(network, run, tmp_path / "1").serve(IDS), rows)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("position", "name"), [(0, "table/embeddings"), (1, "top/kernel")])
 def test_a_diverged_model_is_not_exported(run, tmp_path, position, name):
     model = network(top=[layers.Dense(1, name="top")])
@@ -127,6 +130,7 @@ def test_a_model_keeps_its_own_weights(tmp_path):
     np.testing.assert_array_equal(model(IDS), before)
 
 
+@pytest.mark.full
 def test_a_renamed_part_of_the_saved_model(tmp_path):
     save(network(5, top=[layers.Dense(1, name="head")]), tmp_path / "run")
     served = export(
@@ -145,6 +149,7 @@ def test_a_lora_adapter_is_merged(tmp_path):
     )
 
 
+@pytest.mark.full
 def test_a_changed_vocabulary_is_an_error_but_a_new_one_is_not(run, tmp_path):
     def build(words=("a", "b")):
         lookup = layers.StringLookup(vocabulary=list(words), name="words")

@@ -28,6 +28,7 @@ def rounded(rows, dtype):
     return (np.rint(rows / np.where(scales, scales, 1)).astype("float32") * scales).astype(rows.dtype)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("dtype", "row_bytes"), [("float32", 256), ("float16", 128), ("int8", 68)])
 def test_rows_and_size(tmp_path, dtype, row_bytes):
     model = lookup(ShardedEmbedding(NUM_ROWS, 64))
@@ -104,7 +105,7 @@ CASES = [f"{name}, {dtype}" for name in USES for dtype in ("float32", "float16",
 
 @pytest.mark.parametrize(
     "case",
-    short(["weighted, int8", "ragged, int8", "tied, float16", "custom, int8", "vocabulary, float32"], CASES),
+    short(["tied, float16"], CASES),
 )
 def test_uses_of_a_table(tmp_path, case):
     name, dtype = case.split(", ")
@@ -137,7 +138,8 @@ def test_ragged_lookups_decode_only_their_rows(tmp_path, dtype):
     assert served["largest_floats"] == NUM_ROWS  # The scales.
 
 
-@pytest.mark.parametrize("num_ids", short([300], [0, 1, 300]))
+@pytest.mark.full
+@pytest.mark.parametrize("num_ids", [0, 1, 300])
 @small_partitions(16)
 def test_a_dynamic_table_exports_only_its_ids_whatever_the_capacity(tmp_path, num_ids):
     model, ids = lookup(DynamicEmbedding(NUM_ROWS, 64)), (np.arange(400) - 200) * 2**55

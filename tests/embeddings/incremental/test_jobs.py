@@ -38,6 +38,7 @@ def test_other_jobs_extend_a_chain(run, tmp_path, name):
     assert directory.check(directory.records()[-1], deep=True) is None
 
 
+@pytest.mark.full
 @programs.small_limits()
 def test_a_chain_with_removed_and_assigned_ids_is_exported(tmp_path):
     state = programs.make_state()
@@ -55,7 +56,8 @@ def test_a_chain_with_removed_and_assigned_ids_is_exported(tmp_path):
     np.testing.assert_array_equal(served.serve(ids), state.model(ids))
 
 
-@pytest.mark.parametrize("seed", short([1], range(1, 7)))
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(1, 7))
 def test_random_histories_on_one_device(tmp_path, seed):
     seen = programs.random_history(str(tmp_path), seed, 120, [{}, {"seed": 2}])
     assert all(seen.values()), seen

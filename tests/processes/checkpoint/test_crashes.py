@@ -39,6 +39,7 @@ def scenario(request, tmp_path):
     return *SCENARIOS[request.param], num_calls(request.param, str(tmp_path / "dry run"))
 
 
+@pytest.mark.ci_cases("delete_oldest")
 def test_c18_a_crash_at_any_call_leaves_the_old_or_the_new_checkpoint(scenario, tmp_path):
     prepare, act, states, total = scenario
     seen = []
@@ -69,6 +70,7 @@ def assert_goes_on(path):
     assert all(name.startswith("checkpoint-") for name in os.listdir(path))
 
 
+@pytest.mark.ci_cases("first_save")
 def test_a_power_failure_at_any_call_leaves_the_old_or_the_new_checkpoint(scenario, tmp_path):
     prepare, act, states, total = scenario
     dice = random.Random(8)
@@ -115,6 +117,16 @@ def test_a_reader_beside_the_writer_sees_only_whole_checkpoints(scenario, tmp_pa
     assert len(seen) == total and all(state in states for state in seen)
 
 
+@pytest.mark.ci_cases(
+    "first_save-28",
+    "first_save-122",
+    "first_save-30",
+    "first_save-13",
+    "first_save-5",
+    "next_save-28",
+    "next_save-30",
+    "next_save-13",
+)
 @pytest.mark.parametrize("error_number", [errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EIO])
 @pytest.mark.parametrize("name", SAVES)
 def test_a_full_disk_or_one_that_cannot_be_written_loses_nothing(name, error_number, tmp_path):

@@ -14,7 +14,6 @@ import keras
 import pytest
 import tensorflow as tf
 
-from tests.tiers import short
 from tests.unit.checkpoint import jobs
 from tests.unit.checkpoint.disks import WatchedFileSystem, failing_at
 from tfdist_ext import errors, events
@@ -108,6 +107,7 @@ def test_the_files_are_those_that_are_damaged_below(path):
     assert sorted(os.listdir(folder_of(path, 2))) == FILES
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", FILES)
 def test_c18_whatever_is_damaged_the_checkpoint_before_is_restored(name, path, tmp_path, passed_over, caplog):
     """A deleted file, a shortened one, and a flipped bit in thirteen places of each file."""
@@ -146,6 +146,7 @@ def test_where_none_is_intact_there_is_one_error_that_names_all_and_no_variable_
     assert job.is_at(7)
 
 
+@pytest.mark.full
 def test_a_fit_whose_last_checkpoint_is_damaged_ends_where_it_would_have_bit_for_bit(tmp_path):
     """10 batches an epoch; of the saves at steps 4 and 8 the later one is damaged."""
     keras.utils.set_random_seed(1)
@@ -186,7 +187,8 @@ def assert_harmless(job, path, error, newest=2):
     assert job.checkpoints.steps() == [*range(1, newest + 1), 4]
 
 
-@pytest.mark.parametrize("error_number", short(list(ERRORS)[:1], ERRORS))
+@pytest.mark.full
+@pytest.mark.parametrize("error_number", ERRORS)
 @pytest.mark.parametrize("asynchronous", [True, False])
 def test_a_disk_that_is_full_or_read_only_is_told_once_and_harms_nothing(
     path, error_number, asynchronous, caplog

@@ -31,6 +31,7 @@ print("the end")
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("last_call, code", [("nothing", 1), ("asks", 0)])
 def test_h8_the_last_save_that_fails_is_raised_at_exit(last_call, code):
     done = subprocess.run(
@@ -108,6 +109,7 @@ def test_g11_whatever_fails_on_one_worker_is_raised_on_all(worker_pool, tmp_path
     assert facts[1]["type"] == own_type
 
 
+@pytest.mark.full
 def test_h9_after_training_sigterm_does_what_it_did_before(tmp_path):
     received = []
     before = signal.signal(signal.SIGTERM, lambda number, frame: received.append(number))
@@ -150,6 +152,7 @@ class _Terminates(jobs.Seen):
             os.kill(os.getpid(), signal.SIGTERM)
 
 
+@pytest.mark.full
 def test_h9_a_signal_after_the_last_step_ends_the_process_too(tmp_path):
     class Late(jobs.Seen):
         def on_train_end(self, logs=None):

@@ -77,6 +77,7 @@ def acquire(url):
     return lock
 
 
+@pytest.mark.ci_cases("-unavailable")
 @pytest.mark.parametrize("fault", short(["unavailable"], ["unavailable", "denied", "response lost"]))
 @pytest.mark.parametrize("operation", short([EVERYTHING, "list", "put manifest", "delete data"], OPERATIONS))
 def test_fit_outlasts_the_failure_of_each_operation(s3, url, stored_steps, tmp_path, operation, fault):
@@ -99,6 +100,7 @@ def test_fit_outlasts_the_failure_of_each_operation(s3, url, stored_steps, tmp_p
     assert folder in FsspecStore(url).get("checkpoint").decode()
 
 
+@pytest.mark.full
 def test_the_first_save_postpones_its_sweep(s3, url, stored_steps):
     leftover = "checkpoint-0000000009-dead/state.index"
     FsspecStore(url).put(leftover, b"partial")
@@ -106,6 +108,7 @@ def test_the_first_save_postpones_its_sweep(s3, url, stored_steps):
     assert stored_steps() == [NUM_STEPS] and FsspecStore(url).get(leftover) is None
 
 
+@pytest.mark.full
 def test_an_outage_until_the_end_is_reported_after_training(s3, url, stored_steps):
     job = Job(url)
     with pytest.raises(CheckpointError, match=r"Steps \[5\] could not be stored.*Complete copies"):
@@ -116,6 +119,7 @@ def test_an_outage_until_the_end_is_reported_after_training(s3, url, stored_step
     assert stored_steps() == [1, NUM_STEPS]
 
 
+@pytest.mark.full
 def test_a_job_that_lost_its_lock_neither_commits_nor_deletes(s3, url, stored_steps):
     def take_over():
         s3.recover()
@@ -128,6 +132,7 @@ def test_a_job_that_lost_its_lock_neither_commits_nor_deletes(s3, url, stored_st
     assert stored_steps() == [1] and FsspecStore(url).get(".owner") == OTHER_LOCK
 
 
+@pytest.mark.full
 def test_only_the_first_acquisition_of_the_lock_needs_the_store(s3, url, stored_steps):
     state = TrainingState(counter=tf.Variable(0), allow_missing=["input"])
     manager = TrainingCheckpointManager(state, url)
@@ -151,7 +156,8 @@ def test_only_the_first_acquisition_of_the_lock_needs_the_store(s3, url, stored_
     assert stored_steps() == [1, 2]
 
 
-@pytest.mark.parametrize("operation", short(["get data"], ["list", "get manifest", "get data"]))
+@pytest.mark.full
+@pytest.mark.parametrize("operation", ["list", "get manifest", "get data"])
 def test_a_failed_restore_does_not_train_from_the_beginning(s3, url, operation):
     Job(url).fit({})
     job = Job(url)

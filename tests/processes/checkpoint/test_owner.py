@@ -65,6 +65,7 @@ def test_h6_a_second_job_is_told_who_writes_and_a_reader_needs_no_lock(tmp_path,
     assert successor.steps() == [1]
 
 
+@pytest.mark.full
 def test_h6_the_lock_ends_with_training_and_with_the_manager(tmp_path):
     checkpoints = jobs.manager(tmp_path)
     jobs.fit(checkpoints, epochs=1)

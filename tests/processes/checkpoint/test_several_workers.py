@@ -69,6 +69,7 @@ def test_c12_all_workers_save_to_one_path(worker_pool, tmp_path):
     assert [directory.check(record, deep=True) for record in directory.records()] == [None, None]
 
 
+@pytest.mark.full
 def test_c15_another_number_of_workers_reads_each_row_once(worker_pool, tmp_path):
     # 6 batches a pass; each part ends in the middle of one, and its last step is lost.
     for num_workers, interrupt in [(3, 4), (4, 5), (2, None), (1, None)]:
@@ -84,6 +85,7 @@ def test_c15_another_number_of_workers_reads_each_row_once(worker_pool, tmp_path
     np.testing.assert_array_equal(results[0]["counts"], np.full(ROWS, 3.0))
 
 
+@pytest.mark.full
 def test_c14_workers_that_do_not_see_the_chiefs_directory(worker_pool, tmp_path):
     places = [str(tmp_path / name) for name in ("chief", "other")]
     first = worker_pool.run(count_rows, directory="", epochs=2, interrupt=9, directory_of_worker=places)
@@ -144,6 +146,7 @@ def test_a_save_on_the_chief_alone_fails_without_waiting(worker_pool, tmp_path):
     assert "`restore_or_initialize()` on every worker before the first save" in facts["message"]
 
 
+@pytest.mark.full
 def test_a_worker_that_does_not_come_is_named_after_the_deadline(worker_pool, tmp_path):
     facts, _ = worker_pool.run(chief_saves_alone, directory=str(tmp_path), joined=True, timeout_seconds=60)
     assert facts["type"] == "CollectiveTimeoutError" and facts["task"] == "worker:1"
@@ -271,6 +274,7 @@ def sum_in_a_loop(directory, steps, distributed=True):
     return [*found, values()]
 
 
+@pytest.mark.full
 def test_what_replicas_hold_parts_of_is_saved_and_restored_whole(worker_pool, tmp_path):
     # Rows 1, 2, ... in batches of six: n rows with the mean (n + 1) / 2, its negative, and their number.
     zero, two, three, four, five = [

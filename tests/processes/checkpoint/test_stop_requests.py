@@ -33,6 +33,7 @@ def stop_second_worker(directory, interval):
     return caught.value.code, int(model.optimizer.iterations), checkpoints.steps()
 
 
+@pytest.mark.ci_cases("10")
 @pytest.mark.parametrize("interval", [10, 500])
 def test_all_workers_save_and_exit_at_the_next_execution(worker_pool, tmp_path, interval):
     results = worker_pool.run(stop_second_worker, directory=str(tmp_path), interval=interval)

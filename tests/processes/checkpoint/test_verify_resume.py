@@ -10,6 +10,7 @@ pytestmark = pytest.mark.usefixtures("preloaded_python")
 
 
 # 11 batches a pass: cuts within the first pass, within the second, and between two.
+@pytest.mark.full
 def test_c1_c9_c10_c11_one_device_with_all_that_is_random_or_counted():
     assert_resumes_exactly(resume_programs.one_device, k=15, n=9)
 
@@ -49,6 +50,7 @@ def test_a_custom_loop():
     assert_resumes_exactly(resume_programs.custom_loop, k=14, n=9)
 
 
+@pytest.mark.full
 def test_what_is_not_restored_is_named():
     report = verify_resume(resume_programs.forgets_its_random_state, k=3, n=2)
     assert report.first_difference.startswith("logs 5, after the cut: {'batch': 4, 'loss': ")
@@ -65,6 +67,7 @@ def test_a_run_that_fails_says_why():
         verify_resume("no_such_module:make", 1, 1)
 
 
+@pytest.mark.full
 def test_how_far_a_pipeline_has_run_ahead_is_not_compared():
     # 11 batches a pass, each drawn with the generator as soon as there is room in the buffer.
     state = resume_programs.noise_in_the_pipeline()

@@ -39,6 +39,7 @@ def test_g13_an_install_asks_for_no_tensorflow():
     assert {"cpu", "cuda", "tpu", "test"} <= extras
 
 
+@pytest.mark.ci_cases("strategy_from_environment")
 @pytest.mark.parametrize(
     "name",
     ["MirroredStrategy", "MultiWorkerMirroredStrategy", "strategy_from_environment", "layers", "strategies"],

@@ -67,6 +67,7 @@ def run(process, line):
     process.stdout.readline()
 
 
+@pytest.mark.full
 def test_a_stopped_process_fails_until_it_continues_or_ends(start, file):
     assert passes(file)
     process = start()
@@ -80,6 +81,7 @@ def test_a_stopped_process_fails_until_it_continues_or_ends(start, file):
         wait_until(lambda: passes(file))
 
 
+@pytest.mark.full
 def test_a_deadlock_with_the_interpreter_lock_fails(start, file):
     process = start()
     wait_until(lambda: is_answered_by(process, file))
@@ -87,6 +89,7 @@ def test_a_deadlock_with_the_interpreter_lock_fails(start, file):
     wait_until(lambda: not passes(file))
 
 
+@pytest.mark.full
 def test_a_computation_that_holds_the_interpreter_lock_passes(start, file):
     process = start()
     wait_until(lambda: is_answered_by(process, file))
@@ -105,6 +108,7 @@ def test_a_program_that_replaces_the_process_passes(start, file):
     assert all(passes(file) for _ in range(3))
 
 
+@pytest.mark.full
 def test_a_second_process_answers_only_after_the_first_has_ended(start, file):
     first = start()
     wait_until(lambda: is_answered_by(first, file))

@@ -279,6 +279,7 @@ def test_an_exception_of_the_chief_is_told_also_when_a_worker_hangs():
         assert expected + "ValueError: a mistake of the script" in worker.text
 
 
+@pytest.mark.full
 def test_a_killed_chief_is_named_with_how_long_it_was_gone():
     with Job(chief=1, worker=1) as job:
         worker, chief = job.start("worker", chief_timeout_seconds=5), job.start("chief")
@@ -294,6 +295,7 @@ def test_a_killed_chief_is_named_with_how_long_it_was_gone():
         )
 
 
+@pytest.mark.full
 def test_a_process_serves_once_and_gives_up_a_chief_that_never_comes():
     with Job(chief=1, worker=1) as job:
         worker = job.start("worker", twice=True)
@@ -305,6 +307,7 @@ def test_a_process_serves_once_and_gives_up_a_chief_that_never_comes():
         assert worker.wait() == ServingExit.CHIEF_NEVER_CAME
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("signum", "code"), [(signal.SIGTERM, -signal.SIGTERM), (signal.SIGINT, 130)])
 def test_a_signal_ends_a_server_at_once(signum, code):
     with Job(chief=1, ps=1) as job:
@@ -314,6 +317,7 @@ def test_a_signal_ends_a_server_at_once(signum, code):
         assert ps.wait() == code
 
 
+@pytest.mark.full
 def test_m14_a_supervised_job_with_an_evaluator_ends_with_0():
     launcher = [sys.executable, "-m", "tfdist_ext.launch.command", "run"]
     flags = ["--chief", "--workers", "2", "--ps", "1", "--evaluator"]
@@ -332,6 +336,7 @@ def test_m14_a_supervised_job_with_an_evaluator_ends_with_0():
     assert "ends with exit code" not in done.stderr and "no notice" not in done.stderr
 
 
+@pytest.mark.full
 def test_a_worker_waits_for_a_late_chief_but_not_for_one_that_has_finished(tmp_path, monkeypatch):
     (tmp_path / "earlier").touch()
     monkeypatch.setenv("TFDIST_EXT_COMPLETION_FILE", str(tmp_path / "current"))

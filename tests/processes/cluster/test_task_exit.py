@@ -18,6 +18,7 @@ atexit.register(lambda: print(process_exit.code()))
 """
 
 
+@pytest.mark.ci_cases("raise errors.PeerLostError('the cause')-20-1")
 @pytest.mark.parametrize(
     ("ending", "free_restarts", "expected"),
     [

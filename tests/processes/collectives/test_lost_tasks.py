@@ -94,7 +94,8 @@ def test_killed_task_is_named_by_every_survivor_before_the_peer_timeout(mode):
             assert names(4)[rank] in facts and ("waiting" in facts or "lost before" in facts)
 
 
-@pytest.mark.parametrize("mode", short(["wait"], ["train", "wait"]))
+@pytest.mark.full
+@pytest.mark.parametrize("mode", ["train", "wait"])
 def test_stopped_task_is_noticed_after_the_timeout(mode):
     with running(3, mode) as tasks:
         tasks[1].send_signal(signal.SIGSTOP)
@@ -110,6 +111,7 @@ def test_task_that_holds_the_python_lock_is_not_lost():
         assert [last_line(task)[0] for task in tasks] == ["fine", "fine"]
 
 
+@pytest.mark.full
 def test_tasks_that_end_normally_disturb_nobody():
     with running(3, "leave", peer_timeout_seconds=3600.0) as tasks:
         for task in tasks[1:]:

@@ -70,6 +70,7 @@ def test_splits_are_fixed_disjoint_complete_and_balanced(source):
     assert test[labels[test] == 0].tolist() == zeros[::5].tolist()
 
 
+@pytest.mark.full
 def test_tensorflow_datasets_serves_the_same_rows(source, data_dir):
     import tensorflow_datasets as tfds
 

@@ -66,6 +66,7 @@ def run(tmp_path, is_protected, seconds):
     return done
 
 
+@pytest.mark.full
 def test_the_exit_code_is_0(tmp_path):
     done = run(tmp_path, True, 1)
     assert done.returncode == 0, done.stderr
@@ -78,6 +79,7 @@ def test_an_ordinary_daemon_thread_aborts_the_process(tmp_path):
     assert run(tmp_path, False, 60).returncode < 0
 
 
+@pytest.mark.ci_cases("0")
 @needs_glibc
 @pytest.mark.parametrize("code", [0, 3])
 def test_a_thread_that_outlives_the_interpreter_changes_neither_exit_code_nor_files(tmp_path, code):
@@ -113,6 +115,7 @@ atexit.register(lambda: print(next(stuck)))
 """
 
 
+@pytest.mark.full
 def test_an_open_iterator_neither_delays_the_exit_nor_leaves_a_cache_locked(tmp_path):
     done = subprocess.run(
         [sys.executable, "-c", STILL_OPEN, tmp_path], capture_output=True, text=True, timeout=180

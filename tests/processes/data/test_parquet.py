@@ -16,7 +16,8 @@ def path(tmp_path):
     return programs.write(tmp_path / "a.parquet")
 
 
-@pytest.mark.parametrize(("before", "after"), [(1, 2), pytest.param(2, 3, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 3)])
 def test_synchronous_workers_resume_and_equal_one_device(before, after, path, tmp_path, worker_pool):
     expected = programs.regression(path, tmp_path / "single", is_distributed=False)["results"]
     arguments = {"path": path, "directory": str(tmp_path / "run"), "timeout_seconds": 300}

@@ -32,7 +32,8 @@ def assert_rejected(workers, difference):
     assert f"worker:1 cannot join worker:0, because it has {difference}" in error["message"]
 
 
-@pytest.mark.parametrize("use", ["loss", pytest.param("map", marks=full)])
+@full
+@pytest.mark.parametrize("use", ["loss", "map"])
 def test_a_worker_with_stale_constants_is_not_admitted(tmp_path, reference, use):
     settings = {"program": "anchored", "epochs": 4, "use": use}
     with Workers(tmp_path, 2, **settings, **TWO) as workers:

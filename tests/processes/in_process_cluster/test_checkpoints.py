@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 from tests.processes.in_process_cluster import checkpoint_programs
-from tests.tiers import short
 from tfdist_ext.checkpoint import verify_resume
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
@@ -21,7 +20,8 @@ KNOWN_ORDERS = {
 }
 
 
-@pytest.mark.parametrize("policy", short(["asynchronous"], KNOWN_ORDERS))
+@pytest.mark.full
+@pytest.mark.parametrize("policy", KNOWN_ORDERS)
 def test_c11_a_run_cut_in_two_is_the_whole_run_to_the_last_bit(chief, policy):
     """22 rows in 6 batches, reshuffled in each of 2 epochs, with Adam, dropout and batch normalization."""
     result = chief(checkpoint_programs.cut_in_two, policy=policy, **KNOWN_ORDERS[policy])
@@ -34,6 +34,7 @@ def test_c11_a_run_cut_in_two_is_the_whole_run_to_the_last_bit(chief, policy):
     assert 0 < result["num_logs_after"] < len(expected["logs"])
 
 
+@pytest.mark.ci_cases("chief-chief_of_four")
 @pytest.mark.parametrize(("before", "after"), [("chief", "chief_of_four"), ("chief_of_four", "chief")])
 def test_c15_other_numbers_of_workers_lose_and_repeat_no_row(request, tmp_path, before, after):
     """24 rows one by one; cut after 9 with more in flight, then by 2 or 4 workers to the end of the second epoch."""
@@ -45,13 +46,14 @@ def test_c15_other_numbers_of_workers_lose_and_repeat_no_row(request, tmp_path, 
     assert second["iterations"] == 48
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("kind", "steps_per_epoch", "cuts"),
     [
-        pytest.param("chief", None, (9, 30), marks=pytest.mark.full),
-        pytest.param("merged", None, (5, 9), marks=pytest.mark.full),
+        ("chief", None, (9, 30)),
+        ("merged", None, (5, 9)),
         ("function", None, (9, 40)),
-        pytest.param("unknown", None, (9, 30), marks=pytest.mark.full),
+        ("unknown", None, (9, 30)),
         ("repeated", 16, (20,)),
     ],
 )
@@ -70,6 +72,7 @@ def test_c15_every_kind_of_input_goes_on_where_it_was(chief, tmp_path, kind, ste
     assert sorted(set(result["counts"].tolist())) == [1.0, 2.0]
 
 
+@pytest.mark.full
 def test_more_workers_with_their_own_datasets_replay_the_epoch(chief, chief_of_four, tmp_path):
     arguments = {"policy": "asynchronous", "directory": str(tmp_path), "kind": "function"}
     first_iterations = chief(checkpoint_programs.row_counts, cut=9, **arguments)["iterations"]
@@ -79,6 +82,7 @@ def test_more_workers_with_their_own_datasets_replay_the_epoch(chief, chief_of_f
     assert result["counts"].sum() == result["iterations"] == first_iterations + 2 * 24
 
 
+@pytest.mark.full
 def test_c15_a_custom_loop_of_scheduled_steps_goes_on_with_other_workers(chief, chief_of_four, tmp_path):
     """24 rows one by one: 10 steps by 2 workers, 14 by 4, with 3 scheduled ahead and so in flight at each save."""
     first = chief(checkpoint_programs.scheduled_steps, directory=str(tmp_path), steps=10)
@@ -96,6 +100,7 @@ def test_in_new_processes_the_cut_run_has_the_same_rows_logs_and_state():
     assert report.num_values > 30
 
 
+@pytest.mark.full
 def test_f15_the_means_of_adaptive_delay_compensation_are_named(chief):
     """No checkpoint has them: who resumes is told by name."""
     assert chief(checkpoint_programs.reasons_not_captured, adaptive=False) == {}

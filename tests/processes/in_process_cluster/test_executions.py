@@ -7,16 +7,16 @@ from tests.processes.in_process_cluster import execution_programs as programs
 from tests.processes.in_process_cluster import models
 from tests.processes.in_process_cluster.test_oracles import assert_same
 from tests.single_host import oracle
-from tests.tiers import short
 from tests.unit.update_policies.replay import replay
 
 _CASES = [f"{name}: {policy}" for name, case in programs.CASES.items() for policy in case.policies]
 _POLICIES = [name for name in models.POLICIES if name != "clock 0, in order"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "case",
-    short(["normalization and dropout: bounded 0", "sharded table, unknown length: synchronous"], _CASES),
+    _CASES,
 )
 def test_executions_equal_single_steps(chief, case):
     name, policy = case.split(": ")
@@ -46,12 +46,14 @@ def check_promises(result, policy, num_workers, rows=48):
             assert applied_before[base] <= read <= applied_before[version]
 
 
-@pytest.mark.parametrize("policy", short(["merged 1", "one backup"], _POLICIES))
+@pytest.mark.full
+@pytest.mark.parametrize("policy", _POLICIES)
 def test_the_record_of_four_workers_replays_through_the_ledger(chief_of_four, policy):
     check_promises(chief_of_four(programs.with_a_straggler, policy=policy), policy, 4)
 
 
-@pytest.mark.parametrize("policy", short(["bounded 1"], _POLICIES))
+@pytest.mark.full
+@pytest.mark.parametrize("policy", _POLICIES)
 def test_the_record_of_two_servers_replays_through_the_ledger(chief, policy):
     check_promises(chief(programs.with_a_straggler, policy=policy), policy, 2)
 
@@ -113,15 +115,17 @@ def test_training_continues_after_the_connection_to_the_chief_breaks(chief):
     assert versions == list(range(24))
 
 
+@pytest.mark.full
 def test_ctrl_c_ends_a_long_execution_between_two_updates(chief):
     result = chief(programs.interrupted)
     assert len(set(result["counted"])) == 1
     np.testing.assert_array_equal(result["added"], np.ones(40))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "case",
-    short([("bounded 4", (3, 2))], [("bounded 4", (3, 2)), ("clock 1", (3, 1)), ("one backup", (1, 3))]),
+    [("bounded 4", (3, 2)), ("clock 1", (3, 1)), ("one backup", (1, 3))],
     ids=str,
 )
 def test_a_checkpoint_between_executions_is_a_consistent_cut(chief, tmp_path, case):
@@ -139,7 +143,8 @@ _CAUSES = {
 }
 
 
-@pytest.mark.parametrize("cause", short(["policy"], _CAUSES))
+@pytest.mark.full
+@pytest.mark.parametrize("cause", _CAUSES)
 def test_what_cannot_run_on_the_servers_uses_the_chief_and_says_so_once(chief, cause):
     (warning,), rows = chief(programs.on_the_chief, cause=cause)
     assert _CAUSES[cause] in warning

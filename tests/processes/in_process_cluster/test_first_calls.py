@@ -5,6 +5,7 @@ import pytest
 from tests.processes.in_process_cluster import first_call_programs
 
 
+@pytest.mark.ci_cases("merged 4")
 @pytest.mark.parametrize("policy", ["bounded 4", "merged 4"])
 def test_a_first_call_on_the_first_server_runs_alone(chief_of_four, policy):
     result = chief_of_four(first_call_programs.overlaps, policy=policy)

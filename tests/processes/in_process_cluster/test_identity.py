@@ -5,6 +5,7 @@ import pytest
 from tests.processes.in_process_cluster import identity_programs as programs
 
 
+@pytest.mark.full
 def test_f3_what_knows_a_variable_before_training_sees_it_trained(chief):
     """Functions, models, checkpoints and datasets made before `fit` see what the layers have after it."""
     result = chief(programs.identities)

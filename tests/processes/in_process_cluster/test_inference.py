@@ -9,6 +9,7 @@ from unittest import mock
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
 import tfdist_ext
@@ -106,6 +107,7 @@ def arrays(cluster):
     assert reference() is None
 
 
+@pytest.mark.full
 def test_arrays_equal_one_device_with_few_calls_and_traces(chief):
     chief(arrays)
 
@@ -140,6 +142,7 @@ def pipelines(cluster):
         assert not chief_input.stays_on_chief(Loop("evaluate", model, arguments={"x": data}), data), other
 
 
+@pytest.mark.full
 def test_a_pipeline_that_only_rescales_arrays_is_not_sent_to_the_workers(chief):
     chief(pipelines)
 

@@ -4,11 +4,11 @@ import pytest
 
 from tests.processes.in_process_cluster import inner_graph_programs as programs
 from tests.single_host.oracle import TOLERANCE
-from tests.tiers import short
 from tfdist_ext.testing import WorkerPool
 
 
-@pytest.mark.parametrize("group", short(["named"], ["named", "others"]))
+@pytest.mark.full
+@pytest.mark.parametrize("group", ["named", "others"])
 def test_f1_weights_read_in_inner_graphs_train_as_on_one_device(chief, group):
     """Sequential SGD on float64; the first weights of each kind must move on one device, and alike on workers."""
     result = chief(programs.against_one_device, group=group)
@@ -17,6 +17,7 @@ def test_f1_weights_read_in_inner_graphs_train_as_on_one_device(chief, group):
         assert weight["difference"] < TOLERANCE, path
 
 
+@pytest.mark.full
 def test_f1_a_layer_that_is_a_function_is_traced_for_each_use(chief):
     assert max(chief(programs.traced_again)) < TOLERANCE
 
@@ -37,11 +38,13 @@ def test_f1_a_missing_gradient_is_keras_warning_and_a_lost_one_an_error(chief):
     assert result["counting"]["error"] == "" and result["counting"]["moved"]
 
 
+@pytest.mark.full
 def test_f1_replicas_warn_of_a_missing_gradient_once(worker_pool):
     (warned,) = worker_pool.run(programs.warnings_of_two_replicas, num_workers=1, devices=2)
     assert len(warned) == 1 and "unused/bias" in warned[0]
 
 
+@pytest.mark.full
 def test_f1_a_state_for_each_row_flows_in_order_or_is_refused_by_name(chief):
     result = chief(programs.states_of_rows)
     assert max(result["differences"]) < TOLERANCE

@@ -6,6 +6,7 @@ import pytest
 from tests.processes.in_process_cluster import input_programs
 
 
+@pytest.mark.full
 def test_p1_every_kind_of_input_applies_every_row_once(chief):
     """12 rows in 6 batches; the last weight that moves is that of the row itself."""
     result = chief(input_programs.kinds_of_input)
@@ -19,6 +20,7 @@ def test_p1_every_kind_of_input_applies_every_row_once(chief):
     assert on_batches["loss"] == -8.0
 
 
+@pytest.mark.full
 def test_shuffled_rows_come_in_the_order_of_one_device_in_every_epoch(chief):
     """Each pass reshuffles; w after each step tells the order of the rows exactly."""
     result = chief(input_programs.order_of_shuffled_rows)
@@ -28,6 +30,7 @@ def test_shuffled_rows_come_in_the_order_of_one_device_in_every_epoch(chief):
     assert not np.allclose(first, second)
 
 
+@pytest.mark.full
 def test_predictions_keep_their_order_and_evaluation_counts_each_row_once(chief):
     result = chief(input_programs.results_in_order)
     assert result["rows"] == 23
@@ -108,24 +111,23 @@ def test_a_batch_of_another_structure_is_traced_anew(chief):
     assert result == {"said": [[0.0, 1.0, 2.0, 3.0]] * 4, "losses": [0.0, 0.0]}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "kind",
-    [
-        kind if kind in ("repeat", "concatenate") else pytest.param(kind, marks=pytest.mark.full)
-        for kind in input_programs.NESTED_SHUFFLES
-    ],
+    [kind if kind in ("repeat", "concatenate") else kind for kind in input_programs.NESTED_SHUFFLES],
 )
 def test_nested_shuffles_have_the_order_of_one_device(chief, kind):
     distributed, alone = chief(input_programs.order_of_nested_shuffles, kind=kind)
     assert distributed == alone
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("job_name", "from_function"),
     [
         (None, False),
-        pytest.param("shared", False, marks=pytest.mark.full),
-        pytest.param("shared", True, marks=pytest.mark.full),
+        ("shared", False),
+        ("shared", True),
     ],
 )
 def test_the_data_service_provides_each_example_once_per_epoch(chief, job_name, from_function):

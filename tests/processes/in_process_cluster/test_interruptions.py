@@ -21,6 +21,7 @@ def test_f2_what_is_on_its_way_survives_whoever_takes_the_workers(chief):
             assert run["applied"] == 48, name
 
 
+@pytest.mark.full
 def test_f2_evaluation_goes_on_after_a_prediction_within_it(chief):
     """Row i predicts i + 1. A batch's loss is minus the sum of its two, and counts for two of 24 rows."""
     result = chief(programs.within_evaluation)
@@ -28,12 +29,14 @@ def test_f2_evaluation_goes_on_after_a_prediction_within_it(chief):
     assert result["loss"] == -2 * sum(range(1, 25)) / 24
 
 
+@pytest.mark.full
 def test_f2_what_was_scheduled_survives_an_evaluation_and_another_coordinator(chief):
     result = chief(programs.between_schedule_and_join)
     assert result["counts"] == [2.0] * 24
     assert result["steps"] == result["results"] == 48
 
 
+@pytest.mark.full
 def test_h12_accounts_and_parameter_servers_agree_after_an_interrupt(chief):
     """Each row moves its own weight by 1: their sum is what was applied, and 24 more after another `fit`."""
     result = chief(programs.interrupted)
@@ -52,12 +55,14 @@ def test_g12_a_connection_to_the_only_ps_that_breaks_costs_no_step(chief_of_four
         assert run["steps"] == run["accounts"] == 26 and run["batches"] == 24, when
 
 
+@pytest.mark.full
 def test_g12_a_connection_that_breaks_with_several_ps_is_a_typed_error(chief):
     for when, run in chief(programs.broken_connections).items():
         assert run["error"].startswith("ParameterServerLostError") and "checkpoint" in run["error"], when
         assert run["steps"] == run["accounts"] == sum(run["counts"]), when
 
 
+@pytest.mark.full
 def test_a_failed_fit_leaves_nothing_for_the_garbage_collector_to_run(chief):
     """Two rows are applied before the failure, and 24 in the next call."""
     assert chief(programs.collected_while_tracing) == {"is_open": False, "captures": 0, "applied": 26}

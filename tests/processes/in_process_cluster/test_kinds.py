@@ -1,5 +1,7 @@
 """Losses, states and pipelines of a user's own on parameter servers: one device's, or refused by name."""
 
+import pytest
+
 from tests.processes.in_process_cluster import kind_programs as programs
 
 
@@ -8,6 +10,7 @@ def test_f9_what_a_layer_counts_in_rounds(chief):
     assert chief(programs.counted_states) == {"rows": 12.0, "steps": 3.0, "float_steps": 3.0}
 
 
+@pytest.mark.full
 def test_f8_rows_of_pipelines_without_order_are_applied_once(chief):
     for name, counts in chief(programs.unordered_rows).items():
         assert counts == [1.0] * 12, name

@@ -21,6 +21,7 @@ def loss_and_gradient(parameters, rows=203, of_sums=False):
     return loss, np.append(x.T @ by_row + 2 * penalty * weights, by_row.sum())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("line_search", LINE_SEARCHES)
 def test_each_step_is_that_of_the_textbook(chief, line_search):
     """13 portions of 16 rows, the last of 11, on two workers and two ps; only 3 pairs are kept, so that they go round.
@@ -95,6 +96,7 @@ def test_no_gradient_is_computed_for_what_rounding_would_hide(chief):
     assert (no_iteration, one_gradient, flat) == (0, 1, "the gradient is small")
 
 
+@pytest.mark.full
 def test_what_it_is_not_for_is_refused_with_the_reason(chief):
     said = chief(lbfgs_programs.refusals)
     expected = {

@@ -17,6 +17,7 @@ def assert_same(actual, expected, tolerance):
             np.testing.assert_allclose(actual[part][name], values, rtol=0, atol=tolerance, err_msg=name)
 
 
+@pytest.mark.full
 def test_bounded_staleness_0_is_the_one_device_run(chief):
     """22 rows in batches of 4, the last one of 2; normalization, dropout, Adam and metrics included."""
     result = chief(
@@ -34,6 +35,7 @@ def test_bounded_staleness_0_is_the_one_device_run(chief):
     assert result["statistics"]["ages"] == {"0": 18}
 
 
+@pytest.mark.full
 def test_p3_synchronous_equals_all_reduce_with_normalization_and_dropout(chief, worker_pool):
     """Each worker's dropout mask is that of the replica with its sub-batch."""
     actual = chief(programs.synchronous_with_randomness)
@@ -63,6 +65,7 @@ def test_damping_scales_the_learning_rate_of_stale_sets(chief):
     assert result["weights"] == expected
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("strength", [0.0, 1.0])
 def test_delay_compensation_on_a_quadratic(chief, strength):
     """With g = w_old the corrected gradient is g + strength * g * g * (w - w_old).
@@ -116,6 +119,7 @@ def simulated_downpour(pushes, server_step, fetch_every=4, num_workers=2):
     return versions[1:]
 
 
+@pytest.mark.full
 def test_downpour_is_its_simulation_with_the_same_order_of_arrival_bit_for_bit(chief):
     """Sixteen rows in pushes of two; every other push of a worker begins on a new copy."""
     result = chief(programs.downpour)
@@ -181,6 +185,7 @@ def test_bfloat16_halves_the_bytes_and_rounds_by_no_more_than_8_bits(chief):
     assert 0 < max(differences) < 0.06
 
 
+@pytest.mark.full
 def test_steps_per_epoch_early_stops_and_steps_per_execution_count_applied_steps(chief):
     """First 2 x 5 steps; then 6 rounds of 12 batches, stopped after the third; then 6 rounds in executions of 4.
 

@@ -65,7 +65,7 @@ def results_of(cluster, name):
         return run(None, 1), run(models.strategy(cluster, "synchronous"), 2), second_halves.called
 
 
-@pytest.mark.parametrize("name", short(["two batch sizes", "uneven"], CASES))
+@pytest.mark.parametrize("name", short(["uneven"], CASES))
 def test_rounds_equal_one_device(chief, name):
     expected, actual, has_exchanged = chief(results_of, name=name)
     np.testing.assert_allclose(actual, expected, rtol=0, atol=oracle.TOLERANCE)

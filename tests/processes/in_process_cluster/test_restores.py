@@ -55,6 +55,7 @@ def test_c2_c17_p16_state_moves_between_strategies_and_shards_to_the_last_bit(ru
     assert any(np.any(value) for name, value in expected if "velocity" in name)
 
 
+@pytest.mark.full
 def test_c17_what_does_not_fit_is_named_before_anything_is_changed(run, chief, tmp_path):
     run("two ps", directory=str(tmp_path), source=None, target="here", shards=2)
     message = chief(restore_programs.mismatched, directory=str(tmp_path), source="here")

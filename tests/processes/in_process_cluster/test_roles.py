@@ -5,6 +5,7 @@ import pytest
 from tests.processes.in_process_cluster import role_programs
 
 
+@pytest.mark.full
 def test_m14_an_evaluator_runs_alone_on_one_device(worker_pool):
     """Two steps of w' = w - 1/4 * 2 w from 1, and the mean of w^2 after them."""
     (result,) = worker_pool.run(role_programs.evaluator_alone, num_workers=1, fresh=True)

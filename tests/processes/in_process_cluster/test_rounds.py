@@ -10,15 +10,18 @@ def _assert_small(differences):
     assert differences and {k: d for k, d in differences.items() if not d <= oracle.TOLERANCE} == {}
 
 
+@pytest.mark.full
 def test_no_gradient_flows_through_an_assignment(chief):
     """What a layer reads behind its own assignment is a constant to the tape, as on one device."""
     assert chief(programs.read_after_assignment) <= oracle.TOLERANCE
 
 
+@pytest.mark.full
 def test_f19_tables_whole_and_sharded_in_rounds(chief):
     _assert_small(chief(programs.tables))
 
 
+@pytest.mark.full
 def test_f19_a_custom_loop_in_rounds(chief):
     assert chief(programs.custom_loop) <= oracle.TOLERANCE
 
@@ -28,6 +31,7 @@ def test_batches_that_the_chief_sends_in_rounds(chief):
     assert chief(programs.fed_by_the_chief) <= oracle.TOLERANCE
 
 
+@pytest.mark.full
 def test_f19_late_sets_are_refused_in_words(chief_of_four):
     """With four workers and one backup a round has three pushes, and one of an older version may fill a place in it."""
     words = chief_of_four(programs.refusal)

@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 
 from tests.processes.in_process_cluster import models, programs
-from tests.tiers import short
 
 WITHOUT_DROPS = ["synchronous", "bounded 0", "bounded 4", "merged 1", "clock 1", "asynchronous"]
 
 
-@pytest.mark.parametrize("policy", short(["synchronous", "merged 1", "clock 1"], WITHOUT_DROPS))
+@pytest.mark.full
+@pytest.mark.parametrize("policy", WITHOUT_DROPS)
 def test_p10_uneven_shards_of_7_and_3_rows_apply_every_row_once(chief, policy):
     """Each row moves its own weight by 1. The epoch ends by itself, and so does the next one."""
     result = chief(programs.rows_applied, policy=policy, lengths=[7, 3], epochs=2)
@@ -23,6 +23,7 @@ def test_p10_uneven_shards_of_7_and_3_rows_apply_every_row_once(chief, policy):
     assert result["epochs"] == 2
 
 
+@pytest.mark.ci_cases("bounded 0-2")
 @pytest.mark.parametrize(("policy", "push_every_steps"), [("bounded 0", 2), ("merged 1", 1), ("merged 4", 2)])
 def test_pushes_become_one_where_batches_have_a_fixed_size(chief, policy, push_every_steps):
     counts = chief(programs.batches_of_a_fixed_size, policy=policy, push_every_steps=push_every_steps)
@@ -36,6 +37,7 @@ def test_requeued_drops_lose_no_row(chief, policy):
     assert result["statistics"]["applied"] == 12
 
 
+@pytest.mark.full
 def test_dropped_rows_are_those_that_are_missing(chief):
     result = chief(programs.rows_applied, policy="one backup", lengths=[6, 6])
     missing = int(np.sum(result["counts"] == 0))
@@ -45,6 +47,7 @@ def test_dropped_rows_are_those_that_are_missing(chief):
     assert result["iterations"] == result["statistics"]["applied"]
 
 
+@pytest.mark.full
 def test_p2_a_hundred_scheduled_steps_count_a_hundred(chief):
     """Adam's own counter, and the schedule that follows it: the rate drops after step 50."""
     result = chief(programs.scheduled_steps)
@@ -61,6 +64,7 @@ def test_p2_tensorflows_own_coordinator_counts_a_hundred_as_well(chief):
     assert result["rate"] == pytest.approx(0.001)
 
 
+@pytest.mark.full
 def test_updates_are_rounds_and_nothing_stale_is_applied(chief_of_four):
     """4 workers of 6 rows each, one of them slow: 6 rounds of 4 pushes, all of the present version."""
     result = chief_of_four(programs.with_a_slow_worker, policy="synchronous", steps=6, after_computed=3)
@@ -84,6 +88,7 @@ def test_a_quorum_of_3_of_4_drops_the_late_set_and_says_whose_and_when(chief_of_
     assert int(np.sum(result["counts"] == 0)) == result["statistics"]["dropped"]
 
 
+@pytest.mark.full
 def test_p6_backup_workers_compute_on_data_of_their_own(chief_of_four):
     """Nobody is slow by design: over 6 rounds of 3 of 4, each of the 4 gets pushes in."""
     result = chief_of_four(
@@ -106,6 +111,7 @@ def test_clocks_are_never_further_apart_than_the_bound(chief, bound):
     assert result["counts"].tolist() == [1.0] * 16
 
 
+@pytest.mark.full
 def test_worker_clocks_without_a_bound_are_asynchronous(chief):
     result = chief(programs.with_a_slow_worker, policy="clock unbounded", steps=8, after_applied=8)
     workers = [worker for ((worker, _, _),) in result["applied"]]
@@ -113,6 +119,7 @@ def test_worker_clocks_without_a_bound_are_asynchronous(chief):
     assert workers == [0] * 8 + [1] * 8
 
 
+@pytest.mark.ci_cases("bounded 1", "merged 1")
 @pytest.mark.parametrize(
     "policy", ["bounded 1", "merged 1", "merged 4", "bounded 1, drop", "one backup, stale by 2"]
 )
@@ -129,6 +136,7 @@ def test_no_applied_set_is_older_than_the_bound(chief, policy):
     )
 
 
+@pytest.mark.full
 def test_beside_a_slow_worker_nobody_waits_and_each_row_counts_once(chief):
     """At a bound of 1 one worker continues while the other is blocked, with fewer updates."""
     result = chief(programs.with_a_slow_worker, policy="merged 1", steps=8, after_computed=8)
@@ -139,6 +147,7 @@ def test_beside_a_slow_worker_nobody_waits_and_each_row_counts_once(chief):
     assert {base for step in result["applied"] for _, base, _ in step} <= {0, 1}
 
 
+@pytest.mark.full
 def test_each_row_counts_once_whatever_stands_beside_a_loss_that_is_a_sum(chief):
     for name, counts in chief(programs.sums_of_every_kind).items():
         assert counts == [1.0] * 12, name

@@ -3,7 +3,6 @@
 import numpy as np
 import pytest
 
-from tests import tiers
 from tests.processes.in_process_cluster import scaling_programs as programs
 from tests.single_host.oracle import TOLERANCE
 
@@ -24,6 +23,7 @@ def test_f6_each_set_is_unscaled_by_the_scale_it_was_computed_with(counted):
     assert counted["factor"] == [12.0, None]
 
 
+@pytest.mark.full
 def test_f6_a_step_that_is_not_finite_is_left_out_and_halves_the_scale_once(chief):
     """11 rows of 12 count: steps 1-4 double once (after 3), 5 halves, 6-12 double twice."""
     result = chief(programs.overflowing)
@@ -52,11 +52,10 @@ def test_h4_optimizers_that_override_apply_train_as_on_one_device(chief):
         assert counts, name
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "name",
-    tiers.short(
-        ["one entry per variable"], ["positional", "renamed keywords", "one entry per variable", "mixin"]
-    ),
+    ["positional", "renamed keywords", "one entry per variable", "mixin"],
 )
 def test_further_arguments_of_an_optimizer_reach_the_servers(chief, name):
     assert chief(programs.with_further_arguments, name=name) < TOLERANCE

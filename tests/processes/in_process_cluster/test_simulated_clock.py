@@ -62,7 +62,8 @@ def timed(cluster, case):
     return [list(run.curve[-1]) for run in runs], slow, runs[0].instability
 
 
-@pytest.mark.parametrize("case", tiers.short(["synchronous", "asynchronous"], CASES))
+@pytest.mark.full
+@pytest.mark.parametrize("case", CASES)
 def test_times_are_analytic_whatever_validation_costs(chief_of_four, case):
     (cheap, costly), num_slow, instability = chief_of_four(timed, case=case)
     assert cheap == costly
@@ -120,7 +121,8 @@ def warnings_of_two_fits(cluster, steps_per_execution):
     return [call.args[1] for call in logging.warning.call_args_list]
 
 
-@pytest.mark.parametrize("steps_per_execution", tiers.short([1], [1, 8]))
+@pytest.mark.full
+@pytest.mark.parametrize("steps_per_execution", [1, 8])
 def test_fit_warns_once_of_momentum_with_staleness(chief_of_four, steps_per_execution):
     (warning,) = chief_of_four(warnings_of_two_fits, steps_per_execution=steps_per_execution)
     assert "`SGD` has `momentum=0.9999`" in warning and "CompensatedSGD(num_workers=" in warning

@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 
 from tests.processes.in_process_cluster import stale_state_programs as programs
-from tests.tiers import short
 
 _COMMON = ["normalization", "averages", "accumulated", "sums"]
 _STATIC = [*_COMMON, "variants", "nonlinear", "counters"]
@@ -25,7 +24,8 @@ def assert_same(actual, expected, tolerance=1e-11):
         np.testing.assert_allclose(one, other, rtol=tolerance, equal_nan=False, err_msg=f"Variable {index}")
 
 
-@pytest.mark.parametrize("names", short([_COMMON], [_COMMON, [*_STATIC, "dynamic shapes"]]))
+@pytest.mark.full
+@pytest.mark.parametrize("names", [_COMMON, [*_STATIC, "dynamic shapes"]])
 def test_64_pushes_of_one_version_equal_one_device(chief, names):
     actual, expected, warnings = chief(programs.scripted, names=names)
     assert warnings == []

@@ -8,6 +8,7 @@ from tests.processes.in_process_cluster import whole_step_programs as programs
 ROUNDINGS = 1e-11
 
 
+@pytest.mark.full
 def test_a_step_that_reads_what_it_applied_runs_as_a_whole_and_is_that_of_one_device(chief):
     found = chief(programs.whole_steps, names=["reads what it applied", "eager"])
     assert found["reads what it applied"] < ROUNDINGS

@@ -71,6 +71,7 @@ def finish(process, text=None):
     return process.returncode, output.decode(), (errors or b"").decode()
 
 
+@pytest.mark.full
 def test_the_leaders_streams_are_unchanged_and_the_others_add_what_it_lacks(start, tmp_path):
     job = start("""
         print("\\x1b[1m1/2\\b\\b\\r2/2", task, input("name? ") if leads else "", end="")
@@ -85,6 +86,7 @@ def test_the_leaders_streams_are_unchanged_and_the_others_add_what_it_lacks(star
     assert "2/2 worker:1" in (tmp_path / "worker-1.log").read_text()
 
 
+@pytest.mark.full
 def test_all_tasks_read_the_same_input_and_leave_what_the_script_does_not_read(start, tmp_path):
     job = start("""
         from tfdist_ext.scripts import standard_input
@@ -136,6 +138,7 @@ def test_the_leaders_exit_counts_even_if_its_victims_exit_first(start, argument,
     assert finish(job) == (code, "", text)
 
 
+@pytest.mark.full
 def test_an_error_on_all_workers_is_the_leaders_traceback(start, tmp_path):
     job = start("""
         await_exit("worker:1") if leads else note_pid(task)
@@ -146,6 +149,7 @@ def test_an_error_on_all_workers_is_the_leaders_traceback(start, tmp_path):
     assert "[" not in errors
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("failure", "code", "last"),
     [

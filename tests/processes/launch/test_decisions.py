@@ -167,6 +167,7 @@ shapes = st.builds(
 codes = st.sampled_from([0, 0, 1, 3, -9, -15])
 
 
+@pytest.mark.full
 @hypothesis.given(shapes, st.integers(0, 2), st.data())
 def test_any_history_ends_once_with_the_first_unmended_failure(shape, worker_restarts, data):
     tasks = shape.tasks()

@@ -39,6 +39,7 @@ def test_unset_is_one_process_with_an_example(visit):
     assert "TF_CONFIG is not set." in text and "rank 0 of 1" in text and '"cluster"' in text
 
 
+@pytest.mark.full
 def test_what_this_task_is(visit):
     code, text = visit(config(LOCAL))
     assert code == 0
@@ -71,6 +72,7 @@ def test_beyond_loopback_a_secret_is_needed(visit):
     assert code == 0 and "trusted network" in text
 
 
+@pytest.mark.full
 def test_protected_traffic_needs_a_secret_and_a_clear_setting(visit, monkeypatch):
     servers = config({**REMOTE, "ps": ["10.0.0.3:1"]})
     monkeypatch.setenv("TFDIST_EXT_PROTECT_TRAFFIC", "1")
@@ -88,11 +90,13 @@ def test_h17_a_short_secret_is_a_problem(visit):
     assert code == 1 and "has 1 characters" in text and "openssl rand -hex 32" in text
 
 
+@pytest.mark.full
 def test_M11_the_problem_and_its_fix_are_told(visit):
     code, text = visit(config(REMOTE, "chief"))
     assert code == 1 and "PROBLEM: This task is chief:0" in text and "All is well" not in text
 
 
+@pytest.mark.full
 def test_the_flag_beats_the_environment_as_text_or_file(visit, tmp_path):
     text = json.dumps(config(LOCAL, index=1))
     path = tmp_path / "tf_config.json"
@@ -147,6 +151,7 @@ def test_h16_all_faults_are_named(visit):
         assert sum(part in problem for problem in problems) == 1, part
 
 
+@pytest.mark.full
 def test_servers_are_reported_as_exposed_only_beyond_loopback(visit):
     code, text = visit(config({**LOCAL, "ps": ["127.0.0.1:9"]}, "ps"))
     assert code == 0 and listeners.LOOPBACK_ONLY in text and "every interface" not in text

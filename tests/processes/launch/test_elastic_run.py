@@ -83,6 +83,7 @@ def test_worker_0_restarts_alone_at_its_address(run, tmp_path):
     assert len({file.read_text() for file in tmp_path.glob("started-*")} - {""}) == 1
 
 
+@pytest.mark.full
 def test_the_end_of_training_ends_starting_and_waiting_workers(run):
     done, _ = run(
         "--elastic 1:3",
@@ -122,6 +123,7 @@ def test_a_worker_without_restarts_is_left_out_down_to_the_minimum(run, bounds, 
     assert ("too few workers have restarts left" in done.stderr) == bool(code)
 
 
+@pytest.mark.full
 def test_an_error_on_all_workers_uses_the_restarts_of_the_group(run):
     done, _ = run(
         "--elastic 1:2 --worker-restarts 100 --max-restarts 1",
@@ -136,6 +138,7 @@ def test_an_error_on_all_workers_uses_the_restarts_of_the_group(run):
     assert "failed after 1 restart" in done.stderr and "RuntimeError: in the program" in done.stderr
 
 
+@pytest.mark.full
 def test_restart_mode_shrinks_to_the_minimum(run):
     done, started = run(
         "--elastic 2:3",
@@ -151,6 +154,7 @@ def test_restart_mode_shrinks_to_the_minimum(run):
     assert sorted(done.stdout.splitlines()) == ["[worker:0] 2", "[worker:1] 2"]
 
 
+@pytest.mark.full
 def test_an_invalid_range_is_a_usage_error(run):
     done, started = run("--elastic 4:2", "")
     assert (done.returncode, started) == (2, [])

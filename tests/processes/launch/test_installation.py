@@ -63,6 +63,7 @@ def run(tmp_path):
     return call
 
 
+@pytest.mark.ci_cases("selftest-1")
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [

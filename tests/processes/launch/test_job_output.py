@@ -87,8 +87,9 @@ def test_progress_and_warnings_appear_once(launch, command):
     assert [line for line in lines_of(output) if "[worker:1]" in line and "only on worker:1" in line]
 
 
+@full
 @pytest.mark.parametrize("command", ["run", "train"])
-@pytest.mark.parametrize("flags", ["--workers 2", pytest.param("--workers 4", marks=full)])
+@pytest.mark.parametrize("flags", ["--workers 2", "--workers 4"])
 def test_a_killed_worker_gives_at_most_30_lines_and_is_named_last(launch, command, flags):
     code, output = launch(command, flags, "kill", "worker:1")
     lines = lines_of(output)
@@ -96,6 +97,7 @@ def test_a_killed_worker_gives_at_most_30_lines_and_is_named_last(launch, comman
     assert lines[-1].endswith("worker:1 was killed by SIGKILL")
 
 
+@full
 @pytest.mark.parametrize(
     ("command", "flags", "place", "who"),
     [

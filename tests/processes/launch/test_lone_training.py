@@ -39,6 +39,7 @@ def hints(lines):
     return [line for line in lines if "tfdist-ext train" in line]
 
 
+@full
 def test_a_plain_script_gets_one_line_when_it_starts_to_train(tmp_path):
     lines = run(tmp_path, TRAIN + "train(); train()")
     (hint,) = hints(lines)

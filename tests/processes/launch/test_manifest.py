@@ -87,6 +87,7 @@ def values(container, index):
     return kubelet.variables(container, metadata)
 
 
+@pytest.mark.ci_cases("kind0-flags3", "kind1-flags0", "kind1-flags2", "kind1-flags3")
 @pytest.mark.parametrize("flags", [[], FULL, ["--chief"], ["--workers", "1"]])
 @pytest.mark.parametrize("kind", [[], ["--kind", "tfjob"]])
 def test_kubernetes_accepts_every_object(printed, flags, kind):
@@ -99,6 +100,7 @@ def test_kubernetes_accepts_every_object(printed, flags, kind):
     assert (kinds[2:] == ["TFJob"]) if kind else (set(kinds[3:]) == {"Job"})
 
 
+@pytest.mark.full
 def test_kubeflow_accepts_the_job(printed):
     *_, job = yaml.safe_load_all(printed(*KUBERNETES, "--kind", "tfjob", *FULL, *SCRIPT))
     jsonschema.validate(job["spec"], TFJOB)

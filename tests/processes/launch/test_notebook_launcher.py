@@ -78,6 +78,7 @@ def test_a_returned_instance_leaves_its_class_unchanged(monkeypatch):
     assert type(result) is Result and result.scale() == 5
 
 
+@pytest.mark.full
 def test_tasks_inherit_paths_but_not_the_variables_of_the_kernel(monkeypatch, tmp_path):
     (tmp_path / "beside_notebook.py").write_text("VALUE = 7")
     monkeypatch.chdir(tmp_path)
@@ -95,7 +96,8 @@ def test_tasks_inherit_paths_but_not_the_variables_of_the_kernel(monkeypatch, tm
     assert result == (7, "chief:0", None, "agg", "kernel") and os.environ == before
 
 
-@pytest.mark.parametrize("num_ps", [pytest.param(0, marks=pytest.mark.full), 1])
+@pytest.mark.full
+@pytest.mark.parametrize("num_ps", [0, 1])
 def test_the_error_of_a_worker_is_one_exception(num_ps, capsys):
     def function():
         if str(resolve().task) == "worker:1":
@@ -182,6 +184,7 @@ def test_an_interrupt_ends_the_tasks(ending, monkeypatch, capsys):
     assert capsys.readouterr().out == ("saved\n" if ending == "saves" else "")
 
 
+@pytest.mark.full
 def test_a_killed_caller_leaves_nothing(scratch):
     program = f"import time, tfdist_ext; tfdist_ext.notebook_launcher(lambda: print() or time.sleep({FOREVER}), (), 1)"
     variables = {**os.environ, "TMPDIR": str(scratch), "PYTHONPATH": str(pathlib.Path(__file__).parents[3])}

@@ -47,6 +47,7 @@ def test_M14_the_evaluator_is_not_in_the_cluster():
     assert (cluster.task, cluster.world_size) == (Task("evaluator", 0), 1)
 
 
+@pytest.mark.full
 @hypothesis.given(shapes, st.integers(1, 64))
 def test_threads_are_divided_and_nobody_gets_fewer_than_2_inter_op_threads(shape, num_threads):
     environments = plan(shape, num_threads=num_threads)
@@ -118,6 +119,7 @@ print(ReservedPorts(1, chooser=Draws(int(sys.argv[1]))).ports[0])
 """
 
 
+@pytest.mark.full
 def test_a_released_port_is_drawn_again_neither_here_nor_by_another_process():
     # Between the release and the moment when a task listens, seconds pass.
     first = ReservedPorts(1)

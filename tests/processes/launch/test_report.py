@@ -73,12 +73,14 @@ def test_a_report_is_made_again_with_prices_and_another_run(run_directory, tmp_p
     assert summary["scaling"]["speed_up"] == pytest.approx(1.0)
 
 
+@pytest.mark.full
 def test_two_runs_are_compared(run_directory):
     done = command("report", "--compare", str(run_directory), str(run_directory))
     (line,) = [line for line in done.stdout.splitlines() if line.startswith("examples/s  ")]
     assert done.returncode == 0 and line.split()[-1] == "1.00"
 
 
+@pytest.mark.full
 def test_top_shows_the_tasks(run_directory):
     done = command("top", "--once", str(run_directory))
     assert done.returncode == 0 and "worker:0" in done.stdout and "worker:1" in done.stdout

@@ -82,6 +82,7 @@ def is_running(pid):
         return False
 
 
+@pytest.mark.full
 def test_prefixes_tf_configs_and_log_files(script, tmp_path):
     command = script("""
         print(json.dumps(config))
@@ -105,6 +106,7 @@ def test_prefixes_tf_configs_and_log_files(script, tmp_path):
     assert b"10%\r20%\r100%" in log and b"bad \xff byte" in log
 
 
+@pytest.mark.full
 def test_the_first_failure_is_named_last_with_its_last_line_and_its_exit_code(script):
     command = script("""
         if task == "worker:1":
@@ -119,6 +121,7 @@ def test_the_first_failure_is_named_last_with_its_last_line_and_its_exit_code(sc
     assert report.splitlines() == ["first failure: worker:1 ended with exit code 7", "[worker:1] line 29"]
 
 
+@pytest.mark.full
 def test_a_signal_is_the_exit_code_and_has_a_name(script):
     done = run(script("""
         if task == "worker:0":
@@ -129,6 +132,7 @@ def test_a_signal_is_the_exit_code_and_has_a_name(script):
     assert "first failure: worker:0 was killed by SIGKILL" in done.stderr
 
 
+@pytest.mark.full
 def test_a_task_that_ignores_sigterm_is_killed(script, tmp_path):
     done = run(script(f"""
         mark = os.path.join({str(tmp_path)!r}, "ignores_sigterm")
@@ -163,6 +167,7 @@ def test_signals_are_passed_on_once(script, signum):
     assert sorted(out.splitlines()) == [f"[worker:{index}] got {signum.name}" for index in range(2)]
 
 
+@pytest.mark.full
 def test_a_second_signal_kills(script):
     command = script("""
         # Not `print`, inside of which the signal may come.
@@ -181,6 +186,7 @@ def test_a_second_signal_kills(script):
     wait_until_gone(pids)
 
 
+@pytest.mark.full
 def test_a_signal_that_comes_in_the_moment_before_a_wait_is_noticed(script):
     # Such a signal does not end the wait; nor does one that another thread takes, which does not need luck.
     command = script("""
@@ -205,6 +211,7 @@ def test_a_signal_that_comes_in_the_moment_before_a_wait_is_noticed(script):
     wait_until_gone(pids)
 
 
+@pytest.mark.full
 def test_no_task_nor_its_children_outlive_a_killed_launcher(script):
     command = script("""
         import subprocess
@@ -221,6 +228,7 @@ def test_no_task_nor_its_children_outlive_a_killed_launcher(script):
     launcher.communicate()
 
 
+@pytest.mark.full
 def test_a_worker_with_ps_is_restarted_alone_and_ps_are_stopped_without_blame(script, tmp_path):
     command = script(f"""
         mark = os.path.join({str(tmp_path)!r}, "second_life")
@@ -245,6 +253,7 @@ def test_a_worker_with_ps_is_restarted_alone_and_ps_are_stopped_without_blame(sc
     assert (tmp_path / "logs" / "worker-0.log").read_text().count("attempt") == 2
 
 
+@pytest.mark.full
 def test_restarts_are_bounded(script):
     command = script("""
         if task == "worker:0":
@@ -280,6 +289,7 @@ def test_an_evaluator_that_times_out_is_reported(script):
     assert "the evaluator timed out" in done.stderr and "--evaluator-timeout-seconds" in done.stderr
 
 
+@pytest.mark.full
 def test_tensorflows_startup_lines_are_hidden_and_logged_for_every_task(script, tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     hidden = [

@@ -59,6 +59,7 @@ def run(tmp_path):
     return call
 
 
+@pytest.mark.full
 def test_g9_all_tasks_of_a_job_share_one_new_secret_which_nobody_sees(run):
     drawn = []
     for unset in (None, ""):

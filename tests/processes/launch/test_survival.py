@@ -34,6 +34,7 @@ def full():
         yield file
 
 
+@pytest.mark.full
 def test_g2_a_full_disk_under_the_logs_is_one_warning(tmp_path, full):
     for index in range(2):
         (tmp_path / f"worker-{index}.log").symlink_to("/dev/full")
@@ -53,6 +54,7 @@ def test_g2_a_full_disk_under_a_restarted_log_is_one_warning(tmp_path, full):
     assert done.stderr.count("cannot write") == 1 and "2 attempts" in done.stderr
 
 
+@pytest.mark.full
 def test_g2_a_full_disk_under_stdout_is_one_warning_and_the_logs_are_whole(tmp_path, full):
     done = run(TALKATIVE, "--workers", "1", "--log-dir", str(tmp_path), stdout=full)
     assert done.returncode == 0
@@ -60,6 +62,7 @@ def test_g2_a_full_disk_under_stdout_is_one_warning_and_the_logs_are_whole(tmp_p
     assert (tmp_path / "worker-0.log").read_text().count("x" * 99) == 2 * 5000
 
 
+@pytest.mark.full
 def test_g2_with_no_room_for_any_word_the_exit_code_is_the_jobs(tmp_path, full):
     assert run(TALKATIVE, "--workers", "1", stdout=full, stderr=full).returncode == 0
     failing = [sys.executable, "-c", "import sys; print('x'); sys.exit(3)"]
@@ -100,6 +103,7 @@ def test_g2_a_log_says_what_is_missing_once_there_is_room_again(tmp_path):
     assert len(losses) == 2
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("signum", [signal.SIGHUP, signal.SIGINT])
 def test_g3_a_signal_that_was_ignored_at_the_start_stays_ignored(signum):
     """`nohup` has SIGHUP ignored, a script's `&` SIGINT: the job ends by itself, with 0."""

@@ -70,6 +70,7 @@ def files():
     return {str(path): path.is_file() and path.read_bytes() for path in pathlib.Path().rglob("*")}
 
 
+@full
 def test_a_trial_of_two_workers_counts_the_global_batch_and_writes_nothing():
     write(MODEL + WRITING_JOB)
     result = trial(num_workers=2, pin_cores=True)

@@ -19,6 +19,7 @@ def visit(monkeypatch, capsys):
     return lambda *flags: (doctor.main(flags), capsys.readouterr().out)
 
 
+@pytest.mark.full
 def test_doctor_names_the_versions(visit):
     code, text = visit()
     assert (

@@ -30,10 +30,11 @@ def train_until_lost():
     return error, str(strategy.last_failure)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("signum", "size"),
     [
-        pytest.param(signal.SIGKILL, 3, marks=pytest.mark.ci),
+        (signal.SIGKILL, 3),
         (signal.SIGSTOP, 3),
         (signal.SIGKILL, topology.LARGE_GROUP),
     ],

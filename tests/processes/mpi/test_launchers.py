@@ -94,6 +94,7 @@ def test_training_tasks_are_the_ranks():
     assert (done.returncode, done.stdout.count("of 3"), done.stdout.count("of 1")) == (0, 3, 1), done
 
 
+@pytest.mark.ci_cases("True-flags3-- None")
 @pytest.mark.parametrize(
     ("tuned_mpi", "flags", "variable", "expected"),
     [

@@ -62,7 +62,8 @@ def adapt_in_own_order(in_scope):
     return state
 
 
-@pytest.mark.parametrize("in_scope", [True, pytest.param(False, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("in_scope", [True, False])
 def test_all_workers_get_the_state_that_keras_computes_in_the_order_of_the_leader(worker_pool, in_scope):
     results = worker_pool.run(adapt_in_own_order, in_scope=in_scope, timeout_seconds=600)
     expected = adapted_state(order_of(0))

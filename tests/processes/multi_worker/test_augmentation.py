@@ -144,6 +144,7 @@ def train_on_different_input():
     return int(model.optimizer.iterations)
 
 
+@pytest.mark.full
 def test_different_input_stays_an_error(worker_pool):
     assert worker_pool.run(train_on_different_input, timeout_seconds=600) == [0, 0]
 

@@ -61,6 +61,7 @@ def train_and_end_when_told(path):
     return float(model.metrics[0].result())
 
 
+@pytest.mark.full
 def test_M4_a_worker_that_ends_first_disturbs_nobody(tmp_path):
     # TF#58434. Worker 1's process is gone while worker 0 still runs.
     with start_processes(train_and_end_when_told, num_workers=2, path=str(tmp_path / "told")) as group:
@@ -116,6 +117,7 @@ def stop_early():
     return {"history": history, "stopped": stopping.stopped_epoch, "w": model.get_weights()[0].item()}
 
 
+@pytest.mark.full
 def test_M17_early_stopping_acts_on_one_value_everywhere(worker_pool):
     # HybridBackend#88. w goes 2, 3, ... to 4. The mean of w**2 and (w - 6)**2 is least at w = 3: epochs 1 and 2 have
     # (4 + 16) / 2 = 10 and (9 + 9) / 2 = 9; epoch 3, with w = 3.5, has (12.25 + 6.25) / 2 = 9.25 and stops all.
@@ -140,8 +142,9 @@ def predict(rows, batch_size):
     ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("rows", [5, 1])
-@pytest.mark.parametrize("layout", [pytest.param((2, 1), marks=pytest.mark.full), (2, 2)])
+@pytest.mark.parametrize("layout", [(2, 1), (2, 2)])
 def test_K2_predict_keeps_rows_and_their_order(worker_pool, rows, layout):
     # transformers#11265. On every worker, also where replicas are empty.
     num_workers, devices = layout
@@ -163,6 +166,7 @@ def overflow_on_one_worker():
     return [model.get_weights()[0].item(), scale, int(optimizer.iterations), int(optimizer.step_counter)]
 
 
+@pytest.mark.full
 def test_S9_a_nan_on_one_worker_skips_the_step_on_all(worker_pool):
     # K#18666. Worker 1 has the NaN of batch 1. Batch 2 alone is applied: w = 2 * mean(2, 4) = 6; 64 is halved once.
     assert worker_pool.run(overflow_on_one_worker) == [[6.0, 32.0, 1, 1]] * 2
@@ -178,6 +182,7 @@ def embedding_table():
     return embedding.get_weights()[0][:, 0].tolist()
 
 
+@pytest.mark.full
 def test_S11_repeated_embedding_rows_of_all_workers_are_summed(worker_pool):
     # TF#53160. Each occurrence of an id adds 2 * 1 / 2 = 1: id 3 thrice, 5 twice, 7 four times.
     assert worker_pool.run(embedding_table) == [[0, 0, 0, 3, 0, 2, 0, 4, 0, 0]] * 2
@@ -193,6 +198,7 @@ def two_strategies():
     ]
 
 
+@pytest.mark.full
 def test_S14_two_strategies_in_one_process_and_back(worker_pool):
     # TF#62790. w = 2 * mean(3, 5) = 8, and back: 8 + 2 * (4 - 8) = 0.
     assert worker_pool.run(two_strategies) == [[0.0, 8.0, [2, 1]]] * 2

@@ -97,6 +97,7 @@ def test_everything_sent_is_no_compression(worker_pool, name, layout):
         assert all(not np.any(value) for value in residuals.values())
 
 
+@pytest.mark.full
 def test_part_of_it_sent_leaves_a_residual_on_each_worker_and_equal_weights(worker_pool):
     results = worker_pool.run(train, num_workers=2, devices=2, name="adam", fraction=0.3)
     assert_identical([result["run"] for result in results])
@@ -185,6 +186,7 @@ def test_a_growing_loss_scale_changes_nothing(worker_pool):
         np.testing.assert_array_equal(one["residuals"]["kernel"], other["residuals"]["kernel"])
 
 
+@pytest.mark.full
 def test_a_skipped_step_leaves_weights_and_residuals_of_all_workers(worker_pool):
     results = worker_pool.run(descend_from_zero, loss_scale=2.0**10, bad_step=4)
     assert_identical([result["weights"] for result in results])
@@ -265,6 +267,7 @@ def train_with_fraction(fraction):
     return train("adam", fraction)
 
 
+@pytest.mark.full
 def test_workers_that_compress_differently_are_told(worker_pool):
     outcomes = worker_pool.outcomes(train_with_fraction, per_worker=[{"fraction": 0.3}, {"fraction": 0.5}])
     for outcome in outcomes:

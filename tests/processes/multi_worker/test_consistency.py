@@ -74,6 +74,7 @@ def load_on_chief(path):
     return model.get_weights(), expected
 
 
+@pytest.mark.full
 def test_loading_on_the_chief_includes_optimizer_state_and_normalization(worker_pool, tmp_path):
     (first, expected), (second, _) = worker_pool.run(load_on_chief, path=str(tmp_path / "old.weights.h5"))
     assert_identical([first, second])
@@ -91,6 +92,7 @@ def broadcast_large_table():
     return model.predict(np.full(4, rows - 1), verbose=0).ravel().tolist()
 
 
+@pytest.mark.full
 def test_the_last_element_of_a_large_table_reaches_every_replica(worker_pool):
     assert worker_pool.run(broadcast_large_table, devices=2) == [[1.0] * 4] * 2
 
@@ -156,6 +158,7 @@ def fit_with_difference(kind):
     return None
 
 
+@pytest.mark.ci_cases("adapted-`mean` of layer `scaler`", "custom layer-`multiplier` of layer")
 @pytest.mark.parametrize(
     ("kind", "words"),
     [
@@ -210,6 +213,7 @@ def fit_with_harmless_differences():
     return float(shard.numpy()), [line for line in lines if "broadcast" in line]
 
 
+@pytest.mark.full
 def test_per_worker_state_is_neither_reported_nor_overwritten(worker_pool):
     assert worker_pool.run(fit_with_harmless_differences) == [(0.0, []), (1.0, [])]
 
@@ -224,5 +228,6 @@ def fit_with_rounding_error():
     return model.get_weights()[0].item(), sum("Rounding errors" in line for line in lines)
 
 
+@pytest.mark.full
 def test_rounding_differences_are_removed_and_logged(worker_pool):
     assert worker_pool.run(fit_with_rounding_error) == [(2.0, 1)] * 2

@@ -86,6 +86,7 @@ def reductions():
     }
 
 
+@pytest.mark.full
 def test_reduce_and_gather(worker_pool):
     results = worker_pool.run(reductions, devices=2)
     assert_identical(results)
@@ -116,6 +117,7 @@ def collectives_of_shared_values(on_one_host):
     return [float(total) for call in (run, tf.function(run)) for total in call(tf.ones(1))]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_a_value_that_replicas_share_counts_once_for_each(worker_pool, num_workers):
     options = {"num_workers": num_workers, "devices": 2, "on_one_host": num_workers == 1}
@@ -143,6 +145,7 @@ def train_on_datasets_from_function(rows_of_worker):
     }, seen
 
 
+@pytest.mark.full
 def test_M6_datasets_from_function_of_unequal_length(worker_pool):
     # TF#37112. Worker 0 has two batches and worker 1 has one. Step 1 averages all four rows: w = 0 + 2 * 3 = 6.
     # Step 2 has the rows of worker 0 alone: w = 6 + 2 * (8 - 6) = 10. Squared errors before the updates:

@@ -66,6 +66,7 @@ def long_epoch(steps_per_epoch):
     return [line for line in lines if "covers the data" in line]
 
 
+@pytest.mark.full
 def test_an_epoch_that_covers_the_data_several_times_is_told(worker_pool):
     # TF#42888: the batch grew with the workers, and steps_per_epoch did not shrink.
     for lines in worker_pool.run(long_epoch, steps_per_epoch=8):
@@ -109,6 +110,7 @@ def rows_of(step):
     return {name: rows.tolist() for name, rows in found.items()}
 
 
+@pytest.mark.full
 def test_the_rows_of_each_worker_in_a_step_are_listed(worker_pool):
     # TF#47583. The last batch has two rows, one for each worker.
     expected = [{"worker:0 replica 0": [4, 5], "worker:1 replica 0": [6, 7]}] * 2

@@ -41,6 +41,7 @@ def predictions(is_split):
     return outputs
 
 
+@pytest.mark.ci_cases("False")
 @pytest.mark.parametrize("is_split", [False, True])
 def test_different_inputs_are_one_error_and_the_next_call_works(worker_pool, is_split):
     # Two units of 2 + 2 each.
@@ -86,6 +87,7 @@ def weights_of_the_chief(everywhere):
     return [line for line in lines if "set_weights" in line]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("everywhere", [False, True])
 def test_a_custom_loop_warns_of_weights_that_only_the_chief_has_set(worker_pool, everywhere):
     for found in worker_pool.run(weights_of_the_chief, everywhere=everywhere):

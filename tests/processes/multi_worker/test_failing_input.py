@@ -83,6 +83,7 @@ def fit_several_steps_at_once():
     return "ended well"
 
 
+@pytest.mark.full
 def test_f21_several_steps_an_execution(worker_pool):
     # The batch that fails is asked for while the step before it runs, so that the group is not used again.
     for heard_by in worker_pool.run(fit_several_steps_at_once, num_workers=2):
@@ -105,6 +106,7 @@ def leave_early():
     return "ended well"
 
 
+@pytest.mark.full
 def test_f21_a_peer_that_leaves_the_loop_is_not_the_end_of_the_data(worker_pool):
     first, _ = worker_pool.run(leave_early, num_workers=2)
     assert first["type"] == "PeerInputError" and first["task"] == "worker:1"
@@ -129,6 +131,7 @@ def assertion_after_streams_that_were_left():
     return [type(caught.value).__name__ for caught in (eager, traced)]
 
 
+@pytest.mark.full
 def test_g4_a_users_own_error_stays_what_it_is(worker_pool):
     results = worker_pool.run(assertion_after_streams_that_were_left, num_workers=2)
     assert results == [["InvalidArgumentError"] * 2] * 2

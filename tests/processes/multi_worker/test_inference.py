@@ -150,6 +150,7 @@ def counts_of_calls():
     return found, one.traces
 
 
+@pytest.mark.full
 def test_messages_and_python_calls_per_batch_and_traces_per_call(worker_pool):
     for found, traces_of_one_example in worker_pool.run(counts_of_calls, timeout_seconds=300):
         messages, calls, _ = found.pop("fit")
@@ -219,7 +220,8 @@ def custom_model(name):
     return sum("meet for every batch" in line for line in lines)
 
 
-@pytest.mark.parametrize("name", short(["compounding metric"], STEPS))
+@pytest.mark.full
+@pytest.mark.parametrize("name", STEPS)
 def test_steps_whose_batches_depend_on_each_other_stay_exact(worker_pool, name):
     assert worker_pool.run(custom_model, name=name, timeout_seconds=300) == [STEPS[name][2]] * 2
 
@@ -239,6 +241,7 @@ def seen_by_a_callback_of_one_worker():
     return run(strategy, strategy.is_leader), run(None, strategy.is_leader)
 
 
+@pytest.mark.full
 def test_callbacks_see_every_batch(worker_pool):
     (seen, expected), _ = worker_pool.run(seen_by_a_callback_of_one_worker, timeout_seconds=300)
     assert len(seen) == 2 * 26 + 3 + 96
@@ -263,6 +266,7 @@ def late_differences():
     return model.evaluate(X, Y, verbose=0)
 
 
+@pytest.mark.full
 def test_one_different_example_is_an_error(worker_pool):
     assert_identical(worker_pool.run(late_differences, timeout_seconds=300))
 
@@ -288,7 +292,8 @@ def passes_over_datasets():
         np.testing.assert_allclose(found, expected, strict=True, **TOLERANCE)
 
 
-@pytest.mark.parametrize("devices", short([1], [1, 2]))
+@pytest.mark.full
+@pytest.mark.parametrize("devices", [1, 2])
 def test_repeated_passes_have_the_orders_of_one_device(worker_pool, devices):
     worker_pool.run(passes_over_datasets, devices=devices, timeout_seconds=300)
 
@@ -312,6 +317,7 @@ def killed_within_a_round():
     return str(error.value)
 
 
+@pytest.mark.full
 def test_a_worker_that_is_killed_within_a_round_is_named():
     with start_processes(killed_within_a_round, num_workers=2) as group:
         survivor, victim = group.outcomes()
@@ -333,6 +339,7 @@ def unusual_predictions():
     return means, model.predict(x, verbose=0)
 
 
+@pytest.mark.full
 def test_custom_code_gets_static_shapes_and_distributed_batches(worker_pool):
     np.testing.assert_array_equal(
         worker_pool.run(unusual_predictions, timeout_seconds=300), np.ones((2, 2, 8))
@@ -354,6 +361,7 @@ def peak_over_output():
     return peak / outputs["wide"].nbytes
 
 
+@pytest.mark.full
 def test_predictions_are_held_once(worker_pool):
     assert max(worker_pool.run(peak_over_output, timeout_seconds=300)) < 1.3
 

@@ -106,6 +106,7 @@ READINGS = [
 ]
 
 
+@pytest.mark.ci_cases("drop_remainder-layout7")
 @pytest.mark.parametrize(("name", "layout"), READINGS)
 def test_batches_are_those_of_one_device(worker_pool, name, layout):
     num_workers, devices = layout
@@ -197,6 +198,7 @@ def test_files_are_divided_and_each_row_is_read_once(worker_pool, tmp_path, poli
     assert len(results[0][0][0]) == len(results[1][0][0])
 
 
+@pytest.mark.full
 def test_I1_one_file_falls_back_to_rows_with_a_notice(worker_pool, tmp_path):
     # TF#36846.
     paths = write_files(tmp_path, [range(10)])
@@ -227,6 +229,7 @@ def read_digits(data_dir):
     return [steps_of(distributed, strategy)], builder.info.splits["test"].num_shards
 
 
+@pytest.mark.full
 def test_I6_a_split_of_one_shard_is_divided_over_three_workers(worker_pool, tmp_path):
     # TFDS#1405.
     results = worker_pool.run(read_digits, num_workers=3, data_dir=str(tmp_path))
@@ -274,6 +277,7 @@ def rows_in_fit(kind, distributed=True, seed=None):
     return seen
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["numpy", "py_dataset"])
 def test_shuffles_of_keras_under_a_seed_follow_one_device(worker_pool, kind):
     (expected,) = worker_pool.run(rows_in_fit, num_workers=1, kind=kind, distributed=False, seed=3)
@@ -281,6 +285,7 @@ def test_shuffles_of_keras_under_a_seed_follow_one_device(worker_pool, kind):
     assert [one + other for one, other in zip(*results, strict=True)] == expected
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["numpy", "py_dataset"])
 def test_workers_agree_on_unseeded_shuffles_of_keras(worker_pool, kind):
     results = worker_pool.run(rows_in_fit, num_workers=3, kind=kind)
@@ -310,6 +315,7 @@ def warnings_of_a_plain_fit():
     return strategy.num_replicas_in_sync, [line for line in lines if "belongs to no strategy" in line]
 
 
+@pytest.mark.full
 def test_a_model_outside_of_the_strategy_is_named(worker_pool):
     # Fresh processes: the notice is given once in each.
     for num_replicas, lines in worker_pool.run(warnings_of_a_plain_fit, fresh=True):
@@ -318,5 +324,6 @@ def test_a_model_outside_of_the_strategy_is_named(worker_pool):
         assert "strategy.scope()" in lines[0]
 
 
+@pytest.mark.full
 def test_a_model_outside_of_the_strategy_shuffles_alone(worker_pool):
     assert worker_pool.run(alone_after_training_together, timeout_seconds=20) == [[4.0], None]

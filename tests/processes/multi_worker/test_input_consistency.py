@@ -82,6 +82,7 @@ def test_different_input_is_an_error_on_every_worker(worker_pool, folder, kind, 
     assert words in first["message"]
 
 
+@pytest.mark.ci_cases("marked vocabulary")
 @pytest.mark.parametrize("kind", ["copies", "seeds", "function of own files", "marked vocabulary"])
 def test_equivalent_input_is_read_once(worker_pool, folder, kind):
     first, second = worker_pool.run(read, kind=kind, folder=folder)
@@ -101,6 +102,7 @@ def fit_on_changing_shards():
     return int(model.optimizer.iterations)
 
 
+@pytest.mark.full
 def test_a_later_epoch_can_be_longer_than_the_first(worker_pool):
     assert worker_pool.run(fit_on_changing_shards) == [3 + 5 + 6] * 2
 
@@ -109,6 +111,7 @@ def fit_py_dataset():
     return fit_endless_py_dataset(make_strategy())
 
 
+@pytest.mark.full
 def test_a_threaded_py_dataset_is_not_read_between_epochs(worker_pool):
     assert worker_pool.run(fit_py_dataset) == [([0.5, 2.5, 4.5], 6)] * 2
 

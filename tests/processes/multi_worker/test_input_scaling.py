@@ -58,6 +58,7 @@ def read_and_resume(name, paths):
     return result
 
 
+@pytest.mark.ci_cases("interleave")
 @pytest.mark.parametrize(
     "name",
     ["memory", "interleave", *(pytest.param(name, marks=pytest.mark.full) for name in ("reader", "csv"))],
@@ -98,6 +99,7 @@ def resume_without_layout(paths):
         state = position.state()
 
 
+@pytest.mark.full
 def test_earlier_checkpoints_keep_sharding_by_example(worker_pool, paths):
     worker_pool.run(resume_without_layout, paths=paths)
 
@@ -108,6 +110,7 @@ def predict(paths):
     return model.predict(pipeline("interleave", paths, []), verbose=0).tolist()
 
 
+@pytest.mark.full
 def test_predictions_keep_the_order_of_the_files(worker_pool, paths):
     expected = list(pipeline("interleave", paths, []).unbatch().as_numpy_iterator())
     assert worker_pool.run(predict, paths=paths) == [expected] * 2
@@ -127,7 +130,8 @@ def fit_on_different_data(differs_in):
         model.fit(dataset, verbose=0, shuffle=False)
 
 
-@pytest.mark.parametrize("differs_in", ["order", pytest.param("function", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("differs_in", ["order", "function"])
 def test_different_data_is_still_detected(worker_pool, differs_in):
     worker_pool.run(fit_on_different_data, differs_in=differs_in)
 

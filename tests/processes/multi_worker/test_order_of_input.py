@@ -120,6 +120,7 @@ def refusals():
     return messages, int(model.optimizer.iterations.numpy())
 
 
+@pytest.mark.full
 def test_f8_an_order_that_differs_is_an_error_in_the_first_step(worker_pool):
     for messages, steps in worker_pool.run(refusals, num_workers=2):
         for name, (message, applied) in messages.items():

@@ -36,6 +36,7 @@ def run_with_small_buckets(name, transfer_dtype):
     return result, len(handles), sorted(waiting)
 
 
+@pytest.mark.ci_cases("analyzed: in-batch negatives-None")
 @pytest.mark.parametrize(
     ("name", "transfer_dtype"),
     [

@@ -59,6 +59,7 @@ def test_I10_ids_are_those_of_the_sync_group_on_several_workers(worker_pool):
     assert second[1] == [[[100, 101], [300, 301]], [[102], [302, 303]], [[], [304]]]
 
 
+@pytest.mark.full
 def test_fit_reads_one_pipeline_for_each_replica():
     def make_dataset(context):
         # Replica r reads one batch of r + 1 rows, and the label 3 (r + 1).

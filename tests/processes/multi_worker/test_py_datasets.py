@@ -8,7 +8,6 @@ import pytest
 import tensorflow as tf
 
 from tests.processes.multi_worker.agreement import linear_model, logged, make_strategy
-from tests.tiers import short
 from tfdist_ext import errors
 from tfdist_ext.data.preprocessing import deferral
 
@@ -67,7 +66,8 @@ def compare_with_one_device(name):
     np.testing.assert_allclose(*results, rtol=1e-5)  # Float32 sums in another order.
 
 
-@pytest.mark.parametrize("name", short(["shuffled"], CASES))
+@full
+@pytest.mark.parametrize("name", CASES)
 def test_fit_validation_and_predict_equal_one_device(worker_pool, name):
     worker_pool.run(compare_with_one_device, name=name)
 
@@ -90,12 +90,14 @@ def test_each_batch_is_loaded_once_and_one_per_worker_is_verified(worker_pool, n
     assert not any(warned for _, warned in results)
 
 
+@full
 def test_nothing_is_loaded_beyond_the_epoch(worker_pool):
     (first, _), (second, _) = worker_pool.run(count_calls, length=None, steps=5)
     assert (first, second) == ([0, 1, 2, 4, 5, 6, 7, 9], [1, 0, 3, 6, 5, 8])
 
 
-@pytest.mark.parametrize("on_chief", [False, pytest.param(True, marks=full)])
+@full
+@pytest.mark.parametrize("on_chief", [False, True])
 def test_without_the_option_every_worker_loads_all_and_the_leader_logs_it(worker_pool, on_chief):
     results = worker_pool.run(count_calls, length=3, per_worker=[{"opts_in": on_chief}, {"opts_in": False}])
     assert results == [([0, 1, 2] * 2, True), ([0, 1, 2] * 2, False)]
@@ -117,6 +119,7 @@ def fit_on_unsuitable_data(fault):
         model_of(strategy).fit(Unsuitable(7 + rank * (fault == "length")), epochs=2, verbose=0)
 
 
+@pytest.mark.ci_cases("length")
 @pytest.mark.parametrize("fault", ["state", "order", "length"])
 def test_unsuitable_datasets_raise_on_all_workers(worker_pool, fault):
     worker_pool.run(fit_on_unsuitable_data, fault=fault)
@@ -135,6 +138,7 @@ def fit_on_corrupt_data():
         model_of(strategy).fit(Corrupt(), shuffle=False, verbose=0)
 
 
+@full
 def test_an_exception_reaches_the_other_workers(worker_pool):
     worker_pool.run(fit_on_corrupt_data)
 

@@ -50,6 +50,7 @@ def read_generator_twice():
     return losses, history["loss"], float(next(generator)[1][0])
 
 
+@pytest.mark.full
 def test_a_generator_continues_at_the_same_batch_on_all_workers(worker_pool):
     first, second = worker_pool.run(read_generator_twice)
     assert first == second

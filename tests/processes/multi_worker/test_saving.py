@@ -53,6 +53,7 @@ def checkpoint_from_every_worker(directory):
     return model.get_weights()[0].item()
 
 
+@pytest.mark.full
 def test_model_checkpoint_of_all_workers_leaves_valid_files(worker_pool, tmp_path):
     # w = 2, 3, 3.5: each step goes half of the way to 4.
     assert worker_pool.run(checkpoint_from_every_worker, directory=str(tmp_path)) == [3.5, 3.5]
@@ -81,6 +82,7 @@ def chief_reads_alone(directory):
     }
 
 
+@pytest.mark.full
 def test_the_chief_alone_reads_metrics_and_saves(worker_pool, tmp_path):
     # Stock blocks for ever. Batches [1, 3] and [5]: w = 4, then 4 + 2 * (5 - 4) = 6. Squared errors 1, 9, 1.
     results = worker_pool.run(chief_reads_alone, directory=str(tmp_path), timeout_seconds=30)
@@ -111,9 +113,8 @@ def save_in_every_format(directory, scheme="", distributed=True, ranks=(0, 1)):
         model.export(url, verbose=False)  # An existing directory keeps its other files.
 
 
-@pytest.mark.parametrize(
-    ("scheme", "ranks"), [("file://", (0, 1)), ("", (0,)), pytest.param("", (0, 1), marks=pytest.mark.full)]
-)
+@pytest.mark.full
+@pytest.mark.parametrize(("scheme", "ranks"), [("file://", (0, 1)), ("", (0,)), ("", (0, 1))])
 def test_workers_leave_the_files_of_one_device(worker_pool, tmp_path, scheme, ranks):
     shared, single = tmp_path / "shared", tmp_path / "single"
     worker_pool.run(save_in_every_format, directory=str(shared), scheme=scheme, ranks=ranks)
@@ -207,6 +208,7 @@ def resume_from_backup(directory, is_shared, new_model):
     return fit(), model.get_weights()[0].item(), int(model.optimizer.iterations)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("is_shared", "new_model"), [(True, True), (False, False)])
 def test_backup_and_restore_resumes_all_workers(worker_pool, tmp_path, is_shared, new_model):
     results = worker_pool.run(
@@ -247,6 +249,7 @@ def back_up_in_a_custom_loop(directory, is_shared):
     return {**seen, "deleted": not exists()}
 
 
+@pytest.mark.full
 def test_only_the_chief_writes_and_deletes_the_backup_of_a_custom_loop(worker_pool, tmp_path):
     expected = {"saved": True, "restored": 2.0, "kept": True, "deleted": True}
     assert (
@@ -286,6 +289,7 @@ def export_separately(directory):
     return {name: reader.get_tensor(name).tolist() for name in names}
 
 
+@pytest.mark.full
 def test_workers_export_their_variables_under_the_same_keys(worker_pool, tmp_path):
     """A worker that loads an export while another replaces it can get the graph of one and the values of the other."""
     first, second = worker_pool.run(export_separately, directory=str(tmp_path))

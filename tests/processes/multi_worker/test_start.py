@@ -67,6 +67,7 @@ def use_tensorflow_first():
     return weight_after_one_step(make_strategy())
 
 
+@pytest.mark.full
 def test_M10_operations_before_the_strategy_are_harmless(worker_pool):
     # TF#30551.
     assert worker_pool.run(use_tensorflow_first) == [4.0, 4.0]
@@ -147,6 +148,7 @@ def test_preflight_names_both_tasks_and_the_field(worker_pool, tmp_path):
         assert all(part in results[0]["message"] for part in (field, "worker:0", "worker:2"))
 
 
+@pytest.mark.full
 def test_a_difference_can_be_meant(worker_pool):
     arguments = [{"on_mismatch": "warn"}, {"on_mismatch": "warn", "seed": 8}]
     results = worker_pool.run(start_with, per_worker=arguments)
@@ -211,6 +213,7 @@ def train_with_secret(secret, from_environment=False, start_timeout_seconds=120.
     return weight_after_one_step(strategy), lines
 
 
+@pytest.mark.full
 def test_a_cluster_secret_is_the_same_from_argument_and_environment(worker_pool):
     arguments = [{"from_environment": False}, {"from_environment": True}]
     results = worker_pool.run(train_with_secret, secret="correct horse battery", per_worker=arguments)
@@ -240,6 +243,7 @@ def train_insecure_with_a_secret_of_the_launcher():
     return weight_after_one_step(strategy), mechanism, again.process_group is strategy.process_group
 
 
+@pytest.mark.full
 def test_g9_insecure_permits_and_does_not_forbid_a_secret_that_the_launcher_drew(worker_pool):
     expected = (4.0, zmq.CURVE, True)
     assert worker_pool.run(train_insecure_with_a_secret_of_the_launcher, num_workers=2) == [expected] * 2

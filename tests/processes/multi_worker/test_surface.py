@@ -96,6 +96,7 @@ def cropped(distributed):
     return model.get_weights()
 
 
+@pytest.mark.full
 def test_h20_random_crop_is_that_of_one_process_with_as_many_replicas(worker_pool):
     (expected,) = worker_pool.run(cropped, num_workers=1, devices=2, distributed=False)
     for weights in worker_pool.run(cropped, num_workers=2, distributed=True):

@@ -59,6 +59,7 @@ def train_with_tensorflow_collectives():
     return weights, history, prediction, embedding_step(strategy)
 
 
+@pytest.mark.full
 def test_g5_ragged_batches_sparse_gradients_and_two_strategies_over_tensorflow_collectives(worker_pool):
     # Once started, TensorFlow's collective runtime stays with its process: these are not used again.
     results = worker_pool.run(train_with_tensorflow_collectives, num_workers=2, fresh=True)
@@ -101,6 +102,7 @@ def check_graphs_of_two_devices():
     ]
 
 
+@pytest.mark.full
 def test_steps_stay_on_their_devices_and_listeners_on_loopback(worker_pool):
     for on_loopback in worker_pool.run(
         check_graphs_of_two_devices, devices=2, fresh=True, timeout_seconds=180
@@ -122,6 +124,7 @@ def create_with_mocked_gpus(num_gpus):
     return [devices, strategy.extended.backend, strategy.cluster_resolver.num_accelerators()]
 
 
+@pytest.mark.ci_cases("counts2-devices")
 @pytest.mark.parametrize(
     ("counts", "expected"),
     [
@@ -177,6 +180,7 @@ def make_it_too_late():
     return None
 
 
+@pytest.mark.full
 def test_M10_an_op_before_the_strategy_is_named_where_tensorflow_minds(worker_pool):
     # TF#30551. With the ring it is harmless (test_start.py).
     for message in worker_pool.run(make_it_too_late, num_workers=2, fresh=True):

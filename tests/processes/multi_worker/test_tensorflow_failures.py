@@ -26,6 +26,7 @@ def start_alone():
         join(free_addresses(2), 0, all_reduce="tensorflow", start_timeout_seconds=0.2)
 
 
+@pytest.mark.full
 def test_a_missing_worker_times_out(worker_pool):
     worker_pool.run(start_alone, num_workers=1, devices=2, fresh=True)
 

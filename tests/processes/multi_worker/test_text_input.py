@@ -57,7 +57,8 @@ def test_text_is_tokenized_once_in_the_single_device_order(worker_pool, name, la
     assert sum(len(calls) for _, calls in results) == num_calls
 
 
-@pytest.mark.parametrize("name", short(["bucketed"], text.SHARDED))
+@pytest.mark.full
+@pytest.mark.parametrize("name", text.SHARDED)
 def test_sharded_examples_are_tokenized_and_read_once_per_epoch(worker_pool, name):
     results = worker_pool.run(read_text, name=name, is_sharded=True)
     found = [sum(joined([passes[index] for passes, _ in results]), []) for index in range(2)]
@@ -116,6 +117,7 @@ def count_exchanges_after_reading_ahead():
     assert list(counts.values()) == lengths == [int(dataset.cardinality())] * 3
 
 
+@pytest.mark.full
 def test_reading_ahead_starts_no_exchange_after_a_known_end(worker_pool):
     worker_pool.run(count_exchanges_after_reading_ahead)
 
@@ -185,7 +187,8 @@ def file_pipeline(paths, name):
     }[name]().batch(4)
 
 
-@pytest.mark.parametrize("name", short(["endless"], ["endless", "finite", "filtered"]))
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["endless", "finite", "filtered"])
 def test_repeated_files_keep_the_distribution_of_one_device(worker_pool, tmp_path, name):
     paths = write_files(tmp_path, [range(100, 120), range(120, 140 if name == "filtered" else 122)])
     results = worker_pool.run(read_files, paths=paths, name=name, num_steps=12)
@@ -200,7 +203,8 @@ def test_an_explicit_file_policy_warns_of_unequal_files(worker_pool, tmp_path):
     assert policy == "FILE" and "may change the distribution of the examples" in log
 
 
-@pytest.mark.parametrize("name", short(["listed"], ["listed", "shuffled"]))
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["listed", "shuffled"])
 def test_one_shuffled_file_has_the_single_device_order_in_each_pass(worker_pool, tmp_path, name):
     paths = write_files(tmp_path, [range(20)])
     results, dataset = worker_pool.run(read_files, paths=paths, name=name), file_pipeline(paths, name)
@@ -258,6 +262,7 @@ def augment_with_layers():
     np.testing.assert_allclose(own, next(iter(create()))[start : start + 2], atol=1e-5)
 
 
+@pytest.mark.full
 def test_several_random_layers_in_one_map_equal_one_device(worker_pool):
     worker_pool.run(augment_with_layers)
 

@@ -39,7 +39,7 @@ def check_each_row_once(facts, policy):
     assert sum(facts["applied"].values()) == NUM_BATCHES
 
 
-@pytest.mark.parametrize("policy", short(["BoundedStaleness", "Synchronous"], STEPS))
+@pytest.mark.parametrize("policy", short(["BoundedStaleness"], STEPS))
 def test_a_killed_worker_comes_back_and_works_and_every_row_is_applied_once(cluster, policy):
     # TF#7767.
     cluster.begin("lose_workers", policy=policy, victims=[1], returns=[1])
@@ -68,7 +68,8 @@ def test_with_both_workers_dead_training_waits_says_for_whom_and_goes_on_with_on
     cluster.restart("worker", 1)
 
 
-@pytest.mark.parametrize("moment", short(["delivered"], ["held", "delivered"]))
+@pytest.mark.full
+@pytest.mark.parametrize("moment", ["held", "delivered"])
 def test_the_batch_of_a_set_that_died_with_its_worker_is_computed_again(cluster, moment):
     cluster.begin("lose_a_worker_with_its_set", moment=moment)
     cluster.wait_for("signalled 1")
@@ -78,12 +79,13 @@ def test_the_batch_of_a_set_that_died_with_its_worker_is_computed_again(cluster,
     cluster.restart("worker", 1)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("policy", "seed"),
     [
-        pytest.param("Asynchronous", 1, marks=pytest.mark.full),
+        ("Asynchronous", 1),
         ("BoundedStaleness", 2),
-        pytest.param("Synchronous", 3, marks=pytest.mark.full),
+        ("Synchronous", 3),
     ],
 )
 def test_a_worker_killed_at_a_random_moment_and_gone_for_good(cluster, policy, seed):
@@ -95,6 +97,7 @@ def test_a_worker_killed_at_a_random_moment_and_gone_for_good(cluster, policy, s
     check_joined(cluster, facts, 2)
 
 
+@pytest.mark.full
 def test_evaluate_and_predict_count_every_row_once_and_keep_the_order(cluster):
     cluster.begin("evaluate_while_a_worker_dies")
     cluster.wait_for("signalled 1")
@@ -118,6 +121,7 @@ def test_a_worker_killed_within_a_gradient_changes_no_bit_of_what_l_bfgs_finds(c
     cluster.restart("worker", 1)
 
 
+@pytest.mark.full
 def test_a_fault_of_the_user_is_raised_once_with_its_own_text_and_training_can_go_on(cluster):
     outcomes = cluster.run("fail_in_user_code")
     assert "labels are too large" in outcomes["train_step"]["text"]
@@ -136,9 +140,10 @@ def test_a_fault_of_the_user_is_raised_once_with_its_own_text_and_training_can_g
     assert not [line for line in cluster.chief_lines() if "trying again" in line or " is lost" in line]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("policy", "rows_a_step"),
-    [("one push a step", 2), pytest.param("Synchronous", 4, marks=pytest.mark.full)],
+    [("one push a step", 2), ("Synchronous", 4)],
 )
 def test_nothing_is_applied_while_callbacks_run(cluster, policy, rows_a_step):
     # 48 rows a epoch.
@@ -154,6 +159,7 @@ def test_nothing_is_applied_while_callbacks_run(cluster, policy, rows_a_step):
     assert seen["after"] == [1.0]
 
 
+@pytest.mark.full
 def test_a_stopped_worker_is_cut_off_its_batch_goes_to_another_and_what_it_sends_later_is_not_used(cluster):
     facts = cluster.run("stop_a_worker_within_a_push")
     check_each_row_once(facts, "BoundedStaleness")
@@ -193,6 +199,7 @@ def test_a_context_aborted_by_a_very_late_call_is_replaced_at_the_first_failure(
     assert "is lost" in reported
 
 
+@pytest.mark.full
 def test_a_stopped_ps_is_waited_for_and_named(cluster):
     cluster.begin("train_while_a_ps_is_stopped")
     cluster.wait_for("stopped ps:0")

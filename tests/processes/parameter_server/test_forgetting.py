@@ -24,6 +24,7 @@ def test_errors_of_a_dead_ps_and_of_the_one_in_its_place_are_told_apart():
     assert connected["variable"] == connected["assignment"] == [False, False, None]
 
 
+@pytest.mark.full
 def test_a_ps_that_was_cut_off_for_a_while_is_not_taken_for_a_new_one():
     # TensorFlow makes anew what does not answer when its list of workers changes, and gRPC answers for a while after
     # a cut that the ps cannot be reached.

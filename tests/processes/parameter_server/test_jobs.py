@@ -27,6 +27,7 @@ def run(directory, *flags, arguments=()):
     )
 
 
+@pytest.mark.full
 def test_p1_p18_m14_fit_on_a_plain_dataset_with_all_callbacks_and_an_evaluator(tmp_path):
     # K#18624, TF#38514, TF#46169.
     done = run(tmp_path, "--workers", "2", "--ps", "1", "--evaluator")

@@ -53,6 +53,7 @@ def test_a_server_that_is_not_there(results):
     )
 
 
+@pytest.mark.full
 def test_planning_a_graph_does_not_load_tensorflow():
     pure = (
         "import sys; from tfdist_ext.placement import Device, Machine, Operation, OperationGraph, plan_graph, Plan; "

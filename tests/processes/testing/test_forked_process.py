@@ -99,6 +99,7 @@ except (RuntimeError, OSError) as error:
 """
 
 
+@pytest.mark.full
 def test_an_import_that_fails_is_an_error_with_its_reason_and_no_wait(tmp_path):
     done = subprocess.run(
         [sys.executable, "-c", IMPORT_THAT_FAILS, str(tmp_path)], capture_output=True, text=True, timeout=60

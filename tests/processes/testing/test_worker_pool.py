@@ -70,6 +70,7 @@ def test_an_exception_comes_back_with_its_facts_and_the_processes_are_replaced(p
     assert not set(before) & set(after)
 
 
+@pytest.mark.full
 def test_a_function_that_hangs_is_killed_with_its_stacks(pool):
     # Starts the processes and imports the program, so that the timeout covers only the call.
     pool.run(programs.hang_on, rank=None)
@@ -92,6 +93,7 @@ def test_a_result_that_cannot_cross_is_named(pool):
     assert outcome.failure.is_a(TypeError) and "the result['a'][1] is a object" in outcome.failure.message
 
 
+@pytest.mark.full
 def test_idle_processes_are_bounded_and_layouts_share_them(pool):
     pids = {result["pid"] for result in pool.run(programs.describe, scale=1.0, num_workers=2)}
     single = pool.run(programs.describe, scale=1.0, num_workers=1)[0]

@@ -119,6 +119,7 @@ def test_no_port_is_opened_on_loopback_or_without_a_secret(request, layout, secr
         assert not any(group._mesh._routes.encrypted._offered for group in groups)
 
 
+@pytest.mark.full
 def test_the_last_messages_of_a_task_that_leaves_arrive(as_hosts):
     with connected(2, secret=SECRET) as groups:
         sum_until_upgraded(groups)

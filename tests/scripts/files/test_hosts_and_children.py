@@ -41,7 +41,8 @@ def prepare(folder):
     return folder
 
 
-@pytest.mark.parametrize("separation", short(["directories"], ["directories", "mounts"]))
+@pytest.mark.full
+@pytest.mark.parametrize("separation", ["directories", "mounts"])
 def test_hosts_with_their_own_disks_and_a_shared_one(separation, tmp_path, monkeypatch):
     plain = folders.Run(prepare(tmp_path / "plain"), "plain", PREPARATION)
     folder = prepare(tmp_path / "cluster")

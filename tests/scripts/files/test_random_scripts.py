@@ -94,6 +94,7 @@ CASES = [(0, "two workers"), (1, "three workers"), (2, "data parallel")]
 MORE = [(seed, ["two workers", "three workers", "data parallel", "mpi"][seed % 4]) for seed in range(3, 23)]
 
 
+@pytest.mark.ci_cases("2-data parallel")
 @pytest.mark.parametrize(
     ("seed", "launcher"), [*CASES, *(pytest.param(*case, marks=pytest.mark.full) for case in MORE)]
 )

@@ -4,7 +4,6 @@ import pytest
 
 from tests.scripts import jobs
 from tests.scripts.files import folders
-from tests.tiers import short
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
@@ -45,10 +44,9 @@ def run_on_data(folder, launcher, body, **options):
     return run, {path.name: path.read_text() for path in run.work.iterdir()}
 
 
-@pytest.mark.parametrize(
-    "launcher", short(["two workers"], ["two workers", "three workers", "data parallel"])
-)
-@pytest.mark.parametrize("name", short(["native rewrite"], STEPS))
+@pytest.mark.full
+@pytest.mark.parametrize("launcher", ["two workers", "three workers", "data parallel"])
+@pytest.mark.parametrize("name", STEPS)
 def test_a_step_that_cannot_be_repeated(name, launcher, tmp_path):
     run, files = run_on_data(tmp_path, launcher, STEPS[name], tail="fit()\nos.remove('data')")
     assert (run.done.returncode, files) == (1, {"data": "11"}), run.done.stderr
@@ -71,7 +69,8 @@ def test_the_remedy(tmp_path):
     assert (run.done.returncode, files) == (0, {"data": "11", "ranks": "01"}), run.done.stderr
 
 
-@pytest.mark.parametrize("launcher", short(["two workers"], ["two workers", "one worker", "servers"]))
+@pytest.mark.full
+@pytest.mark.parametrize("launcher", ["two workers", "one worker", "servers"])
 def test_training_in_a_forked_child_is_an_error(launcher, tmp_path):
     body = """
         import multiprocessing
@@ -132,7 +131,8 @@ ELASTIC = {
 }
 
 
-@pytest.mark.parametrize("name", short(["rewrite"], ELASTIC))
+@pytest.mark.full
+@pytest.mark.parametrize("name", ELASTIC)
 def test_elastic_workers_do_not_repeat_a_destructive_step(name, tmp_path):
     body, expected = ELASTIC[name]
     run, files = run_on_data(tmp_path, "elastic", body, tail="")

@@ -62,6 +62,7 @@ def test_a_distributed_iterator_in_a_stock_checkpoint_goes_on_with_the_first_uns
     assert local_rows(strategy, next(again)) == [8, 9, 10, 11]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["replay", "iterator"])
 def test_rows_that_were_prefetched_and_not_used_are_not_lost(tmp_path, how):
     def epochs(steps):
@@ -97,6 +98,7 @@ def test_rows_that_were_prefetched_and_not_used_are_not_lost(tmp_path, how):
     ]
 
 
+@pytest.mark.full
 def test_an_epoch_goes_on_with_its_next_batch_and_shows_all_its_steps(tmp_path, capsys):
     assert jobs.fit(jobs.manager(tmp_path), jobs.Interrupt(steps=18)) is None
     seen = jobs.Seen()
@@ -127,6 +129,7 @@ def scaled():
     return jobs.network(optimizer)
 
 
+@pytest.mark.full
 def test_loss_scale_and_its_counter(tmp_path):
     assert jobs.fit(jobs.manager(tmp_path, scaled()), jobs.Interrupt(steps=8)) is None
     again = jobs.manager(tmp_path, scaled())
@@ -149,6 +152,7 @@ def test_the_curve_of_a_run_cut_in_three(tmp_path):
     assert jobs.fit(jobs.manager(tmp_path / "cut"), plateau) == whole
 
 
+@pytest.mark.full
 def test_an_optimizer_that_is_not_built_yet(tmp_path):
     first = jobs.manager(tmp_path)
     assert jobs.fit(first, jobs.Interrupt(steps=4)) is None
@@ -163,6 +167,7 @@ def test_an_optimizer_that_is_not_built_yet(tmp_path):
     assert "only in the checkpoint: model/optimizer/_variables/2" in str(caught.value)
 
 
+@pytest.mark.full
 def test_stock_tensorflow_reads_what_was_saved(tmp_path):
     first = jobs.manager(tmp_path, save=EverySteps(3))
     assert jobs.fit(first, jobs.Interrupt(steps=4)) is None

@@ -40,6 +40,7 @@ def trained(tmp_path_factory):
     return folder, model
 
 
+@pytest.mark.ci_cases("None-metrics1")
 @pytest.mark.parametrize(("optimizer", "metrics"), [("adam", ["mae"]), (None, ["auc"])])
 def test_an_evaluator_gets_the_loss_of_the_trained_model(trained, monkeypatch, optimizer, metrics):
     folder, original = trained

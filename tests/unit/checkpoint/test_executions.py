@@ -100,6 +100,7 @@ def trained(
     return model.get_weights()[0][:, 0], int(model.optimizer.iterations), checkpoints
 
 
+@pytest.mark.full
 def test_a_short_last_execution_counts_as_the_steps_that_it_had(tmp_path):
     # Epochs of 22 steps: executions of 4, 4, 4, 4, 4 and 2.
     counts, iterations, checkpoints = trained(tmp_path, eagerly=False)
@@ -135,9 +136,10 @@ def test_a_run_that_is_cut_is_the_run_that_was_not(tmp_path, arguments):
         assert checkpoints.state.step == iterations == counts.sum()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "first, second",
-    [(1, 4), pytest.param(4, 3, marks=pytest.mark.full), pytest.param(3, 1, marks=pytest.mark.full)],
+    [(1, 4), (4, 3), (3, 1)],
 )
 def test_another_number_of_steps_in_an_execution_reads_each_row_once(tmp_path, first, second):
     trained(tmp_path, cut=6, epochs=2, execution=first)

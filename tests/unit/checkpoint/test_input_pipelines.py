@@ -67,6 +67,7 @@ def read_two_epochs(folder, dataset, stop_at=None, **options):
     return seen
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("package", [tfdist_ext, tf.distribute], ids=["ours", "stock"])
 @pytest.mark.parametrize("from_function", [False, True])
 def test_a_distributed_dataset_resumes_with_the_same_examples(tmp_path, package, from_function):
@@ -83,6 +84,7 @@ def test_a_distributed_dataset_resumes_with_the_same_examples(tmp_path, package,
     assert read("resumed", 4) + read("resumed", 13) + read("resumed") == read("whole")
 
 
+@pytest.mark.full
 def test_an_unseeded_shuffle_in_a_dataset_function_is_rejected():
     tf.random.set_seed(None)
     strategy = tfdist_ext.MirroredStrategy(["CPU:0", "CPU:1"])
@@ -93,6 +95,7 @@ def test_an_unseeded_shuffle_in_a_dataset_function_is_rejected():
         TrainingState(dataset=dataset).require_complete()
 
 
+@pytest.mark.full
 def test_sampling_resumes_after_one_input_has_ended(tmp_path):
     def read(folder, stop_at=None):
         inputs = [tf.data.Dataset.range(2), tf.data.Dataset.range(2, 16)]

@@ -31,8 +31,9 @@ def expected(tmp_path_factory):
     return Job(tmp_path_factory.mktemp("whole")).fit()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("action", [press, throw])
-@pytest.mark.parametrize("side", tiers.short(["before"], ["before", "after"]))
+@pytest.mark.parametrize("side", ["before", "after"])
 def test_an_interrupt_in_any_hook_saves_at_the_next_boundary(tmp_path, action, side):
     arguments = {"validation_data": (X, X[:, :1]), "epochs": 5}
     whole, job = Job(tmp_path / "whole", **arguments).fit(), Job(tmp_path / "job", **arguments)
@@ -85,8 +86,9 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("mirrored", tiers.short([False], [False, True]))
-@pytest.mark.parametrize("case", tiers.short(["large buffer"], CASES))
+@pytest.mark.full
+@pytest.mark.parametrize("mirrored", [False, True])
+@pytest.mark.parametrize("case", CASES)
 def test_inputs_and_strategies(tmp_path, case, mirrored):
     strategy = tfdist_ext.MirroredStrategy(["CPU:0", "CPU:1"]) if mirrored else None
     assert_resumes(tmp_path, strategy=strategy, **CASES[case])
@@ -109,7 +111,8 @@ def test_a_signal_within_a_step_and_during_a_save(tmp_path, expected):
     np.testing.assert_equal(job.fit(), expected)
 
 
-@pytest.mark.parametrize("error", tiers.short([KeyboardInterrupt], [KeyboardInterrupt, RuntimeError]))
+@pytest.mark.full
+@pytest.mark.parametrize("error", [KeyboardInterrupt, RuntimeError])
 def test_a_second_interrupt_or_an_error_resumes_from_the_last_checkpoint(tmp_path, expected, caplog, error):
     job = Job(tmp_path, every=4)
     job.fail([at(STEP, 7, crash if error is RuntimeError else lambda: (press(), press()))], error=error)

@@ -85,6 +85,7 @@ def test_of_two_equally_good_ones_the_one_committed_last_stays(tmp_path):
     assert checkpoints.steps() == [5]
 
 
+@pytest.mark.full
 def test_the_callback_goes_on_from_a_loop_of_the_users_own(tmp_path):
     jobs.fit(jobs.manager(tmp_path, keep=LatestN(99)), epochs=1)
     # A new run, whose own first steps are not in any fit: the folder's ten steps are not its past.
@@ -102,7 +103,8 @@ def test_the_callback_goes_on_from_a_loop_of_the_users_own(tmp_path):
     assert checkpoints.state.step == 13
 
 
-@pytest.mark.parametrize("interrupt", [4, pytest.param(7, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("interrupt", [4, 7])
 def test_a_branch_that_is_cut_goes_on_as_itself(tmp_path, interrupt):
     jobs.fit(jobs.manager(tmp_path, keep=LatestN(2)), epochs=2)
     first = jobs.manager(tmp_path, keep=LatestN(2))

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.tiers import short
 from tests.unit.checkpoint import jobs
 from tfdist_ext import errors
 from tfdist_ext.checkpoint import EverySteps, LatestN, TrainingCheckpointManager, TrainingState
@@ -121,9 +120,8 @@ def results(directory, kind, ours_first, cut=None, epochs=2):
     return rates, checkpoints.state.model.get_weights()
 
 
-@pytest.mark.parametrize(
-    "ours_first", [True, pytest.param(False, marks=pytest.mark.full)], ids=["ours first", "ours last"]
-)
+@pytest.mark.full
+@pytest.mark.parametrize("ours_first", [True, False], ids=["ours first", "ours last"])
 def test_a_warm_up_goes_on_from_the_rate_of_the_first_begin(tmp_path, ours_first):
     # One epoch of ten steps: 1.0 * 10 / 35. Cut in its sixth.
     results(tmp_path, WarmUp, ours_first, cut=6, epochs=1)
@@ -132,12 +130,9 @@ def test_a_warm_up_goes_on_from_the_rate_of_the_first_begin(tmp_path, ours_first
     assert round(rates[-1], 3) == 0.286
 
 
-@pytest.mark.parametrize(
-    "kind", short([Anchor], [ScalesTheRate, KnewTheRate, Anchor, FirstBatchesOfAnEpoch, Draws])
-)
-@pytest.mark.parametrize(
-    "ours_first", [True, pytest.param(False, marks=pytest.mark.full)], ids=["ours first", "ours last"]
-)
+@pytest.mark.full
+@pytest.mark.parametrize("kind", [ScalesTheRate, KnewTheRate, Anchor, FirstBatchesOfAnEpoch, Draws])
+@pytest.mark.parametrize("ours_first", [True, False], ids=["ours first", "ours last"])
 def test_what_begins_change_is_as_without_the_cut(tmp_path, kind, ours_first):
     whole_rates, whole_weights = results(tmp_path / "whole", kind, ours_first)
     results(tmp_path / "cut", kind, ours_first, cut=6)
@@ -205,8 +200,9 @@ CUTS = [
 ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("cuts", CUTS)
-@pytest.mark.parametrize("kind", short([OwnStopping], [stopping, OwnStopping, GivesMaxASign]))
+@pytest.mark.parametrize("kind", [stopping, OwnStopping, GivesMaxASign])
 def test_early_stopping_keeps_the_sign_of_min_delta(tmp_path, kind, cuts):
     # By hand: the first epoch is the best, three more are waited for.
     assert epochs_and_rate(tmp_path, kind, cuts)[0] == 4
@@ -231,6 +227,7 @@ class LazySign(keras.callbacks.Callback):
             self.operation, self.delta = np.less, -self.delta
 
 
+@pytest.mark.full
 def test_a_function_that_training_sets_is_named(tmp_path):
     with pytest.raises(
         errors.CheckpointIncompleteError, match="LazySign: `operation` became a .* while training"
@@ -245,6 +242,7 @@ class Grows(keras.callbacks.EarlyStopping):
         self.patience += 1
 
 
+@pytest.mark.full
 def test_a_setting_of_keras_that_training_changes_is_named(tmp_path):
     with pytest.raises(errors.CheckpointIncompleteError, match="`patience` is a setting of EarlyStopping"):
         jobs.fit(jobs.manager(tmp_path, linear()), Grows("loss"))

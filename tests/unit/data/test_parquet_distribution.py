@@ -53,7 +53,8 @@ def examples(batch):
     return list(zip(*lists, strict=True))
 
 
-@pytest.mark.parametrize("drop_remainder", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("drop_remainder", [False, True])
 def test_a_synchronous_worker_reads_its_part_of_each_batch(drop_remainder, path, positions):
     def pipeline():
         return shuffled(path, drop_remainder=drop_remainder).map(hashed).repeat(2).prefetch(2)
@@ -93,6 +94,7 @@ def test_a_later_shuffle_does_not_reorder_the_reads(path, positions):
     assert positions == list(range(NUM_ROWS)) and "shuffle=True" in deferred.obstacle
 
 
+@pytest.mark.full
 def test_workers_of_parameter_servers_read_their_batches_of_any_pass(path, positions):
     single = shuffled(path).map(hashed)
     expected = [list(map(examples, single)) for _ in range(2)]
@@ -113,11 +115,13 @@ def test_shard_examples_divides_the_batches_among_workers_of_parameter_servers(p
     assert dataset.input_layout["example_shards"] and sorted(ids) == list(range(NUM_ROWS))
 
 
+@pytest.mark.full
 def test_a_resume_reads_nothing_before_its_position(path, positions):
     rest = skipping.skip_ahead(parquet(path, 8).map(hashed), 3)
     assert [example[0] for batch in rest for example in examples(batch)] == positions == list(range(24, 34))
 
 
+@pytest.mark.full
 def test_a_description_follows_the_contents_and_the_order(path, tmp_path):
     saved = describe(shuffled(path).repeat())
     assert (saved.is_opaque, saved.has_unread_files) == (False, False)

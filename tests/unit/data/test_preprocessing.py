@@ -97,6 +97,7 @@ def counted(calls):
     return loaded.shuffle(40, seed=1)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", cases(SPLIT))
 def test_replicas_receive_the_single_device_batches(name):
     workers = [local(SPLIT[name](), [rank, rank + 2], 4) for rank in range(2)]
@@ -107,6 +108,7 @@ def test_replicas_receive_the_single_device_batches(name):
             assert list(first) == list(second) and list(first[:-1]) == list(map(len, parts))
 
 
+@pytest.mark.ci_cases("centered")
 @pytest.mark.parametrize("name", UNSPLIT)
 def test_stages_that_need_other_examples_are_not_split(name):
     assert early_split.plan(UNSPLIT[name](), GROUP) is None
@@ -120,6 +122,7 @@ def test_synchronous_workers_preprocess_each_example_once(num_workers):
     assert sorted(calls) == list(range(40))
 
 
+@pytest.mark.full
 def test_image_directories_are_split_before_decoding(tmp_path):
     for index in range(4):
         tf.io.write_file(f"{tmp_path}/{index}/a.png", tf.io.encode_png(np.full((2, 2, 3), index, "uint8")))

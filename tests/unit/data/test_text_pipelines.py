@@ -43,6 +43,7 @@ def test_resume_continues_with_the_same_text(name):
     assert passes(resumed(lambda: text.EXACT[name](text.tokenizer()), 3)) == [second[3:], third]
 
 
+@pytest.mark.full
 def test_a_filter_does_not_repeat_the_work_that_its_predicate_needs():
     def count(calls, value):
         noted = tf.numpy_function(lambda one: calls.append(one) or one, [value], tf.int64, stateful=False)

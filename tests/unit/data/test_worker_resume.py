@@ -32,6 +32,7 @@ def test_the_chief_skips_to_the_first_pending_batch(num_workers):
     assert (len(calls), data.num_local_reads) == (9, 40)
 
 
+@pytest.mark.full
 def test_each_per_worker_dataset_skips_its_own_batches():
     calls, (expected,) = [[], []], passes(counted([]).batch(1), 1)
     data = iter(
@@ -42,6 +43,7 @@ def test_each_per_worker_dataset_skips_its_own_batches():
     assert list(map(len, calls)) == [2, 5]
 
 
+@pytest.mark.full
 def test_earlier_passes_are_replayed_without_preprocessing():
     calls = []
     dataset = WorkerDataset.from_dataset(counted(calls).repeat(2).batch(4), 1)
