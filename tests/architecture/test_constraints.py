@@ -80,6 +80,7 @@ def test_the_readme_installs_the_tested_versions():
 def test_the_weekly_workflow_installs_the_newest_versions_on_every_python():
     jobs = yaml.safe_load((ROOT / ".github/workflows/full.yml").read_text())["jobs"]
     assert jobs["install"]["strategy"]["matrix"]["python"] == PYTHONS
-    for job in jobs.values():
+    for name, job in jobs.items():
         commands = "\n".join(step.get("run", "") for step in job["steps"])
-        assert re.search(r'pip"? install', commands) and "constraints" not in commands
+        # The job that lists the shards needs no package.
+        assert (name == "plan" or re.search(r'pip"? install', commands)) and "constraints" not in commands
