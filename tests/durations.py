@@ -38,7 +38,11 @@ def pytest_collection_modifyitems(config, items):
     config.stash[COLLECTED] = _tiers_and_files(items)
     yield
     part, parts = _part(config)
-    items[:] = [item for index, item in enumerate(items) if index // _BLOCK_SIZE % parts == part - 1]
+    owners = [index // _BLOCK_SIZE % parts + 1 for index in range(len(items))]
+    config.hook.pytest_deselected(
+        items=[item for item, owner in zip(items, owners, strict=True) if owner != part]
+    )
+    items[:] = [item for item, owner in zip(items, owners, strict=True) if owner == part]
     if hasattr(config, "workerinput"):
         stored, seconds = load(config.rootpath), collections.Counter()
         for tier, file in _tiers_and_files(items):
