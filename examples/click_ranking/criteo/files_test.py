@@ -253,5 +253,16 @@ def test_a_corrupt_parquet_page_is_reported_with_its_rows(tmp_path):
     )
 
 
+def test_digit_grouping_is_reported_in_text_columns_of_parquet_only(tmp_path):
+    def file(name, **counts):
+        content = table()
+        for column, value in counts.items():
+            content = content.set_column(content.column_names.index(column), column, [[value] * len(content)])
+        return write(tmp_path / name, content)
+
+    path = file("a.parquet", I1=2.331, I2="2.331")
+    assert failure([path]) == f"Cannot read {path}, row 1: I2 is `2.331`: {columns.SEPARATED_NUMBER}"
+
+
 def test_other_errors_are_not_reported_as_damage():
     assert errors.message_of(tf.errors.InvalidArgumentError(None, None, "assertion failed: [x > 0.]")) is None

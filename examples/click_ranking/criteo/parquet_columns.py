@@ -16,11 +16,11 @@ class File:
 
     Attributes:
         path: Its path.
-        layout: Its name for each column of `NAMES`, and whether it stores a label or a count as text.
+        layout: Its name for each column of `NAMES`, and for the label and each count whether it is text.
     """
 
     path: str
-    layout: tuple[tuple[str, ...], bool]
+    layout: tuple[tuple[str, ...], tuple[bool, ...]]
 
 
 class _ArrowFile(tf.io.gfile.GFile):
@@ -42,13 +42,15 @@ def inspect(path: str) -> File | None:
         return None
     schema = metadata.schema.to_arrow_schema()
     fields = [schema.field(position) for position in columns.positions(schema.names, path)]
-    has_text = any(word in str(field.type) for field in fields[:NUM_NUMBERS] for word in ("string", "binary"))
-    return File(path=path, layout=(tuple(field.name for field in fields), has_text))
+    types = [str(field.type) for field in fields[:NUM_NUMBERS]]
+    is_text = tuple("string" in name or "binary" in name for name in types)
+    return File(path=path, layout=(tuple(field.name for field in fields), is_text))
 
 
 def read(files: Sequence[File], batch_size: int, shard: tuple[int, int]) -> tf.data.Dataset:
     """Returns batches of numbers `[batch, 14]` and categories `[batch, 26]` from files with the same layout."""
-    names, has_text = files[0].layout
+    names, is_text = files[0].layout
+    has_text, is_numeric = any(is_text), [not one for one in is_text]
     number, word = tf.TensorSpec([], tf.string if has_text else tf.float32), tf.TensorSpec([], tf.string)
     specs = dict.fromkeys(names, word) | dict.fromkeys(names[:NUM_NUMBERS], number)
 
@@ -59,7 +61,7 @@ def read(files: Sequence[File], batch_size: int, shard: tuple[int, int]) -> tf.d
 
         numbers = tf.stack([batch[name] for name in names[:NUM_NUMBERS]], 1)
         words = tf.stack([batch[name] for name in names[NUM_NUMBERS:]], 1)
-        return values.numbers_of(numbers, location), values.categories_of(words)
+        return values.numbers_of(numbers, location, is_numeric), values.categories_of(words)
 
     # tfdist_ext: each worker reads an even share of the rows, also under parameter servers.
     batches = tfdist_ext.data.parquet(

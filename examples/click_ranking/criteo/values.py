@@ -25,11 +25,11 @@ def categories_of(words: tf.Tensor) -> tf.Tensor:
 
 
 def numbers_of(
-    fields: tf.Tensor, location: Callable[[tf.Tensor], tf.Tensor], has_decimal_points: bool = True
+    fields: tf.Tensor, location: Callable[[tf.Tensor], tf.Tensor], has_decimal_points: bool | list[bool]
 ) -> tf.Tensor:
     """Returns the labels and counts of `[batch, 14]` strings or floats; fails at the `location` of an invalid row.
 
-    A string such as 2.331 is ambiguous, and so invalid, unless the file is known to use decimal points.
+    A string such as 2.331 is ambiguous, and so invalid, unless the file or its column is known to use decimal points.
     """
     numbers = fields
     if fields.dtype == tf.string:
@@ -40,8 +40,9 @@ def numbers_of(
         counts = tf.where(is_any_of(texts[:, 1:], ["", *columns.MISSING]), "0", texts[:, 1:])
         texts = tf.concat([labels, counts], 1)
         is_number = tf.strings.regex_full_match(texts, columns.NUMBER_PATTERN)
-        if not has_decimal_points:
-            is_number &= ~tf.strings.regex_full_match(texts, columns.THOUSANDS_PATTERN)
+        if has_decimal_points is not True:
+            is_ambiguous = tf.strings.regex_full_match(texts, columns.THOUSANDS_PATTERN)
+            is_number &= ~is_ambiguous | tf.constant(has_decimal_points)
         numbers = tf.strings.to_number(tf.where(is_number, texts, "inf"))
     is_valid = tf.concat([(numbers[:, :1] == 0) | (numbers[:, :1] == 1), ~tf.math.is_inf(numbers[:, 1:])], 1)
 
