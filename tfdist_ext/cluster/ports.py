@@ -15,7 +15,8 @@ _EPHEMERAL_RANGE = pathlib.Path("/proc/sys/net/ipv4/ip_local_port_range")
 _FIRST_PORT = 10_000
 _MAX_TRIES = 2_000
 # The names by which this process keeps others from drawing what it drew, the latest only: each is an open file.
-_NAMES: collections.deque[socket.socket] = collections.deque(maxlen=200)
+_NAMES: collections.deque[socket.socket] = collections.deque()
+_MAX_NAMES = 200
 
 
 class ReservedPorts:
@@ -74,6 +75,8 @@ class ReservedPorts:
         self.ports.append(port)
         self._sockets.append(holder)
         _NAMES.append(name)
+        if len(_NAMES) > _MAX_NAMES:
+            _NAMES.popleft().close()
 
 
 def socket_of_both_families() -> socket.socket:

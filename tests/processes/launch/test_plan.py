@@ -1,5 +1,6 @@
 """Every task of a local job gets a correct TF_CONFIG, a free port and its share of the CPU."""
 
+import collections
 import random
 import socket
 import subprocess
@@ -9,7 +10,7 @@ import hypothesis
 import pytest
 from hypothesis import strategies as st
 
-from tfdist_ext.cluster import Task, from_tf_config
+from tfdist_ext.cluster import Task, from_tf_config, ports
 from tfdist_ext.cluster.environment import restart_count
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.launch.plan import JobShape, plan_environments, tasks_with_address
@@ -132,3 +133,15 @@ def test_a_released_port_is_drawn_again_neither_here_nor_by_another_process():
         [sys.executable, "-c", DRAW_IN_ANOTHER_PROCESS, str(port)], stdout=subprocess.PIPE, check=True
     )
     assert int(elsewhere.stdout) != port
+
+
+def test_the_claim_on_the_oldest_port_is_closed(monkeypatch):
+    """Leaving it to the garbage collector would cause a `ResourceWarning`."""
+    monkeypatch.setattr(ports, "_NAMES", collections.deque())
+    monkeypatch.setattr(ports, "_MAX_NAMES", 1)
+    ReservedPorts(1).release()
+    (oldest,) = ports._NAMES
+    ReservedPorts(1).release()
+    (newest,) = ports._NAMES
+    with newest:
+        assert oldest.fileno() == -1 and newest.fileno() != -1
