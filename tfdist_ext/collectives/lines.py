@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import threading
 import traceback
 from collections.abc import Iterable, Sequence
 from types import FrameType
+
+from absl import logging
 
 _NOT_OF_USER = (
     os.path.dirname(os.__file__) + os.sep,
@@ -16,6 +19,8 @@ _NOT_OF_USER = (
 )
 _MAX_FRAMES = 3
 _MAX_LENGTH = 1000
+# A wait that is expected to be long has a long timeout, and is reported later.
+_NOTICE_SECONDS, _NOTICE_SHARE_OF_TIMEOUT = 60.0, 0.1
 
 REMEDY = (
     "Do not let the rank, the clock or unseeded random numbers decide which calls run, or when `fit` ends."
@@ -55,6 +60,7 @@ class Lines:
         self._task_names, self._me = task_names, task_names[rank]
         self._last = ""
         self._of_peers: dict[str, str] = {}
+        self._reported: set[str] = set()
 
     def remember(self, line: str | None = None) -> str:
         """Returns a line, by default the current one, and keeps it to report it once the program has ended."""
@@ -82,6 +88,23 @@ class Lines:
             return ""
         first, second = (f"{name} {positions[name]}" for name in self._task_names if name in positions)
         return f" {first}, and {second}."
+
+    def report_wait(self, task: str | None, waited_seconds: float, timeout_seconds: float) -> None:
+        """Logs a long wait once for each pair of positions. `task` is None if the absent task is unknown."""
+        if waited_seconds < max(_NOTICE_SECONDS, _NOTICE_SHARE_OF_TIMEOUT * timeout_seconds):
+            return
+        own = self.own()
+        positions = (task and self.compare(task)) or (own and f" It {own}.")
+        if positions in self._reported:
+            return
+        self._reported.add(positions)
+        text = (
+            f"{self._me} has waited {waited_seconds:.0f} s for {task or 'the other workers'}, and times out after "
+            f"{timeout_seconds:.0f} s.{positions}"
+        )
+        # A log handler may block, and the caller may hold the transport's lock.
+        with contextlib.suppress(RuntimeError):  # Python starts no thread while it exits.
+            threading.Thread(target=lambda: logging.warning("%s", text), daemon=True).start()
 
 
 def _current() -> str:

@@ -411,6 +411,8 @@ class StreamTable:
                 failure = Failure(errors.SignatureMismatchError, text, task)
                 self._fail_stream(self._streams.setdefault(name, Stream()), name, failure)
                 self._fail_stream(stream, operation.stream, failure)
+            case _:
+                self.lines.report_wait(task, operation.waited_seconds, operation.timeout_seconds)
 
     def _fail_on_mismatch(self, stream: Stream, sequence: int, peer: int, signature: str, lines: str) -> None:
         operation = stream.pending[sequence]

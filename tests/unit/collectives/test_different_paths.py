@@ -131,6 +131,32 @@ def test_a_timeout_names_the_line_of_the_absent_task(connect):
     expiry.join()
 
 
+def test_a_long_wait_is_logged_with_both_lines_and_continues(connect, monkeypatch, caplog):
+    monkeypatch.setattr(lines, "_NOTICE_SECONDS", 0)
+    monkeypatch.setattr(lines, "_NOTICE_SHARE_OF_TIMEOUT", 0)
+    first, second = connect()
+    with waiting(first.submit_barrier("gradients")) as (step,):
+        helpers.wait_until(lambda: BOTH in caplog.text)
+        second.barrier("gradients")
+        step.result()
+    assert "s for worker:1, and times out after" in caplog.text
+
+
+def test_only_long_waits_at_new_lines_are_logged(monkeypatch, caplog):
+    at_once = mock.Mock(Thread=lambda target, daemon: mock.Mock(start=target))
+    monkeypatch.setattr(lines, "threading", at_once)
+    known = lines.Lines(["worker:0", "worker:1"], 0)
+    known.own = lambda: "is at train.py:10"
+    known.note("worker:1", "is at train.py:11")
+    for waited, timeout in [(59, 100), (61, 86400), (62, 600), (92, 600)]:
+        known.report_wait("worker:1", waited, timeout)
+    known.report_wait(None, 60, 600)
+    assert [message for message in caplog.messages if "times out" in message] == [
+        f"worker:0 has waited 62 s for worker:1, and times out after 600 s. {BOTH}",
+        "worker:0 has waited 60 s for the other workers, and times out after 600 s. It is at train.py:10.",
+    ]
+
+
 def test_a_line_names_the_callers_up_to_the_module_and_no_library():
     source = "def find():\n    return line_in(walk_stack(_getframe()))\nfound = Mock(side_effect=find)()"
     names = {"line_in": lines.line_in, "walk_stack": traceback.walk_stack, "_getframe": sys._getframe}

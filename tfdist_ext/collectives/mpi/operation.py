@@ -104,6 +104,7 @@ class Operation(Future):
             while not self.done():
                 with contextlib.suppress(TimeoutError):
                     return super().result(min(_POLL_SECONDS, end - time.monotonic()))
+                self._group.lines.report_wait(None, time.monotonic() - self._begin, self._timeout_seconds)
                 if not self.done() and (failure := self._find_failure()):
                     self._fail(failure)
                 if not self.done() and time.monotonic() >= end:
