@@ -61,11 +61,19 @@ def isolated_keras_state() -> Iterator[None]:
 def _generator_rewinds() -> Iterator[Callable[[], object]]:
     """Yields a function for each random generator of the process that restores its current state."""
     of_tensors = (tf.random.Generator, keras.random.SeedGenerator)
-    kinds = (np.random.BitGenerator, np.random.RandomState, random.Random, *of_tensors)
+    kinds = (
+        np.random.BitGenerator,
+        np.random.SeedSequence,
+        np.random.RandomState,
+        random.Random,
+        *of_tensors,
+    )
     # An initializer or a layer can reach a generator through any module. `isinstance` would load lazy ones.
     for one in [one for one in gc.get_objects() if issubclass(type(one), kinds)]:
         if isinstance(one, np.random.BitGenerator):
             yield functools.partial(setattr, one, "state", one.state)
+        elif type(one) is np.random.SeedSequence:  # Only the constructor sets the count of `spawn`.
+            yield functools.partial(np.random.SeedSequence.__init__, one, **one.state)
         elif isinstance(one, np.random.RandomState):
             yield functools.partial(one.set_state, one.get_state(legacy=False))
         elif type(one) is random.Random:

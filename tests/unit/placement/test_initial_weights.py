@@ -1,5 +1,6 @@
 """A model function that is also called for inspection gives the weights of one call, whichever generator it uses."""
 
+import itertools
 import random
 
 import keras
@@ -19,6 +20,7 @@ def draws():
     legacy.normal()  # It now holds the second number of a pair.
     return [
         modern.normal,
+        lambda: modern.spawn(1)[0].normal(),
         legacy.normal,
         python.random,
         lambda: float(of_tensorflow.normal([])),
@@ -33,9 +35,34 @@ def create(functions):
     return model
 
 
-@pytest.mark.filterwarnings("error::RuntimeWarning")
+@pytest.mark.filterwarnings("error::RuntimeWarning", "error:.*got the seeds")
 def test_place_model_advances_each_generator_once():
     plain, placed = draws(), draws()
     expected = create(plain).get_weights()
     np.testing.assert_equal(place_model(lambda: create(placed), (X, X), ["CPU:0"]).get_weights(), expected)
     assert [draw() for draw in placed] == [draw() for draw in plain]
+
+
+SEEDED = {
+    "set_random_seed": lambda seed: keras.utils.set_random_seed(seed) or keras.layers.Identity(),
+    "Dropout layer 1": lambda seed: keras.layers.Dropout(0.5, seed=seed),
+    "kernel_initializer": lambda seed: keras.layers.Dense(
+        2, kernel_initializer=keras.initializers.HeNormal(seed)
+    ),
+}
+
+
+@pytest.mark.parametrize("name", SEEDED)
+@pytest.mark.filterwarnings("error:.*got the seeds")
+def test_a_seed_warns_only_if_it_differs_between_the_calls(name):
+    def place(seeds):
+        def model_fn():
+            model = keras.Sequential([keras.Input((2,)), SEEDED[name](next(seeds)), keras.layers.Dense(2)])
+            model.compile("sgd", "mse")
+            return model
+
+        place_model(model_fn, (X, X), ["CPU:0"])
+
+    place(itertools.repeat(7))
+    with pytest.warns(UserWarning, match=f"{name}.* got the seeds 1 and 2"):
+        place(itertools.count(1))

@@ -6,6 +6,7 @@ import collections
 import contextlib
 import dataclasses
 import math
+import numbers
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -13,6 +14,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.compat import process_copies
 from tfdist_ext.placement.apply import pins
 from tfdist_ext.placement.apply.owners import Owner
 from tfdist_ext.placement.graph import trace
@@ -33,12 +35,27 @@ class DryRun:
         layers: All layers that it created, also during the step.
         step: The traced training step.
         builds_in_step: Whether the step created layers or weights.
+        seeds: The result of `explicit_seeds` after the call.
     """
 
     model: keras.Model
     layers: dict[LayerKey, keras.Layer]
     step: trace.Traced
     builds_in_step: bool
+    seeds: dict[str, int]
+
+
+def explicit_seeds(layers: dict[LayerKey, keras.Layer]) -> dict[str, int]:
+    """Returns Keras' global seed and the seeds of layers and their initializers, by a description of each."""
+    seeds: dict[str, object] = {"`keras.utils.set_random_seed`": process_copies.random_seed()}
+    for (kind, number), layer in layers.items():
+        seeds[f"{kind} layer {number}"] = vars(layer).get("seed")
+        for name, value in vars(layer).items():
+            if isinstance(value, keras.Initializer):
+                # Keras' initializers also store a seed that they have drawn themselves.
+                settings = value.get_config() if type(value).__module__.startswith("keras.") else vars(value)
+                seeds[f"`{name}` of {kind} layer {number}"] = settings.get("seed")
+    return {name: int(seed) for name, seed in seeds.items() if isinstance(seed, numbers.Integral)}
 
 
 @contextlib.contextmanager
@@ -129,8 +146,9 @@ def dry_run(model_fn: Callable[[], keras.Model], batch: Any) -> DryRun:
             raise ValueError(
                 f"The training step failed on `batch`, which must have the inputs and targets that `fit` gets: {error}"
             ) from error
+        seeds = explicit_seeds(layers)
     step = trace.graph_of(concrete, variables=created.values())
-    return DryRun(model, layers, step, before != (len(layers), len(model.weights)))
+    return DryRun(model, layers, step, before != (len(layers), len(model.weights)), seeds)
 
 
 class _Discarding(compat.UnallocatedVariable):

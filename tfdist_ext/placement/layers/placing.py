@@ -167,6 +167,7 @@ def _created(
         model = model_fn()
         if run.builds_in_step:
             dry_run.traced_step(model, batch)
+    _warn_of_different_seeds(run.seeds, dry_run.explicit_seeds(layers))
     for key in owners.keys() & layers.keys():
         layer = layers[key]
         layer.supports_jit = False  # XLA cannot use the variables of another device.
@@ -177,6 +178,15 @@ def _created(
             for table in compat.own_weights(layer):
                 compat.read_table_without_copies(layer, table, pins.are_active)
     return model
+
+
+def _warn_of_different_seeds(first: Mapping[str, int], second: Mapping[str, int]) -> None:
+    if name := next((name for name, seed in second.items() if first.get(name, seed) != seed), None):
+        warnings.warn(
+            f"`place_model` calls `model_fn` twice, and {name} got the seeds {first[name]} and {second[name]}. The "
+            "model uses the second, so its results can differ from those of one call. Choose seeds outside `model_fn`.",
+            stacklevel=4,
+        )
 
 
 def _verify(model: keras.Model, planned: list[tuple[tf.TensorShape, str | None]]) -> None:
