@@ -1,11 +1,18 @@
 """The copies that the tasks of `notebook_launcher` get: with which settings they are built, and what stays in them."""
 
+import dataclasses
 import functools
+import gc
+import logging
+import pathlib
 import random
+import types
 import warnings
 
 import keras
 import numpy as np
+import pandas as pd
+import pyarrow as pa
 import pytest
 
 from tfdist_ext import notebook_launcher
@@ -147,9 +154,50 @@ def test_containers_and_arrays_warn_only_if_they_change(call, value, change):
     assert "`function`" in call(functools.partial(change, value))[1][0]
 
 
+def test_objects_warn_only_if_they_change(call):
+    class Scaler:
+        def fit(self):
+            self.mean_ = 0.5
+
+    @dataclasses.dataclass(slots=True)
+    class Results:
+        losses: list
+
+    scaler, results, options = Scaler(), Results([]), types.SimpleNamespace(best=None)
+    logger, path, layer = logging.getLogger("cell"), pathlib.Path("a"), keras.layers.ReLU()
+
+    def function(changes):
+        logger.getChild("new").debug("%s %s", str(path), layer(X))
+        if changes:
+            scaler.fit()
+            results.losses.append(0.5)
+            options.best = 0.5
+
+    assert not call(function, False)[1]
+    assert "copies of `options`, `results`, `scaler`; yours" in call(function, True)[1][0]
+
+
+@pytest.mark.parametrize(
+    "dtype", ["float32", "Int64", "str", "category", "object", "datetime64[ns, UTC]", "lists", "arrow lists"]
+)
+def test_data_frames_warn_only_if_they_change(call, dtype):
+    nested = {"lists": "object", "arrow lists": pd.ArrowDtype(pa.list_(pa.int64()))}
+    column = pd.Series([[1], [2, 3]] if dtype in nested else [1000, 2000], dtype=nested.get(dtype, dtype))
+    frame = pd.DataFrame({"a": column, "b": 1.0}).set_axis(pd.MultiIndex.from_tuples([(0, "x"), (1, "y")]))
+
+    def reverse(frame):
+        frame["a"] = frame["a"].array[::-1]
+
+    assert not call(lambda frame, column: (frame.to_numpy().shape, repr(column)), frame, column)[1]
+    assert not call(lambda frame: reverse(frame) or frame, frame)[1]
+    for change in (reverse, lambda frame: frame.insert(0, "prediction", 0.5)):
+        assert "`args[0]`" in call(change, frame)[1][0]
+
+
 def test_the_warning_points_at_the_call(monkeypatch):
     monkeypatch.setattr(transfer, "_keras_objects", lambda: None)  # The tasks need no TensorFlow.
     results = []
+    gc.collect()  # The garbage of earlier tests could add a `ResourceWarning`.
     with pytest.warns(UserWarning, match="own copies of `results`") as caught:
         notebook_launcher(lambda: results.append(1))
     assert [one.filename for one in caught] == [__file__] and not results
