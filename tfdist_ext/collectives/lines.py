@@ -90,9 +90,12 @@ class Lines:
         return f" {first}, and {second}."
 
     def report_wait(self, task: str | None, waited_seconds: float, timeout_seconds: float) -> None:
-        """Logs a long wait once for each pair of positions. `task` is None if the absent task is unknown."""
-        if waited_seconds < max(_NOTICE_SECONDS, _NOTICE_SHARE_OF_TIMEOUT * timeout_seconds):
-            return
+        """Calls `log_wait` if the wait is unusually long."""
+        if waited_seconds >= max(_NOTICE_SECONDS, _NOTICE_SHARE_OF_TIMEOUT * timeout_seconds):
+            self.log_wait(task, waited_seconds, timeout_seconds)
+
+    def log_wait(self, task: str | None, waited_seconds: float, timeout_seconds: float) -> None:
+        """Logs a wait once for each pair of positions. `task` is None if the absent task is unknown."""
         own = self.own()
         positions = (task and self.compare(task)) or (own and f" It {own}.")
         if positions in self._reported:

@@ -156,6 +156,12 @@ class Turns:
             json.dumps(own).encode(), name="script", stream=_STREAM, timeout_seconds=TIMEOUT_SECONDS
         )
         began_at, seconds = time.monotonic(), NOTICE_SECONDS + expected_seconds
+        if self._group.rank == 0 and self._running == [0]:
+            # The others should be waiting already. One that is not, such as in a callback, cannot report that.
+            try:
+                future.result(seconds)
+            except errors.CollectiveTimeoutError as error:
+                self._group.lines.log_wait(error.task, seconds, TIMEOUT_SECONDS)
         # One worker reports for all that wait.
         while self._running and self._group.rank == int(0 in self._running) and not future.done():
             with contextlib.suppress(errors.CollectiveError):

@@ -117,6 +117,24 @@ def test_a_waiting_worker_says_for_whom(tmp_path):
     assert f"s for worker:1, which repeats the script up to {tmp_path}/{run.line_of('# Here.')}" in errors
 
 
+@pytest.mark.full
+def test_the_leader_reports_a_worker_that_is_stuck_in_a_callback(tmp_path):
+    body = """
+        import absl.logging, time
+        absl.logging.get_absl_logger().addFilter(
+            lambda record: "times out" not in record.getMessage()
+            or not tf.raw_ops.WriteFile(filename="logged", contents="")
+        )
+        def block(*_):
+            sys.modules["tfdist_ext.scripts.turns"].NOTICE_SECONDS = 0.1
+            while RANK and not len(tf.io.matching_files("logged")):
+                time.sleep(0.05)
+        fit(on_epoch_end=block)
+        """
+    errors = jobs.succeeded(folders.Run(tmp_path, "two workers", body, tail="").done).stderr
+    assert "worker:0 has waited 0 s for worker:1, and times out after 86400 s." in errors
+
+
 ELASTIC = {
     "rewrite": ("Path('data').write_text(2 * read('data'))  # Here.\nfit()", [{"data": "11"}]),
     "backup": (
