@@ -116,7 +116,13 @@ def test_a_killed_worker_gives_at_most_30_lines_and_is_named_last(launch, comman
         ),
     ],
 )
-def test_an_error_gives_at_most_30_lines_and_ends_with_its_message(launch, command, flags, place, who):
+def test_an_error_gives_at_most_30_lines_and_ends_with_its_message(
+    launch, command, flags, place, who, monkeypatch
+):
+    if command == "run" and sys.version_info >= (3, 13):
+        monkeypatch.delenv(
+            "PRELOADED_PYTHON"
+        )  # The frames of the tests' fork server would add up to 12 lines.
     code, output = launch(command, flags, place, who)
     lines = lines_of(output)
     # How often Keras redraws its progress bar depends on the speed of the machine, so the bar counts once.
