@@ -40,6 +40,7 @@ TEST_TOOLS = [
     "hypothesis>=6.135",
     "keras-rs>=0.4",
     "mypy>=1.11",
+    "optuna>=4.0",
     "pandas>=2.1",
     "psutil>=5.9",
     "pytest>=8.0",

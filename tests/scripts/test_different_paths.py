@@ -89,7 +89,6 @@ print(study.study_name, study.best_trial.number, [len(trial.intermediate_values)
 
 @pytest.mark.full
 def test_hyperband_with_the_default_name_finishes_and_resumes(tmp_path):
-    pytest.importorskip("optuna")
     command = ["--workers", 2, "--checkpoints", "run", jobs.write(tmp_path, SEARCH)]
     first, again = (jobs.succeeded(jobs.train(tmp_path, *command)).stdout for _ in range(2))
     assert first.split()[1] == "0" and again == first
