@@ -10,6 +10,7 @@ import functools
 import ipaddress
 import re
 import socket
+from collections.abc import Iterable
 
 from absl import logging
 
@@ -98,6 +99,16 @@ def same_place(address: str) -> tuple[str, int]:
     host, port = split_address(address)
     host = host.lower().rstrip(".")
     return ("127.0.0.1" if host == "localhost" else host), port
+
+
+def spans_hosts(addresses: Iterable[str]) -> bool:
+    """Returns whether addresses name more than one host. Names are not resolved, so all tasks get the same result.
+
+    Example:
+        >>> spans_hosts(["one:1", "ONE:2"]), spans_hosts(["localhost:1", "[::1]:2"]), spans_hosts(["one:1", "two:1"])
+        (False, False, True)
+    """
+    return len({"" if is_loopback(address) else same_place(address)[0] for address in addresses}) > 1
 
 
 def words_if_elsewhere(address: str) -> str:

@@ -39,6 +39,11 @@ START_TIMEOUT = "TFDIST_EXT_START_TIMEOUT_SECONDS"
 PATIENCE_SECONDS = 600.0
 # Seconds for which the chief or a parameter server may not respond, because it is frozen or unreachable.
 UNRESPONSIVE_TIMEOUT = "TFDIST_EXT_UNRESPONSIVE_TIMEOUT_SECONDS"
+# Seconds for which a job waits for a task that is frozen or unreachable.
+PEER_TIMEOUT = "TFDIST_EXT_PEER_TIMEOUT_SECONDS"
+DEFAULT_PEER_TIMEOUT_SECONDS = 5.0
+# For synchronous jobs that are not elastic: a restart costs more than waiting out a short outage.
+DEFAULT_PEER_TIMEOUT_BETWEEN_HOSTS_SECONDS = 60.0
 # Which of the tasks that Slurm starts do what, in the order of their numbers: "chief=1,worker=4,ps=2".
 SLURM_JOBS = "TFDIST_EXT_SLURM_JOBS"
 # "MIN:MAX" workers of an elastic job, and the file in which a task reports its recovery mode. Launchers set both.
@@ -223,13 +228,26 @@ def start_timeout_seconds(default: float, environ: Mapping[str, str] | None = No
     Raises:
         ValueError: The text is no number above 0.
     """
-    text = (variable(START_TIMEOUT, environ) or "").strip()
+    return _seconds(START_TIMEOUT, default, environ)
+
+
+def peer_timeout_seconds(default: float, environ: Mapping[str, str] | None = None) -> float:
+    """Returns how long a job waits for a silent task: TFDIST_EXT_PEER_TIMEOUT_SECONDS, or else `default`.
+
+    Raises:
+        ValueError: The variable is not a positive number.
+    """
+    return _seconds(PEER_TIMEOUT, default, environ)
+
+
+def _seconds(name: str, default: float, environ: Mapping[str, str] | None) -> float:
+    text = (variable(name, environ) or "").strip()
     try:
         seconds = float(text) if text else default
     except ValueError:
         seconds = 0.0
     if not 0 < seconds < float("inf"):
-        raise ValueError(f"{START_TIMEOUT} must be a number of seconds above 0; it is {text!r}.")
+        raise ValueError(f"{name} must be a number of seconds above 0; it is {text!r}.")
     return seconds
 
 
@@ -245,6 +263,8 @@ def seconds_to_start(given: float | None) -> float:
 def unresponsive_timeout_seconds(given: float | None) -> float:
     """Returns how long the chief or a parameter server may not respond, TFDIST_EXT_UNRESPONSIVE_TIMEOUT_SECONDS.
 
+    If that is unset, TFDIST_EXT_PEER_TIMEOUT_SECONDS applies.
+
     Args:
         given: The strategy's `startup_timeout_seconds`, which takes precedence.
 
@@ -253,7 +273,7 @@ def unresponsive_timeout_seconds(given: float | None) -> float:
     """
     text = variable(UNRESPONSIVE_TIMEOUT)
     if given or not text:
-        return given or PATIENCE_SECONDS
+        return given or peer_timeout_seconds(default=PATIENCE_SECONDS)
     try:
         seconds = float(text)
     except ValueError:

@@ -198,6 +198,11 @@ class ProcessGroup:
         return [self.task_names[rank] for rank in self._table.departed_ranks]
 
     @property
+    def interrupted_tasks(self) -> list[str]:
+        """Names of the tasks that are silent, or whose messages may still be delayed by a recent outage."""
+        return [self.task_names[rank] for rank in self._mesh.interrupted_ranks]
+
+    @property
     def arrivals(self) -> Arrivals:
         """What has come from the other tasks, by rank."""
         return self._mesh.arrivals

@@ -43,6 +43,11 @@ class Subgroup(ProcessGroup):
         """The tasks that have left the whole group."""
         return self._parent.departed_tasks
 
+    @property
+    def interrupted_tasks(self) -> list[str]:
+        """The interrupted tasks of the whole group."""
+        return self._parent.interrupted_tasks
+
     def abandon(self, stream: str) -> None:
         """See `ProcessGroup.abandon`."""
         self._parent.abandon(stream + self._suffix)

@@ -86,6 +86,13 @@ class Watchdog:
         deadline = time.monotonic() + _GRACE_SECONDS
         while not (cause := self.failure or self._lost_error(True)) and time.monotonic() < deadline:
             time.sleep(0.02)
+        if cause is None and (interrupted := self._group.interrupted_tasks):
+            cause = errors.PeerLostError(
+                f"{_COLLECTIVE} failed during a network outage between {self._task} and {interrupted[0]}, because "
+                "its connections do not wait for the peer timeout. Restart the job from its last checkpoint.",
+                task=interrupted[0],
+                collective="all_reduce",
+            )
         self.failure = cause
         return cause
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 from typing import Literal
 
 import tensorflow as tf
@@ -11,6 +12,7 @@ import tensorflow as tf
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat
 from tfdist_ext.cluster import cpus, downloads, elastic_launch, environment, mpi_session, mpirun
+from tfdist_ext.cluster.addresses import spans_hosts
 from tfdist_ext.cluster.gpus import take_own_gpus
 from tfdist_ext.cluster.resolver import resolve_workers
 from tfdist_ext.collectives import TopK
@@ -40,8 +42,8 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             ClusterSpecification`. By default TF_CONFIG, else the tasks of `mpirun` or `srun`, else one task.
         communication_options: `tf.distribute.experimental.CommunicationOptions`. `bytes_per_pack` is the size of a
             message (by default TFDIST_EXT_BUCKET_BYTES, else 4 MiB), `timeout_seconds` the deadline of a collective
-            (600 by default); `implementation=NCCL` chooses `all_reduce="tensorflow"`, where `AUTO` means NCCL if
-            each replica has a physical GPU of its own.
+            (by default 600, or three peer timeouts if that is longer); `implementation=NCCL` chooses
+            `all_reduce="tensorflow"`, where `AUTO` means NCCL if each replica has a physical GPU of its own.
         all_reduce: The all-reduce implementation: "ring" (this package's), "tensorflow" (TensorFlow's collectives,
             configured by `communication_options`) or "mpi" (through mpi4py). None selects TFDIST_EXT_ALL_REDUCE, else
             "tensorflow" if all workers have GPUs and share none, else "mpi" under `mpirun` without TF_CONFIG, else
@@ -72,8 +74,9 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         on_mismatch: "error", or "warn" to continue when tasks have different versions, scripts or seeds.
         start_timeout_seconds: How long to wait for all tasks at the start; by default
             TFDIST_EXT_START_TIMEOUT_SECONDS, else 120.
-        peer_timeout_seconds: Time after which an unresponsive task is considered lost. A closed connection is
-            detected immediately.
+        peer_timeout_seconds: How long to wait for a frozen or unreachable task. Defaults to
+            TFDIST_EXT_PEER_TIMEOUT_SECONDS, else 60 between hosts, and 5 on one host or in an elastic job. A closed
+            connection is detected immediately.
 
     Raises:
         ValueError: An argument is invalid, more than one of `compression`, `transfer_dtype` and TensorFlow's
@@ -113,7 +116,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         insecure: bool = False,
         on_mismatch: Literal["error", "warn"] = "error",
         start_timeout_seconds: float | None = None,
-        peer_timeout_seconds: float = 5.0,
+        peer_timeout_seconds: float | None = None,
     ):
         compat.check_versions()
         self.train_keras_models()
@@ -144,15 +147,18 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             backends.protection, cluster=cluster, secret=cluster_secret, insecure=insecure
         )
         secret, is_open = protect(backend, is_final=backend == fallback)
+        may_resize = elastic is not None or elastic_launch.requested() is not None
+        peer_timeout_seconds = _peer_timeout_seconds(peer_timeout_seconds, cluster, is_elastic=may_resize)
+        # A collective must outlast an outage, and the recovery of TCP, which can take as long again.
+        timeout_seconds = max(process_groups.DEFAULT_TIMEOUT_SECONDS, 3 * peer_timeout_seconds)
         options = process_groups.Options(
             secret=secret,
             insecure=is_open,
             on_mismatch=on_mismatch,
             start_timeout_seconds=start_timeout_seconds,
             peer_timeout_seconds=peer_timeout_seconds,
-            timeout_seconds=communication_options.timeout_seconds or process_groups.DEFAULT_TIMEOUT_SECONDS,
+            timeout_seconds=communication_options.timeout_seconds or timeout_seconds,
         )
-        may_resize = elastic is not None or elastic_launch.requested() is not None
         elastic = elastic_setup.options_to_regroup(
             elastic,
             cluster.world_size,
@@ -231,6 +237,24 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
     def restore_own_arrays(self, values) -> None:
         """See `SavableStrategy`."""
         self.extended.restore_compression_residuals(values)
+
+
+def _peer_timeout_seconds(
+    given: float | None, cluster: cluster_lib.ClusterSpecification, *, is_elastic: bool
+) -> float:
+    if given is not None:
+        if not 0 < given < math.inf:
+            raise ValueError(
+                f"Argument `peer_timeout_seconds` must be a positive number; received {given!r}."
+            )
+        return given
+    if (
+        not is_elastic
+        and cluster.world_size > 1
+        and spans_hosts(map(cluster.address_of, cluster.training_tasks))
+    ):
+        return environment.peer_timeout_seconds(environment.DEFAULT_PEER_TIMEOUT_BETWEEN_HOSTS_SECONDS)
+    return environment.peer_timeout_seconds(environment.DEFAULT_PEER_TIMEOUT_SECONDS)
 
 
 def _checked_layout(

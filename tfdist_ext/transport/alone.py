@@ -17,6 +17,7 @@ class Alone:
         self._lock = threading.RLock()
         self._handler = handler
         self.arrivals = Arrivals([])
+        self.interrupted_ranks: tuple[int, ...] = ()
 
     def call(self, function: Callable[[], None]) -> None:
         """Calls a function; see `Mesh`."""

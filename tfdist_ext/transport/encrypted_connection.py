@@ -228,7 +228,7 @@ def _enable_keepalive(connection: socket.socket, timeout_seconds: float) -> None
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, interval)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval)
     # Probing continues for this long. The extra interval is the idle time that may precede an outage.
-    timeout_ms = math.ceil(1000 * (timeout_seconds + interval))
+    timeout_ms = math.ceil(min(1000 * (timeout_seconds + interval), 2**31 - 1))
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
 
 

@@ -20,6 +20,8 @@ from tfdist_ext.transport.security import Curve
 # again.
 ZERO_COPY_BYTES = 64 * 1024
 _MAX_CONNECT_MILLISECONDS = 5000
+_MAX_HEARTBEAT_MILLISECONDS = 1000
+_MAX_TIMEOUT_MILLISECONDS = 2**31 - 1
 # All tasks of a group may connect at once.
 BACKLOG = 4096
 _HEAD_FLAGS = int(zmq.NOBLOCK | zmq.SNDMORE)
@@ -53,6 +55,7 @@ class Link:
     Attributes:
         num_sent: Messages sent since the last `restart_sequence`; the sequence number of the next.
         is_rejected: Whether the handshakes since the last connection have failed as they do between different secrets.
+        descriptor: That of the latest TCP connection, which ZeroMQ owns; -1 before the first.
     """
 
     def __init__(
@@ -64,7 +67,7 @@ class Link:
         reports_retries: bool = False,
     ):
         self._reports_retries = reports_retries
-        self.num_sent = 0
+        self.num_sent, self.descriptor = 0, -1
         self.is_rejected, self._num_closed_handshakes = False, 0
         self._socket = context.socket(zmq.PUSH)
         self._socket.linger = 0
@@ -75,8 +78,8 @@ class Link:
         self._socket.ipv6 = self._family == socket.AF_INET6
         self._socket.reconnect_ivl = 50
         self._socket.reconnect_ivl_max = 400
-        timeout_ms = max(1, round(1000 * peer_timeout_seconds))
-        self._socket.heartbeat_ivl = max(1, timeout_ms // 5)
+        timeout_ms = max(1, round(min(1000 * peer_timeout_seconds, _MAX_TIMEOUT_MILLISECONDS)))
+        self._socket.heartbeat_ivl = min(max(1, timeout_ms // 5), _MAX_HEARTBEAT_MILLISECONDS)
         self._socket.heartbeat_timeout = timeout_ms
         # A heartbeat queues behind data that the kernel cannot deliver, so it cannot see a peer that froze
         # while it was being sent to. This sets TCP_USER_TIMEOUT, with which the kernel itself gives such a
@@ -88,7 +91,8 @@ class Link:
         if curve is not None:
             curve.protect_connector(self._socket)
         retries = zmq.EVENT_CONNECT_RETRIED if self._family is None or reports_retries else 0
-        self.monitor = self._socket.get_monitor_socket(sum(_EVENTS) | _HANDSHAKE_FAILURES | retries)
+        events = sum(_EVENTS) | _HANDSHAKE_FAILURES | zmq.EVENT_CONNECTED | retries
+        self.monitor = self._socket.get_monitor_socket(events)
         self._socket.connect(address.connect_endpoint)
 
     def restart_sequence(self) -> None:
@@ -121,6 +125,8 @@ class Link:
                 happened.append(_EVENTS[event["event"]])
             elif event["event"] == zmq.EVENT_CONNECT_RETRIED:
                 has_retried = True
+            elif event["event"] == zmq.EVENT_CONNECTED:
+                self.descriptor = int(event["value"])
         if self._family is None:
             self._family = socket.AF_INET if happened else family_of(self._address)
             if self._family == socket.AF_INET6:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 import math
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -12,7 +13,7 @@ from typing import Any
 from absl import logging
 
 from tfdist_ext import deprecated
-from tfdist_ext.transport import framing, records, relay, security, topology
+from tfdist_ext.transport import framing, records, relay, security, silence, topology
 from tfdist_ext.transport.addresses import Address
 from tfdist_ext.transport.arrivals import Arrivals
 from tfdist_ext.transport.bulk import has_come
@@ -46,7 +47,7 @@ class Mesh:
         handler: Receives messages and news of peers.
         secret: Cluster secret, the same on all tasks; turns on encryption and authentication.
         insecure: Allows links beyond this machine without a secret.
-        peer_timeout_seconds: Silence after which a peer counts as lost; a closed connection counts at once.
+        peer_timeout_seconds: The longest outage or freeze of a peer to wait for; a closed connection counts at once.
         allocate: Provides the memory of decrypted payloads; called from several threads.
         expects_messages: Returns whether the handler needs messages of `send_now` at once. Otherwise they may wait
             until the next tick.
@@ -80,7 +81,7 @@ class Mesh:
         self._states = {rank: _State.ALIVE for rank in range(len(addresses)) if rank != self._rank}
         self.arrivals = Arrivals(self._states)
         self._closing_until: float | None = None
-        self._bulk_linger_seconds = 0.0
+        self._linger_seconds = 0.0
         self._own_last_words: dict[str, Any] | None = None
         self._unacknowledged: set[int] = set()
         # Notices of an end that have overtaken the last large messages, which come another way.
@@ -93,6 +94,9 @@ class Mesh:
         self._has_reported_loss = False
         # By rank, when and why a peer counts as lost unless the hub reports that it has left.
         self._suspected: dict[int, tuple[float, str]] = {}
+        peers = [f"{name} at {address}" for name, address in zip(self._names, addresses, strict=True)]
+        self._silences = silence.Silences(self._names[self._rank], peers, peer_timeout_seconds)
+        self._connection_seconds = silence.connection_timeout_seconds(peer_timeout_seconds)
         security.require_secret_beyond_loopback(self._addresses, secret, insecure)
         self._engine = Engine(
             f"tfdist_ext {identity.group_name} {self._names[self._rank]}",
@@ -106,7 +110,7 @@ class Mesh:
             identity,
             self,
             secret=secret,
-            peer_timeout_seconds=peer_timeout_seconds,
+            peer_timeout_seconds=self._connection_seconds,
             allocate=allocate,
         )
         identity = dataclasses.replace(identity, bulk=self._routes.announcement)
@@ -115,6 +119,11 @@ class Mesh:
         self._engine.start()
 
     # Any thread.
+
+    @property
+    def interrupted_ranks(self) -> tuple[int, ...]:
+        """The peers that are silent, or whose messages may still be delayed by a recent outage."""
+        return self._silences.interrupted
 
     def start(self, timeout_seconds: float, *, first_notice_seconds: float = 5.0) -> list[dict[str, Any]]:
         """Waits until every task is there. The timeout also applies to each link that is opened later.
@@ -144,7 +153,8 @@ class Mesh:
     def close(self, linger_seconds: float = 5.0) -> None:
         """Announces its end and waits until every peer has taken what was sent to it, for a bounded time."""
         self._engine.call(lambda: self._begin_close(linger_seconds))
-        self._engine.join(max(linger_seconds, _BULK_LINGER_SECONDS) + 5.0)
+        seconds = max(linger_seconds, _BULK_LINGER_SECONDS) + self._connection_seconds + 5.0
+        self._engine.join(min(seconds, threading.TIMEOUT_MAX))
 
     # Under the engine's lock only.
 
@@ -387,11 +397,15 @@ class Mesh:
 
     def _tick(self) -> float:
         now = time.monotonic()
+        next_check_seconds = self._check_silences(now)
         if self._closing_until is not None:
             self._send_news(now)
+            # The last messages of this task would be lost with its connections.
+            if self._unacknowledged & self._silences.unreachable and not self._has_reported_loss:
+                self._closing_until = now + self._linger_seconds
             remaining = self._closing_until - now
             if self._unacknowledged & (self._routes.bulk.links.keys() | self._routes.encrypted.links.keys()):
-                remaining += self._bulk_linger_seconds
+                remaining += max(0.0, _BULK_LINGER_SECONDS - self._linger_seconds)
             if not self._unacknowledged or remaining <= 0:
                 self._engine.stop()
                 return 0.0
@@ -410,7 +424,19 @@ class Mesh:
         if not self._expects_messages():  # Otherwise a thread polls for them.
             self._routes.drain_packets()
         self._check_deadlines(now)
-        return min(self._handler.tick(), self._send_news(now))
+        return min(self._handler.tick(), self._send_news(now), next_check_seconds)
+
+    def _check_silences(self, now: float) -> float:
+        """Loses the peers that have been silent for too long, and returns the seconds until the next check."""
+        if not (silence.is_monitored(self._peer_timeout_seconds) and self._formed.is_set()):
+            return math.inf
+        if self._silences.is_due(now):
+            links = self._routes.links
+            alive = [rank for rank in links.up if self._states[rank] is _State.ALIVE]
+            readings = {rank: found for rank in alive if (found := silence.read(links[rank].descriptor))}
+            for rank, reason in self._silences.check(readings, now).items():
+                self._lose(rank, reason)
+        return silence.CHECK_SECONDS
 
     def _check_deadlines(self, now: float) -> None:
         since = self._routes.connecting_since
@@ -434,7 +460,7 @@ class Mesh:
         if self._closing_until is not None:
             return
         self._closing_until = time.monotonic() + linger_seconds
-        self._bulk_linger_seconds = max(0.0, _BULK_LINGER_SECONDS - linger_seconds)
+        self._linger_seconds = linger_seconds
         # Before `closed`, which fails what is pending here: peers must learn how far this task really came.
         last_words = self._get_last_words()
         self._handler.closed(None)
@@ -453,6 +479,7 @@ class Mesh:
 
     def _close_sockets(self) -> None:
         self._send_news(time.monotonic(), may_wait=False)
+        self._silences.close()
         # Acknowledged notices of an end mean that everything arrived. What lingers is the HELLO of a failed start,
         # and our acknowledgement of that a task leaves that crossed our own.
         self._routes.close_all(linger_seconds=0.5)
