@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from tfdist_ext.cluster import Task
 from tfdist_ext.cluster.cpus import num_cpus
 from tfdist_ext.cluster.ports import ReservedPorts
-from tfdist_ext.launch.plan import HOST, JobShape, plan_environments, tasks_with_address
+from tfdist_ext.launch.plan import HOST, JobShape, cluster_variables, host_variables, tasks_with_address
 from tfdist_ext.launch.tuning.settings import Settings, WorkerRuntime, worker_runtime
 
 
@@ -38,32 +38,37 @@ class LocalJob:
 
     def plan(self, shape: JobShape, restart_count: int) -> dict[Task, dict[str, str]]:
         """Returns the tasks of an attempt with all their variables, on new ports."""
-        inherited = self._inherited
-        if self._settings is not None:
-            settings = dataclasses.replace(self._settings, num_workers=shape.num_trainers)
-            self._runtimes = {
-                task: worker_runtime(settings, index, inherited=inherited)
-                for index, task in enumerate(tasks_with_address(shape))
-            }
-            # Workers differ only in their CPUs.
-            inherited = {**inherited, **next(iter(self._runtimes.values())).variables}
+        shares = self.divide(shape, shape.tasks())
         addressed = tasks_with_address(shape)
         reserved = ReservedPorts(len(addressed))
-        environments = plan_environments(
-            shape,
-            reserved.ports,
-            num_threads=self._num_threads or num_cpus(),
-            inherited=inherited,
-            secret=self._secret,
-            restart_count=restart_count,
-            force=self._num_threads is not None,
+        of_cluster = cluster_variables(
+            shape, reserved.ports, [HOST] * len(addressed), self._secret, restart_count
         )
         places = ", ".join(
             f"{task} at {HOST}:{port}" for task, port in zip(addressed, reserved.ports, strict=True)
         )
         self._announce(f"starting {places}{', and evaluator:0' if shape.evaluator else ''}")
         reserved.release()
-        return environments
+        return {task: {**shares[task], **own} for task, own in of_cluster.items()}
+
+    def divide(self, shape: JobShape, tasks: Sequence[Task]) -> dict[Task, dict[str, str]]:
+        """Divides this machine among some tasks of a job, and returns their variables except those of the cluster."""
+        inherited, trainers = self._inherited, [task for task in tasks if task.type != "evaluator"]
+        if self._settings is not None:
+            settings = dataclasses.replace(self._settings, num_workers=len(trainers))
+            self._runtimes = {
+                task: worker_runtime(settings, index, inherited=inherited)
+                for index, task in enumerate(trainers)
+            }
+            # Workers differ only in their CPUs.
+            inherited = {**inherited, **next(iter(self._runtimes.values())).variables}
+        return host_variables(
+            shape,
+            tasks,
+            num_threads=self._num_threads or num_cpus(),
+            inherited=inherited,
+            force=self._num_threads is not None,
+        )
 
     def cpus_of(self, task: Task) -> tuple[int, ...] | None:
         """Returns the CPUs to which a task of the current attempt is pinned, or None."""

@@ -128,27 +128,55 @@ def plan_environments(
     Returns:
         For each task, in the order of starting, all its variables.
     """
+    shares = host_variables(
+        shape,
+        shape.tasks(),
+        num_threads=num_threads,
+        inherited=inherited,
+        force=force,
+        divides_gpus=hosts is None,
+    )
+    of_cluster = cluster_variables(shape, ports, hosts or [HOST] * len(ports), secret, restart_count)
+    return {task: {**shares[task], **own} for task, own in of_cluster.items()}
+
+
+def cluster_variables(
+    shape: JobShape, ports: Sequence[int], hosts: Sequence[str], secret: str | None, restart_count: int
+) -> dict[Task, dict[str, str]]:
+    """Returns the variables through which each task finds the others; see `plan_environments`."""
     jobs: dict[str, list[str]] = {}
-    for task, port, host in zip(tasks_with_address(shape), ports, hosts or [HOST] * len(ports), strict=True):
+    for task, port, host in zip(tasks_with_address(shape), ports, hosts, strict=True):
         jobs.setdefault(task.type, []).append(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
-    tasks = shape.tasks()
+    # Unbuffered, so that lines appear when they are written and none is lost in a crash.
+    shared = {environment_lib.RESTART_COUNT: str(restart_count), "PYTHONUNBUFFERED": "1"}
+    if secret is not None:
+        # By environment, which only the same user can read; a command line can be read by everybody.
+        shared[environment_lib.CLUSTER_SECRET] = secret
+    return {
+        task: {
+            environment_lib.TF_CONFIG: to_tf_config(ClusterSpecification.from_jobs(jobs, task=task)),
+            **shared,
+        }
+        for task in shape.tasks()
+    }
+
+
+def host_variables(
+    shape: JobShape,
+    tasks: Sequence[Task],
+    *,
+    num_threads: int,
+    inherited: Mapping[str, str],
+    force: bool = False,
+    divides_gpus: bool = True,
+) -> dict[Task, dict[str, str]]:
+    """Returns `inherited` with each task's share of one host's CPUs and GPUs; see `plan_environments`."""
     threads = cpus.thread_variables(max(1, num_threads // len(tasks)), {} if force else inherited)
     with_gpus = [task for task in tasks if task.type in ("worker", "evaluator" if shape.num_ps else "chief")]
-    environments = {}
-    for task in tasks:
-        cluster = ClusterSpecification.from_jobs(jobs, task=task)
-        # Unbuffered, so that lines appear when they are written and none is lost in a crash.
-        own = {
-            environment_lib.TF_CONFIG: to_tf_config(cluster),
-            environment_lib.RESTART_COUNT: str(restart_count),
-            "PYTHONUNBUFFERED": "1",
-        }
-        if hosts is None and task in with_gpus:
+    environments = {task: {**inherited, **threads} for task in tasks}
+    for task, own in environments.items() if divides_gpus else ():
+        if task in with_gpus:
             own.update(gpus.share_variable(with_gpus.index(task), len(with_gpus), inherited))
-        elif hosts is None and not shape.uses_gpus(task.type) and inherited.get(gpus.VISIBLE_DEVICES) != "":
+        elif not shape.uses_gpus(task.type) and inherited.get(gpus.VISIBLE_DEVICES) != "":
             own[gpus.VISIBLE_DEVICES] = "-1"
-        if secret is not None:
-            # By environment, which only the same user can read; a command line can be read by everybody.
-            own[environment_lib.CLUSTER_SECRET] = secret
-        environments[task] = {**inherited, **threads, **own}
     return environments

@@ -198,8 +198,10 @@ class _Places:
                 variables[gpus.VISIBLE_DEVICES] = ""
         return environments
 
-    def start(self, task: Task, environment: Mapping[str, str], *, printers, on_exit) -> _Followed:
-        """Starts a task; see `StartTask`."""
+    def start(
+        self, task: Task, environment: Mapping[str, str], *, printers, on_exit, **unused: Any
+    ) -> _Followed:
+        """Starts a task; see `StartTask`. A job on Ray has no log files or attachments."""
         return _Followed(str(task), self._actors[task], environment, self._job, printers, on_exit)
 
     def result(self) -> Any:

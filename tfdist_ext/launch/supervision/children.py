@@ -21,7 +21,7 @@ from tfdist_ext import operating_system
 from tfdist_ext.cluster.environment import INPUT_RECORD
 from tfdist_ext.launch.supervision import guard as guard_lib
 from tfdist_ext.launch.supervision import native_logs
-from tfdist_ext.launch.supervision.output import LineAssembler, LogFile, Printer
+from tfdist_ext.launch.supervision.output import LineAssembler, Printer
 
 if operating_system.IS_POSIX:
     import termios
@@ -45,6 +45,7 @@ class Attachment:
         reads_input: Whether the task inherits standard input.
         is_merged: Whether standard output shares the channel of standard error.
         terminals: The descriptors that are pseudoterminals, of the size of the launcher's own.
+        terminal_size: Their rows and columns, if the launcher runs on another host.
     """
 
     take: Callable[[int, bytes], bool]
@@ -52,6 +53,17 @@ class Attachment:
     reads_input: bool = False
     is_merged: bool = False
     terminals: Collection[int] = ()
+    terminal_size: tuple[int, int] | None = None
+
+
+class Log(Protocol):
+    """Keeps everything that a task writes."""
+
+    def write(self, data: bytes) -> None:
+        """Appends bytes of either stream."""
+
+    def close(self) -> None:
+        """Ends the log."""
 
 
 class RunningTask(Protocol):
@@ -115,7 +127,7 @@ class Child:
         environment: Mapping[str, str],
         *,
         printers: tuple[Printer, Printer],
-        log_file: LogFile | None,
+        log_file: Log | None,
         guard: Guard,
         on_exit: Callable[[int], None],
         cpus: Collection[int] | None = None,
@@ -137,6 +149,8 @@ class Child:
                 readers[descriptor], writers[descriptor] = _open_channel(descriptor, is_terminal)
                 ours.callback(os.close, readers[descriptor])
                 theirs.callback(os.close, writers[descriptor])
+                if attachment and attachment.terminal_size and os.isatty(readers[descriptor]):
+                    termios.tcsetwinsize(readers[descriptor], attachment.terminal_size)
             # A session of its own: Ctrl-C in the terminal reaches the launcher alone, which passes it on once.
             self._process = subprocess.Popen(
                 command,
@@ -190,7 +204,7 @@ class Child:
         self._guard.tell("-", self.pid)
         on_exit(code)
 
-    def _read(self, streams: Sequence[_Stream], log: LogFile | None) -> None:
+    def _read(self, streams: Sequence[_Stream], log: Log | None) -> None:
         try:
             with selectors.DefaultSelector() as selector:
                 for stream in streams:
@@ -223,7 +237,7 @@ class _Stream:
     _descriptor: int
     reader: int
     _printer: Printer
-    _log: LogFile | None
+    _log: Log | None
     _noise: re.Pattern[bytes] | None
     _attachment: Attachment | None
     _assembler: LineAssembler = dataclasses.field(default_factory=LineAssembler)

@@ -15,7 +15,7 @@ from types import FrameType
 from typing import Protocol
 
 from tfdist_ext.cluster import Task, outcome
-from tfdist_ext.launch.supervision.children import Child, Guard, RunningTask
+from tfdist_ext.launch.supervision.children import Attachment, Child, Guard, RunningTask
 from tfdist_ext.launch.supervision.console import Console, OneProcessConsole
 from tfdist_ext.launch.supervision.decisions import (
     Action,
@@ -56,9 +56,11 @@ class StartTask(Protocol):
         environment: Mapping[str, str],
         *,
         printers: tuple[Printer, Printer],
+        log_file: LogFile | None,
+        attachment: Attachment | None,
         on_exit: Callable[[int], None],
     ) -> RunningTask:
-        """Starts it; `on_exit` is to be called with its return code."""
+        """Starts it, with the arguments of `Child`; `on_exit` is to be called with its return code."""
 
 
 class Supervisor:
@@ -232,7 +234,12 @@ class Supervisor:
 
         if callable(self._command):
             self._children[task] = self._command(
-                task, environment, printers=self._console.printers, on_exit=on_exit
+                task,
+                environment,
+                printers=self._console.printers,
+                log_file=self._log_file(task),
+                attachment=self._console.attachment(self._name(task)),
+                on_exit=on_exit,
             )
             return
         self._children[task] = Child(

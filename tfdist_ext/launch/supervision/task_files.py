@@ -15,12 +15,13 @@ class TaskFiles:
 
     Args:
         folder: A directory for this worker alone; it is created.
+        started_at: When the launcher started, in Unix seconds.
     """
 
-    def __init__(self, folder: pathlib.Path):
+    def __init__(self, folder: pathlib.Path, started_at: float = _STARTED_AT):
         folder.mkdir(parents=True, exist_ok=True)
         self._mode, self._finished = folder / "mode", folder / "finished"
-        (folder / elastic_launch.START_FILE).write_text(str(_STARTED_AT))
+        (folder / elastic_launch.START_FILE).write_text(str(started_at))
 
     def variables(self) -> dict[str, str]:
         """Returns the environment variables that name the files."""

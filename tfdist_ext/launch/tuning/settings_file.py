@@ -10,7 +10,9 @@ from typing import Any
 
 from tfdist_ext import format_versions
 from tfdist_ext.cluster import json_input
+from tfdist_ext.launch import machine
 from tfdist_ext.launch.tuning import host_gpus
+from tfdist_ext.launch.tuning.host import this_host
 from tfdist_ext.launch.tuning.settings import Settings
 
 # Format 2 added the GPUs, and `"xla": false` to turn XLA off. In format 1, that value leaves the choice to Keras.
@@ -63,6 +65,15 @@ class Tuned:
             f"CPUs per worker: {self.cpus_per_worker} when the settings were tuned, {share} in this job. Thread "
             "counts follow this job; run `tfdist-ext tune` again for the best result",
         ]
+
+    def on_this_host(self, num_workers: int) -> tuple[Settings, list[str]]:
+        """Returns the result of `adapted` for this host, with a warning if its processor differs."""
+        settings, warnings = self.adapted(num_workers, this_host().num_cpus)
+        if self.processor not in (None, machine.processor()):
+            warnings.append(
+                f"the settings were tuned on another processor ({self.processor}), and may be slower here"
+            )
+        return settings, warnings
 
     def _compare_gpus(self, num_workers: int, gpus: Sequence[str] | None) -> list[str]:
         if self.gpus is None:
