@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import os
 import shutil
 import subprocess
@@ -26,17 +27,20 @@ _MOST_HOSTS = 250
 _HOLD = 'mount --bind "$0" /etc/hosts && hostname "$1" && exec cat'
 
 
-def why_not() -> str | None:
+def why_not(commands: Sequence[str] = _COMMANDS) -> str | None:
     """Returns why there can be no lab here, in a sentence, or None.
 
     It is made only where the environment has TFDIST_EXT_LAB=1: root's hands on the network of a kernel that others
     share are nothing that a test command may take by itself.
+
+    Args:
+        commands: The programs to require. Only `Host.cut`, `block`, `heal` and `shrink_packets` need `nft`.
     """
     if environment.variable("TFDIST_EXT_LAB") != "1":
         return "Set TFDIST_EXT_LAB=1 to enable network namespace hosts, and only on a machine of your own."
     if sys.platform != "linux":
         return "Hosts are network namespaces, which only Linux has."
-    missing = [command for command in _COMMANDS if shutil.which(command) is None]
+    missing = [command for command in commands if shutil.which(command) is None]
     if missing:
         return f"No {' and no '.join(missing)} is installed (Debian's packages iproute2, nftables and util-linux)."
     made = subprocess.run(
@@ -111,16 +115,20 @@ class Host(_Namespace):
             self.run("ip", "link", "set", link, "up")
         for family, gateway in zip(("-4", "-6"), _gateways(subnet), strict=True):
             self.run("ip", family, "route", "add", "default", "via", gateway)
+
+    @functools.cached_property
+    def _chains(self) -> dict[str, tuple[_Namespace, tuple[str, str, str]]]:
         # What comes in is dropped here, and what goes out behind the wire: a host is told of what it drops itself.
-        self._chains = {
+        chains = {
             "in": (self, ("inet", "lab", "input")),
-            "out": (router, ("netdev", "lab", self._port)),
+            "out": (self._router, ("netdev", "lab", self._port)),
         }
         for (where, chain), hook in zip(
-            self._chains.values(), ("hook input", f"hook ingress device {self._port}"), strict=True
+            chains.values(), ("hook input", f"hook ingress device {self._port}"), strict=True
         ):
             where.run("nft", "add", "table", *chain[:2])
             where.run("nft", "add", "chain", *chain, f"{{ type filter {hook} priority 0; }}")
+        return chains
 
     def unplug(self) -> None:
         """Takes its link down: nothing comes in or goes out, and nobody is told."""
@@ -163,7 +171,7 @@ class Host(_Namespace):
         """
         verdict = ["reject", "with", "tcp", "reset"] if refuse else ["drop"]
         to_port = ("iifname", "eth0", "tcp", "dport", str(port))
-        self.run("nft", "add", "rule", "inet", "lab", "input", *to_port, *verdict)
+        self.run("nft", "add", "rule", *self._chains["in"][1], *to_port, *verdict)
 
     def heal(self) -> None:
         """Ends every `cut` and `block` of this host, and what it loses silently."""
@@ -199,7 +207,7 @@ class Host(_Namespace):
             self.run("ip", "link", "set", "eth0", "mtu", str(most_bytes))
         else:
             too_long = ("meta", "length", ">", str(most_bytes))
-            self.run("nft", "add", "rule", "inet", "lab", "input", "iifname", "eth0", *too_long, "drop")
+            self.run("nft", "add", "rule", *self._chains["in"][1], "iifname", "eth0", *too_long, "drop")
 
 
 def enter(pid: int) -> None:
