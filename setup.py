@@ -42,7 +42,6 @@ TEST_TOOLS = [
     "mypy>=1.11",
     "optuna>=4.0",
     "pandas>=2.1",
-    "psutil>=5.9",
     "pytest>=8.0",
     "pytest-timeout>=2.3",
     "pytest-xdist>=3.8",
@@ -85,6 +84,7 @@ setuptools.setup(
         "keras>=3.15,<3.17",
         # TensorFlow allows NumPy 2.6, but cannot be imported with it.
         "numpy>=1.26,<2.6",
+        "psutil>=5.9",
         "pyyaml>=6.0",
         "pyzmq>=25.0",
         "tensorflow-datasets>=4.9.6",

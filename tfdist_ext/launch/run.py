@@ -1,33 +1,39 @@
-"""`tfdist-ext run`: how do I start my script on a local cluster?"""
+"""`tfdist-ext run`: starts a command as every task of a cluster, and supervises the job."""
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
 import functools
+import math
 import pathlib
 import secrets
 import shutil
+import signal
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
-from tfdist_ext.cluster import elastic_launch, launchers, mpirun, slurm
+from tfdist_ext.cluster import Task, elastic_launch, launchers, mpirun, slurm
 from tfdist_ext.cluster import environment as environment_lib
-from tfdist_ext.launch import lone_training, machine, report
+from tfdist_ext.launch import lone_training, report
 from tfdist_ext.launch.defaults import Default, given
 from tfdist_ext.launch.local_hosts import LocalHosts
 from tfdist_ext.launch.local_job import LocalJob
 from tfdist_ext.launch.mpi import LocalMpi
 from tfdist_ext.launch.plan import PROTECTION_NEEDS_PS, SETTINGS_EXCLUDE_PS, JobShape, job_shape
+from tfdist_ext.launch.ssh import checks as ssh_checks
+from tfdist_ext.launch.ssh import request as ssh_request
+from tfdist_ext.launch.ssh.job import SshJob
 from tfdist_ext.launch.supervision.decisions import Rules
 from tfdist_ext.launch.supervision.elastic_decisions import WorkerRange
-from tfdist_ext.launch.supervision.elastic_supervisor import DEFAULT_MAX_RESTARTS, ElasticSupervisor
+from tfdist_ext.launch.supervision.elastic_supervisor import DEFAULT_MAX_RESTARTS, ElasticSupervisor, Hosts
 from tfdist_ext.launch.supervision.output import say
 from tfdist_ext.launch.supervision.restarts import RestartRules
-from tfdist_ext.launch.supervision.supervisor import Supervisor
+from tfdist_ext.launch.supervision.supervisor import StartTask, Supervisor
 from tfdist_ext.launch.tuning import settings_file
-from tfdist_ext.launch.tuning.host import this_host
 from tfdist_ext.launch.tuning.settings import Settings
+from tfdist_ext.launch.tuning.settings_file import Tuned
 from tfdist_ext.run_records.recording.files import files_of
 
 _EPILOG = """\
@@ -52,6 +58,7 @@ a group without the lost ones, but with at least MIN.
 
   tfdist-ext run --workers 2 -- python train.py --epochs 3
   tfdist-ext run --workers 2 --max-restarts 5 -- python train.py
+  tfdist-ext run --hosts one,two:4 --copy -- python train.py
   tfdist-ext run --elastic 2:4 -- python train.py
   tfdist-ext run --mpi --workers 4 -- python train.py
   tfdist-ext run --settings tuned.json -- python train.py
@@ -70,8 +77,10 @@ def main(argv: Sequence[str]) -> int:
     """
     parser = _parser()
     arguments, command = parse_with_command(parser, argv)
-    variables = {} if arguments.mpi else lone_training.variables(environment_lib.inherited())
-    return launch(parser, arguments, command, variables)
+    is_plain = not (arguments.mpi or ssh_request.has_hosts(arguments))
+    return launch(
+        parser, arguments, command, lone_training.variables(environment_lib.inherited()) if is_plain else {}
+    )
 
 
 def launch(
@@ -81,8 +90,9 @@ def launch(
     variables: Mapping[str, str],
     *,
     as_one_process: bool = False,
+    script: str | None = None,
 ) -> int:
-    """Runs a local job, and returns its exit code.
+    """Runs a job on this machine or on the hosts of `--hosts`, and returns its exit code.
 
     Args:
         parser: Reports invalid flags.
@@ -90,50 +100,102 @@ def launch(
         command: What every task runs.
         variables: Further environment variables of every task.
         as_one_process: Whether the job's output reads like that of its leader alone.
+        script: The script of `train`, whose command starts with this interpreter.
     """
     try:
         bounds = worker_range(arguments.elastic)
-        shape, settings = _shape_and_settings(arguments, bounds)
+        tuned = None if arguments.settings is None else settings_file.read(arguments.settings)
+        slots = ssh_request.slots(arguments, tuned.settings.num_workers if tuned else 1)
+        shape = _shape(arguments, bounds, tuned, slots)
         rules, restart_rules = _rules(arguments, bounds)
         log_dir, report_dir = _made(arguments.log_dir), _made(arguments.report)
-        inherited = {**_environment(report_dir, arguments.protect_traffic), **variables}
+        variables = {**_variables(arguments, report_dir), **variables}
+        if (slots is None or not command) and (problem := problem_with(command)):
+            raise ValueError(problem)
+        if slots is None:
+            settings = _settings(tuned, shape) if tuned else None
+        else:
+            request = ssh_request.from_flags(arguments, slots, command, variables, script=script, tuned=tuned)
+            job = SshJob(request, shape, secret_of_job(), bounds.min_workers if bounds else None)
     except (ValueError, OSError) as error:
         parser.error(str(error))
-    if problem := problem_with(command):
-        parser.error(problem)
     _warn_of_copies()
-    announce = (lambda text: None) if as_one_process else say
-    job = LocalJob(
-        inherited, secret_of_job(), num_threads=arguments.threads, settings=settings, announce=announce
-    )
+    supervision = _Supervision(shape, bounds, rules, restart_rules, log_dir, as_one_process)
+    if slots is not None:
+        return _run_on_hosts(job, supervision, report_dir)
+    local = LocalJob(
+        {**environment_lib.inherited(), **variables}, secret_of_job(), num_threads=arguments.threads,
+        settings=settings, announce=(lambda text: None) if as_one_process else say,
+    )  # fmt: skip
     uses_mpi = arguments.mpi or _has_tuned_mpi(settings, bounds)
     try:
-        mpi = LocalMpi(command, job.plan, shape) if uses_mpi else None
+        mpi = LocalMpi(command, local.plan, shape) if uses_mpi else None
     except ValueError as error:
         parser.error(str(error))
     if as_one_process:  # The tasks print nothing until they have imported TensorFlow.
         servers = f" and {shape.num_ps} parameter server{'s' * (shape.num_ps > 1)}" if shape.num_ps else ""
         num_workers = shape.num_workers if shape.num_ps else shape.num_trainers
         say(f"starting {num_workers} worker{'s' * (num_workers > 1)}{servers}")
-    started, plan = (mpi.command, mpi.plan) if mpi else (command, job.plan)
+    started, plan = (mpi.command, mpi.plan) if mpi else (command, local.plan)
     try:
         with mpi or contextlib.nullcontext(), contextlib.ExitStack() as stack:
-            if bounds is None:
-                code = Supervisor(
-                    started, functools.partial(plan, shape), rules=rules, restart_rules=restart_rules,
-                    log_dir=log_dir, cpus_of=job.cpus_of, as_one_process=as_one_process,
-                ).run()  # fmt: skip
-            else:
+            hosts = None
+            if bounds is not None:
                 folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="tfdist_ext-"))
-                code = ElasticSupervisor(
-                    started, LocalHosts(plan, pathlib.Path(folder)), shape=shape, bounds=bounds, rules=rules,
-                    restart_rules=restart_rules, log_dir=log_dir, cpus_of=job.cpus_of, as_one_process=as_one_process,
-                ).run()  # fmt: skip
+                hosts = LocalHosts(plan, pathlib.Path(folder))
+            code = supervision.run(started, functools.partial(plan, shape), hosts, local.cpus_of)
     except OSError as error:
         say(f"cannot start {command[0]!r}: {error}")
         return 126
     if report_dir is not None:
         _report(report_dir)
+    return code
+
+
+@dataclasses.dataclass(frozen=True)
+class _Supervision:
+    """The arguments of the supervisor that do not depend on where the tasks run."""
+
+    shape: JobShape
+    bounds: WorkerRange | None
+    rules: Rules
+    restart_rules: RestartRules
+    log_dir: pathlib.Path | None
+    as_one_process: bool
+
+    def run(
+        self,
+        command: Sequence[str] | StartTask,
+        plan: Callable[[int], Mapping[Task, Mapping[str, str]]],
+        hosts: Hosts | None,
+        cpus_of: Callable[[Task], Collection[int] | None] = lambda task: None,
+    ) -> int:
+        if self.bounds is None or hosts is None:
+            return Supervisor(
+                command, plan, rules=self.rules, restart_rules=self.restart_rules, log_dir=self.log_dir,
+                cpus_of=cpus_of, as_one_process=self.as_one_process,
+            ).run()  # fmt: skip
+        return ElasticSupervisor(
+            command, hosts, shape=self.shape, bounds=self.bounds, rules=self.rules, restart_rules=self.restart_rules,
+            log_dir=self.log_dir, cpus_of=cpus_of, as_one_process=self.as_one_process,
+        ).run()  # fmt: skip
+
+
+def _run_on_hosts(job: SshJob, supervision: _Supervision, report_dir: pathlib.Path | None) -> int:
+    try:
+        with job:
+            if problems := job.check():
+                for line in ssh_checks.table(problems, job.num_hosts):
+                    say(line)
+                return ssh_checks.exit_code(problems)
+            code = supervision.run(job, job.plan, job)
+    except KeyboardInterrupt:
+        return 128 + signal.SIGINT
+    if report_dir is not None:
+        _report(report_dir)
+    # The output of a failed job ends with the cause.
+    if code in (0, 128 + signal.SIGINT, 128 + signal.SIGTERM):
+        say(f"the results are in {job.results()}")
     return code
 
 
@@ -164,9 +226,12 @@ def parse_with_command(
     return arguments, command
 
 
-def _shape_and_settings(
-    arguments: argparse.Namespace, bounds: WorkerRange | None
-) -> tuple[JobShape, Settings | None]:
+def _shape(
+    arguments: argparse.Namespace,
+    bounds: WorkerRange | None,
+    tuned: Tuned | None,
+    slots: Mapping[str, int] | None,
+) -> JobShape:
     shape = job_shape(
         given(arguments.workers),
         max_workers=None if bounds is None else bounds.max_workers,
@@ -176,21 +241,20 @@ def _shape_and_settings(
     )
     if arguments.protect_traffic and not shape.num_ps:
         raise ValueError(PROTECTION_NEEDS_PS)
-    if arguments.settings is None:
-        return shape, None
-    if shape.num_ps:
+    if tuned is not None and shape.num_ps:
         raise ValueError(SETTINGS_EXCLUDE_PS)
-    tuned = settings_file.read(arguments.settings)
-    if given(arguments.workers) is None and bounds is None:
-        shape = shape.with_trainers(tuned.settings.num_workers)
-    settings, warnings = tuned.adapted(shape.num_trainers, this_host().num_cpus)
-    if tuned.processor not in (None, machine.processor()):
-        warnings.append(
-            f"the settings were tuned on another processor ({tuned.processor}), and may be slower here"
-        )
+    if given(arguments.workers) is not None:
+        return shape
+    if slots is not None:
+        return shape.with_trainers(max(sum(slots.values()), bounds.max_workers if bounds else 0))
+    return shape.with_trainers(tuned.settings.num_workers) if tuned and bounds is None else shape
+
+
+def _settings(tuned: Tuned, shape: JobShape) -> Settings:
+    settings, warnings = tuned.on_this_host(shape.num_trainers)
     for warning in warnings:
         say(warning)
-    return shape, settings
+    return settings
 
 
 def _has_tuned_mpi(settings: Settings | None, bounds: WorkerRange | None) -> bool:
@@ -215,16 +279,18 @@ def _rules(arguments: argparse.Namespace, bounds: WorkerRange | None) -> tuple[R
     return rules, RestartRules(max_restarts=max_restarts, backoff_seconds=arguments.restart_backoff_seconds)
 
 
-def _environment(report_dir: pathlib.Path | None, protect_traffic: bool) -> dict[str, str]:
-    variables = environment_lib.inherited()
+def _variables(arguments: argparse.Namespace, report_dir: pathlib.Path | None) -> dict[str, str]:
+    variables = {}
     if report_dir is not None:
         if files_of(report_dir):
             raise ValueError(
                 f"--report {report_dir} has the records of another run. Use a new directory, or delete it"
             )
         variables[environment_lib.REPORT] = str(report_dir.absolute())
-    if protect_traffic:
+    if arguments.protect_traffic:
         variables[environment_lib.PROTECT_TRAFFIC] = "1"
+    if arguments.peer_timeout_seconds is not None:
+        variables[environment_lib.PEER_TIMEOUT] = str(arguments.peer_timeout_seconds)
     return variables
 
 
@@ -285,7 +351,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tfdist-ext run",
         usage="tfdist-ext run [flags] -- COMMAND [ARGUMENTS]",
-        description="Starts a command as every task of a cluster on this machine, and supervises it.",
+        description="Starts a command as every task of a cluster on this machine or on --hosts, and supervises it.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -295,11 +361,11 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def given_flags(arguments: argparse.Namespace) -> list[str]:
-    """Returns the flags of `add_flags` that were set."""
+    """Returns the flags of `add_flags` that were set, and that only a launcher can apply."""
     parser = argparse.ArgumentParser()
     add_flags(parser)
     defaults = vars(parser.parse_args([]))
-    values = {name: vars(arguments)[name] for name in defaults}
+    values = {name: vars(arguments)[name] for name in defaults if name != "peer_timeout_seconds"}
     changed = [
         name
         for name, value in values.items()
@@ -309,14 +375,14 @@ def given_flags(arguments: argparse.Namespace) -> list[str]:
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
-    """Adds the flags that describe a local job."""
+    """Adds the flags that describe a job."""
     add = parser.add_argument
     add(
         "--workers",
         type=int,
         default=Default(2),
         metavar="N",
-        help="tasks of type worker (default 2, or MAX with --elastic)",
+        help="tasks of type worker (default 2, MAX with --elastic, or the slots of --hosts)",
     )
     add("--elastic", metavar="MIN:MAX", help="continue with MIN to MAX workers while failed ones restart")
     add("--mpi", action="store_true", help='start the training tasks as MPI ranks, with all_reduce="mpi"')
@@ -342,6 +408,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     )
     add("--settings", metavar="FILE", help="runtime settings and default worker count from `tfdist-ext tune`")
     _add_failure_flags(parser)
+    ssh_request.add_flags(parser)
 
 
 def _add_failure_flags(parser: argparse.ArgumentParser) -> None:
@@ -375,6 +442,12 @@ def _add_failure_flags(parser: argparse.ArgumentParser) -> None:
         help="seconds between SIGTERM and SIGKILL (default 10)",
     )
     add(
+        "--peer-timeout-seconds",
+        type=_seconds,
+        metavar="S",
+        help="seconds to wait for a silent worker (default 60 between hosts; 5 on one host or with --elastic)",
+    )
+    add(
         "--evaluator-timeout-seconds",
         type=float,
         default=Rules.evaluator_timeout_seconds,
@@ -389,3 +462,10 @@ def positive(text: str) -> int:
     if number < 1:
         raise argparse.ArgumentTypeError(f"must be at least 1; received {number}")
     return number
+
+
+def _seconds(text: str) -> float:
+    with contextlib.suppress(ValueError):
+        if 0 < float(text) < math.inf:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"must be a positive number of seconds; received {text!r}")

@@ -1,6 +1,6 @@
 """`tfdist-ext train`: distributes a script that was written for one process.
 
-On its own, the command starts local tasks, each of which runs it again. In a cluster, it is one task.
+On its own, the command starts the tasks, each of which runs it again. In a cluster, it is one task.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from tfdist_ext.cluster.resolver import from_environment, is_one_task
 from tfdist_ext.cluster.tpu_chips import find_tpu
 from tfdist_ext.launch import installation, run, train_flags
 from tfdist_ext.launch.defaults import given
+from tfdist_ext.launch.ssh import request as ssh_request
 from tfdist_ext.launch.supervision.output import say
 from tfdist_ext.scripts.output import show_once
 from tfdist_ext.scripts.request import Request
@@ -33,6 +34,7 @@ other workers repeat it. Under TF_CONFIG, srun or mpirun, this command is one ta
 
   tfdist-ext train train.py --epochs 3
   tfdist-ext train --workers 4 --checkpoints run-1 --max-restarts 3 train.py
+  tfdist-ext train --hosts one,two:4 --copy train.py
   tfdist-ext train --workers 4 --ps 2 --update-policy bounded-staleness:8 train.py
   tfdist-ext manifest slurm --workers 8 -- tfdist-ext train --checkpoints /shared/run-1 train.py
 """
@@ -66,6 +68,8 @@ def main(argv: Sequence[str]) -> int:
             f"{flags[0]} applies only to local tasks, but TF_CONFIG, srun or mpirun makes this process one task of a "
             "cluster. Remove the flag, or unset TF_CONFIG"
         )
+    if arguments.peer_timeout_seconds is not None:
+        environment.set_variable(environment.PEER_TIMEOUT, str(arguments.peer_timeout_seconds))
     if not _has_hash_seed():
         os.execve(sys.executable, [*_TASK, *argv], {**environment.inherited(), _HASH_SEED: "0"})
     return _run_task(parser, arguments, script)
@@ -100,11 +104,19 @@ def _start_tasks(
     _check(parser, arguments, script, has_servers=arguments.ps > 0)
     shapes_job = arguments.chief or arguments.elastic or arguments.settings or arguments.mpi
     needs_workers = shapes_job or _shards(arguments)
+    has_hosts = ssh_request.has_hosts(arguments)
     # One process uses all accelerators of a host.
     prefers_one = script.is_for_one_process or gpu_hardware.expects_gpu() or find_tpu()[0] is not None
     # A generated Slurm job with one task.
     prefers_one |= bool(environment.variable(environment.SLURM_JOBS))
-    if given(arguments.workers) is None and prefers_one and not needs_workers:
+    if has_hosts and script.is_for_one_process and not needs_workers:
+        if arguments.workers > 1:
+            say(
+                f"using only the first host, because {script.path} creates a `{min(script.strategies)}`, which uses "
+                "one process. Remove the strategy to train on several hosts"
+            )
+        arguments.workers = 1
+    elif given(arguments.workers) is None and prefers_one and not (needs_workers or has_hosts):
         arguments.workers = 1
     elif script.is_for_one_process and arguments.workers > 1 and not needs_workers:
         # Further workers would train their own models, and race for the script's files.
@@ -115,8 +127,8 @@ def _start_tasks(
         arguments.workers = 1
     command = [*_TASK, f"--drawn-seed={secrets.randbelow(2**31)}", *argv]
     variables = {} if _has_hash_seed() else {_HASH_SEED: "0"}
-    code = run.launch(parser, arguments, command, variables, as_one_process=True)
-    if code in installation.CRASH_CODES and (problem := installation.import_problem()):
+    code = run.launch(parser, arguments, command, variables, as_one_process=True, script=script.path)
+    if code in installation.CRASH_CODES and not has_hosts and (problem := installation.import_problem()):
         say(problem)
     return code
 

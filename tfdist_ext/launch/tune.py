@@ -18,6 +18,7 @@ from tfdist_ext.cluster import environment
 from tfdist_ext.launch import machine, mpi, run, train_flags
 from tfdist_ext.launch.defaults import given
 from tfdist_ext.launch.run import parse_with_command, positive, problem_with
+from tfdist_ext.launch.ssh import request as ssh_request
 from tfdist_ext.launch.supervision.output import say
 from tfdist_ext.launch.tuning import host_gpus, settings_file, table
 from tfdist_ext.launch.tuning.host import this_host
@@ -108,6 +109,10 @@ def _workers_of_train(argv: Sequence[str], num_workers: int | None) -> int | Non
     flags = parser.parse_args(argv)
     if flags.ps:
         raise ValueError("`tune` supports only synchronous training. Remove --ps")
+    if ssh_request.has_hosts(flags):
+        raise ValueError(
+            "`tune` measures this host. Run it on one of the hosts, without --hosts or --hostfile"
+        )
     if flags.settings is not None:
         raise ValueError("`tune` chooses the settings. Remove --settings from the `train` command")
     of_train = given(flags.workers)

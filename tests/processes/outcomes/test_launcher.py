@@ -14,9 +14,12 @@ class LauncherJob(table.Job):
     def submit(self, flags, max_restarts, command):
         # Without any restarts, the launcher leaves a preemption to its caller.
         budgets = ["--max-restarts", str(max(1, max_restarts)), "--worker-restarts", str(max_restarts)]
-        launcher = [sys.executable, "-m", "tfdist_ext.launch.command", "run", *flags, *budgets]
         with (self.folder / "log").open("wb") as log:
-            self._process = subprocess.Popen([*launcher, "--", *command], stdout=log, stderr=log)
+            self._process = self.start([*flags, *budgets, "--", *command], log)
+
+    def start(self, arguments, log):
+        launcher = [sys.executable, "-m", "tfdist_ext.launch.command", "run"]
+        return subprocess.Popen([*launcher, *arguments], stdout=log, stderr=log)
 
     def has_succeeded(self):
         return None if self._process.poll() is None else self._process.returncode == 0

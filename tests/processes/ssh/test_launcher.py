@@ -1,0 +1,200 @@
+"""`--hosts` without root: a stand-in for ssh runs the remote shell on this machine. No task imports TensorFlow."""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+import termios
+
+import pytest
+
+from tests.processes.launch.test_run import is_running, signals_of_a_terminal  # noqa: F401
+from tests.processes.ssh import jobs
+
+# Like a login, it prints a greeting and drops the caller's variables. A file makes a host refuse one connection.
+SSH = """#!/bin/sh
+while [ "$1" != -- ]; do shift; done
+home="$(dirname "$0")/$2"
+[ -d "$home" ] || { echo "ssh: connect to host $2 port 22: Connection refused" >&2; exit 255; }
+rm "$home/busy" 2> /dev/null && { echo "kex_exchange_identification: Connection closed" >&2; exit 255; }
+cd "$home" && echo "Welcome to $2"
+exec env -i HOME="$home" TMPDIR="$home" PATH=/usr/bin:/bin PYTHONPATH="$PYTHONPATH" sh -c "$3"
+"""
+# `train` without its import of TensorFlow.
+AS_ONE_PROCESS = """
+import sys
+from tfdist_ext.launch import run
+parser = run._parser()
+sys.exit(run.launch(parser, *run.parse_with_command(parser, sys.argv[1:]), {}, as_one_process=True))
+"""
+HOSTS = ["--hosts", "one,two:2", "--interface", "127.0.0.1"]
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    for name in ("one", "two"):
+        (tmp_path / "hosts" / name).mkdir(parents=True)
+    (tmp_path / "hosts/ssh").write_text(SSH)
+    (tmp_path / "hosts/ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path / 'hosts'}{os.pathsep}{os.environ['PATH']}")
+    with contextlib.ExitStack() as stack:
+
+        def start(body, *flags, arguments=(), as_one_process=False, **streams):
+            jobs.write_script(tmp_path / "task.py", body)
+            launcher = (
+                ["-c", AS_ONE_PROCESS] if as_one_process else ["-m", "tfdist_ext.launch.command", "run"]
+            )
+            command = [sys.executable, *launcher, *HOSTS, *flags, "--", "python", "task.py", *arguments]
+            process = subprocess.Popen(command, cwd=tmp_path, **jobs.OUTPUT | streams)
+            job = process if "stdout" in streams else jobs.Job(process)
+            stack.callback(process.wait)
+            stack.callback(process.kill)
+            return job
+
+        yield start
+    jobs.wait_until(lambda: not list(tmp_path.glob("hosts/*/tfdist_ext-*")))
+
+
+def test_tasks_get_their_arguments_variables_and_share_of_the_host(start, tmp_path, monkeypatch):
+    monkeypatch.setenv("PASSED", "a 'b' $HOME")
+    monkeypatch.setenv("KEPT_HERE", "1")
+    (tmp_path / "hosts/two/busy").touch()
+    arguments = ["a b", "$(touch x)", "'\"\\", "`y`;", "", "\n", "é", "*"]
+    body = """
+        print(json.dumps({"argv": sys.argv[1:], "prefix": sys.prefix, **os.environ}))
+        os.makedirs(records := os.environ["TFDIST_EXT_REPORT"] + "/other", exist_ok=True)
+        with open(f"{records}/{task}", "w") as file:
+            file.write(task)
+        open(task, "w").close()
+        for other in ("ps:0", "worker:0", "worker:1", "worker:2"):
+            await_file(other)
+    """
+    flags = [
+        "--env",
+        "PASSED",
+        "--env",
+        "GIVEN=a=b",
+        "--threads",
+        "6",
+        "--log-dir",
+        "logs",
+        "--report",
+        "report",
+    ]
+    job = start(
+        body, *flags, "--ps", "1", "--chief", "--peer-timeout-seconds", "7", arguments=arguments
+    ).wait()
+    seen = {
+        line[1:].partition("]")[0]: json.loads(line.partition("] ")[2]) for line in job.lines if "] {" in line
+    }
+    assert len(seen) == 5
+    for task, own in seen.items():
+        assert (own["argv"], own["prefix"]) == (arguments, sys.prefix)
+        assert (own["PASSED"], own["GIVEN"], "KEPT_HERE" in own) == ("a 'b' $HOME", "a=b", False)
+        assert (own["TFDIST_EXT_PROTECT_TRAFFIC"], own["TFDIST_EXT_PEER_TIMEOUT_SECONDS"]) == ("1", "7.0")
+        assert own["TFDIST_EXT_CLUSTER_SECRET"] == seen["chief:0"]["TFDIST_EXT_CLUSTER_SECRET"]
+        host, threads = ("two", "3") if task in ("worker:1", "worker:2") else ("one", "2")
+        assert (os.path.basename(own["HOME"]), own["TF_NUM_INTRAOP_THREADS"]) == (host, threads)
+    assert json.loads((tmp_path / "logs/chief-0.log").read_text()) == seen["chief:0"]
+    assert (tmp_path / "report/other/chief:0").read_text() == "chief:0"
+    assert job.lines[-1] == f"[tfdist-ext] the results are in one:{tmp_path}"
+
+
+@pytest.mark.full
+def test_a_trusted_network_is_not_protected_and_settings_apply_to_each_host(start, tmp_path):
+    body = "print(sorted(name for name in os.environ if 'TRUST' in name or 'PROTECT' in name))"
+    job = start(body, "--ps", "1", "--chief", "--trusted-network").wait()
+    assert "[chief:0] ['TFDIST_EXT_TRUSTED_NETWORK']" in job.lines
+    settings = {"format": 2, "settings": {"num_workers": 2, "bucket_bytes": 1024}}
+    (tmp_path / "tuned.json").write_text(json.dumps(settings))
+    job = start("print(os.environ['TFDIST_EXT_BUCKET_BYTES'])", "--settings", "tuned.json").wait()
+    assert job.text.count("] 1024") == 4
+
+
+@pytest.mark.full
+def test_a_failure_stops_the_others_and_the_job_restarts_on_new_ports(start):
+    body = """
+        print("cluster", config["cluster"])
+        if task == "worker:2":
+            sys.exit("bad data")
+        stay()
+    """
+    job = start(body, "--max-restarts", "1", "--restart-backoff-seconds", "0").wait(1)
+    assert len({line for line in job.lines if line.startswith("[worker:2] cluster")}) == 2
+    assert job.lines[-1] == "[worker:2] bad data"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
+def test_no_task_outlives_the_launcher(start, signum):
+    job = start(jobs.STAYS)
+    pids = job.pids(3)
+    job.process.send_signal(signum)
+    job.wait(-signum if signum == signal.SIGKILL else 128 + signum)
+    jobs.wait_until(lambda: not any(map(is_running, pids)))
+
+
+@pytest.mark.full
+def test_one_table_names_all_hosts_that_are_not_ready(start, tmp_path):
+    for name in ("one/work", "two/work", "three/work", "four"):
+        (tmp_path / "hosts" / name).mkdir(parents=True)
+    for name, text in [(".", "RATE = 1"), ("hosts/one/work", "RATE = 1"), ("hosts/two/work", "RATE = 2")]:
+        jobs.write_script(tmp_path / name / "task.py", "import rates")
+        (tmp_path / name / "rates.py").write_text(text)
+    job = start("import rates", "--hosts", "one,two,three,four,five", "--directory", "~/work").wait(2)
+    expected = [
+        "4 of 5 hosts",
+        "two    has a different rates.py",
+        "three  has no task.py",
+        "four   has no directory",
+    ]
+    for line, text in zip(job.lines, [*expected, "five   ssh: connect to host five"], strict=True):
+        assert text in line
+    assert "--python" in start("", "--python", "/no such/python").wait(2).lines[-1]
+    start("", "--hosts", "one,five").wait(83)
+
+
+@pytest.mark.full
+def test_all_tasks_read_the_same_input_and_leave_what_the_script_does_not_read(start, tmp_path):
+    (tmp_path / "input").write_text("x" * 100_000 + "\nlast")
+    reads = """
+        from tfdist_ext.scripts import standard_input
+        standard_input.share()
+        assert (len(input()), sys.stdin.read()) == (100_000, "last")
+        print("read")
+    """
+    with (tmp_path / "input").open("rb", buffering=0) as source:
+        start("", as_one_process=True, stdin=source).wait()
+        assert source.tell() == 0
+        assert start(reads, as_one_process=True, stdin=source).wait().lines.count("read") == 1
+
+
+@pytest.mark.full
+def test_the_leader_sees_the_terminal(start):
+    ours, theirs = os.openpty()
+    termios.tcsetwinsize(theirs, (31, 97))
+    body = "print('size', *os.get_terminal_size()) if task == 'worker:0' else print(sys.stdout.isatty())"
+    with open(ours, "rb", buffering=0) as screen, open(theirs, "wb") as terminal:
+        assert (
+            start(body, as_one_process=True, stdout=terminal, stderr=terminal).wait(jobs.DEADLINE_SECONDS)
+            == 0
+        )
+        assert b"size 97 31" in screen.read(4096)
+
+
+@pytest.mark.full
+def test_a_reader_that_leaves_ends_the_job(start):
+    body = "while task == 'worker:0': print('line')\nstay()"
+    process = start(body, as_one_process=True, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    assert process.stdout.readline() == "line\n"
+    process.stdout.close()
+    assert process.wait(jobs.DEADLINE_SECONDS) != 0
+
+
+@pytest.mark.full
+def test_this_machine_needs_no_ssh_and_no_copy(start, tmp_path):
+    job = start("print(os.getcwd())", "--hosts", "localhost:2", "--copy").wait()
+    assert job.text.count(f"] {tmp_path}") == 2
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["hosts", "task.py"]

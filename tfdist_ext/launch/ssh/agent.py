@@ -1,0 +1,252 @@
+"""Runs a job's tasks on one host for the launcher, and kills them when the connection to it ends."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pathlib
+import queue
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from tfdist_ext import builds
+from tfdist_ext.cluster import ClusterSpecification, Task, describe_this_task, environment
+from tfdist_ext.cluster.ports import ReservedPorts
+from tfdist_ext.launch import lone_training
+from tfdist_ext.launch.local_job import LocalJob
+from tfdist_ext.launch.plan import JobShape
+from tfdist_ext.launch.ssh import copies, network, snapshot, sources
+from tfdist_ext.launch.ssh.channel import PROTOCOL, Channel, Message
+from tfdist_ext.launch.ssh.forwarding import ForwardedTask, ReportFiles
+from tfdist_ext.launch.supervision.children import Guard
+from tfdist_ext.launch.supervision.task_files import TaskFiles
+from tfdist_ext.launch.tuning import settings_file
+from tfdist_ext.launch.tuning.settings import Settings
+
+_TICK_SECONDS = 0.5
+_REPLACE_SECONDS = 10.0
+_STOP_FILE = "stop"
+
+
+class Agent:
+    """Answers the launcher's calls in order. Each public method, except `serve`, is one of them."""
+
+    def __init__(self) -> None:
+        # Nothing but the channel may use standard input and output.
+        reader, writer = os.dup(0), os.dup(1)
+        with open(os.devnull, "r+b") as nowhere:
+            os.dup2(nowhere.fileno(), 0)
+            os.dup2(nowhere.fileno(), 1)
+        self._calls: queue.SimpleQueue[tuple[Message, bytes] | None] = queue.SimpleQueue()
+        self._timeout_seconds = environment.PATIENCE_SECONDS
+        self._channel = Channel(
+            reader,
+            writer,
+            on_message=lambda message, payload: self._calls.put((message, payload)),
+            on_end=lambda reason: self._calls.put(None),
+            timeout_seconds=lambda: self._timeout_seconds,
+        )
+        self._folder = pathlib.Path(tempfile.mkdtemp(prefix="tfdist_ext-"))
+        self._guard = Guard(self._folder)
+        self._report = ReportFiles(self._folder / "report", self._channel)
+        self._tasks: dict[int, ForwardedTask] = {}
+        self._files: dict[str, TaskFiles] = {}
+        self._beacon: network.Beacon | None = None
+
+    def serve(self) -> None:
+        """Returns when the connection has ended, or another agent of the job has replaced this one."""
+        methods = (
+            *(self.describe, self.begin_copy, self.write_copy, self.finish_copy, self.enter),
+            *(
+                self.listen,
+                self.probe,
+                self.ports,
+                self.start,
+                self.signal,
+                self.give_input,
+                self.close_stream,
+            ),
+            *(self.modes, self.mark_finished, self.send_report),
+        )
+        by_name: dict[str, Callable[..., Any]] = {method.__name__: method for method in methods}
+        for signum in (signal.SIGTERM, signal.SIGHUP):
+            signal.signal(signum, lambda *_: self._calls.put(None))
+        self._channel.open()
+        try:
+            while not (self._folder / _STOP_FILE).exists():
+                try:
+                    call = self._calls.get(timeout=_TICK_SECONDS)
+                except queue.Empty:
+                    self.send_report()
+                    continue
+                if call is None:
+                    return
+                self._answer(by_name[call[0]["kind"]], *call)
+        finally:
+            for task in self._tasks.values():
+                task.kill()
+            self._guard.close()
+            shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _answer(self, method: Callable[..., Any], message: Message, payload: bytes) -> None:
+        self._payload = payload
+        try:
+            reply = {"value": method(**message["arguments"])}
+        except (OSError, ValueError) as error:
+            if "number" not in message:
+                raise
+            reply = {"error": str(error)}
+        if "number" in message:
+            self._channel.send({"kind": "reply", "number": message["number"], **reply})
+
+    def describe(
+        self, timeout_seconds: float, marker: str | None, replaces: str | None, **newer: Any
+    ) -> Message:
+        """Returns facts about this host, after stopping the agent whose folder is `replaces`."""
+        self._timeout_seconds = timeout_seconds
+        if replaces is not None:
+            _stop_agent(pathlib.Path(replaces))
+        facts = describe_this_task(ClusterSpecification())
+        return {
+            "protocol": PROTOCOL,
+            "versions": {name: value for name, value in facts.items() if name.endswith("_version")},
+            "has_tensorflow": not builds.is_missing(),
+            "python": sys.executable,
+            "folder": str(self._folder),
+            "interfaces": network.interfaces(),
+            "ssh_address": next(iter((environment.variable("SSH_CONNECTION") or "").split()[2:]), None),
+            "sees_marker": marker is not None and os.path.exists(marker),
+        }
+
+    def begin_copy(self, key: str, entries: Mapping[str, snapshot.Entry]) -> Message:
+        """Starts to update the copy of the working directory; see `copies.Update`."""
+        self._update = copies.Update(key, entries)
+        return {"root": str(self._update.root), "missing": self._update.missing}
+
+    def write_copy(self, name: str, is_first: bool, is_last: bool) -> None:
+        """Takes the payload as a piece of a file."""
+        self._update.write(name, self._payload, is_first, is_last)
+
+    def finish_copy(self) -> list[str]:
+        """See `copies.Update.finish`."""
+        return self._update.finish()
+
+    def enter(
+        self,
+        directory: str,
+        program: str,
+        files: list[str],
+        checkpoints: str | None,
+        variables: dict[str, str],
+        threads: int | None,
+        tuned: dict[str, Any] | None,
+        num_workers: int,
+        watches_lone_training: bool,
+        has_report: bool,
+    ) -> Message:
+        """Prepares to start tasks in a directory, and returns what this host has of the `program` and the `files`."""
+        directory = os.path.abspath(os.path.expanduser(directory))
+        if not os.path.isdir(directory):
+            return {"directory": None}
+        os.chdir(directory)
+        inherited = {**environment.inherited(), "PWD": directory, **variables}
+        # ssh does not activate a virtual environment.
+        inherited["PATH"] = os.pathsep.join(
+            [os.path.dirname(sys.executable), inherited.get("PATH", os.defpath)]
+        )
+        if watches_lone_training:
+            inherited |= lone_training.variables(inherited)
+        if has_report:
+            inherited[environment.REPORT] = str(self._folder / "report")
+        settings, warnings = None, list[str]()
+        if tuned is not None and num_workers:
+            loaded = settings_file.Tuned(**{**tuned, "settings": Settings(**tuned["settings"])})
+            settings, warnings = loaded.on_this_host(num_workers)
+        self._job = LocalJob(inherited, "", num_threads=threads, settings=settings)
+        return {
+            "directory": directory,
+            "has_program": shutil.which(program, path=inherited["PATH"]) is not None,
+            "files": {name: sources.digest(name) for name in files},
+            "has_checkpoints": checkpoints is not None and os.path.isdir(checkpoints),
+            "warnings": warnings,
+        }
+
+    def listen(self, address: str | None) -> network.Target | None:
+        """Moves this host's beacon to an address, or closes it."""
+        if self._beacon is not None:
+            self._beacon.close()
+        self._beacon = None if address is None else network.Beacon(address)
+        return self._beacon.target if self._beacon else None
+
+    def probe(self, targets: Mapping[str, network.Target]) -> dict[str, str]:
+        """See `network.probe`."""
+        return network.probe(targets)
+
+    def ports(self, count: int) -> list[int]:
+        """Returns free ports."""
+        reserved = ReservedPorts(count)
+        reserved.release()
+        return reserved.ports
+
+    def start(
+        self,
+        number: int,
+        task: tuple[str, int],
+        shape: dict[str, Any],
+        neighbors: list[tuple[str, int]],
+        variables: dict[str, str],
+        elastic_seconds: float | None,
+        **options: Any,
+    ) -> None:
+        """Starts a task, which shares this host with its `neighbors`; see `ForwardedTask` for the `options`."""
+        own = Task(*task)
+        variables = self._job.divide(JobShape(**shape), [Task(*one) for one in neighbors])[own] | variables
+        if elastic_seconds is not None:  # The job's age, because the clocks of hosts differ.
+            self._files[str(own)] = TaskFiles(self._folder / str(number), time.time() - elastic_seconds)
+            variables |= self._files[str(own)].variables()
+        self._tasks[number] = ForwardedTask(number, self._channel, self._report)
+        self._tasks[number].start(str(own), variables, self._guard, self._job.cpus_of(own), **options)
+
+    def signal(self, number: int, signum: int) -> None:
+        """Sends a signal to a task."""
+        self._tasks[number].send_signal(signum)
+
+    def give_input(self, number: int) -> None:
+        """Passes the payload to a task that has asked for standard input."""
+        self._tasks[number].give_input(self._payload)
+
+    def close_stream(self, number: int, descriptor: int) -> None:
+        """Closes an output stream of a task, whose reader has left."""
+        self._tasks[number].closed_streams.add(descriptor)
+
+    def modes(self) -> dict[str, str | None]:
+        """Returns what each elastic worker has announced."""
+        return {name: files.mode() for name, files in self._files.items()}
+
+    def mark_finished(self) -> None:
+        """See `TaskFiles`."""
+        for files in self._files.values():
+            files.mark_finished()
+
+    def send_report(self) -> None:
+        """Sends the new part of the run's records."""
+        self._report.send()
+
+
+def _stop_agent(folder: pathlib.Path) -> None:
+    """Stops an agent that may not have noticed the loss of its connection, so that no task runs twice."""
+    with contextlib.suppress(FileNotFoundError):
+        (folder / _STOP_FILE).touch()
+    deadline = time.monotonic() + _REPLACE_SECONDS
+    while folder.exists() and time.monotonic() < deadline:
+        time.sleep(0.1)
+
+
+def main() -> None:
+    """Serves the launcher on standard input and output."""
+    Agent().serve()

@@ -1,0 +1,140 @@
+"""Parses host lists, and assigns tasks to hosts. Pure."""
+
+from __future__ import annotations
+
+import collections
+import re
+from collections.abc import Iterable, Mapping, Sequence
+
+from tfdist_ext.cluster import Task
+from tfdist_ext.launch.plan import JobShape
+
+# A leading hyphen would make the name an option of ssh.
+_NAME = re.compile(r"(?:\w[\w.@\\-]*@)?[\w:][\w.:%-]*")
+_ENTRY = re.compile(r"(?P<name>[^:\[\]]*(?:\[[^\[\]]+\])?)(?::(?P<slots>[0-9]+))?")
+_LINE = re.compile(r"(?P<name>\S+)(?:\s+slots\s*=\s*(?P<slots>[0-9]+))?(?:\s+max[_-]slots\s*=\s*[0-9]+)?")
+# Larger numbers are SSH ports that were written as in `host:2222`.
+_MAX_SLOTS = 1024
+
+
+def parse_list(text: str, default_slots: int = 1) -> dict[str, int]:
+    """Returns the number of workers of each host, for the value of `--hosts`.
+
+    Raises:
+        ValueError: The list is invalid.
+
+    Example:
+        >>> parse_list("one,me@two:4,[fd00::3]:2")
+        {'one': 1, 'me@two': 4, 'fd00::3': 2}
+    """
+    entries = []
+    for entry in map(str.strip, text.split(",")):
+        if not (found := _ENTRY.fullmatch(entry)):
+            raise ValueError(
+                f"--hosts takes NAME or NAME:WORKERS, separated by commas, with IPv6 addresses in brackets; "
+                f"received {entry!r}"
+            )
+        entries.append(("--hosts", found))
+    return _slots(entries, default_slots, "--hosts")
+
+
+def parse_file(text: str, path: str, default_slots: int = 1) -> dict[str, int]:
+    r"""Returns the number of workers of each host, for a host file of Horovod or MPI.
+
+    Raises:
+        ValueError: A line is invalid.
+
+    Example:
+        >>> parse_file("one slots=2  # Has the data.\ntwo\ntwo\nthree:4\n", "hosts.txt")
+        {'one': 2, 'two': 2, 'three': 4}
+    """
+    entries = []
+    for number, line in enumerate(text.splitlines(), 1):
+        if not (line := line.partition("#")[0].strip()):
+            continue
+        place = f"{path}, line {number}"
+        if not (found := (len(line.split()) == 1 and _ENTRY.fullmatch(line)) or _LINE.fullmatch(line)):
+            raise ValueError(f"{place}: expected `NAME slots=N`; received {line!r}")
+        entries.append((place, found))
+    return _slots(entries, default_slots, path)
+
+
+def _slots(entries: Iterable[tuple[str, re.Match[str]]], default_slots: int, source: str) -> dict[str, int]:
+    slots: collections.Counter[str] = collections.Counter()
+    for place, found in entries:
+        name, count = re.sub(r"[\[\]]", "", found["name"]), int(found["slots"] or default_slots)
+        if not _NAME.fullmatch(name):
+            raise ValueError(f"{place}: {name!r} is not a host name")
+        if count > _MAX_SLOTS:
+            raise ValueError(
+                f"{place}: {count} is the number of workers on {name}, not a port. Set ports in ~/.ssh/config"
+            )
+        slots[name] += count
+    if not slots.total():
+        raise ValueError(f"{source} names no host with a worker")
+    return dict(slots)
+
+
+def worker_slots(slots: Mapping[str, int]) -> list[str]:
+    """Returns the host of each possible worker, in order."""
+    return [name for name, count in slots.items() for _ in range(count)]
+
+
+def place(shape: JobShape, slots: Mapping[str, int], workers: Sequence[str] | None = None) -> dict[Task, str]:
+    """Returns the host of each task, in the order of starting.
+
+    Tasks that train fill the slots in order. Parameter servers take turns on the hosts without slots, or else on the
+    hosts with workers. Their chief and the evaluator run beside the first server, or beside the first worker.
+
+    Args:
+        shape: The job.
+        slots: The number of workers of each host.
+        workers: Replaces `worker_slots(slots)`.
+
+    Raises:
+        ValueError: There are too few slots.
+
+    Example:
+        >>> placed = place(JobShape(num_workers=2, chief=True, num_ps=1), {"one": 0, "two": 2})
+        >>> {str(task): name for task, name in placed.items()}
+        {'ps:0': 'one', 'chief:0': 'one', 'worker:0': 'two', 'worker:1': 'two'}
+    """
+    workers = list(worker_slots(slots) if workers is None else workers)
+    if shape.num_trainers > len(workers):
+        raise ValueError(
+            f"the job has {shape.num_trainers} workers, but the hosts have slots for {len(workers)}. Give each host "
+            "its number of workers, as in --hosts one:2,two:2"
+        )
+    del workers[shape.num_trainers :]
+    servers = [name for name, count in slots.items() if not count] or list(dict.fromkeys(workers or slots))
+    first, remaining = (servers if shape.num_ps else workers)[0], iter(workers)
+    placed = {}
+    for task in shape.tasks():
+        if task.type == "ps":
+            placed[task] = servers[task.index % len(servers)]
+        elif task.type == "evaluator" or (task.type == "chief" and shape.num_ps):
+            placed[task] = first
+        else:
+            placed[task] = next(remaining)
+    return placed
+
+
+def describe(placed: Mapping[Task, str]) -> str:
+    """Lists the tasks of each host.
+
+    Example:
+        >>> describe(place(JobShape(num_workers=4), {"one": 1, "two": 3}))
+        'worker:0 on one; worker:1-3 on two'
+    """
+    indices: dict[str, dict[str, list[int]]] = {}
+    for task, name in placed.items():
+        indices.setdefault(name, {}).setdefault(task.type, []).append(task.index)
+
+    def spelled(kind: str, numbers: list[int]) -> str:
+        if len(numbers) > 1 and numbers[-1] - numbers[0] == len(numbers) - 1:
+            return f"{kind}:{numbers[0]}-{numbers[-1]}"
+        return ", ".join(f"{kind}:{number}" for number in numbers)
+
+    return "; ".join(
+        f"{', '.join(spelled(*item) for item in kinds.items())} on {name}" for name, kinds in indices.items()
+    )
