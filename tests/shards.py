@@ -65,6 +65,13 @@ AREAS = {
         processes=2,
         other_minutes=1,
     ),
+    "ssh": Area(
+        "tests/processes/ssh/ tests/processes/outcomes/test_ssh.py tests/benchmarks/test_hosts.py",
+        f"{_NAMESPACES}, OpenSSH or micromamba",
+        processes=2,
+        by_file=False,
+        other_minutes=1,
+    ),
     "ray": Area("tests/processes/engines/test_ray.py", processes=1),
     "kubectl": Area("tests/processes/engines/test_kubectl.py", "kubectl or micromamba", 1, other_minutes=1),
     "kubernetes": Area(

@@ -80,18 +80,18 @@ jobs:
           sudo apt-get update
           sudo apt-get install --yes iproute2 nftables slurm-wlm munge openmpi-bin libpmix-dev
       - name: Install the network tools
-        if: matrix.area == 'kubernetes'
+        if: matrix.area == 'kubernetes' || matrix.area == 'ssh'
         run: |
           sudo apt-get update
-          sudo apt-get install --yes iproute2 nftables
+          sudo apt-get install --yes iproute2 nftables openssh-server
       - name: Install micromamba
         if: matrix.area == 'kubernetes'
         uses: mamba-org/setup-micromamba@v2
       - name: Run the shard as root
-        if: matrix.area == 'lab' || matrix.area == 'kubernetes'
+        if: matrix.area == 'lab' || matrix.area == 'kubernetes' || matrix.area == 'ssh'
         run: sudo env "PATH=$PATH" .ci/full "$SHARD"
       - name: Run the shard
-        if: matrix.area != 'lab' && matrix.area != 'kubernetes'
+        if: matrix.area != 'lab' && matrix.area != 'kubernetes' && matrix.area != 'ssh'
         run: .ci/full "$SHARD"
         env:
           COLAB_PYTHON: ${{ steps.colab.outputs.python-path }}

@@ -1,6 +1,7 @@
 """`--hosts` from a third host, through a real sshd, on hosts with their own network and disk."""
 
 import contextlib
+import ipaddress
 import json
 import os
 import re
@@ -11,6 +12,7 @@ import time
 import numpy as np
 import pytest
 
+from tests.docs import pages
 from tests.processes.launch.test_run import is_running, signals_of_a_terminal  # noqa: F401
 from tests.processes.ssh import jobs
 from tfdist_ext.testing import ssh_lab
@@ -20,6 +22,8 @@ pytestmark = [
     pytest.mark.timeout(1200),
 ]
 
+_PAGES = "".join((pages.ROOT / name).read_text() for name in ("README.md", "docs/guides/clusters/hosts.md"))
+DOCUMENTED = sorted(set(re.findall(r"(?m)^tfdist-ext train --hosts .*", _PAGES)))
 PROJECT = "my 'project' $(touch x)"
 # The README's script in float64, with dropout and batch normalization. `--pause PATH` waits at step 20 for that file.
 SCRIPT = """
@@ -176,6 +180,14 @@ def test_parameter_servers_survive_a_lost_worker(site, tmp_path, victim):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("command", DOCUMENTED)
+def test_the_commands_of_the_readme_and_the_guide(site, command):
+    (site.project / "train.py").write_text(pages.read(pages.ROOT / "README.md").files["train.py"])
+    site.start(*command.split()).wait()
+    assert (site.copy_on("one") / "model.keras").exists()
+
+
+@pytest.mark.full
 def test_checkpoints_of_the_launchers_host_are_not_passed_over(site):
     (site.project / "run-1").mkdir()
     (site.project / "run-1/seed.json").write_text("{}")
@@ -219,8 +231,9 @@ def test_host_keys_are_checked_and_the_users_configuration_applies(site):
     keys.write_text(known := keys.read_text().replace("*", "one"))
     (keys.parent / "config").write_text("Host alias\n  HostName one\n")
     job = site.run("", "--copy", "--hosts", "alias,two").wait(83)
-    assert job.lines[1:] == [
-        "[tfdist-ext]   two  Host key verification failed. Run `ssh two` once, and check its host key"
+    assert job.lines[-2:] == [
+        "[tfdist-ext] no task was started, because 1 of 2 hosts is not ready:",
+        "[tfdist-ext]   two  Host key verification failed. Run `ssh two` once, and check its host key",
     ]
     assert keys.read_text() == known
 
@@ -230,7 +243,7 @@ def test_an_address_that_a_peer_cannot_reach_is_passed_over_or_reported(site):
     one, two = site.lab.host("one"), site.lab.host("two")
     one.run("ip", "route", "add", "unreachable", two.address)
     job = site.run("print(config['cluster'])", "--copy").wait()
-    assert f"[{two.address6}]:" in job.text
+    assert f"[{ipaddress.ip_address(two.address6)}]:" in job.text
     job = site.run("", "--copy", "--interface", "10.77.0.0/16").wait(2)
     assert f"two  cannot be reached at {two.address} from one: no route to host" in job.text
 
