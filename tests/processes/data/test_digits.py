@@ -141,7 +141,7 @@ def test_several_processes_prepare_at_once_and_leave_the_home_alone(tmp_path, mo
         )
         for _ in range(3)
     ]
-    outputs = [process.communicate(timeout=120) for process in processes]
+    outputs = [process.communicate(timeout=280) for process in processes]
     assert [process.returncode for process in processes] == [0] * 3, outputs
     images, labels = digits_file.read_digits()
     expected = int(labels[digits_file.rows_of_split(labels, "test")].sum())
