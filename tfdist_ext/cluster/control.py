@@ -2,28 +2,45 @@
 
 A remote procedure call in TensorFlow's own connection: the chief runs the op `PyFunc` on a device of the task,
 with a token under which the task has registered one function. That function understands the fixed commands
-below, each a short JSON text, and nothing else; no text is ever evaluated.
+below, each a short JSON text, and nothing else; no text is ever evaluated. Each command carries a digest of
+the sender's cluster secret, and a task refuses those of another job.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import functools
+import hashlib
 import json
 import os
+import queue
 import socket
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from absl import logging
+
+from tfdist_ext import errors
+from tfdist_ext.cluster import environment
 from tfdist_ext.cluster.preflight import own_version
 from tfdist_ext.cluster.specification import Task
+from tfdist_ext.daemon_threads import DaemonThread
 
 TOKEN = "tfdist_ext_control"
 LEAVING = "notice"
 PING = "ping"
 ABOUT_STOP = "about stop"
 RELEASE = "release"
+IDENTIFY = "identify"
+PROBE_SERVERS = "probe servers"
 _MAX_REASON = 300
+_UNKNOWN_COMMAND, _OTHER_JOB = "unknown command", "other job"
+_SECONDS_BETWEEN_WARNINGS = 10
+
+# The strategy's `cluster_secret`, which takes precedence over the environment.
+_given_secret: str | None = None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -59,6 +76,42 @@ class Release:
 
 
 Command = ShutdownNotice | StopPoll | Release | None
+
+
+def use_secret(secret: str | None) -> None:
+    """Sets the secret that identifies the job of this process. None selects TFDIST_EXT_CLUSTER_SECRET."""
+    global _given_secret
+    _given_secret = secret
+
+
+def _job_id() -> str | None:
+    secret = _given_secret or environment.cluster_secret()
+    return _digest(secret) if secret else None
+
+
+@functools.cache
+def _digest(secret: str) -> str:
+    # The digest may be sent in plain text. Its salt differs from those of the CURVE and TLS keys.
+    return hashlib.scrypt(os.fsencode(secret), salt=b"tfdist_ext job id 1", n=2**14, r=8, p=1, dklen=16).hex()
+
+
+def require_same_job(answer: Mapping[str, Any], other: str, own: str) -> None:
+    """Raises `AuthenticationError` unless the answer of the task `other` shows that it belongs to this job."""
+    has_secret = _job_id() is not None
+    if answer.get("error") == _UNKNOWN_COMMAND and has_secret:
+        difference = f"runs an earlier release of tfdist_ext than {own}, and cannot compare cluster secrets"
+    elif answer.get("error") != _OTHER_JOB:
+        return
+    elif not answer.get("has_secret"):
+        difference = f"has no cluster secret, but {own} has one"
+    elif has_secret:
+        difference = f"has a different cluster secret than {own}"
+    else:
+        difference = f"has a cluster secret, but {own} has none"
+    raise errors.AuthenticationError(
+        f"{other} {difference}. If it belongs to another job, use other addresses in TF_CONFIG. Otherwise give "
+        f"every task the same release and the same {environment.CLUSTER_SECRET}."
+    )
 
 
 def device_of(task: Task) -> str:
@@ -120,15 +173,61 @@ def call(task: Task, text: str) -> dict[str, Any]:
         The answer.
 
     Raises:
+        AuthenticationError: The task belongs to another job.
         tf.errors.OpError: The task is gone, or does not serve by `serve_until_chief_ends`.
     """
     import tensorflow as tf
 
     from tfdist_ext import compat
 
+    text = json.dumps({**json.loads(text), "job": _job_id()})
     with compat.own_executor(), tf.device(device_of(task)):
-        (answer,) = tf.raw_ops.PyFunc(input=[tf.constant(text)], token=TOKEN, Tout=[tf.string])
-        return json.loads(answer.numpy())
+        (result,) = tf.raw_ops.PyFunc(input=[tf.constant(text)], token=TOKEN, Tout=[tf.string])
+        answer = json.loads(result.numpy())
+    if answer.get("error") == _OTHER_JOB:
+        require_same_job(answer, str(task), "the chief")
+    return answer
+
+
+def ask(address: str, command: str, timeout_seconds: float) -> dict[str, Any] | None:
+    """Sends a command through a temporary session, which needs no connection to the cluster and leaves no state.
+
+    Args:
+        address: That of a ps or worker.
+        command: `IDENTIFY` or `PROBE_SERVERS`.
+        timeout_seconds: How long to wait.
+
+    Returns:
+        The answer, which is empty for a plain `tf.distribute.Server`; None if the task did not respond.
+    """
+    import tensorflow as tf
+
+    # With a filter that matches no task, the server uses only its own devices and contacts no other task.
+    config = tf.compat.v1.ConfigProto(
+        device_filters=["/job:tfdist_ext_none"], operation_timeout_in_ms=round(1000 * timeout_seconds)
+    )
+    config.graph_options.rewrite_options.disable_meta_optimizer = True
+    text = json.dumps({"command": command, "job": _job_id()})
+    with tf.Graph().as_default() as graph, tf.device("/device:CPU:0"):
+        (result,) = tf.raw_ops.PyFunc(input=[tf.constant(text)], token=TOKEN, Tout=[tf.string])
+    answers: queue.SimpleQueue[dict[str, Any] | None] = queue.SimpleQueue()
+
+    def run() -> None:
+        answer = None
+        try:
+            with tf.compat.v1.Session(f"grpc://{address}", graph, config) as session:
+                answer = json.loads(session.run(result))
+        except tf.errors.OpError as error:
+            if isinstance(error, tf.errors.InvalidArgumentError) and TOKEN in error.message:
+                answer = {}
+        finally:
+            answers.put(answer)
+
+    # TensorFlow's timeout does not end a call that waits for the task's interpreter lock.
+    DaemonThread(target=run, name="tfdist_ext-ask").start()
+    with contextlib.suppress(queue.Empty):
+        return answers.get(timeout=timeout_seconds)
+    return None
 
 
 def ping(task: Task) -> dict[str, Any]:
@@ -180,6 +279,7 @@ class Control:
         on_command: Is called for every command, in a thread of TensorFlow; with None for a ping.
         about_stop: Is called when the chief wants to know whether this task was asked to stop, and says so.
         gpus: The result of `idle_gpus.keep_needed_gpu`, if the task sees a GPU.
+        unreachable_server: Returns the name and address of a ps that this task cannot reach, if there is one.
     """
 
     def __init__(
@@ -188,6 +288,7 @@ class Control:
         on_command: Callable[[Command], None],
         about_stop: Callable[[], bool] = lambda: False,
         gpus: Mapping[str, Any] | None = None,
+        unreachable_server: Callable[[], str | None] = lambda: None,
     ):
         self._identity = {
             **({"gpus": gpus} if gpus else {}),
@@ -199,6 +300,8 @@ class Control:
         }
         self._on_command = on_command
         self._about_stop = about_stop
+        self._unreachable_server = unreachable_server
+        self._job_id = _job_id()
 
     def __call__(self, text: bytes) -> bytes:
         """Obeys one command.
@@ -207,15 +310,32 @@ class Control:
             text: JSON with `command`.
 
         Returns:
-            JSON: who serves, or `error` where the command is unknown.
+            JSON: who serves, or `error` where the command is unknown or comes from another job.
         """
         try:
             command = json.loads(text)
         except (TypeError, ValueError):
             command = None
         name = command.get("command") if isinstance(command, Mapping) else None
-        if name not in (LEAVING, PING, ABOUT_STOP, RELEASE):
-            return json.dumps({"error": "unknown command"}).encode()
+        if name not in (LEAVING, PING, ABOUT_STOP, RELEASE, IDENTIFY, PROBE_SERVERS):
+            return json.dumps({"error": _UNKNOWN_COMMAND}).encode()
+        if command.get("job") != self._job_id:
+            logging.log_every_n_seconds(
+                logging.WARNING,
+                "%s refused a request from a task with another cluster secret. If that task belongs to this job, "
+                "give it the same %s.",
+                _SECONDS_BETWEEN_WARNINGS,
+                self._identity["task"],
+                environment.CLUSTER_SECRET,
+            )
+            refusal = {"error": _OTHER_JOB, "has_secret": self._job_id is not None}
+            # An earlier release sends no digest, and reports the version.
+            return json.dumps({**refusal, "tfdist_ext_version": own_version()}).encode()
+        # These two do not show that the chief is running: it may still be starting, or a worker may be asking.
+        if name == IDENTIFY:
+            return json.dumps(self._identity).encode()
+        if name == PROBE_SERVERS:
+            return json.dumps({"unreachable": self._unreachable_server()}).encode()
         heard: Command = None
         if name == LEAVING:
             reason = one_line(str(command.get("reason", "")))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import functools
 import os
 import queue
 import sys
@@ -16,9 +17,9 @@ import time
 from typing import Any, NoReturn
 
 from tfdist_ext import operating_system, process_exit
-from tfdist_ext.cluster import completion, environment, idle_gpus, protection
+from tfdist_ext.cluster import completion, environment, idle_gpus, job_check, protection
 from tfdist_ext.cluster.addresses import split_address, words_if_elsewhere
-from tfdist_ext.cluster.control import TOKEN, Command, Control, Release, ShutdownNotice, StopPoll
+from tfdist_ext.cluster.control import TOKEN, Command, Control, Release, ShutdownNotice, StopPoll, use_secret
 from tfdist_ext.cluster.ports import socket_of_both_families
 from tfdist_ext.cluster.reachability import (
     QUIET_SECONDS,
@@ -275,7 +276,8 @@ def serve_until_chief_ends(
         specification: The cluster as this task sees it.
         startup_timeout_seconds: Timeout for the chief to start; progress is written to standard error. Defaults to
             TFDIST_EXT_START_TIMEOUT_SECONDS, or 600. The argument also sets how long the chief may be frozen or
-            unreachable later, which defaults to TFDIST_EXT_UNRESPONSIVE_TIMEOUT_SECONDS, or 600.
+            unreachable later, which defaults to TFDIST_EXT_UNRESPONSIVE_TIMEOUT_SECONDS, else
+            TFDIST_EXT_PEER_TIMEOUT_SECONDS, else 600.
         chief_timeout_seconds: How long the port of a previously running chief may be closed while its host is
             reachable.
         protect_traffic: See `ParameterServerStrategy`.
@@ -285,7 +287,7 @@ def serve_until_chief_ends(
         The exit code for `sys.exit`, one of `ServingExit`. Why it is not 0 is written to standard error.
 
     Raises:
-        AuthenticationError: Traffic is to be protected, and the secret is missing or differs from the chief's.
+        AuthenticationError: The secret differs from that of a running job, or protected traffic lacks one.
         ClusterSpecError: This task is not a ps or worker, or the cluster has no chief.
         ConfigurationMismatchError: This task and a running chief disagree about `protect_traffic`.
         OSError: The address of this task is in use.
@@ -318,7 +320,10 @@ def serve_until_chief_ends(
             note.hold()
         completion.register()
         usage = idle_gpus.keep_needed_gpu(specification, computes=is_worker)
-        control = Control(task, commands.put, lambda: note.is_asked, usage if usage["offered"] else None)
+        use_secret(cluster_secret)
+        unreachable_server = functools.partial(_unreachable_server, specification)
+        gpus = usage if usage["offered"] else None
+        control = Control(task, commands.put, lambda: note.is_asked, gpus, unreachable_server)
         _start_once(specification, control, secret, outage_seconds)
         ending = _follow(task, watch, specification.address_of(chief), commands, note)
     except KeyboardInterrupt:
@@ -394,6 +399,13 @@ def _probe(watch: ChiefWatch, address: str) -> Ending | None:
     return ending
 
 
+def _unreachable_server(specification: ClusterSpecification) -> str | None:
+    for task, address in specification.members:
+        if task.type == "ps" and not answers(address, _PROBE_SECONDS):
+            return f"{task} at {address}"
+    return None
+
+
 def _chief_of(specification: ClusterSpecification) -> Task:
     task, jobs = specification.task, specification.jobs
     if task.type not in ("ps", "worker") or specification.address is None:
@@ -422,6 +434,8 @@ def _start_once(
             )
         _check_free(task, specification.address_of(task))
         protection.start(specification, secret, [Task("chief", 0)], outage_seconds=outage_seconds)
+        if secret is None and task.type == "worker":
+            job_check.check_running_job(specification)
         # Before the server listens: who finds it can already call.
         compat.register_python_function(TOKEN, control)
         scheduling.register()

@@ -18,6 +18,7 @@ from tfdist_ext.cluster import (
     ClusterSpecification,
     environment,
     idle_gpus,
+    job_check,
     listeners,
     protection,
     server,
@@ -81,9 +82,10 @@ def require_one_cluster(specification: ClusterSpecification) -> None:
 def protect(
     specification: ClusterSpecification, secret: str | None, timeout_seconds: float, outage_seconds: float
 ) -> None:
-    """Starts the chief's TLS proxy if there is a `secret`, and checks that all tasks made the same choice.
+    """Starts the chief's TLS proxy if there is a `secret`, and checks that all tasks belong to this job.
 
     Raises:
+        AuthenticationError: A task has another cluster secret.
         RuntimeError: This process is already connected without protection.
     """
     if runs_in_this_process(specification):
@@ -91,6 +93,8 @@ def protect(
     if _connection is None:
         tasks = [task for task, _ in specification.members if task.type in ("ps", "worker")]
         protection.start(specification, secret, tasks, timeout_seconds, outage_seconds)
+        if secret is None:
+            job_check.check_all_tasks(specification, timeout_seconds)
     elif secret is not None and tunnel.current is None:
         raise RuntimeError(
             "This process is already connected to its cluster without protection. Pass `protect_traffic=True` to "

@@ -18,7 +18,7 @@ from absl import logging
 
 from tfdist_ext import cluster as clusters
 from tfdist_ext import compat, deprecated, errors
-from tfdist_ext.cluster import environment, protection, task_exit
+from tfdist_ext.cluster import control, environment, protection, task_exit
 from tfdist_ext.cluster.reachability import wait_for_tasks
 from tfdist_ext.cluster.resolver import resolve_for_parameter_servers
 from tfdist_ext.cluster.serving import exit_task, serve_until_chief_ends
@@ -204,19 +204,19 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         delay_compensation: `tfdist_ext.DelayCompensation`, or None.
         startup_timeout_seconds: Timeout for all tasks to start. Defaults to TFDIST_EXT_START_TIMEOUT_SECONDS, or
             600. The argument also sets the timeout for a step (600 by default), and that for a frozen or unreachable
-            ps or chief (TFDIST_EXT_UNRESPONSIVE_TIMEOUT_SECONDS, or 600), so both sides of a network partition exit
-            after at most this time.
+            ps or chief (TFDIST_EXT_UNRESPONSIVE_TIMEOUT_SECONDS, else TFDIST_EXT_PEER_TIMEOUT_SECONDS, else 600), so
+            both sides of a network partition exit after at most this time.
         elastic: A `tfdist_ext.Elastic`. Workers beyond `max_workers` are spares, `evict` replaces slow workers, and
             training pauses for up to `timeout_seconds` with fewer than `min_workers`. Defaults to the range of
             `tfdist-ext run --elastic`, or else to using every available worker.
         protect_traffic: Whether TensorFlow's servers listen on loopback only, and tasks communicate over TLS that is
             authenticated with the cluster secret. Requires Linux, and the same value on every task. Defaults to
             TFDIST_EXT_PROTECT_TRAFFIC, or False. Other users of a task's host can still reach its server.
-        cluster_secret: The secret for `protect_traffic`, at least 16 characters. Defaults to
-            TFDIST_EXT_CLUSTER_SECRET.
+        cluster_secret: Identifies the job: a chief connects only to tasks with the same secret. `protect_traffic`
+            requires one of at least 16 characters. Defaults to TFDIST_EXT_CLUSTER_SECRET.
 
     Raises:
-        AuthenticationError: With `protect_traffic`, the secret is missing or differs between tasks.
+        AuthenticationError: The secret differs between tasks, or `protect_traffic` lacks one.
         ConfigurationMismatchError: Tasks run different versions of tfdist_ext, or disagree about `protect_traffic`.
         ClusterSpecError: The cluster has no ps or no worker.
         StartupTimeoutError: A task did not start in time.
@@ -302,6 +302,8 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         unresponsive_seconds = environment.unresponsive_timeout_seconds(startup_timeout_seconds)
         require_one_cluster(specification)
         task_exit.watch()
+        if cluster_secret is not None:
+            control.use_secret(cluster_secret)
         wait_for_tasks(specification, timeout_seconds=environment.seconds_to_start(startup_timeout_seconds))
         protect(
             specification, secret, environment.seconds_to_start(startup_timeout_seconds), unresponsive_seconds

@@ -129,6 +129,14 @@ class Workers:
             if not member.is_present
         }
 
+    def failing(self) -> list[int]:
+        """Returns the workers that are absent, or whose last call or connection failed."""
+        return [
+            index
+            for index, member in enumerate(self._members)
+            if not member.has_notice and (member.failures or member.connections or not member.is_present)
+        ]
+
     def incarnations(self) -> dict[int, int]:
         """Returns for those that are present how often they came back."""
         return {index: self._members[index].incarnation for index in self.present()}

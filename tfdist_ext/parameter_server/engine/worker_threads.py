@@ -18,10 +18,11 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors, events, process_exit
-from tfdist_ext.cluster import Task, control
+from tfdist_ext.cluster import Task, control, job_check, tunnel
 from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.cluster.reachability import Listening, answers, hang_up, how_it_listens, listening
 from tfdist_ext.daemon_threads import DaemonThread
+from tfdist_ext.parameter_server.engine.blocked_workers import BlockedWorkers
 from tfdist_ext.parameter_server.engine.departures import Departures
 from tfdist_ext.parameter_server.engine.first_calls import ON_FIRST_PS
 from tfdist_ext.parameter_server.engine.lost_servers import LostServers
@@ -38,6 +39,8 @@ _LAST_CALLS_SECONDS = 0.5
 # How long the process of a released worker may take to exit.
 _EXIT_SECONDS = 10.0
 _PAUSE_SECONDS = 0.02
+# The pause between two rounds of asking failing workers whether they reach the ps, and the timeout of an answer.
+_DIAGNOSIS_SECONDS = 10.0
 
 
 class WorkerThreads:
@@ -74,6 +77,7 @@ class WorkerThreads:
         count = len(specification.jobs["worker"])
         self.members = Workers(count, time.monotonic())
         self.workers = [Worker(index) for index in range(count)]
+        self._blocked = BlockedWorkers([f"{one.task} at {self.address(one.index)}" for one in self.workers])
         self.departures = Departures(self)
         self.is_in_use = False
         # Released workers whose old process may still answer.
@@ -93,14 +97,16 @@ class WorkerThreads:
         cls._of_this_process.append(threads := cls(specification, server_def))
         if not runs_in_this_process(specification):
             threads.departures.start()
+            DaemonThread(target=threads._diagnose, name="tfdist_ext-diagnose").start()
             threads.servers.name_in_uncaught_errors()
         return threads
 
     def missing(self) -> tuple[str, ...]:
         """Names the workers that are not there or do not answer: `("worker:1 at 127.0.0.1:2222", ...)`."""
+        causes = {index: self._blocked.cause(index) or why for index, why in self.members.absent().items()}
         return tuple(
-            f"{self.workers[index].task} at {self.address(index)}{' (slow)' if why else ''}"
-            for index, why in self.members.absent().items()
+            f"{self.workers[index].task} at {self.address(index)}{f' ({why})' if why else ''}"
+            for index, why in causes.items()
         )
 
     def take_over(self, owner: Owner, timeout_seconds: float) -> None:
@@ -219,6 +225,23 @@ class WorkerThreads:
         if Do.HANG_UP in do:
             hang_up(address)
 
+    def _diagnose(self) -> None:
+        """Asks failing workers whether they reach the ps. Their calls only hang or fail if they do not."""
+        while True:
+            time.sleep(_DIAGNOSIS_SECONDS)
+            # A ps that the chief cannot reach either is reported as such.
+            failing = self.members.failing() if self.servers.silent(after_seconds=0.0) is None else []
+            unreachable = {index: server for index in failing if (server := self._unreachable_server(index))}
+            for warning in self._blocked.update(unreachable, time.monotonic()):
+                logging.warning("%s", warning)
+            if error := self._blocked.error(self.servers.account.patience_seconds, time.monotonic()):
+                self._tell_of_failure(error)
+
+    def _unreachable_server(self, index: int) -> str | None:
+        address = self.address(index)
+        answer = control.ask(address, control.PROBE_SERVERS, _DIAGNOSIS_SECONDS) if answers(address) else None
+        return (answer or {}).get("unreachable")
+
     # --- on the worker's threads ---------------------------------------------------------------------------------
     def _serve(self, worker: Worker, inbox: queue.SimpleQueue, fetches: bool) -> None:
         executor = compat.synchronous_executor()
@@ -314,11 +337,14 @@ class WorkerThreads:
         address = self.address(worker.index)
         if Do.GIVE_UP not in self.members.connection_tried(worker.index, listening(address)):
             return
+        remedy = "Check whether another program or job uses the port."
+        if server := self._unreachable_server(worker.index):
+            remedy = f"It cannot reach {server}. Check the route and the firewall between their hosts."
         self._tell_of_failure(
             errors.WorkersLostError(
                 f"{worker.task} at {address} listens, but {self.members.connections(worker.index)} connections in "
                 f"a row failed, and no other worker is available. The last error: {compat.first_line(error)}. "
-                "Check whether another program uses the port, and whether the worker can reach the ps.",
+                + remedy,
                 tasks=self.missing(),
             )
         )
@@ -352,7 +378,7 @@ class WorkerThreads:
                 "%s at %s is still running an abandoned call; reconnecting anyway.", worker.task, address
             )
         # The worker may have gone during the wait, and TensorFlow would block until it is back.
-        if not answers(address):
+        if not (answers(address) and self._is_of_this_job(worker)):
             return False
 
         def note_return() -> None:
@@ -365,6 +391,16 @@ class WorkerThreads:
             logging.info("Connecting to %s failed (%s); trying again.", worker.task, compat.first_line(error))
             return False
         return True
+
+    def _is_of_this_job(self, worker: Worker) -> bool:
+        """Another job may have taken the address of a lost worker. With protected traffic, TLS has checked that."""
+        if tunnel.current is not None or runs_in_this_process(self.specification):
+            return True
+        try:
+            return job_check.check_task(self.specification, worker.task)
+        except errors.AuthenticationError as error:
+            logging.log_every_n_seconds(logging.WARNING, "Not reconnecting: %s", 60, error)
+            return False
 
     def _update(self, joining: int | None, then: Callable[[], None] = lambda: None) -> None:
         """Makes TensorFlow's list that of the workers that answer, and of one that comes back.
