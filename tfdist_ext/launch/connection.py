@@ -11,16 +11,21 @@ import time
 from collections.abc import Iterator, Sequence
 
 from tfdist_ext.cluster import Task
-from tfdist_ext.cluster.addresses import is_loopback, split_address
+from tfdist_ext.cluster.addresses import is_loopback, same_place, split_address
+from tfdist_ext.cluster.reachability import greeting
 
 ANSWERS = "answers"
 REFUSED = "refused"
 TIMEOUT = "timeout"
 NAME_UNKNOWN = "name unknown"
 _POLL_SECONDS = 0.1
+_CLOSE_SECONDS = 2.0
 
 ADVICE = {
-    REFUSED: "the host is reachable, but nothing listens on the port: start that task, or correct the port",
+    REFUSED: (
+        "the host is reachable, but nothing listens on the port: start that task, run this command there at the same "
+        "time, or correct the port"
+    ),
     TIMEOUT: "a firewall, a wrong address, or a machine that is off",
     NAME_UNKNOWN: "the host name does not resolve here: correct it, or use the IP address",
 }
@@ -69,6 +74,12 @@ def probe_all(
         return list(pool.map(probe, members))
 
 
+def is_job_running(addresses: Sequence[str], timeout_seconds: float) -> bool:
+    """Returns whether a task replies at any of the addresses. `answering` sends no reply."""
+    with concurrent.futures.ThreadPoolExecutor(64) as pool:
+        return any(pool.map(lambda address: greeting(address, timeout_seconds), addresses))
+
+
 @contextlib.contextmanager
 def answering(address: str, num_probes: int, wait_seconds: float) -> Iterator[None]:
     """Accepts connections at a task's address. The context ends after `num_probes` of them, or after the wait.
@@ -76,20 +87,23 @@ def answering(address: str, num_probes: int, wait_seconds: float) -> Iterator[No
     Raises:
         OSError: The port is not available.
     """
-    _, port = split_address(address)
+    host, port = same_place(address)
     is_dual = not is_loopback(address) and socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if is_dual else socket.AF_INET
-    host = "127.0.0.1" if is_loopback(address) else ""
+    family = socket.AF_INET6 if is_dual or ":" in host else socket.AF_INET
+    host = host if is_loopback(address) else ""
     deadline = time.monotonic() + wait_seconds
     with socket.create_server(
-        (host, port), family=family, backlog=num_probes, dualstack_ipv6=is_dual
+        (host, port), family=family, backlog=2 * num_probes, dualstack_ipv6=is_dual
     ) as listener:
 
         def accept() -> None:
             with contextlib.suppress(OSError):
-                for _ in range(num_probes):
-                    listener.settimeout(max(_POLL_SECONDS, deadline - time.monotonic()))
-                    listener.accept()[0].close()
+                remaining = num_probes
+                while remaining and (seconds := deadline - time.monotonic()) > 0:
+                    listener.settimeout(seconds)
+                    with listener.accept()[0] as connection, contextlib.suppress(OSError):
+                        connection.settimeout(_CLOSE_SECONDS)
+                        remaining -= not connection.recv(1)  # Unlike `is_job_running`, a probe sends nothing.
 
         thread = threading.Thread(target=accept, name="tfdist_ext doctor", daemon=True)
         thread.start()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import dataclasses
+import errno
 import sys
 from collections.abc import Sequence
 
@@ -19,11 +20,12 @@ from tfdist_ext.cluster import (
 )
 from tfdist_ext.cluster.addresses import SERVERS_LISTEN_EVERYWHERE, is_loopback, split_address
 from tfdist_ext.cluster.engines import engines
+from tfdist_ext.cluster.reachability import to_standard_error
 from tfdist_ext.cluster.resolver import from_environment
 from tfdist_ext.cluster.tf_config import EXAMPLE, faults_in
 from tfdist_ext.errors import TfdistError
 from tfdist_ext.launch import patches_report
-from tfdist_ext.launch.connection import ADVICE, ANSWERS, Probe, answering, probe_all
+from tfdist_ext.launch.connection import ADVICE, ANSWERS, Probe, answering, is_job_running, probe_all
 
 _MAX_LISTED = 20
 # How much later than this one the other copies of this command may start.
@@ -98,23 +100,48 @@ def _check_cluster(arguments: argparse.Namespace) -> Diagnosis:
         (*diagnosis.problems, *missing, *_problems_with_secret(secret)),
     )
     if arguments.connect and cluster is not None:
-        others = [member for member in cluster.members if member[0] != cluster.task]
-        # A launcher runs this command in place of every task, so its copies answer each other.
-        wait_seconds = start_seconds if text is None else 0.0
-        with contextlib.ExitStack() as stack:
-            problems = []
-            if wait_seconds and cluster.address is not None:
-                try:
-                    stack.enter_context(answering(cluster.address, len(others), wait_seconds))
-                except OSError as error:
-                    problems.append(f"{cluster.task} cannot listen at {cluster.address}: {error.strerror}.")
-            probes = probe_all(others, timeout_seconds=arguments.timeout_seconds, retry_seconds=wait_seconds)
-        diagnosis = dataclasses.replace(
-            diagnosis,
-            facts=(*diagnosis.facts, *_first(_table(probes))),
-            problems=(*diagnosis.problems, *problems, *_problems_of(probes)),
-        )
+        # With `--tf-config`, the address of the task need not be one of this host.
+        wait_seconds = start_seconds if arguments.tf_config is None else 0.0
+        found = _check_connections(cluster, arguments.timeout_seconds, wait_seconds, may_run=text is not None)
+        return Diagnosis((*diagnosis.facts, *found.facts), (*diagnosis.problems, *found.problems))
     return diagnosis
+
+
+def _check_connections(
+    cluster: ClusterSpecification, timeout_seconds: float, wait_seconds: float, *, may_run: bool
+) -> Diagnosis:
+    """Probes the other tasks. On an idle cluster, the copies of this command answer in place of their tasks.
+
+    Args:
+        cluster: The cluster.
+        timeout_seconds: Timeout of each connection.
+        wait_seconds: How long to wait for the other copies; 0 only probes.
+        may_run: Whether the task itself may be running, which it cannot if a launcher has started this command.
+    """
+    others = [member for member in cluster.members if member[0] != cluster.task]
+    if may_run and wait_seconds and is_job_running([address for _, address in others], timeout_seconds):
+        wait_seconds = 0.0  # The job would take this command for its task, which may be about to listen.
+    facts, problems = [], []
+    with contextlib.ExitStack() as stack:
+        if wait_seconds and cluster.address is not None:
+            try:
+                stack.enter_context(answering(cluster.address, len(others), wait_seconds))
+            except OSError as error:
+                if may_run and error.errno == errno.EADDRINUSE:
+                    wait_seconds = 0.0
+                    facts.append(
+                        f"The port of {cluster.address} is in use. Unless {cluster.task} is running, stop the "
+                        "program that uses it, or choose another port."
+                    )
+                else:
+                    problems.append(f"{cluster.task} cannot listen at {cluster.address}: {error.strerror}.")
+            else:
+                if may_run:
+                    to_standard_error(
+                        f"waiting up to {wait_seconds:g} s for this command to run on the other tasks' hosts"
+                    )
+        probes = probe_all(others, timeout_seconds=timeout_seconds, retry_seconds=wait_seconds)
+    return Diagnosis((*facts, *_first(_table(probes))), (*problems, *_problems_of(probes)))
 
 
 def _check_ready(cluster: ClusterSpecification | None, timeout_seconds: float) -> Diagnosis:
@@ -289,7 +316,7 @@ def _parser() -> argparse.ArgumentParser:
     add(
         "--connect",
         action="store_true",
-        help="try a TCP connection to every other task; under srun or mpirun, to the other copies of this command",
+        help="try a TCP connection to every other task; if no job is running, start this command on all hosts at once",
     )
     add("--ready", action="store_true", help="only check that this task is listening (for readiness probes)")
     add(

@@ -1,12 +1,14 @@
 """`tfdist-ext doctor` says what is, what is wrong, and the fix."""
 
+import concurrent.futures
 import json
 import socket
 
 import pytest
 
+from tests.unit.collectives.groups import connected, free_addresses
 from tfdist_ext import builds
-from tfdist_ext.cluster import Task, addresses, listeners
+from tfdist_ext.cluster import ClusterSpecification, Task, addresses, listeners
 from tfdist_ext.launch import connection, doctor
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
@@ -107,15 +109,38 @@ def test_the_flag_beats_the_environment_as_text_or_file(visit, tmp_path):
     assert code == 1 and "none.json" in text
 
 
-def test_connect_tells_which_addresses_answer(visit):
+def test_connect_tells_which_addresses_answer(visit, monkeypatch):
+    monkeypatch.setenv("TFDIST_EXT_START_TIMEOUT_SECONDS", "0.1")
+    monkeypatch.setattr(doctor, "is_job_running", lambda *_: False)
+    (own,) = free_addresses(1)
     with socket.create_server(("127.0.0.1", 0)) as listening, socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))  # Bound but not listening: it refuses.
         there, refusing = (f"127.0.0.1:{held.getsockname()[1]}" for held in (listening, silent))
-        code, text = visit(config({"worker": ["127.0.0.1:1", there]}), "--connect")
+        code, text = visit(config({"worker": [own, there]}), "--connect")
         assert code == 0 and f"{there}  answers" in text
-        code, text = visit(config({"worker": ["127.0.0.1:1", there, refusing]}), "--connect")
+        code, text = visit(config({"worker": [own, there, refusing]}), "--connect")
         assert code == 1
         assert f"PROBLEM: worker:2 at {refusing}: refused. Likely" in text
+
+
+def connections_of(workers, index):
+    cluster = ClusterSpecification.from_jobs({"worker": workers}, task=Task("worker", index))
+    return doctor._check_connections(cluster, 60.0, 120.0, may_run=True)
+
+
+def test_the_copies_of_connect_answer_each_other_on_an_idle_cluster():
+    workers = free_addresses(3)
+    with concurrent.futures.ThreadPoolExecutor(3) as pool:
+        for found in pool.map(connections_of, [workers] * 3, range(3)):
+            assert not found.problems and sum("answers" in fact for fact in found.facts) == 2
+
+
+def test_connect_does_not_take_the_port_of_a_task_whose_job_is_running(monkeypatch):
+    monkeypatch.setattr(doctor, "answering", lambda *_: pytest.fail("The command listens."))
+    with connected(2) as groups:
+        running = str(groups[0]._mesh._addresses[1])
+        found = connections_of([*free_addresses(1), running], 0)
+        assert not found.problems and f"{running}  answers" in found.facts[0]
 
 
 def test_outcomes_have_names(monkeypatch):
