@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import ipaddress
 import socket
+from collections.abc import Iterable
 
 from tfdist_ext.cluster.addresses import is_loopback, split_address
 
@@ -67,10 +69,43 @@ class Address:
             return [f"tcp://[::]:{self.port}", f"tcp://0.0.0.0:{self.port}"]
         # ZeroMQ binds to numeric addresses only. A name of this host may resolve to 127.0.1.1 (Debian's
         # /etc/hosts), where no other machine could reach it.
-        hosts = dict.fromkeys(host for host in resolved if not ipaddress.ip_address(host).is_loopback)
+        hosts = dict.fromkeys(host for host in resolved if not _is_loopback(host))
         if self.ipv6 or ":" in resolved[0]:
             return [f"tcp://[{host}]:{self.port}" for host in hosts] + [f"tcp://[::]:{self.port}"]
         return [f"tcp://{host}:{self.port}" for host in hosts] + [f"tcp://0.0.0.0:{self.port}"]
+
+
+def endpoints_of_local_name(own: Address, cluster: Iterable[Address]) -> list[str]:
+    """Returns all endpoints to listen on for a name that resolves to loopback here, as on Debian and Ubuntu.
+
+    These are the loopback address, for the tasks of this host, and last the address from which this host reaches the
+    others. The result is empty for any other name, and if there is not exactly one such address.
+    """
+    hosts = [] if own.is_loopback else _preferred_hosts(own)
+    if not hosts or not all(map(_is_loopback, hosts)):
+        return []
+    sources: set[str | None] = set()
+    for peer in {peer.host: peer for peer in cluster}.values():
+        found = _preferred_hosts(peer)
+        if not found or not _is_loopback(found[0]):
+            sources.add(_source_towards(found[0], peer.port) if found else None)
+    known = [source for source in sources if source is not None]
+    if sources and len(known) != 1:
+        return []
+    return [f"tcp://{Address(host, own.port, ':' in host)}" for host in (hosts[0], *known)]
+
+
+def _is_loopback(host: str) -> bool:
+    return ipaddress.ip_address(host).is_loopback
+
+
+def _source_towards(host: str, port: int) -> str | None:
+    """Returns the local address of the route to a host. Connecting a UDP socket sends nothing."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as route:
+        route.connect((host, port))
+        return str(route.getsockname()[0])
+    return None
 
 
 def family_of(address: Address) -> socket.AddressFamily | None:

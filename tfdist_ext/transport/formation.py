@@ -12,7 +12,7 @@ from absl import logging
 
 from tfdist_ext.cluster.addresses import words_if_elsewhere
 from tfdist_ext.transport import framing, topology
-from tfdist_ext.transport.addresses import Address
+from tfdist_ext.transport.addresses import Address, endpoints_of_local_name
 from tfdist_ext.transport.framing import Kind
 from tfdist_ext.transport.handshake import Handshake, Identity, incomplete
 from tfdist_ext.transport.routes import Routes
@@ -54,7 +54,13 @@ class Formation:
             waited = time.monotonic() - begin
             missing = [f"{self._names[rank]} at {self._addresses[rank]}" for rank in self.handshake.missing]
             if waited >= timeout_seconds:
-                remark = words_if_elsewhere(str(self._addresses[self._rank]))
+                own = self._addresses[self._rank]
+                remark = words_if_elsewhere(str(own))
+                if endpoints := endpoints_of_local_name(own, self._addresses)[1:]:
+                    remark = (
+                        f" {own.host} resolves to loopback here, so this task listens at {endpoints[0]}. If the "
+                        "others know it by another address, put IP addresses in TF_CONFIG."
+                    )
                 raise self.handshake.mismatch or incomplete(missing, name, timeout_seconds, remark)
             if waited >= notice_seconds:
                 logging.warning("%s has waited %.0f s for %s.", name, waited, topology.listed(missing))

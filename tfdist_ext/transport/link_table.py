@@ -63,7 +63,7 @@ class LinkTable:
             if self._curve is not None:
                 gatekeeper = security.Gatekeeper(self.context, self._curve)
                 engine.watch(gatekeeper.socket, gatekeeper.answer_requests)
-            self.listener = open_listener(self.context, addresses[rank], name, self._curve)
+            self.listener = open_listener(self.context, addresses[rank], name, self._curve, addresses)
         except BaseException:
             self.context.destroy(linger=0)
             raise

@@ -6,14 +6,14 @@ import enum
 import errno
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import zmq
 import zmq.utils.monitor
 
 from tfdist_ext import errors
 from tfdist_ext.transport import framing
-from tfdist_ext.transport.addresses import Address, family_of
+from tfdist_ext.transport.addresses import Address, endpoints_of_local_name, family_of
 from tfdist_ext.transport.security import Curve
 
 # Below this, copying is cheaper than telling Python, through pyzmq's collector thread, that a buffer is free
@@ -187,8 +187,14 @@ class BulkLink:
             self._socket.close(linger=round(1000 * linger_seconds))
 
 
-def open_listener(context: zmq.Context, address: Address, task_name: str, curve: Curve | None) -> zmq.Socket:
-    """Opens the socket on which `task_name` receives from all its peers.
+def open_listener(
+    context: zmq.Context,
+    address: Address,
+    task_name: str,
+    curve: Curve | None,
+    cluster: Sequence[Address] = (),
+) -> zmq.Socket:
+    """Opens the socket on which `task_name` receives from its peers in `cluster`.
 
     Raises:
         ClusterSpecError: If the address is in use or belongs to another machine.
@@ -201,10 +207,12 @@ def open_listener(context: zmq.Context, address: Address, task_name: str, curve:
     if curve is not None:
         curve.protect_listener(listener)
     failure: zmq.ZMQError | None = None
-    for endpoint in address.bind_endpoints():
+    local = endpoints_of_local_name(address, cluster)
+    for endpoints in [local] if local else [[endpoint] for endpoint in address.bind_endpoints()]:
         try:
-            listener.ipv6 = endpoint.startswith("tcp://[")
-            listener.bind(endpoint)
+            for endpoint in endpoints:
+                listener.ipv6 = endpoint.startswith("tcp://[")
+                listener.bind(endpoint)
             return listener
         except zmq.ZMQError as error:
             failure = error

@@ -9,7 +9,7 @@ import zmq
 
 from tfdist_ext.cluster import Task, serving
 from tfdist_ext.cluster.ports import ReservedPorts
-from tfdist_ext.transport import links
+from tfdist_ext.transport import addresses, links
 from tfdist_ext.transport.addresses import Address
 from tfdist_ext.transport.encrypted_connection import Sender
 
@@ -75,6 +75,24 @@ def test_a_name_with_both_families_uses_ipv4(hosts):
     hosts += ["2001:db8::7", "192.0.2.7"]
     assert not Address("pod", 2222).uses_ipv6
     assert Address("pod", 2222).bind_endpoints() == ["tcp://192.0.2.7:2222", "tcp://0.0.0.0:2222"]
+
+
+@pytest.mark.parametrize(
+    ("own", "peers", "expected"),
+    [
+        ("127.0.1.1", ["192.0.2.2", "192.0.2.3", "pod"], ["127.0.1.1", "192.0.2.1"]),
+        ("127.0.1.1", ["pod"], ["127.0.1.1"]),
+        ("127.0.1.1", ["192.0.2.2", "198.51.100.2"], []),  # Two interfaces.
+        ("127.0.1.1", ["203.0.113.2"], []),  # No route yet.
+        ("192.0.2.1", ["192.0.2.2"], []),
+    ],
+)
+def test_a_name_that_resolves_to_loopback_listens_towards_its_peers(hosts, monkeypatch, own, peers, expected):
+    routes = {"192.0.2.2": "192.0.2.1", "192.0.2.3": "192.0.2.1", "198.51.100.2": "198.51.100.1"}
+    monkeypatch.setattr(addresses, "_source_towards", lambda host, port: routes.get(host))
+    hosts.append(own)
+    endpoints = addresses.endpoints_of_local_name(Address("pod", 2222), [Address(one, 1) for one in peers])
+    assert endpoints == [f"tcp://{host}:2222" for host in expected]
 
 
 def test_an_attempt_at_a_silent_address_is_given_up(context, monkeypatch):
