@@ -12,10 +12,11 @@ _LOST_PEER_ERRORS = (errors.PeerLostError, errors.ParameterServerLostError, erro
 def watch() -> None:
     """Makes uncaught errors about other tasks end this process with their own exit codes."""
     process_exit.observe_system_exit()
-    process_exit.set_error_codes(_code_of)
+    process_exit.set_error_codes(code_of)
 
 
-def _code_of(error: BaseException) -> int | None:
+def code_of(error: BaseException) -> int | None:
+    """Returns the exit code for an error about another task, and None for any other error."""
     if isinstance(error, _LOST_PEER_ERRORS):
         return _lost_peer_code()
     return outcome.PEER_NEVER_STARTED if isinstance(error, errors.StartupTimeoutError) else None

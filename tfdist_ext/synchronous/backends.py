@@ -7,7 +7,7 @@ import dataclasses
 from absl import logging
 
 from tfdist_ext import errors
-from tfdist_ext.cluster import ClusterSpecification, environment, mpirun
+from tfdist_ext.cluster import ClusterSpecification, environment, mpirun, remedies
 from tfdist_ext.cluster.addresses import is_loopback
 
 RING, TENSORFLOW, MPI = "ring", "tensorflow", "mpi"
@@ -107,15 +107,18 @@ def protection(
 
 
 def _check_unencrypted(name: str, exposed: list[str], expects_encryption: bool) -> None:
+    ring = remedies.choose(in_code='`all_reduce="ring"`', under_train=f"{mpirun.ALL_REDUCE}=ring")
     if exposed:
+        argument = remedies.choose(in_code=" or pass `insecure=True`", under_train="")
         raise errors.AuthenticationError(
             f"{name}, which sum gradients here, neither encrypt nor authenticate traffic with {exposed[0]}, and a "
-            f"cluster secret does not protect them. On a network that you trust, set {environment.TRUSTED_NETWORK}=1 "
-            'or pass `insecure=True`. Otherwise pass `all_reduce="ring"`, which uses the secret.'
+            f"cluster secret does not protect them. On a network that you trust, set {environment.TRUSTED_NETWORK}=1"
+            f"{argument}. Otherwise use {ring}, which uses the secret."
         )
     if expects_encryption:
         logging.warning(
             "The cluster secret does not protect gradients: %s send them unencrypted. Results are not affected. Use "
-            '`all_reduce="ring"` to encrypt them.',
+            "%s to encrypt them.",
             name,
+            ring,
         )

@@ -82,8 +82,8 @@ def different_inputs(first: str, task: str) -> errors.ConfigurationMismatchError
     """Returns the error for two workers that predict on different inputs."""
     return errors.ConfigurationMismatchError(
         f"{first} and {task} passed different inputs to a prediction that they compute together. Pass the same input "
-        "on every worker; if it is sampled, call `keras.utils.set_random_seed` first, or start the script with "
-        "`tfdist-ext train`. Unless the model is split over workers, `model(x)` computes on one worker's own input.",
+        "on every worker; if it is sampled, call `keras.utils.set_random_seed` first. Unless the model is split over "
+        "workers, `model(x)` computes on one worker's own input.",
         field="predict_input",
         tasks=(first, task),
     )

@@ -12,7 +12,8 @@ import zmq.utils.z85
 from absl import logging
 
 from tfdist_ext import errors
-from tfdist_ext.cluster.environment import MIN_SECRET_LENGTH
+from tfdist_ext.cluster import remedies
+from tfdist_ext.cluster.environment import MIN_SECRET_LENGTH, TRUSTED_NETWORK
 from tfdist_ext.transport.addresses import Address
 
 _SECONDS_BETWEEN_WARNINGS = 10.0
@@ -39,10 +40,14 @@ def require_secret_beyond_loopback(addresses: Sequence[Address], secret: str | N
         raise ValueError("Arguments `secret` and `insecure=True` contradict each other; pass one of them.")
     exposed = [str(address) for address in addresses if not address.is_loopback]
     if exposed and not secret and not insecure:
+        alternative = remedies.choose(
+            in_code=" or argument `cluster_secret`; or, on a network that you trust, pass `insecure=True`",
+            under_train=f"; or, on a network that you trust, set {TRUSTED_NETWORK}=1",
+        )
         raise errors.AuthenticationError(
             f"Connections to {exposed[0]} leave this machine, so anybody on the network could join or read the "
             "job. Give every task the same long random string as TFDIST_EXT_CLUSTER_SECRET (`openssl rand -hex 32` "
-            "generates one) or argument `cluster_secret`; or, on a network that you trust, pass `insecure=True`."
+            f"generates one){alternative}."
         )
 
 
