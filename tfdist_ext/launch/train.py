@@ -16,7 +16,14 @@ import traceback
 from collections.abc import Sequence
 
 from tfdist_ext import errors
-from tfdist_ext.cluster import ClusterSpecification, elastic_launch, environment, gpu_hardware
+from tfdist_ext.cluster import (
+    ClusterSpecification,
+    elastic_launch,
+    environment,
+    gpu_hardware,
+    remedies,
+    task_exit,
+)
 from tfdist_ext.cluster.resolver import from_environment, is_one_task
 from tfdist_ext.cluster.tpu_chips import find_tpu
 from tfdist_ext.launch import installation, run, train_flags
@@ -178,6 +185,7 @@ def _run_task(parser: argparse.ArgumentParser, arguments: argparse.Namespace, sc
         if arguments.drawn_seed is None and cluster.is_chief:  # A local launcher has printed its own line.
             say(f"starting {cluster.task}")
         environment.set_variable(environment.KERAS_BACKEND, "tensorflow")
+        remedies.is_strategy_implicit = not script.strategies
         try:
             from tfdist_ext.scripts.task import Task
         except Exception:
@@ -188,7 +196,7 @@ def _run_task(parser: argparse.ArgumentParser, arguments: argparse.Namespace, sc
         task = Task(script, _request(arguments, cluster), cluster)
     except (errors.TfdistError, ValueError) as error:
         say(f"{type(error).__name__}: {error}")
-        return 1
+        return task_exit.code_of(error) or 1
     task.run()
     return 0
 

@@ -32,7 +32,7 @@ _ALWAYS = (
     r"WARNING: All log messages before absl::InitializeLog\(\) is called are written to STDERR\n",
     _header("I", "cpu_feature_guard") + r".*\n(?:To enable the following instructions.*\n)?",
     _header("I", "eager_service_impl") + r"SessionOptions.*\n(?:(?:  .*|\w+ \{|\}|\w+: \S+)\n)*\n?",
-    _header("I", "port|grpc_server_lib|eager_service_impl|generator_dataset_op") + r".*\n",
+    _header("I", "port|master|grpc_server_lib|eager_service_impl|generator_dataset_op") + r".*\n",
     _header("IW", "op_kernel|local_rendezvous|destroy_tensor_handle_node") + _STATUS,
     _header("I", "kernel_and_device") + _STATUS,
 )
