@@ -197,6 +197,8 @@ class Turns:
         while payload is None and time.monotonic() < deadline:
             if self._group.departed_tasks or isinstance(self._group.last_failure, errors.PeerLostError):
                 deadline = min(deadline, time.monotonic() + _LATE_POST_SECONDS)
+            elif self._group.interrupted_tasks:  # The wait does not run out during an outage.
+                deadline = max(deadline, time.monotonic() + _LATE_POST_SECONDS)
             time.sleep(0.01)
             payload = self._group.take_notice(_notice_key(key), 0)
         return None if payload is None else json.loads(payload)
