@@ -26,6 +26,7 @@ _AGAIN_SECONDS = 30.0
 _PROBE_SECONDS = 1.0
 _BETWEEN_SECONDS = 0.2
 _MAX_PROBES = 32
+_GRPC_OUTAGE_SECONDS = 20.0
 # What a client says first, with an empty SETTINGS frame; the server's first frame is its SETTINGS.
 _HTTP2_SETTINGS = b"\x04"
 _HTTP2_GREETING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0" + _HTTP2_SETTINGS + b"\0\0\0\0\0"
@@ -215,8 +216,8 @@ def hang_up(address: str) -> None:
 def probe_connections(address: str) -> None:
     """Lets the kernel end those connections to an address that the other host has dropped during an outage.
 
-    A gRPC server drops a connection whose reply stays unacknowledged for 20 seconds. A client that only waits for that
-    reply sends nothing, so without a keepalive it never finds out.
+    A plain gRPC server drops a connection whose reply stays unacknowledged for 20 seconds. A client that only waits
+    for that reply sends nothing, so without a keepalive it never finds out.
     """
     if tunnel.current is not None or sys.platform != "linux":
         return  # The proxies have their own keepalives.
@@ -227,6 +228,22 @@ def probe_connections(address: str) -> None:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 127)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 60)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 10)
+
+
+def outlast_outages(address: str, outage_seconds: float) -> None:
+    """Lets the connections that this task's gRPC server accepts survive an outage as long as the job waits.
+
+    gRPC would drop them after 20 seconds, and an update that is in flight then cannot be repeated.
+    """
+    if tunnel.current is not None or sys.platform != "linux":
+        return  # The proxies have their own timeouts.
+    # The next retransmission can take as long again as the outage.
+    milliseconds = round(min(2000 * max(outage_seconds, _GRPC_OUTAGE_SECONDS), 2**31 - 1))
+    port = split_address(address)[1]
+    for opened in open_sockets():
+        with contextlib.suppress(OSError):
+            if opened.getsockname()[1] == port:  # New connections inherit the option from the listener.
+                opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
 
 
 def _places_of(address: str) -> tuple[set[object], int]:

@@ -26,6 +26,7 @@ from tfdist_ext.cluster.reachability import (
     Listening,
     answers,
     how_it_listens,
+    outlast_outages,
     to_standard_error,
 )
 from tfdist_ext.cluster.server import keep_freed_memory, start_server
@@ -441,6 +442,7 @@ def _start_once(
         scheduling.register()
         service.register()
         _held.extend([control, _start_server(specification)])
+        outlast_outages(specification.address_of(task), outage_seconds)
         _serves = task
 
 

@@ -19,7 +19,7 @@ from absl import logging
 from tfdist_ext import cluster as clusters
 from tfdist_ext import compat, deprecated, errors
 from tfdist_ext.cluster import control, environment, protection, task_exit
-from tfdist_ext.cluster.reachability import wait_for_tasks
+from tfdist_ext.cluster.reachability import outlast_outages, wait_for_tasks
 from tfdist_ext.cluster.resolver import resolve_for_parameter_servers
 from tfdist_ext.cluster.serving import exit_task, serve_until_chief_ends
 from tfdist_ext.cluster.shutdown import tell_of_shutdown_at_exit
@@ -316,6 +316,8 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
                 self, ParameterServerExtended(self, resolver, variable_partitioner)
             )
         self.extended.placer.shards_tables = bool(shard_tables)
+        if specification.address is not None:
+            outlast_outages(specification.address, unresponsive_seconds)
         tell_of_shutdown_at_exit(specification)
         self.idle_gpus = check_tasks(specification)
         self.patience_seconds = startup_timeout_seconds or environment.PATIENCE_SECONDS

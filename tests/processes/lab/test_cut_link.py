@@ -39,7 +39,7 @@ def begin(cluster, host, timeout_seconds, size):
 @pytest.mark.full
 @pytest.mark.parametrize(("size", "seconds"), [(1, 10.0), (25, 10.0), (1, 40.0), (25, 40.0)])
 def test_a_link_that_is_cut_for_a_while_costs_no_row_and_none_counts_twice(size, seconds):
-    """The longer outage exceeds the timeouts of gRPC's servers and of the proxies' connections to workers."""
+    """The longer outage exceeds gRPC's default timeout, and that of the proxies' connections to workers."""
     with lab.Lab(2) as hosts, cluster_on(hosts.hosts) as cluster:
         begin(cluster, hosts.hosts[0], 600.0, size)
         time.sleep(seconds)  # The cut.
@@ -50,7 +50,7 @@ def test_a_link_that_is_cut_for_a_while_costs_no_row_and_none_counts_twice(size,
 
 @pytest.mark.full
 @each_size
-def test_a_connection_that_the_server_dropped_during_a_cut_does_not_block_the_chief(size):
+def test_a_cut_while_the_chief_only_waits_for_a_reply_does_not_block_it(size):
     """The chief's requests are acknowledged before the cut, so no retransmission reveals the loss."""
     with lab.Lab(2) as hosts, cluster_on(hosts.hosts) as cluster:
         cluster.begin("train_over_a_link", host=hosts.hosts[0].pid, timeout_seconds=600.0, size=size)
@@ -67,10 +67,6 @@ def test_a_connection_that_the_server_dropped_during_a_cut_does_not_block_the_ch
 def assert_trained_exactly(cluster, seconds):
     # The next retransmission can take as long again as the cut.
     fact, output = cluster.result(DEADLINE_SECONDS + seconds), cluster.output()
-    if seconds > 20 and not environment.protects_traffic() and "counts" not in fact:
-        # Without a proxy, gRPC has closed the connection of an update that may or may not have been applied.
-        assert fact["task"] == "ps:0" and "A connection to a ps broke" in fact["text"], output
-        return
     assert fact.get("counts") == [1.0], f"{fact}\n{output}"
     assert fact["total"]["applied"] == 500
 
