@@ -100,6 +100,7 @@ class _Peer:
     next_notice_seconds: float = NOTICE_SECONDS
     probe: Probe | None = None
     probed_at: float = 0.0
+    is_reachable: bool = False
 
 
 def _warn(message: str) -> None:
@@ -150,7 +151,9 @@ class Silences:
         # Time in which this process was suspended does not count, because its peers may have been suspended too.
         elapsed = 0.0 if self._checked_at is None else min(now - self._checked_at, 2 * CHECK_SECONDS)
         self._checked_at = now
-        awaited, back, lost = {}, {}, {}
+        awaited: dict[int, float] = {}
+        recovering: dict[int, float] = {}
+        back, lost = {}, {}
         for rank in self._peers.keys() - readings.keys():
             self._forget(rank)
         for rank, reading in readings.items():
@@ -163,7 +166,7 @@ class Silences:
                 continue
             peer.silent_seconds = min(reading.silent_seconds, peer.silent_seconds + elapsed)
             if peer.silent_seconds >= peer.next_notice_seconds:
-                awaited[rank] = peer.silent_seconds
+                (recovering if peer.is_reachable else awaited)[rank] = peer.silent_seconds
                 peer.next_notice_seconds += _NOTICE_AGAIN_SECONDS
             if peer.silent_seconds >= self._timeout_seconds and (cause := self._cause(peer, reading, now)):
                 lost[rank] = (
@@ -181,6 +184,10 @@ class Silences:
                 f"{self._task} has had no response from {self._listed(awaited)} for {max(awaited.values()):.0f} s, "
                 f"and waits up to {self._timeout_seconds:g} s ({environment.PEER_TIMEOUT})."
             )
+        if recovering:
+            self._warn(
+                f"{self._task} can reach {self._listed(recovering)} again, and waits for TCP to retransmit."
+            )
         if back:
             verb = "is" if len(back) == 1 else "are"
             self._warn(f"{self._listed(back)} {verb} back after {max(back.values()):.0f} s.")
@@ -197,6 +204,7 @@ class Silences:
         if now - peer.probed_at < _PROBE_SECONDS:
             return None
         if (cause := peer.probe.failure()) is None:
+            peer.is_reachable = True
             self._forget_probe(peer)
         return cause
 

@@ -3,6 +3,8 @@
 import json
 import signal
 import socket
+import subprocess
+import sys
 
 import pytest
 
@@ -57,6 +59,25 @@ def test_a_chief_compares_secrets_with_a_real_server(monkeypatch):
             job_check.check_all_tasks(chief, processes.DEADLINE_SECONDS)
         monkeypatch.setenv(environment.CLUSTER_SECRET, FIRST)
         job_check.check_all_tasks(chief, processes.DEADLINE_SECONDS)
+
+
+_PLAIN_SERVER = """
+import sys
+import tensorflow as tf
+from tfdist_ext import compat
+from tfdist_ext.cluster import control, listeners
+assert control.ask(sys.argv[1], control.IDENTIFY, 0.2) is None
+# The chief still has to configure its GPUs.
+assert not compat.is_context_initialized()
+with listeners.starting(sys.argv[1:], sys.argv[1:]):
+    server = tf.distribute.Server({"ps": [sys.argv[1]]})
+assert control.ask(sys.argv[1], control.IDENTIFY, 120) == {}
+"""
+
+
+@pytest.mark.full
+def test_a_request_leaves_tensorflow_uninitialized_and_accepts_a_plain_server():
+    subprocess.run([sys.executable, "-c", _PLAIN_SERVER, *free_addresses(1)], check=True, timeout=300)
 
 
 def test_a_task_that_does_not_respond_does_not_pass(monkeypatch):

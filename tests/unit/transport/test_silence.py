@@ -76,6 +76,7 @@ def test_an_old_connection_may_recover_while_new_ones_succeed():
     assert not network.run(59, silent=[1])
     network.probe_failure = None
     assert not network.run(59, silent=[1]) and not network.run(1)
+    assert network.warnings[-2] == f"worker:0 can reach {PEERS[1]} again, and waits for TCP to retransmit."
     assert network.warnings[-1] == "worker:1 at two:2222 is back after 118 s." and network.num_open == 0
 
 
