@@ -88,6 +88,7 @@ def no_cluster(monkeypatch):
     """Connecting works, whatever listens there: TensorFlow knows no task of these tests."""
     monkeypatch.setattr(worker_threads.compat, "update_cluster", lambda *arguments: None)
     monkeypatch.setattr(worker_threads.compat, "close_worker_context", lambda *arguments: True)
+    monkeypatch.setattr(worker_threads.control, "ask", lambda *arguments: {})
     monkeypatch.setattr(worker_threads.Departures, "has_signal", lambda self, worker: False)
     monkeypatch.setattr(worker_threads.LostServers, "reach_all", lambda self: None)
 
@@ -134,9 +135,10 @@ def test_an_address_where_no_worker_listens_is_tried_a_few_times_and_named(pause
 def test_a_worker_that_answers_but_whose_calls_fail_for_ever_is_tried_ever_more_slowly(monkeypatch, pauses):
     # The worker cannot reach the ps, for instance.
     monkeypatch.setattr(worker_threads, "answers", lambda address: True)
+    monkeypatch.setattr(worker_threads.control, "ask", lambda *arguments: {"unreachable": "ps:0 at two:2222"})
     with Impostor() as worker, Impostor() as ps:
         told, attempts = outcome(worker, ps, UNAVAILABLE)
-    assert isinstance(told, tfdist_ext.WorkersLostError)
+    assert isinstance(told, tfdist_ext.WorkersLostError) and "It cannot reach ps:0 at two:2222." in str(told)
     # Five failures make one connection, and five connections are enough.
     assert len(attempts) == 25
     assert pauses == [0.2, 0.4, 0.8, 1.6] * 5
