@@ -94,8 +94,8 @@ def test_a_task_without_the_right_secret_is_kept_out_and_disturbs_nobody(secret,
     )
     monitors, open_listener = [], link_table.open_listener
 
-    def open_monitored(context, address, name, curve):
-        listener = open_listener(context, address, name, curve)
+    def open_monitored(context, address, name, *arguments):
+        listener = open_listener(context, address, name, *arguments)
         if name == "worker:0":
             monitors.append(listener.get_monitor_socket(failures))
         return listener

@@ -2,14 +2,21 @@
 
 import socket
 import sys
+import time
 
 import pytest
 
-from tests.unit.collectives.groups import wait_until
 from tfdist_ext.transport import silence
 
 PEERS = ["worker:0 at one:2222", "worker:1 at two:2222", "worker:2 at three:2222"]
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="Reads Linux's TCP_INFO.")
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
 
 
 class Network:
