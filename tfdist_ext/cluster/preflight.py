@@ -7,25 +7,31 @@ comparison here is pure. What is compared is what would otherwise silently train
 from __future__ import annotations
 
 import functools
-import hashlib
 import importlib.metadata
-import pathlib
+import socket
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 from absl import logging
 
-from tfdist_ext.cluster import environment
+from tfdist_ext import task_comparison
+from tfdist_ext.cluster import arguments, environment, program
 from tfdist_ext.cluster.specification import ClusterSpecification
 from tfdist_ext.errors import ConfigurationMismatchError
+from tfdist_ext.task_comparison import Difference, Record
 
 # Raise it when tasks of two versions can no longer talk to each other.
-PROTOCOL_VERSION = 1
+PROTOCOL_VERSION = 2
 
-_IDENTITY = frozenset(["task", "rank"])
+# These fields are not compared for equality.
+_CONTEXT = frozenset(
+    ["task", "rank", "host", "may_differ", "on_mismatch", "main_script", "arguments", "flags"]
+)
 # With one of these different the tasks cannot work together at all: no argument turns it into a warning.
 _STRUCTURAL = frozenset(["protocol_version", "world_size"])
+# The tasks of `tfdist-ext train` run different collectives if any other of its flags differs.
+_HARMLESS_FLAGS = frozenset(["--seed"])
 
 _FIXES = {
     "protocol_version": "Install the same version of tfdist_ext on every machine.",
@@ -56,7 +62,7 @@ def describe_this_task(
         main_script: Path of the script to hash; None finds the one that Python runs, if there is one.
 
     Returns:
-        A flat dictionary of JSON values. A fact that this task does not have (no script in a notebook, Keras
+        A dictionary of JSON values. A fact that this task does not have (no script in a notebook, Keras
         not imported) is left out, and then not compared.
     """
     facts = {
@@ -69,12 +75,23 @@ def describe_this_task(
         "keras_version": _version("keras", "keras-nightly"),
         # The patch level changes no model.
         "python_version": f"{sys.version_info.major}.{sys.version_info.minor}",
-        "main_script_sha256": _hash_of(main_script),
+        **program.describe(main_script),
+        **context(),
         **_keras_settings(),
     }
     record = {name: value for name, value in facts.items() if value is not None}
     # That no seed was set is a fact of its own: one task seeded and another not is a mistake.
     return {**record, "seed": seed, environment.BUCKET_BYTES: environment.bucket_bytes()}
+
+
+def context(on_mismatch: str = "error") -> dict[str, Any]:
+    """Returns the fields of this task's record that say where it runs and which differences it allows."""
+    patterns = (environment.variable(task_comparison.MAY_DIFFER) or "").split(",")
+    return {
+        "host": socket.gethostname(),
+        "may_differ": [pattern.strip() for pattern in patterns if pattern.strip()],
+        "on_mismatch": on_mismatch,
+    }
 
 
 def check_records(
@@ -84,8 +101,8 @@ def check_records(
 
     Args:
         records: One of each task, from `describe_this_task`.
-        on_mismatch: `"warn"` logs differences instead of raising. Different protocol versions or world sizes, and
-            duplicate ranks, are always errors.
+        on_mismatch: `"warn"` logs differences instead of raising. Different protocol versions, world sizes or flags
+            of `tfdist-ext train`, and duplicate ranks, are always errors.
 
     Raises:
         ConfigurationMismatchError: A field differs. The message names the first such field, both tasks, both
@@ -97,38 +114,107 @@ def check_records(
     """
     if on_mismatch not in ("error", "warn"):
         raise ValueError(f"Argument `on_mismatch` must be 'error' or 'warn'; received {on_mismatch!r}.")
-    differences = _differences(records)
-    if not differences:
-        return
-    # Sorting is stable: within both groups the order of the fields stays.
-    first, *others = sorted(differences, key=lambda difference: difference.field not in _STRUCTURAL)
-    error = _as_error(first, [difference.field for difference in others])
-    if on_mismatch == "error" or first.field in _STRUCTURAL:
-        raise error
-    for difference in differences:
-        logging.warning("%s", _as_error(difference, []))
-
-
-class _Difference:
-    """A field, two tasks that disagree about it, and what each says."""
-
-    def __init__(self, field: str, one: Mapping[str, Any], other: Mapping[str, Any]):
-        self.field = field
-        self.tasks = (one.get("task", "?"), other.get("task", "?"))
-        self.values = (one[field], other[field])
-
-
-def _differences(records: Sequence[Mapping[str, Any]]) -> list[_Difference]:
-    """Finds for each field the first task that differs from the first one that has the field."""
     _refuse_twins(records)
-    fields = dict.fromkeys(field for record in records for field in record if field not in _IDENTITY)
-    found = []
-    for field in fields:
-        having = [record for record in records if field in record]
-        odd = next((record for record in having[1:] if record[field] != having[0][field]), None)
-        if odd is not None:
-            found.append(_Difference(field, having[0], odd))
-    return found
+    # Sorting is stable: within both groups the order of the fields stays.
+    found = sorted(_mismatches(records), key=lambda error: not _is_structural(error.field))
+    if found and (on_mismatch == "error" or _is_structural(found[0].field)):
+        if others := ", ".join(error.field for error in found[1:]):
+            found[0].args = (f"{found[0]} These differ too: {others}.",)
+        raise found[0]
+    for error in found:
+        logging.warning("%s", error)
+
+
+def compare_modules(group: task_comparison.Group) -> None:
+    """Compares the local modules that the tasks have imported so far; see `check_modules`. Runs on: every task."""
+    if modules := task_comparison.gather_if_different(group, program.local_modules(), name="program/modules"):
+        check_modules(task_comparison.records_of(group), modules)
+
+
+def check_modules(records: Sequence[Record], modules: Sequence[Mapping[str, str]]) -> None:
+    """Compares the results of `program.local_modules`. A module that only one task has imported is no difference.
+
+    Raises:
+        ConfigurationMismatchError: A module differs, and no task has `on_mismatch="warn"`.
+    """
+    found = [
+        one
+        for one in task_comparison.differences(modules)
+        if not task_comparison.may_differ(records, one.key)
+    ]
+    if not found:
+        return
+    names = [one.key for one in found]
+    more = f" These differ too: {', '.join(names[1:11])}{', ...' * (len(names) > 11)}." if names[1:] else ""
+    remedy = f"Copy the same code to every host. {task_comparison.how_to_allow(names[0])}{more}"
+    error = _error(records, found[0], "module", f"the file `{names[0]}`", remedy)
+    if not any(record.get("on_mismatch") == "warn" for record in records):
+        raise error
+    _warn_once(str(error))
+
+
+def _is_structural(field: str) -> bool:
+    return field in _STRUCTURAL or (field.startswith("flag ") and field.split()[1] not in _HARMLESS_FLAGS)
+
+
+def _mismatches(records: Sequence[Record]) -> Iterator[ConfigurationMismatchError]:
+    """Yields an error for each field, flag and argument that differs and is not allowed to."""
+    fields = [{name: value for name, value in record.items() if name not in _CONTEXT} for record in records]
+    for found in task_comparison.differences(fields):
+        remedy = _FIXES.get(found.key, "Start every task with the same value.")
+        scripts = list(dict.fromkeys(records[rank].get("main_script", "") for rank in found.ranks))
+        if found.key != "main_script_sha256" or not all(scripts):
+            yield _error(records, found, found.key, found.key, remedy, repr)
+        elif not task_comparison.may_differ(records, *scripts):
+            subject = f"the script `{'` and `'.join(scripts)}` ({found.key})"
+            yield _error(
+                records, found, found.key, subject, f"{remedy} {task_comparison.how_to_allow(scripts[0])}"
+            )
+    flags = _by_name(records, "flags", lambda name, record: record["flags"].get(name))
+    for found in task_comparison.differences(flags):
+        if _is_structural(field := f"flag {found.key}") or not task_comparison.may_differ(records, found.key):
+            subject = f"the flag `{found.key}` of `tfdist-ext train`"
+            yield _error(records, found, field, subject, "Start every task with the same flags.", _shown)
+    given = _by_name(records, "arguments", arguments.Argument.of)
+    for found in task_comparison.differences(given, arguments.Argument.agrees_with):
+        if not task_comparison.may_differ(records, *arguments.spellings(found.key)):
+            texts = found._replace(values=(found.values[0].text, found.values[1].text))
+            remedy = f"Start every task with the same arguments. {task_comparison.how_to_allow(found.key)}"
+            yield _error(
+                records, texts, f"argument {found.key}", f"the script's `{found.key}`", remedy, _shown
+            )
+
+
+def _error(
+    records: Sequence[Record],
+    difference: Difference,
+    field: str,
+    subject: str,
+    remedy: str,
+    show: Callable[[Any], str] | None = None,
+) -> ConfigurationMismatchError:
+    """Builds the error for a difference. Without `show`, the values are digests that the message omits."""
+    (one, other), (value, other_value) = task_comparison.tasks_of(records, difference), difference.values
+    values = f": {show(value)} on {one}, {show(other_value)} on {other}" if show else ""
+    problem = f"Tasks {one} and {other} differ in {subject}{values}."
+    return task_comparison.mismatch(records, difference, field=field, problem=problem, remedy=remedy)
+
+
+def _by_name(
+    records: Sequence[Record], field: str, value: Callable[[str, Record], object]
+) -> list[dict[str, object]]:
+    """Gives each task that has a field an item for every name that occurs in it on any task."""
+    names = dict.fromkeys(name for record in records for name in record.get(field, ()))
+    return [{name: value(name, record) for name in names} if field in record else {} for record in records]
+
+
+def _shown(argument: str | None) -> str:
+    return "absent" if argument is None else repr(argument) if argument else "given"
+
+
+@functools.cache
+def _warn_once(message: str) -> None:
+    logging.warning("%s", message)
 
 
 def _refuse_twins(records: Sequence[Mapping[str, Any]]) -> None:
@@ -148,19 +234,6 @@ def _refuse_twins(records: Sequence[Mapping[str, Any]]) -> None:
             seen[value] = record
 
 
-def _as_error(difference: _Difference, also: Sequence[str]) -> ConfigurationMismatchError:
-    (one, other), (value, other_value) = difference.tasks, difference.values
-    fix = _FIXES.get(difference.field, "Start every task with the same value.")
-    tail = f" These differ too: {', '.join(also)}." if also else ""
-    return ConfigurationMismatchError(
-        f"Tasks {one} and {other} differ in {difference.field}: {value!r} on {one}, {other_value!r} on "
-        f"{other}. {fix}{tail}",
-        field=difference.field,
-        tasks=difference.tasks,
-        values=difference.values,
-    )
-
-
 def own_version() -> str:
     """Returns the version of this package."""
     # Not from the installed metadata, which an editable installation does not refresh.
@@ -176,14 +249,6 @@ def _version(*distributions: str) -> str | None:
         except importlib.metadata.PackageNotFoundError:
             continue
     return None
-
-
-def _hash_of(main_script: str | None) -> str | None:
-    path = main_script or getattr(sys.modules.get("__main__"), "__file__", None)
-    try:
-        return None if path is None else hashlib.sha256(pathlib.Path(path).read_bytes()).hexdigest()
-    except OSError:
-        return None
 
 
 def _keras_settings() -> dict[str, Any]:

@@ -20,6 +20,7 @@ from tfdist_ext.cluster import (
     idle_gpus,
     job_check,
     listeners,
+    preflight,
     protection,
     server,
     tunnel,
@@ -32,6 +33,7 @@ from tfdist_ext.cluster.in_process import (
     serve,
 )
 from tfdist_ext.cluster.task_versions import check_task_versions
+from tfdist_ext.data.workers import worker_files
 from tfdist_ext.parameter_server.engine.first_calls import ON_FIRST_PS
 from tfdist_ext.parameter_server.engine.interrupts import interrupts_afterwards
 
@@ -112,6 +114,7 @@ def check_tasks(specification: ClusterSpecification) -> str | None:
         ConfigurationMismatchError: A task runs another version.
     """
     global _versions_are_checked, _idle_gpus
+    worker_files.register(preflight.context())
     if not _versions_are_checked:
         usage: dict[str, Any] = {}
         if not runs_in_this_process(specification):

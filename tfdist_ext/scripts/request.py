@@ -44,3 +44,20 @@ class Request:
     update_policy: Policy | None
     takes_turns: bool
     is_local: bool
+
+    @property
+    def compared_flags(self) -> dict[str, str]:
+        """The given flags on which all workers must agree, with their values. Paths and a drawn seed may differ."""
+        interval = self.every_steps or (self.every_seconds and f"{self.every_seconds:g}s")
+        values = {
+            "--checkpoints": self.checkpoints is not None,
+            "--checkpoint-every": interval and str(interval),
+            "--incremental": self.incremental,
+            "--shard-optimizer": self.shard_optimizer,
+            "--shard-weights": self.shard_weights,
+            "--shard-tables": self.shard_tables,
+            "--no-match-single-device": not self.match_single_device,
+            "--no-turns": not self.takes_turns,
+            "--seed": self.is_seed_given and str(self.seed),
+        }
+        return {flag: value if isinstance(value, str) else "" for flag, value in values.items() if value}

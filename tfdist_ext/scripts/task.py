@@ -12,7 +12,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, process_exit
-from tfdist_ext.cluster import ClusterSpecification, environment
+from tfdist_ext.cluster import ClusterSpecification, environment, program
 from tfdist_ext.collectives import lines
 from tfdist_ext.keras_seams import trainer
 from tfdist_ext.loop.loop import Loop
@@ -38,6 +38,7 @@ class Task:
     def __init__(self, script: Script, request: Request, cluster: ClusterSpecification):
         self._script, self._request, self._cluster = script, request, cluster
         self._whole: whole_script.WholeScript | None = None
+        program.declare(script.code.co_filename, request.arguments, request.compared_flags)
         standard_input.share()
         handlers = list(python_logging.root.handlers)
         if script.strategies:

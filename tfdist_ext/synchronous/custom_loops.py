@@ -16,6 +16,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.cluster import preflight
 from tfdist_ext.contracts import savable
 from tfdist_ext.data import fingerprints
 from tfdist_ext.graph_walk import consumers, producers, reachable
@@ -169,6 +170,7 @@ def _compare_weights(strategy: tf.distribute.Strategy, application: Application)
     stored = [compat.stored(variable) for variable in application.all_variables]
     whole = [v for v in stored if isinstance(v, compat.MirroredVariable) and not fingerprints.is_excluded(v)]
     with strategy.translating_failures():
+        preflight.compare_modules(group)
         own = " ".join(map(_fingerprint, whole)).encode()
         chief, *others = (text.split() for text in group.all_gather_bytes(own, name="model/custom loop"))
     for task, found in zip(group.task_names[1:], others, strict=True):

@@ -9,15 +9,14 @@ from __future__ import annotations
 import copy
 import dataclasses
 import itertools
-import json
 import threading
 from typing import Literal
 
 from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
-from tfdist_ext import compat, errors
-from tfdist_ext.cluster import mpi_session, mpirun, task_exit
+from tfdist_ext import compat, errors, task_comparison
+from tfdist_ext.cluster import mpi_session, mpirun, preflight, task_exit
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.collectives.mpi.group import MpiGroup
 from tfdist_ext.contracts import ElasticJob
@@ -107,10 +106,8 @@ class GroupMembership:
 
     def require_equal(self, **arguments: object) -> None:
         """Raises `ConfigurationMismatchError` if the workers pass different arguments to a strategy."""
-        own = json.dumps({"task": self.group.task_names[self.group.rank], **arguments}).encode()
-        cluster_lib.check_records(
-            list(map(json.loads, self.group.all_gather_bytes(own, name="strategy/arguments")))
-        )
+        own = {"task": self.group.task_names[self.group.rank], **preflight.context(), **arguments}
+        cluster_lib.check_records(task_comparison.gather(self.group, own, name="strategy/arguments"))
 
     def next_input_number(self) -> int:
         """Returns a number for a new iterator; the same on all workers, which open the same iterators."""
@@ -160,6 +157,7 @@ def join(cluster: cluster_lib.ClusterSpecification, all_reduce: str, options: Op
             task_names=[str(task) for task in tasks],
             hello={
                 **cluster_lib.describe_this_task(cluster, seed=compat.global_seed()),
+                "on_mismatch": options.on_mismatch,
                 "all_reduce": all_reduce,
             },
             secret=options.secret,
@@ -170,6 +168,7 @@ def join(cluster: cluster_lib.ClusterSpecification, all_reduce: str, options: Op
             ring_chunk_bytes=RING_CHUNK_BYTES,
         )
         cluster_lib.check_records(group.hellos, on_mismatch=options.on_mismatch)
+        preflight.compare_modules(group)
         group.lines.are_exchanged = len({hello.get("tfdist_ext_version") for hello in group.hellos}) == 1
         if mpi_session.current is not None:
             mpi_session.current.watch(group, options.timeout_seconds)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tensorflow as tf
 
-from tfdist_ext import compat
+from tfdist_ext import compat, task_comparison
 from tfdist_ext.data import batches
 from tfdist_ext.data.preprocessing import skipping
 from tfdist_ext.data.replicas import input_agreement, sharding_policy
@@ -143,9 +143,7 @@ def _made_by(dataset_fn, context) -> tf.data.Dataset:
     return dataset
 
 
-def _check_sources(
-    dataset: tf.data.Dataset, num_pipelines: int, group: input_agreement.Workers | None
-) -> None:
+def _check_sources(dataset: tf.data.Dataset, num_pipelines: int, group: task_comparison.Group | None) -> None:
     if group is not None:
         input_agreement.check_tables(dataset, group)
         input_agreement.check_sharded_files(dataset, num_pipelines, group)

@@ -7,11 +7,10 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist_ext import compat
+from tfdist_ext import compat, task_comparison
 from tfdist_ext.data import augmentation, batches, example_shards, fingerprints, messages
 from tfdist_ext.data.preprocessing import batch_maps, costs, deferral
 from tfdist_ext.data.preprocessing.map_function import on_element
-from tfdist_ext.data.replicas.input_agreement import Workers
 
 # Exchanging the shapes of a batch takes about as much CPU time as splitting and looking up this many sentences.
 _EXAMPLES_PER_EXCHANGE = 32
@@ -19,7 +18,10 @@ _EVERYTHING = augmentation.Comparison()
 
 
 def plan(
-    dataset: tf.data.Dataset, group: Workers | None, may_exchange: bool = True, is_legacy: bool = False
+    dataset: tf.data.Dataset,
+    group: task_comparison.Group | None,
+    may_exchange: bool = True,
+    is_legacy: bool = False,
 ) -> deferral.Deferred | None:
     """Returns the deferred pipeline if all workers can split it early, and logs what prevents that.
 
@@ -39,7 +41,7 @@ def plan(
         obstacle = obstacle or "`cache()` needs every element. Move expensive `map` stages after it"
     own = _fingerprint(deferred) if deferred.has_work and obstacle is None else ""
     # The per-step digest covers raw data. It stands for the preprocessed data only if the functions are equal.
-    if group is not None and len(set(group.all_gather_bytes(own.encode(), name="input/preprocessing"))) > 1:
+    if group is not None and not task_comparison.is_same(group, own, name="input/preprocessing"):
         own, obstacle = (
             "",
             "the workers have different paths or constants in `map`. Use the same on all workers",

@@ -5,20 +5,18 @@ File sharding assigns files by position, so different lists would skip some exam
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Any
 
 import tensorflow as tf
 
-from tfdist_ext import compat, errors
+from tfdist_ext import compat, errors, task_comparison
 from tfdist_ext.contracts import IndexedSource
-from tfdist_ext.data import fingerprints, messages
+from tfdist_ext.data import file_samples, fingerprints, messages
+from tfdist_ext.task_comparison import Group
 
 _MAX_COMPUTED_NAMES = 100_000
-_NUM_SAMPLED_FILES = 64
-_SAMPLE_BYTES = 64 << 10
 _KEEP_NAMES = ("_ShuffleDataset", "_RepeatDataset", "_PrefetchDataset", "_OptionsDataset")
 _FILES_REMEDY = (
     "Examples would be skipped or repeated. Pass the same sorted, unsharded list of files on every worker, or "
@@ -30,18 +28,7 @@ _NOT_COMPARED = (
 )
 
 
-class Workers(Protocol):
-    """The part of a process group that the checks use."""
-
-    rank: int
-    task_names: Sequence[str]
-
-    def all_gather_bytes(self, payload: bytes, *, name: str) -> list[bytes]:
-        """Returns the payload of every worker, by rank."""
-        ...
-
-
-def check_global_files(dataset: tf.data.Dataset, readers: list[tf.data.Dataset], group: Workers) -> None:
+def check_global_files(dataset: tf.data.Dataset, readers: list[tf.data.Dataset], group: Group) -> None:
     """Compares the files of a dataset that the strategy divides among the workers.
 
     Args:
@@ -50,7 +37,7 @@ def check_global_files(dataset: tf.data.Dataset, readers: list[tf.data.Dataset],
         group: The workers, all of which must call this function.
 
     Raises:
-        ConfigurationMismatchError: The files or their order differ.
+        ConfigurationMismatchError: The files, their order or their contents differ.
     """
     names, shards = [], []
     if compat.reads_files(dataset):
@@ -60,14 +47,12 @@ def check_global_files(dataset: tf.data.Dataset, readers: list[tf.data.Dataset],
     for reader in readers:
         for source in compat.reader_inputs(reader):
             names += _computed_names(source, group)
-    _check_names(names, group)
+    _check_names(names, dataset, group)
 
 
-def check_sharded_files(dataset: tf.data.Dataset, num_pipelines: int, group: Workers) -> None:
+def check_sharded_files(dataset: tf.data.Dataset, num_pipelines: int, group: Group) -> None:
     """Compares the file lists that a dataset function divides among all input pipelines with `shard`."""
-    shards = compat.shard_steps(dataset) if compat.reads_files(dataset) else []
-    divided = [step for step, count, _ in shards if count == num_pipelines]
-    _check_names([names for step in divided for names in compat.source_strings(step)], group)
+    _check_names(file_samples.sharded_lists(dataset, num_pipelines), dataset, group)
     sources = [node.indexed_rows for node in compat.dataset_nodes(dataset) if isinstance(node, IndexedSource)]
     files = ", ".join(f"{rows.files:016x}" for rows in sources if rows.num_shards == num_pipelines)
     _require_equal(group, "fingerprint of the Parquet files", files or "absent", "input_files", _FILES_REMEDY)
@@ -79,7 +64,7 @@ def describe_tables(dataset: tf.data.Dataset) -> str:
     return ", ".join(sorted(fingerprints.of_table(*table) for table in tables))
 
 
-def check_tables(dataset: tf.data.Dataset, group: Workers) -> None:
+def check_tables(dataset: tf.data.Dataset, group: Group) -> None:
     """Compares the lookup tables that the functions of a pipeline read."""
     contents = describe_tables(dataset)
     remedy = (
@@ -89,13 +74,13 @@ def check_tables(dataset: tf.data.Dataset, group: Workers) -> None:
     _require_equal(group, "content of the lookup tables", contents or "absent", "input_tables", remedy)
 
 
-def check_source(fingerprint: str, group: Workers) -> None:
+def check_source(fingerprint: str, group: Group) -> None:
     """Compares the stages that precede the division by `shard_examples`, which no later check covers."""
     remedy = "Examples would be skipped or repeated. Use the same data, order and seeds on every worker."
     _require_equal(group, "fingerprint of the source", fingerprint, "input_source", remedy)
 
 
-def _computed_names(source: tf.data.Dataset, group: Workers) -> list[tf.Tensor]:
+def _computed_names(source: tf.data.Dataset, group: Group) -> list[tf.Tensor]:
     """Returns file names that are computed or filtered, if reading them does not advance a shuffle."""
     while compat.dataset_type_name(source) in _KEEP_NAMES:
         (source,) = compat.dataset_inputs(source)
@@ -113,50 +98,52 @@ def _computed_names(source: tf.data.Dataset, group: Workers) -> list[tf.Tensor]:
     return names
 
 
-def _check_names(tensors: list[tf.Tensor], group: Workers) -> None:
-    if len(set(_gather(group, "".join(map(fingerprints.of_tensor, tensors))))) == 1:
+def _check_names(tensors: list[tf.Tensor], dataset: tf.data.Dataset, group: Group) -> None:
+    paths = file_samples.select(tensors, dataset)
+    if task_comparison.is_same(group, list(map(fingerprints.of_tensor, tensors)), name="input/names"):
+        samples = file_samples.read(file_samples.local(paths))
+        if tensors and (found := task_comparison.gather_if_different(group, samples, name="input/files")):
+            file_samples.require_same(task_comparison.records_of(group), found)
         return
     names = [os.fsdecode(name) for tensor in tensors for name in tf.reshape(tensor, [-1]).numpy()]
     _require_equal(group, "number of file names", len(names), "input_files", _FILES_REMEDY)
     # Hosts may keep copies of the same files in different directories.
-    identities = [os.path.basename(name) for name in names]
-    for index in range(0, len(names), len(names) // _NUM_SAMPLED_FILES + 1):
-        identities[index] = _sample_content(names[index]) or names[index]
-    for index, of_workers in enumerate(zip(*_gather(group, identities), strict=True)):
-        if len(set(of_workers)) > 1:
-            rank = next(rank for rank, identity in enumerate(of_workers) if identity != of_workers[0])
-            paths = _gather(group, f"`{names[index]}`")
-            raise _mismatch(group, rank, f"file at position {index}", paths, "input_files", _FILES_REMEDY)
+    samples = file_samples.read(paths)
+    own = {str(index): [name, samples.get(str(index))] for index, name in enumerate(names)}
+    records = task_comparison.records_of(group)
+    for difference in task_comparison.differences(
+        task_comparison.gather(group, own, name="input/files"), _are_copies
+    ):
+        (one, _), (other, _) = difference.values
+        if not task_comparison.may_differ(records, one, other):
+            shown = difference._replace(values=(f"`{one}`", f"`{other}`"))
+            raise _mismatch(group, shown, f"file at position {difference.key}", "input_files", _FILES_REMEDY)
 
 
-def _sample_content(path: str) -> str | None:
-    try:
-        with tf.io.gfile.GFile(path, "rb") as file:
-            return f"{file.size()} {fingerprints.of_bytes(file.read(_SAMPLE_BYTES))}"
-    except tf.errors.OpError:
-        return None
+def _are_copies(one: Sequence[Any], other: Sequence[Any]) -> bool:
+    """Compares two names, each with its entry of `file_samples.Samples` if it was sampled."""
+    (name, sample), (other_name, other_sample) = one, other
+    if sample is None or other_sample is None:
+        return os.path.basename(name) == os.path.basename(other_name)
+    is_readable = len(sample) > 1 and len(other_sample) > 1
+    return file_samples.agree(sample, other_sample) if is_readable else name == other_name
 
 
-def _gather(group: Workers, value: object) -> list[Any]:
-    answers = group.all_gather_bytes(json.dumps(value).encode(), name="input/sources")
-    return [json.loads(answer) for answer in answers]
-
-
-def _require_equal(group: Workers, subject: str, value: object, field: str, remedy: str) -> None:
-    values = _gather(group, value)
-    for rank, other in enumerate(values):
-        if other != values[0]:
-            raise _mismatch(group, rank, subject, values, field, remedy)
+def _require_equal(group: Group, subject: str, value: object, field: str, remedy: str) -> None:
+    if difference := task_comparison.first_difference(group, value, name="input/sources"):
+        raise _mismatch(group, difference, subject, field, remedy)
 
 
 def _mismatch(
-    group: Workers, rank: int, subject: str, values: list[Any], field: str, remedy: str
+    group: Group, difference: task_comparison.Difference, subject: str, field: str, remedy: str
 ) -> errors.ConfigurationMismatchError:
-    tasks = group.task_names[0], group.task_names[rank]
-    return errors.ConfigurationMismatchError(
-        f"The workers have different input pipelines: the {subject} is {values[0]} on {tasks[0]} and "
-        f"{values[rank]} on {tasks[1]}. {remedy} {messages.SAME_SEED}",
+    records, (value, other_value) = task_comparison.records_of(group), map(str, difference.values)
+    one, other = task_comparison.tasks_of(records, difference)
+    return task_comparison.mismatch(
+        records,
+        difference._replace(values=(value, other_value)),
         field=field,
-        tasks=tasks,
-        values=(str(values[0]), str(values[rank])),
+        problem=f"The workers have different input pipelines: the {subject} is {value} on {one} and {other_value} on "
+        f"{other}.",
+        remedy=f"{remedy} {messages.SAME_SEED}",
     )

@@ -23,6 +23,7 @@ class ShardReader:
         self._open: Any = weakref.WeakKeyDictionary()
         self._datasets: Any = weakref.WeakKeyDictionary()
         self._kept: Any = weakref.WeakKeyDictionary()
+        self._checked: Any = weakref.WeakSet()
 
     def at(self, data: WorkerIterator, shard: int, position: int, count: int = 1):
         """Returns an iterator of the worker that stands at a batch, and counts `count` batches as taken."""
@@ -63,7 +64,10 @@ class ShardReader:
         self._open.clear()
 
     def _new(self, data: WorkerIterator, shard: int, position: int):
-        source = data.dataset.sources[shard]
+        source, files = data.dataset.sources[shard], data.dataset.files
+        if files not in self._checked:
+            files.check(self._device)
+            self._checked.add(files)
         with tf.device(self._device):
             is_reusable = source.is_the_same_in_each_pass and not (position and source.selects_early)
             dataset = self._datasets.get(source) if is_reusable else None

@@ -18,10 +18,11 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.contracts import SourcedDataset
-from tfdist_ext.data import example_shards, messages, seeding, shuffle_races
+from tfdist_ext.data import example_shards, file_samples, messages, seeding, shuffle_races
 from tfdist_ext.data.preprocessing import costs, deferral, skipping
 from tfdist_ext.data.workers import early_selection, replay_progress
 from tfdist_ext.data.workers.order_history import OrderHistory
+from tfdist_ext.data.workers.worker_files import WorkerFiles
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
 
 _LARGEST_GRAPH_BYTES = 512 << 20
@@ -105,6 +106,7 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         strategy: The strategy it was distributed by.
         is_one_sequence: True where the shards are every n-th batch of one dataset, False where each is its own.
         skips_odd_passes: Set by a loop that opens a pass after each epoch and never reads it, as Keras does.
+        files: The files of which all workers must have the same copy.
     """
 
     def __init__(
@@ -125,6 +127,7 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         self.strategy: Any = None
         self.is_one_sequence = is_one_sequence
         self.skips_odd_passes = False
+        self.files = WorkerFiles({})
         self._element_spec = element_spec
         self._history = OrderHistory([] if fed_by_chief else [source._order for source in sources])
         self._num_passes = self._num_opened_here = 0
@@ -189,9 +192,12 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
             GraphSource(dataset, order, num_workers, None if everything else index, early is not None)
             for index in range(num_workers)
         ]
-        return cls(
+        distributed = cls(
             sources, dataset.element_spec, num_workers, lengths, infinite, is_one_sequence=not everything
         )
+        if not everything:
+            distributed.files = WorkerFiles(file_samples.of_pipeline(dataset))
+        return distributed
 
     @classmethod
     def read_by_chief(cls, dataset: tf.data.Dataset, num_workers: int, reason: str) -> WorkerDataset:
@@ -215,6 +221,7 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         ]
         distributed = cls(sources, dataset.element_spec, num_workers, [None] * num_workers, shards.is_endless)
         distributed._num_example_shards = num_workers
+        distributed.files = WorkerFiles(file_samples.of_pipeline(dataset))
         return distributed
 
     @classmethod
@@ -253,6 +260,8 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         infinite = any(number == tf.data.INFINITE_CARDINALITY for number in numbers)
         distributed = cls(sources, datasets[0].element_spec, num_workers, lengths, infinite, reason)
         distributed.source_datasets = datasets
+        lists = file_samples.sharded_lists(datasets[0], num_workers)
+        distributed.files = WorkerFiles(file_samples.local(file_samples.select(lists, datasets[0])))
         return distributed
 
     @property

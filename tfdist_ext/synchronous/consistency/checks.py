@@ -13,6 +13,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors
+from tfdist_ext.cluster import preflight
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.data import fingerprints, messages
 from tfdist_ext.synchronous.consistency import values
@@ -64,9 +65,11 @@ def synchronize(model: keras.Model, group: ProcessGroup, loop: str, is_elastic: 
         is_elastic: Whether the workers initialized their variables independently, so that differences are expected.
 
     Raises:
-        ConfigurationMismatchError: The models differ in something else, or only other workers changed variables.
+        ConfigurationMismatchError: A local module differs, the models differ in something else, or only other workers
+            changed variables.
     """
     when, trains = f"at the start of `{loop}`", loop in ("fit", "train_on_batch")
+    preflight.compare_modules(group)
     state = ModelState(model, with_optimizers=trains)
     _require_equal(state.structure(), group, "model_variables", when)
     items = state.variable_values()

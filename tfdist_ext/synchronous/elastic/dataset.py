@@ -18,7 +18,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.state import pass_order
 from tfdist_ext.contracts import BatchedDataset
-from tfdist_ext.data import augmentation, batches, example_shards, fingerprints, seeding
+from tfdist_ext.data import augmentation, batches, example_shards, file_samples, fingerprints, seeding
 from tfdist_ext.data.held_iterator import HeldIterator
 from tfdist_ext.data.replicas import distributed_dataset, early_split, input_agreement
 from tfdist_ext.data.replicas.replica_values import PerReplicaBatch
@@ -121,6 +121,7 @@ class _Reader:
         self.compared = augmentation.comparison(source)
         # Part of each step's digest, so that workers with different vocabularies or sources fail.
         self.salt = zlib.crc32((input_agreement.describe_tables(dataset) + self.compared.source).encode())
+        self.paths = file_samples.of_pipeline(dataset)
         self.spec = source.element_spec
         self._reopen, self._same_each_pass = seeding.order_of_seed(
             source, seed, extended.worker_index, same_draws=not self.compared.positions
@@ -190,6 +191,10 @@ class Pass:
     def calls_python(self) -> bool:
         """See `ElasticDataset`."""
         return self._reader.calls_python
+
+    def sample_files(self) -> file_samples.Samples:
+        """Samples this worker's copy of the input files."""
+        return file_samples.read(self._reader.paths)
 
     def fingerprint(self) -> str:
         """Identifies the current batch; raises `StopIteration` at the end."""

@@ -11,6 +11,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext.cluster import environment
+from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.data.replicas import sharded_py_dataset
 from tfdist_ext.elastic.active_group import CUSTOM_LOOP
 from tfdist_ext.keras_seams import row_states
@@ -24,6 +25,7 @@ from tfdist_ext.synchronous.elastic.job import Job
 from tfdist_ext.synchronous.elastic.membership import ElasticWriters, Membership
 from tfdist_ext.synchronous.elastic.state_transfer import variables_of
 from tfdist_ext.synchronous.elastic.step_function import StepFunction
+from tfdist_ext.synchronous.elastic.step_identity import compare_files
 from tfdist_ext.synchronous.keras_loop import SynchronousHooks
 from tfdist_ext.synchronous.steps.step import PredictStep, TestStep, TrainStep
 
@@ -174,11 +176,13 @@ class ElasticHooks(SynchronousHooks):
         was_compared, batches.is_compared = batches.is_compared, True
         if not (was_compared or self._is_alone or self._job.is_skipping):
             job, batch, identity = self._job, fingerprint(), function.identity(batches.step_input)
-            job.agree(
-                lambda group: identity.compare(
-                    group, job.has_joined, batch, lambda: variables_of(model).values()
-                )
-            )
+            files = batches.sample_files()
+
+            def compare(group: ProcessGroup) -> None:
+                compare_files(group, job.has_joined, files)
+                identity.compare(group, job.has_joined, batch, lambda: variables_of(model).values())
+
+            job.agree(compare)
 
     def _attempt(self, function: StepFunction, batches: Pass) -> Any:
         logs = function(batches.step_input, batches.take(self._job.session.group.workers))

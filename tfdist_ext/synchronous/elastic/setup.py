@@ -12,7 +12,7 @@ from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
 from tfdist_ext import compat, process_exit
-from tfdist_ext.cluster import completion, elastic_launch, environment, outcome, task_exit
+from tfdist_ext.cluster import completion, elastic_launch, environment, outcome, preflight, task_exit
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.elastic.generation import Generation, Limits
 from tfdist_ext.elastic.options import Elastic, of_launcher
@@ -161,6 +161,7 @@ def _connect(names: list[str], worker: int, settings: Settings, generation: Gene
         [member.address for member in generation.members],
         workers.index(worker),
         task_names=[names[index] for index in workers],
+        hello=preflight.context(settings.on_mismatch),
         secret=settings.secret,
         insecure=settings.insecure,
         # Messages of any other generation are rejected.

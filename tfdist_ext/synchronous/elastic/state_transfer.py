@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -10,14 +11,15 @@ import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat
+from tfdist_ext import compat, task_comparison
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.state import random_streams
 from tfdist_ext.checkpoint.state.callback_states import CallbackStates
 from tfdist_ext.checkpoint.state.held_variables import held_variables
 from tfdist_ext.checkpoint.state.training_state import TrainingState
+from tfdist_ext.cluster import preflight, program
 from tfdist_ext.collectives import ProcessGroup
-from tfdist_ext.data import fingerprints
+from tfdist_ext.data import file_samples, fingerprints
 from tfdist_ext.synchronous.consistency import values
 from tfdist_ext.synchronous.consistency.model_state import ModelState
 from tfdist_ext.synchronous.elastic.dataset import Pass
@@ -72,6 +74,7 @@ class StateTransfer:
                     "New workers do not receive all of %s, so it may differ: %s.", piece.name, piece.reason
                 )
         python = {
+            "sources": json.dumps([program.local_modules(), self.batches.sample_files()]),
             "batch": self.batches.fingerprint(),
             "step": self.step().fingerprint,
             "variables": {name: _describe(variable) for name, variable in variables.items()},
@@ -92,9 +95,14 @@ class StateTransfer:
         """See `Transfer`.
 
         Raises:
-            ConfigurationMismatchError: This worker has another model, step or input than the leader.
+            ConfigurationMismatchError: This worker has another module, model, step or input than the leader.
         """
         python = plain_data.loads(group.all_gather_bytes(b"", name="elastic/state")[0])
+        modules, files = json.loads(python["sources"])
+        records = task_comparison.records_of(group)
+        pair = [records[0], records[group.rank]]
+        preflight.check_modules(pair, [modules, program.local_modules()])
+        file_samples.require_same(pair, [files, self.batches.sample_files()])
         if python["batch"] != self.batches.fingerprint():
             raise mismatch(
                 group,

@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterable
 import keras
 import tensorflow as tf
 
-from tfdist_ext import compat, errors
+from tfdist_ext import compat, errors, task_comparison
 from tfdist_ext.collectives import ProcessGroup
-from tfdist_ext.data import fingerprints
+from tfdist_ext.data import file_samples, fingerprints
 from tfdist_ext.keras_seams import analyzed_steps
 from tfdist_ext.synchronous.consistency import values
 from tfdist_ext.synchronous.elastic.dataset import StepInput
@@ -97,6 +97,21 @@ class StepIdentity:
             for variable, *summaries in zip(others, *found, strict=False):
                 if len(set(summaries)) > 1:
                     values.broadcast(variable, group)
+
+
+def compare_files(group: ProcessGroup, has_joined: bool, files: file_samples.Samples) -> None:
+    """Compares the input files of a pass. Runs on every member.
+
+    Raises:
+        ConfigurationMismatchError: On all members if those that started together differ, else on one that has joined.
+    """
+    if task_comparison.is_same(group, files, name="elastic/files"):
+        return
+    members = task_comparison.gather(group, [has_joined, files], name="elastic/files/details")
+    ranks = [rank for rank, (joined, _) in enumerate(members) if not joined] or [0]
+    ranks += [group.rank] if has_joined else []
+    records = task_comparison.records_of(group)
+    file_samples.require_same([records[rank] for rank in ranks], [members[rank][1] for rank in ranks])
 
 
 def mismatch(
