@@ -17,7 +17,7 @@ import time
 from typing import Any, NoReturn
 
 from tfdist_ext import operating_system, process_exit
-from tfdist_ext.cluster import completion, environment, idle_gpus, job_check, protection
+from tfdist_ext.cluster import completion, environment, idle_gpus, job_check, preflight, protection
 from tfdist_ext.cluster.addresses import split_address, words_if_elsewhere
 from tfdist_ext.cluster.control import TOKEN, Command, Control, Release, ShutdownNotice, StopPoll, use_secret
 from tfdist_ext.cluster.ports import socket_of_both_families
@@ -425,6 +425,7 @@ def _start_once(
     from tfdist_ext import compat
     from tfdist_ext.cluster import scheduling
     from tfdist_ext.data.parquet_reader import service
+    from tfdist_ext.data.workers import worker_files
 
     global _serves
     task = specification.task
@@ -441,6 +442,7 @@ def _start_once(
         compat.register_python_function(TOKEN, control)
         scheduling.register()
         service.register()
+        worker_files.register(preflight.context())
         _held.extend([control, _start_server(specification)])
         outlast_outages(specification.address_of(task), outage_seconds)
         _serves = task
