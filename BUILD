@@ -27,6 +27,7 @@ py_library(
         "tfdist_ext/operating_system.py",
         "tfdist_ext/process_exit.py",
         "tfdist_ext/releases.py",
+        "tfdist_ext/task_comparison.py",
     ],
 )
 
