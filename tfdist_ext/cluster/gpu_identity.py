@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
-import pathlib
 import socket
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
+from tfdist_ext import operating_system
 from tfdist_ext.cluster import environment, gpus
 
 
@@ -28,9 +27,7 @@ class Gpu(NamedTuple):
 
 def identify(ordinals: Sequence[int]) -> list[Gpu]:
     """Returns the GPUs with these CUDA ordinals in this process. It creates no CUDA context."""
-    host = socket.gethostname()
-    with contextlib.suppress(OSError):
-        host += "/" + pathlib.Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    host = "/".join(filter(None, [socket.gethostname(), operating_system.boot_id()]))
     return [Gpu(host, *(_ask_driver(ordinal) or [_index_on_host(ordinal)])) for ordinal in ordinals]
 
 

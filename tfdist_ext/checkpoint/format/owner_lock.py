@@ -24,7 +24,7 @@ from typing import Any
 
 from absl import logging
 
-from tfdist_ext import process_exit
+from tfdist_ext import operating_system, process_exit
 from tfdist_ext.checkpoint.format.file_system import explain
 from tfdist_ext.errors import CheckpointError
 
@@ -72,7 +72,7 @@ class Owner:
 
 def this_process(task: str) -> Owner:
     """Returns this process as an owner with a new token."""
-    boot = _read("/proc/sys/kernel/random/boot_id")
+    boot = operating_system.boot_id()
     space = ""
     with contextlib.suppress(OSError):
         space = os.readlink("/proc/self/ns/pid")

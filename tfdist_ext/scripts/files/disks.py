@@ -12,6 +12,7 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Any, TypedDict
 
+from tfdist_ext import operating_system
 from tfdist_ext.cluster import environment
 from tfdist_ext.scripts.files import paths
 
@@ -106,9 +107,8 @@ class Disks:
 
 def describe() -> Host:
     """Returns what this process sees."""
-    kernel, mounts = socket.gethostname(), {"/": ["unknown", "", "/"]}
+    kernel, mounts = operating_system.boot_id() or socket.gethostname(), {"/": ["unknown", "", "/"]}
     with contextlib.suppress(OSError):
-        kernel = pathlib.Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         mounts |= parse_mounts(os.fsdecode(pathlib.Path("/proc/self/mountinfo").read_bytes()))
     return Host(kernel=kernel, mounts=mounts, homes=[os.getcwd(), os.path.realpath(environment.keras_home())])
 
