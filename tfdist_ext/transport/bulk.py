@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import pathlib
 import secrets
 from typing import Any
 
 import zmq
 
+from tfdist_ext import operating_system
 from tfdist_ext.transport import framing
 from tfdist_ext.transport.links import BACKLOG, BulkLink
 
@@ -79,13 +79,13 @@ class BulkLinks:
 
 def _this_host() -> str | None:
     """Returns a text that is the same for two processes that can share an abstract Unix socket, or None."""
+    boot = operating_system.boot_id()
     try:
-        boot = pathlib.Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         spaces = [os.readlink(f"/proc/self/ns/{kind}") for kind in ("net", "user")]
     except OSError:
         return None  # Not Linux: there are no abstract sockets either.
     # Containers may share a network and run as different users, whom the sockets keep apart.
-    return " ".join([boot, *spaces, str(os.geteuid())])
+    return " ".join([boot, *spaces, str(os.geteuid())]) if boot else None
 
 
 def has_come(num_received: int, num_sent: Any) -> bool:
