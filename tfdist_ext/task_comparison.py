@@ -59,6 +59,11 @@ def is_same(group: Group, value: object, *, name: str) -> bool:
     return len(set(group.all_gather_bytes(digest, name=name))) == 1
 
 
+def is_true_everywhere(group: Group, condition: bool, *, name: str) -> bool:
+    """Returns whether a condition holds on all tasks."""
+    return all(gather(group, bool(condition), name=name))
+
+
 def gather_if_different(group: Group, value: object, *, name: str) -> list[Any]:
     """Like `gather`, but returns an empty list if all values are the same, without transferring them."""
     return [] if is_same(group, value, name=name) else gather(group, value, name=f"{name}/details")

@@ -15,7 +15,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist_ext import compat
+from tfdist_ext import compat, task_comparison
 from tfdist_ext.data import batches, fingerprints
 from tfdist_ext.graph_walk import reachable
 
@@ -73,8 +73,8 @@ def comparison(dataset: tf.data.Dataset, group: Any = None) -> Comparison:
     own = _own_comparison(dataset)
     if group is None:
         return own
-    answers = group.all_gather_bytes(repr((own.positions, own.source)).encode(), name="input/augmentation")
-    return own if len(set(answers)) == 1 else Comparison()
+    is_same = task_comparison.is_same(group, [own.positions, own.source], name="input/augmentation")
+    return own if is_same else Comparison()
 
 
 def _own_comparison(dataset: tf.data.Dataset) -> Comparison:

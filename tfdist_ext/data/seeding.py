@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tfdist_ext import compat
+from tfdist_ext import compat, task_comparison
 from tfdist_ext.data import augmentation, messages, shuffle_races
 from tfdist_ext.data.seeded_graph import SeededGraph
 
@@ -153,8 +153,8 @@ def _require_equal_variables(dataset, graph, extended, same_draws: bool) -> None
             value = constants[node.input[1]].attr["value"].tensor
             found.append(("A dataset to which a function refers", tf.make_ndarray(value)))
     digests = [hashlib.blake2b(value.tobytes(), digest_size=16).hexdigest() for _, value in found]
-    answers = extended.process_group.all_gather_bytes(json.dumps(digests).encode(), name="input/variables")
-    for (step, _), of_workers in zip(found, zip(*map(json.loads, answers), strict=False), strict=False):
+    answers = task_comparison.gather(extended.process_group, digests, name="input/variables")
+    for (step, _), of_workers in zip(found, zip(*answers, strict=False), strict=False):
         if len(set(of_workers)) > 1:
             raise ValueError(
                 f"{step} reads a variable whose value differs between workers, so they would read different "

@@ -11,7 +11,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tfdist_ext import compat
+from tfdist_ext import compat, task_comparison
 from tfdist_ext.layers import dynamic_lookup
 from tfdist_ext.sharding import disk_table
 from tfdist_ext.sharding.dynamic import editing
@@ -144,7 +144,7 @@ def _require_room(table: DynamicTable, keys: np.ndarray, chunks: list[slice]) ->
 def _require_same_on_workers(table: DynamicTable, method: str, digest: int) -> None:
     if (partition := storage_of(table.variable).partition) is not None:
         name = f"`{method}` of a sharded `DynamicEmbedding` (call it on every worker)"
-        if len(set(partition.host.group.all_gather_bytes(str(digest).encode(), name=name))) > 1:
+        if not task_comparison.is_same(partition.host.group, digest, name=name):
             raise ValueError(
                 f"The workers passed different arguments to `{method}` of `{table.name}`, which is sharded over them. "
                 "Pass all IDs on every worker; each applies those of its shard."

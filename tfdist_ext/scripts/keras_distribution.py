@@ -11,7 +11,7 @@ import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat, errors, process_exit
+from tfdist_ext import compat, errors, process_exit, task_comparison
 from tfdist_ext.cluster import environment
 from tfdist_ext.cluster.resolver import from_environment
 from tfdist_ext.collectives import ProcessGroup
@@ -56,8 +56,9 @@ class _ShardGuard:
         return self._group.rank
 
     def may_have_sharded_input(self) -> bool:
-        answers = self._group.all_gather_bytes(bytes([self._was_read]), name="script/shards")
-        self._follows_leader = not any(answer[0] for answer in answers)
+        self._follows_leader = task_comparison.is_true_everywhere(
+            self._group, not self._was_read, name="script/shards"
+        )
         return not self._follows_leader
 
 

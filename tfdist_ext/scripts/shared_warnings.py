@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import sys
 from collections.abc import Iterator
 
-from tfdist_ext import errors
+from tfdist_ext import errors, task_comparison
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.keras_seams import trainer
 from tfdist_ext.loop import loop as loops
@@ -64,5 +63,5 @@ class _Comparison(Participant):
         return self.beginning()
 
     def _compare(self) -> None:
-        answers = self._group.all_gather_bytes(json.dumps(self._stream.warnings()).encode(), name="warnings")
-        self._stream.release({text for answer in answers[: self._group.rank] for text in json.loads(answer)})
+        answers = task_comparison.gather(self._group, self._stream.warnings(), name="warnings")
+        self._stream.release({text for answer in answers[: self._group.rank] for text in answer})

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import json
 import os
 import tempfile
 from collections.abc import Callable, Iterator
@@ -17,7 +16,7 @@ from typing import Any
 
 import keras
 
-from tfdist_ext import compat, errors
+from tfdist_ext import compat, errors, task_comparison
 from tfdist_ext.checkpoint.state import log_files
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.keras_seams.hooks import hooks_of_model
@@ -218,8 +217,7 @@ class CallbackWriters(Participant):
     def elect(self, group: ProcessGroup) -> None:
         """Chooses the writers. Runs on every worker of the group."""
         own = [output.destination for output in self._outputs]
-        answers = group.all_gather_bytes(json.dumps(own).encode(), name="callbacks/destinations")
-        workers = [set(json.loads(answer)) for answer in answers]
+        workers = list(map(set, task_comparison.gather(group, own, name="callbacks/destinations")))
         self._is_shared = sum(map(len, workers)) > len(set().union(*workers))
         for output, destination in zip(self._outputs, own, strict=True):
             output.set_writer(not any(destination in worker for worker in workers[: group.rank]))

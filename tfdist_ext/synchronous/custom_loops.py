@@ -15,7 +15,7 @@ import numpy as np
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat
+from tfdist_ext import compat, task_comparison
 from tfdist_ext.cluster import preflight
 from tfdist_ext.contracts import savable
 from tfdist_ext.data import fingerprints
@@ -171,8 +171,9 @@ def _compare_weights(strategy: tf.distribute.Strategy, application: Application)
     whole = [v for v in stored if isinstance(v, compat.MirroredVariable) and not fingerprints.is_excluded(v)]
     with strategy.translating_failures():
         preflight.compare_modules(group)
-        own = " ".join(map(_fingerprint, whole)).encode()
-        chief, *others = (text.split() for text in group.all_gather_bytes(own, name="model/custom loop"))
+        chief, *others = task_comparison.gather(
+            group, list(map(_fingerprint, whole)), name="model/custom loop"
+        )
     for task, found in zip(group.task_names[1:], others, strict=True):
         for variable, first, second in zip(whole, chief, found, strict=False):
             if first != second:

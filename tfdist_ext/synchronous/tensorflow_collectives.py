@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
@@ -11,8 +10,8 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import cluster as cluster_lib
-from tfdist_ext import compat, errors
-from tfdist_ext.cluster import ClusterSpecification, listeners
+from tfdist_ext import compat, errors, task_comparison
+from tfdist_ext.cluster import ClusterSpecification, listeners, preflight
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.collectives.device_group import DeviceGroup
@@ -210,9 +209,7 @@ def _agree_on_servers(cluster: ClusterSpecification, group: ProcessGroup) -> Clu
     reserved.release()
     kind, count = _replica_devices()
     own = {"task": str(cluster.task), "devices": f"{count} {kind}", "port": reserved.ports[0]}
-    records = list(
-        map(json.loads, group.all_gather_bytes(json.dumps(own).encode(), name="tensorflow/servers"))
-    )
+    records = task_comparison.gather(group, {**own, **preflight.context()}, name="tensorflow/servers")
     jobs: dict[str, list[str]] = {}
     for task, record in zip(cluster.training_tasks, records, strict=True):
         host = cluster.address_of(task).rpartition(":")[0]

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-import json
 from collections.abc import Sequence
 
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import errors
+from tfdist_ext import errors, task_comparison
 from tfdist_ext.cluster import gpu_identity, gpus
 from tfdist_ext.cluster.gpu_identity import Gpu
 from tfdist_ext.collectives import ProcessGroup
@@ -173,5 +172,5 @@ def _exchange(group: ProcessGroup, backend: str) -> list[Worker]:
         num_devices=local_devices.num_logical("GPU" if ordinals else "CPU"),
         has_share=bool(gpus.shares(len(ordinals))),
     )
-    records = map(json.loads, group.all_gather_bytes(json.dumps(vars(own)).encode(), name="strategy/gpus"))
+    records = task_comparison.gather(group, vars(own), name="strategy/gpus")
     return [Worker(**{**record, "gpus": [Gpu(*gpu) for gpu in record["gpus"]]}) for record in records]

@@ -14,7 +14,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist_ext import compat
+from tfdist_ext import compat, task_comparison
 from tfdist_ext.contracts import BatchedDataset, position_of
 from tfdist_ext.data import batches, dataset_graphs
 from tfdist_ext.data.preprocessing import costs, skipping
@@ -197,10 +197,10 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
             return None if rest is None else iter(rest)
         extended = self._strategy.extended
         local = self._open_local.open_at(num_steps) if self._open_local.same_each_pass else None
-        answers = [b"" if local is None else b"skips"]
+        skips = local is not None
         if extended.num_workers > 1 and self._open_local.exchanges:
-            answers = extended.process_group.all_gather_bytes(answers[0], name="input/skip")
-        if not all(answers):
+            skips = task_comparison.is_true_everywhere(extended.process_group, skips, name="input/skip")
+        if not skips:
             return None
         if self._open_local.exchanges:
             self._resumed = self._exchanging(self._endless(local))

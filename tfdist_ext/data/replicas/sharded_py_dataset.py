@@ -15,7 +15,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tfdist_ext import compat, errors
+from tfdist_ext import compat, errors, task_comparison
 from tfdist_ext.data import fingerprints
 from tfdist_ext.data.replicas import distributed_dataset
 
@@ -38,8 +38,9 @@ def is_requested(dataset: object, strategy: tf.distribute.Strategy) -> bool:
         return False
     if strategy.extended.regroups:
         return False
-    answer = b"yes" if opts_in(dataset) else b""
-    return all(strategy.process_group.all_gather_bytes(answer, name="input/py_dataset"))
+    return task_comparison.is_true_everywhere(
+        strategy.process_group, opts_in(dataset), name="input/py_dataset"
+    )
 
 
 class ShardedPyDataset(compat.PyDatasetAdapter):

@@ -11,13 +11,12 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import dataclasses
-import json
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import tensorflow as tf
 
-from tfdist_ext import compat
+from tfdist_ext import compat, task_comparison
 from tfdist_ext.data import batches, dataset_graphs, example_shards, messages
 from tfdist_ext.data.replicas import file_balance, file_lists, input_agreement, own_shard
 from tfdist_ext.data.seeded_graph import SeededGraph
@@ -244,13 +243,12 @@ def _auto_sharded(dataset: tf.data.Dataset, variant: tf.Tensor, extended: Any) -
 
 
 def _first_problem(problem, extended) -> str | None:
-    payload = json.dumps(problem).encode()
-    answers = extended.process_group.all_gather_bytes(payload, name="input/sharding")
+    answers = task_comparison.gather(extended.process_group, problem, name="input/sharding")
     if len(set(answers)) == 1:
         return problem
-    for worker, answer in enumerate(answers):
-        if json.loads(answer) is not None:
-            return f"{json.loads(answer)} (on {extended.process_group.task_names[worker]})"
+    for task, answer in zip(extended.process_group.task_names, answers, strict=True):
+        if answer is not None:
+            return f"{answer} (on {task})"
     return None
 
 

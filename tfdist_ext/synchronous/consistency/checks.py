@@ -6,16 +6,15 @@ Every decision is based on gathered data, so all workers take the same branch an
 from __future__ import annotations
 
 import dataclasses
-import json
 
 import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat, errors
+from tfdist_ext import compat, errors, task_comparison
 from tfdist_ext.cluster import preflight
 from tfdist_ext.collectives import ProcessGroup
-from tfdist_ext.data import fingerprints, messages
+from tfdist_ext.data import messages
 from tfdist_ext.synchronous.consistency import values
 from tfdist_ext.synchronous.consistency.model_state import Item, ModelState
 
@@ -39,19 +38,25 @@ class _Difference:
 
     item: Item
     label: str
-    tasks: tuple[str, str]
-    summaries: tuple[str, str]
+    found: task_comparison.Difference
+    records: list[task_comparison.Record]
+
+    @property
+    def tasks(self) -> tuple[str, str]:
+        return task_comparison.tasks_of(self.records, self.found)
+
+    @property
+    def summaries(self) -> tuple[str, str]:
+        return self.found.values
 
     def error(self, field: str, when: str) -> errors.ConfigurationMismatchError:
         if self.item.value is None:
             detail = f"is {self.summaries[0]} on {self.tasks[0]} and {self.summaries[1]} on {self.tasks[1]}"
         else:
             detail = f"has a different value on {self.tasks[1]} than on {self.tasks[0]}"
-        return errors.ConfigurationMismatchError(
-            f"The workers have different models {when}: {self.label} {detail}. {_REMEDIES[field]}",
-            field=field,
-            tasks=self.tasks,
-            values=self.summaries,
+        problem = f"The workers have different models {when}: {self.label} {detail}."
+        return task_comparison.mismatch(
+            self.records, self.found, field=field, problem=problem, remedy=_REMEDIES[field]
         )
 
 
@@ -114,9 +119,7 @@ def _adopt_chief_values(
     differences: list[_Difference], state: ModelState, group: ProcessGroup, when: str
 ) -> None:
     changed = any(one.item.summary != values.baseline(one.item.value) for one in differences)
-    on_chief, *on_others = (
-        answer[0] for answer in group.all_gather_bytes(bytes([changed]), name="model/changed")
-    )
+    on_chief, *on_others = task_comparison.gather(group, changed, name="model/changed")
     variables: list[tf.Variable] = [difference.item.value for difference in differences]
     for difference, variable in zip(differences, variables, strict=True):
         if not on_chief or variable.dtype == tf.string:
@@ -150,18 +153,16 @@ def _require_equal(items: dict[str, Item], group: ProcessGroup, field: str, when
 
 def _differences(items: dict[str, Item], group: ProcessGroup) -> list[_Difference]:
     """Returns the items that differ, in the chief's order. Equal workers exchange only one fingerprint."""
-    digest = fingerprints.of_bytes(json.dumps({key: item.summary for key, item in items.items()}).encode())
-    if len(set(group.all_gather_bytes(digest.encode(), name="model/digest"))) == 1:
+    if task_comparison.is_same(
+        group, {key: item.summary for key, item in items.items()}, name="model/digest"
+    ):
         return []
-    payload = json.dumps({key: (item.label, item.summary) for key, item in items.items()}).encode()
-    workers = [json.loads(answer) for answer in group.all_gather_bytes(payload, name="model/items")]
-    found = []
-    for key, (label, summary) in workers[0].items():
+    own = {key: (item.label, item.summary) for key, item in items.items()}
+    workers = task_comparison.gather(group, own, name="model/items")
+    records = task_comparison.records_of(group)
+    return [
+        _Difference(items[found.key], workers[0][found.key][0], found, records)
+        for found in task_comparison.differences([{key: one[key][1] for key in one} for one in workers])
         # A layer that only some workers have called has additional attributes there.
-        if not all(key in worker for worker in workers):
-            continue
-        rank = next((rank for rank, worker in enumerate(workers) if worker[key][1] != summary), None)
-        if rank is not None:
-            tasks = group.task_names[0], group.task_names[rank]
-            found.append(_Difference(items[key], label, tasks, (summary, workers[rank][key][1])))
-    return found
+        if all(found.key in worker for worker in workers)
+    ]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from tfdist_ext import compat, errors
+from tfdist_ext import compat, errors, task_comparison
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.loop.loop import Loop
 from tfdist_ext.loop.participant import Logs, Participant, Stage
@@ -41,15 +41,11 @@ class Consistency(Participant):
         That alone is no error, because a program may pass other callbacks on the leader, for example.
         """
         group = self._group
-        own = group.lines.remember().encode(errors="backslashreplace")
-        first, *_ = lines = group.all_gather_bytes(own, name=f"start of {self._loop.kind}")
-        for task, line in zip(group.task_names, lines, strict=True):
-            if line != first:
-                return (
-                    f" {group.task_names[0]} called `{self._loop.kind}` at {first.decode()}, and {task} at "
-                    f"{line.decode()}."
-                )
-        return ""
+        kind, own = self._loop.kind, group.lines.remember().encode(errors="backslashreplace").decode()
+        if (found := task_comparison.first_difference(group, own, name=f"start of {kind}")) is None:
+            return ""
+        one, other = (group.task_names[rank] for rank in found.ranks)
+        return f" {one} called `{kind}` at {found.values[0]}, and {other} at {found.values[1]}."
 
     @contextlib.contextmanager
     def beginning(self) -> Iterator[None]:

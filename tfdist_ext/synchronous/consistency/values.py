@@ -8,7 +8,7 @@ import weakref
 import numpy as np
 import tensorflow as tf
 
-from tfdist_ext import compat
+from tfdist_ext import compat, task_comparison
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.data import fingerprints
 
@@ -64,7 +64,7 @@ def differs_by_rounding(value: tf.Variable | tf.Tensor, group: ProcessGroup) -> 
         expected = _from_chief(value, rows, group).astype(np.float64)
         bound = _ROUNDING[value.dtype] * np.max(np.abs(expected), initial=0.0, where=np.isfinite(expected))
         is_close &= np.allclose(_chunk(value, rows).astype(np.float64), expected, 0, bound, equal_nan=True)
-    return all(answer[0] for answer in group.all_gather_bytes(bytes([is_close]), name="model/rounding"))
+    return task_comparison.is_true_everywhere(group, is_close, name="model/rounding")
 
 
 def _copies(variable: tf.Variable) -> tuple[tf.Variable, ...]:

@@ -8,7 +8,6 @@ one replica.
 from __future__ import annotations
 
 import dataclasses
-import json
 from collections.abc import Callable, Iterable
 
 import keras
@@ -81,7 +80,7 @@ class StepIdentity:
         Raises:
             ConfigurationMismatchError: On a worker that has joined, if its step or batch is not the leader's.
         """
-        members = _gather(group, [has_joined, self.fingerprint, batch])
+        members = task_comparison.gather(group, [has_joined, self.fingerprint, batch], name="elastic/step")
         if len({fingerprint for joined, fingerprint, _ in members if not joined}) > 1:
             self.fingerprint = None
             return
@@ -93,7 +92,7 @@ class StepIdentity:
         if fingerprint is not None and any(joined for joined, *_ in members):
             ids = set(map(id, known()))
             others = [variable for variable in self.variables if id(variable) not in ids]
-            found = _gather(group, list(map(values.fingerprint, others)))
+            found = task_comparison.gather(group, list(map(values.fingerprint, others)), name="elastic/step")
             for variable, *summaries in zip(others, *found, strict=False):
                 if len(set(summaries)) > 1:
                     values.broadcast(variable, group)
@@ -124,10 +123,6 @@ def mismatch(
         field=field,
         tasks=(leader, own),
     )
-
-
-def _gather(group: ProcessGroup, value: list) -> list[list]:
-    return list(map(json.loads, group.all_gather_bytes(json.dumps(value).encode(), name="elastic/step")))
 
 
 def _fingerprint(graphs: Iterable[tf.Graph]) -> str:

@@ -11,9 +11,9 @@ import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat, errors
+from tfdist_ext import compat, errors, task_comparison
 from tfdist_ext.contracts import position_of
-from tfdist_ext.data import batches, fingerprints
+from tfdist_ext.data import batches
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.data.replicas.array_batches import ArrayBatches
 from tfdist_ext.data.replicas.distributed_dataset import DistributedDataset
@@ -213,7 +213,5 @@ def _all_agree(strategy: Any, text: str | None, arrays: ArrayBatches | None = No
     """Returns whether all workers have a text, and the same text and arrays."""
     if (group := strategy.extended.data_group) is None:
         return text is not None
-    own = (
-        "" if text is None else fingerprints.of_bytes(text.encode()) + (arrays.fingerprint if arrays else "")
-    )
-    return len(set(group.all_gather_bytes(own.encode(), name="inference/plan"))) == 1 and text is not None
+    own = None if text is None else [text, arrays.fingerprint if arrays else ""]
+    return task_comparison.is_same(group, own, name="inference/plan") and text is not None

@@ -11,7 +11,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tfdist_ext import compat
+from tfdist_ext import compat, task_comparison
 from tfdist_ext.contracts import savable
 from tfdist_ext.data import batches
 from tfdist_ext.data.replicas import replica_values
@@ -145,10 +145,7 @@ class Planner:
         if strategy.process_group is None or savable(strategy).elastic_job is not None:
             return [text]
         with strategy.translating_failures():
-            return [
-                one.decode()
-                for one in strategy.process_group.all_gather_bytes(text.encode(), name="step check")
-            ]
+            return task_comparison.gather(strategy.process_group, text, name="step check")
 
     def _reject_fixed_replica_size(self, verdict: Verdict, specs: Any, total: int) -> None:
         """Raises `ValueError` for a step that works on a replica's part of the batch, but not on the whole."""
