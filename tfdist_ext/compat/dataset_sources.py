@@ -121,21 +121,16 @@ def source_tensors(node: tf.data.Dataset) -> list[tf.Tensor]:
     return [tensor for tensor in held if isinstance(tensor, tf.Tensor)]
 
 
-def function_contents(graph: tf.Graph) -> Iterator[bytes]:
-    """Yields the type, constant and seeds of each operation of a graph and its library, without generated names."""
+def function_nodes(graph: tf.Graph) -> list[Any]:
+    """Returns the NodeDef of each operation of a graph and its library."""
     library = (node for function in graph._functions.values() for node in function.cached_definition.node_def)
-    return map(_content, (*(operation.node_def for operation in graph.get_operations()), *library))
+    return [*(operation.node_def for operation in graph.get_operations()), *library]
 
 
-def hidden_contents(node: tf.data.Dataset) -> list[bytes] | None:
-    """Like `function_contents` for a pipeline that TensorFlow has rewritten; None if it cannot be serialized."""
+def hidden_nodes(node: tf.data.Dataset) -> list[Any] | None:
+    """Returns the NodeDefs of a pipeline that TensorFlow has rewritten, without handles; None if it has no graph."""
     try:
         graph = tf.compat.v1.GraphDef.FromString(serialized_graph(node).numpy())
     except (tf.errors.OpError, ValueError, TypeError):
         return None
-    return [_content(one) for one in graph.node if one.attr["dtype"].type != tf.resource.as_datatype_enum]
-
-
-def _content(node: Any) -> bytes:
-    values = (node.attr[name].SerializeToString() for name in ("value", "seed", "seed2") if name in node.attr)
-    return b"/".join([node.op.encode(), *values])
+    return [one for one in graph.node if one.attr["dtype"].type != tf.resource.as_datatype_enum]

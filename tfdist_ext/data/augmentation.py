@@ -16,7 +16,7 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat, task_comparison
-from tfdist_ext.data import batches, fingerprints
+from tfdist_ext.data import batches, fingerprints, graph_fingerprints
 from tfdist_ext.graph_walk import reachable
 
 _MAPS = ("_MapDataset", "_ParallelMapDataset")
@@ -193,20 +193,13 @@ def _fingerprint(stages: Sequence[tf.data.Dataset]) -> str:
     parts = []
     for stage in stages:
         tensors = compat.source_tensors(stage)
-        parts.append(repr((compat.dataset_type_name(stage), _selection(stage))).encode())
+        parts.append(repr((compat.dataset_type_name(stage), _selection(stage))))
         for function in compat.dataset_functions(stage):
             tensors += function.captured_inputs
-            nodes = (node for op in function.graph.get_operations() for node in compat.nested_nodes(op))
-            parts += [
-                value.SerializeToString()
-                for node in nodes
-                for name, value in sorted(node.attr.items())
-                if (value.WhichOneof("value") in ("tensor", "i", "f", "b") or value.list.f)
-                and not name.startswith(("_", "seed"))
-            ]
+            parts += graph_fingerprints.of_nodes(graph_fingerprints.nodes_of(function.graph))
         data = (tensor for tensor in tensors if tensor.dtype not in (tf.resource, tf.variant))
-        parts += [fingerprints.of_tensor(tensor).encode() for tensor in data]
-    return fingerprints.of_bytes(b" ".join(parts))
+        parts += map(fingerprints.of_tensor, data)
+    return fingerprints.of_bytes(" ".join(parts).encode())
 
 
 def _selection(stage: tf.data.Dataset) -> dict[str, int]:

@@ -21,7 +21,7 @@ import tensorflow as tf
 from google.protobuf.message import DecodeError  # type: ignore[import-untyped]
 
 from tfdist_ext import compat, task_comparison
-from tfdist_ext.data import fingerprints
+from tfdist_ext.data import fingerprints, graph_fingerprints
 
 _MAX_FILES, _MIN_FILES = 1024, 16
 # Slow storage, such as a mounted bucket, gets fewer samples.
@@ -191,7 +191,7 @@ def _affixes(name: bytes, dataset: tf.data.Dataset) -> tuple[bytes, bytes]:
     texts = [b""]
     for stage in compat.dataset_nodes(dataset, compat.reader_inputs):
         for function in compat.dataset_functions(stage):
-            nodes = (node for op in function.graph.get_operations() for node in compat.nested_nodes(op))
+            nodes = graph_fingerprints.nodes_of(function.graph)
             texts += [
                 text for one in nodes if one.op == "Const" for text in one.attr["value"].tensor.string_val[:1]
             ]

@@ -66,6 +66,8 @@ def describe(
         "the data": digest(list(_data(given, data))),
         "the vocabularies": digest(list(filter(None, lookups))),
     }
+    if isinstance(given, tf.data.Dataset) and (lists := input_description.float_lists_of_functions(given)):
+        training["the bucket boundaries of the data"] = digest(lists)
     weights = list(weight_digests.of_model(model).values())
     start = {"initial_epoch": str(arguments.get("initial_epoch", 0))}
     if compat.global_seed() is not None:

@@ -60,6 +60,8 @@ class InputDescription:
         values: A fingerprint of the source tensors.
         examples: For each source tensor, the fingerprints of a few evenly spaced examples.
         transformations: A fingerprint of the transformations that select and order examples.
+        float_lists: A fingerprint of the lists of floats in these transformations. It is empty, and not saved, if
+            they have none; earlier releases never saved it.
         is_opaque: Whether the examples also depend on something that cannot be inspected, such as a generator.
         has_unread_files: Whether a file is known only by its name, as a remote one is. It is not saved.
     """
@@ -74,12 +76,15 @@ class InputDescription:
     values: str
     examples: list[list[str]]
     transformations: str
+    float_lists: str = ""
     is_opaque: bool
     has_unread_files: bool = False
 
     def to_plain(self) -> dict[str, Any]:
         """Returns the description as plain data."""
         fields = {name: value for name, value in vars(self).items() if name != "has_unread_files"}
+        if not self.float_lists:
+            del fields["float_lists"]
         return {**fields, "batching": self.batching and list(self.batching)}
 
     @classmethod
@@ -102,7 +107,11 @@ class InputDescription:
             changes[VALUES] = "the values of a few examples"
         if self.seeds != saved.seeds:
             changes["seed"] = "the shuffle seed"
-        if self.transformations != saved.transformations or self.batch_sizes[1:] != saved.batch_sizes[1:]:
+        is_same = self.transformations == saved.transformations and saved.float_lists in (
+            "",
+            self.float_lists,
+        )
+        if not is_same or self.batch_sizes[1:] != saved.batch_sizes[1:]:
             changes["transformations"] = "the transformations that select or order examples"
         return changes
 

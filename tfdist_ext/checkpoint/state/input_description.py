@@ -15,7 +15,7 @@ from tfdist_ext import compat
 from tfdist_ext.checkpoint.state.input_changes import Batching, InputDescription, InputIdentity
 from tfdist_ext.checkpoint.state.pass_order import pipelines_of
 from tfdist_ext.contracts import IndexedSource
-from tfdist_ext.data import fingerprints
+from tfdist_ext.data import fingerprints, graph_fingerprints
 
 _NO_EFFECT = frozenset({"Prefetch", "Options", "Cache", "AssertCardinality", "Snapshot"})
 _BATCHES = frozenset({"Batch", "PaddedBatch"})
@@ -41,6 +41,7 @@ def describe(dataset: object) -> InputDescription:
         values=_digest(walk.values),
         examples=walk.examples,
         transformations=_digest(walk.transformations),
+        float_lists=_digest(walk.float_lists) if walk.float_lists else "",
         is_opaque=walk.is_opaque or not pipelines,
         has_unread_files=walk.has_unread_files,
     )
@@ -50,6 +51,14 @@ def of_functions(pipeline: tf.data.Dataset) -> str:
     """Returns a fingerprint of all functions of a pipeline, which includes the preprocessing."""
     nodes = compat.dataset_nodes(pipeline, compat.reader_inputs)
     return _digest(_of_function(one.graph) for node in nodes for one in compat.dataset_functions(node))
+
+
+def float_lists_of_functions(pipeline: tf.data.Dataset) -> list[str]:
+    """Returns what `of_functions` does not cover; see `graph_fingerprints.stored_float_lists`."""
+    nodes = compat.dataset_nodes(pipeline, compat.reader_inputs)
+    return [
+        found for node in nodes for one in compat.dataset_functions(node) for found in _float_lists(one.graph)
+    ]
 
 
 def identify(dataset: object) -> InputIdentity:
@@ -71,7 +80,10 @@ def _inspected(dataset: object) -> InputIdentity:
         contents.append([fingerprints.of_table(*table) for table in compat.dataset_tables(pipeline)])
         for node in compat.dataset_nodes(pipeline, compat.reader_inputs):
             graphs = [function.graph for function in compat.dataset_functions(node)]
-            contents += [[_of_function(graph), *map(_of_tensor, graph.external_captures)] for graph in graphs]
+            contents += [
+                [_of_function(graph), *_float_lists(graph), *map(_of_tensor, graph.external_captures)]
+                for graph in graphs
+            ]
             # A description omits the folder of files and the count of a final `take`, and samples ragged examples.
             whole = [one for one in compat.source_tensors(node) if one.dtype in (tf.string, tf.variant)]
             contents += [_of_all_examples(one) for one in whole if _has_contents(one)]
@@ -97,6 +109,7 @@ class _Walk:
         self.values: list[object] = []
         self.examples: list[list[str]] = []
         self.transformations: list[object] = []
+        self.float_lists: list[str] = []
         self.file_times: list[int] = []
         self.num_files = 0
         self.reads_files = self.uses_resources = self.is_opaque = self.has_unread_files = False
@@ -124,9 +137,9 @@ class _Walk:
         elif kind not in _NO_EFFECT | {"Map"}:
             self.transformations.append((kind, settings))
         if kind == "Variant":  # Such as the selector of `choose_from_datasets`.
-            contents = compat.hidden_contents(node)
-            self.is_opaque |= contents is None
-            self.transformations.append(sorted(map(fingerprints.of_bytes, contents or [])))
+            hidden = compat.hidden_nodes(node)
+            self.is_opaque |= hidden is None
+            self.transformations.append(graph_fingerprints.stored(hidden or []))
         tensors = compat.source_tensors(node)
         for tensor in tensors:
             self._add_source(tensor, tensors)
@@ -182,6 +195,7 @@ class _Walk:
 
     def _add_function(self, graph: tf.Graph) -> None:
         self.transformations.append(_of_function(graph))
+        self.float_lists += _float_lists(graph)
         self.data += map(_of_tensor, graph.external_captures)
         self.uses_resources |= any(tensor.dtype == tf.resource for tensor in graph.external_captures)
         self.is_opaque |= _is_opaque(graph)
@@ -207,7 +221,11 @@ def _of_all_examples(source: tf.Tensor) -> list[object]:
 
 
 def _of_function(graph: tf.Graph) -> list[str]:
-    return sorted(map(fingerprints.of_bytes, compat.function_contents(graph)))
+    return graph_fingerprints.stored(compat.function_nodes(graph))
+
+
+def _float_lists(graph: tf.Graph) -> list[str]:
+    return graph_fingerprints.stored_float_lists(compat.function_nodes(graph))
 
 
 def _is_opaque(graph: tf.Graph) -> bool:

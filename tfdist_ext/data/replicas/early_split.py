@@ -8,7 +8,7 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat, task_comparison
-from tfdist_ext.data import augmentation, batches, example_shards, fingerprints, messages
+from tfdist_ext.data import augmentation, batches, example_shards, fingerprints, graph_fingerprints, messages
 from tfdist_ext.data.preprocessing import batch_maps, costs, deferral
 from tfdist_ext.data.preprocessing.map_function import on_element
 
@@ -89,16 +89,8 @@ def _fingerprint(deferred: deferral.Deferred) -> str:
     tensors, parts = compat.source_strings(deferred.source), []
     for function in deferred.functions():
         tensors += [tensor for tensor in function.function.captured_inputs if tensor.dtype != tf.resource]
-        for node in function.nodes:
-            parts.append(node.op.encode())
-            parts += [
-                value.SerializeToString()
-                for key, value in sorted(node.attr.items())
-                if value.WhichOneof("value") in ("tensor", "i", "f", "b") and not key.startswith("_")
-            ]
-    return fingerprints.of_bytes(
-        b"".join([*parts, *(fingerprints.of_tensor(one).encode() for one in tensors)])
-    )
+        parts += graph_fingerprints.of_nodes(function.nodes, with_seeds=True)
+    return fingerprints.of_bytes("".join([*parts, *map(fingerprints.of_tensor, tensors)]).encode())
 
 
 def local_pipeline(

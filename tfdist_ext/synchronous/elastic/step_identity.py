@@ -15,7 +15,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat, errors, task_comparison
 from tfdist_ext.collectives import ProcessGroup
-from tfdist_ext.data import file_samples, fingerprints
+from tfdist_ext.data import file_samples, fingerprints, graph_fingerprints
 from tfdist_ext.keras_seams import analyzed_steps
 from tfdist_ext.synchronous.consistency import values
 from tfdist_ext.synchronous.elastic.dataset import StepInput
@@ -24,7 +24,6 @@ _STEP_REMEDY = (
     "A worker that catches up runs the code between `fit` calls without the trained weights. Pass a checkpoint "
     "callback to each `fit`, or keep such values in variables"
 )
-_NUMERIC = ("tensor", "i", "f", "b")
 
 
 @dataclasses.dataclass
@@ -129,15 +128,7 @@ def _fingerprint(graphs: Iterable[tf.Graph]) -> str:
     """Ignores the order of operations, strings and seeds, which can depend on what else a process has run."""
     parts = []
     for graph in graphs:
-        for node in (node for op in graph.get_operations() for node in compat.nested_nodes(op)):
-            attributes = [
-                value.SerializeToString()
-                for name, value in sorted(node.attr.items())
-                if value.WhichOneof("value") in _NUMERIC
-                and value.tensor.dtype != tf.string.as_datatype_enum
-                and not name.startswith(("_", "seed"))
-            ]
-            parts.append(fingerprints.of_bytes(b" ".join([node.op.encode(), *attributes])))
+        parts += graph_fingerprints.of_nodes(graph_fingerprints.nodes_of(graph), with_strings=False)
         for tensor in graph.external_captures:
             if tensor.dtype.is_numeric or tensor.dtype.is_bool:
                 parts.append("" if tf.is_symbolic_tensor(tensor) else fingerprints.of_tensor(tensor))
