@@ -286,6 +286,7 @@ py_library(
     name = "layers",
     srcs = glob(["tfdist_ext/layers/**/*.py"]),
     deps = [
+        ":base",
         ":collectives",
         ":compat",
         ":keras_seams",
