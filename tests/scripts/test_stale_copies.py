@@ -1,9 +1,11 @@
 """Jobs whose tasks run in different directories, as on hosts with their own disks, stop if a copy is stale."""
 
+import contextlib
 import json
 import os
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -35,38 +37,50 @@ OWN = SCRIPT.format(scope="import tfdist_ext\nscope = tfdist_ext.strategy_from_e
 FILES, RESULT = {"settings.py": 'SCALE = 1.0\nCACHE = "/a"\n', "rows/0": "1", "rows/1": "3"}, "WEIGHT 2.0"
 
 
-def run(folder, roles, *, script=PLAIN, changes=None, lines=("train.py", "train.py"), variables=None):
-    """Runs a job whose second task has changed files and its own command line. Returns the codes and outputs."""
+@contextlib.contextmanager
+def job(folder, roles, *, script=PLAIN, changes=None, lines=("train.py", "train.py"), variables=None):
+    """Yields a function that starts a task by its number. The second has changed files and its own command line."""
     reserved = ReservedPorts(len(roles))
     cluster = {role: [] for role in roles}
     for role, port in zip(roles, reserved.ports, strict=True):
         cluster[role].append(f"127.0.0.1:{port}")
     reserved.release()
-    command = [sys.executable, *(["-m", "tfdist_ext.launch.train"] if script == PLAIN else [])]
-    homes, tasks = [folder / str(number) for number in range(len(roles))], []
-    try:
-        for number, (role, home) in enumerate(zip(roles, homes, strict=True)):
-            (home / "rows").mkdir(parents=True)
-            for name, text in {"train.py": script, **FILES, **(number == 1 and changes or {})}.items():
-                (home / name).write_text(text)
-            config = {"cluster": cluster, "task": {"type": role, "index": roles[:number].count(role)}}
-            own = {"TF_CONFIG": json.dumps(config), "PYTHONHASHSEED": "0", "KERAS_HOME": str(home / ".keras")}
-            with (home / "log").open("w") as output:
-                tasks.append(
-                    subprocess.Popen(
-                        [*command, *lines[number == 1].split()],
-                        cwd=home,
-                        env={**os.environ, **own, **(variables or {})},
-                        stdin=subprocess.DEVNULL,
-                        stdout=output,
-                        stderr=output,
-                    )
+    command = [sys.executable, *([] if "tfdist_ext" in script else ["-m", "tfdist_ext.launch.train"])]
+    tasks = []
+
+    def start(number):
+        home, role = folder / str(number), roles[number]
+        (home / "rows").mkdir(parents=True)
+        for name, text in {"train.py": script, **FILES, **(number == 1 and changes or {})}.items():
+            (home / name).write_text(text)
+        config = {"cluster": cluster, "task": {"type": role, "index": roles[:number].count(role)}}
+        own = {"TF_CONFIG": json.dumps(config), "PYTHONHASHSEED": "0", "KERAS_HOME": str(home / ".keras")}
+        with (home / "log").open("w") as output:
+            tasks.append(
+                subprocess.Popen(
+                    [*command, *lines[number == 1].split()],
+                    cwd=home,
+                    env={**os.environ, **own, **(variables or {})},
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=output,
                 )
-        return [task.wait(jobs.SECONDS) for task in tasks], [(home / "log").read_text() for home in homes]
+            )
+        return tasks[-1]
+
+    try:
+        yield start
     finally:
         for task in tasks:
             task.kill()
             task.wait()
+
+
+def run(folder, roles, **options):
+    """Runs all tasks of `job`, and returns their exit codes and outputs."""
+    with job(folder, roles, **options) as start:
+        codes = [task.wait(jobs.SECONDS) for task in list(map(start, range(len(roles))))]
+    return codes, [(folder / str(number) / "log").read_text() for number in range(len(roles))]
 
 
 def assert_all_fail(outcome, words):
@@ -97,6 +111,38 @@ def test_a_difference_stops_all_workers(tmp_path, item, variables):
     assert_all_fail(run(tmp_path, WORKERS, variables=variables, **options), words)
 
 
+UNTIL_STOPPED = PLAIN.replace(".batch(2),", ".batch(2).repeat(), steps_per_epoch=10**6, callbacks=[Pace()],")
+UNTIL_STOPPED = UNTIL_STOPPED.replace(
+    "model.fit(",
+    """\
+import pathlib, time
+
+class Pace(keras.callbacks.Callback):
+    def on_train_batch_end(self, batch, logs):
+        pathlib.Path("started").touch()
+        model.stop_training = pathlib.Path("stop").exists()
+        time.sleep(0.1)
+
+model.fit(""",
+)
+
+
+@full
+@pytest.mark.parametrize("item", ["module", "input"])
+def test_a_stale_worker_cannot_join_and_the_others_continue(tmp_path, item):
+    options, words = DIFFERENCES[item]
+    with job(
+        tmp_path, WORKERS, script=UNTIL_STOPPED, variables={"TFDIST_EXT_ELASTIC": "1:2"}, **options
+    ) as start:
+        first, deadline = start(0), time.monotonic() + jobs.SECONDS
+        while not (tmp_path / "0/started").exists():
+            assert first.poll() is None and time.monotonic() < deadline, (tmp_path / "0/log").read_text()
+            time.sleep(0.1)
+        assert_all_fail(([start(1).wait(jobs.SECONDS)], [(tmp_path / "1/log").read_text()]), words)
+        (tmp_path / "0/stop").touch()
+        assert_trains(([first.wait(jobs.SECONDS)], [(tmp_path / "0/log").read_text()]))
+
+
 @full
 @pytest.mark.parametrize("item", ["argument", "module", "input"])
 def test_a_script_with_its_own_strategy(tmp_path, item):
@@ -124,6 +170,14 @@ def test_input_files_can_be_allowed_to_differ(tmp_path, roles):
 
 def test_stale_input_on_a_worker_of_parameter_servers(tmp_path):
     assert_all_fail(run(tmp_path, SERVERS, changes={"rows/1": "5"}), "The input file `rows/1`")
+
+
+@full
+def test_a_dataset_from_before_the_connection_to_the_servers(tmp_path):
+    early = 'data = tf.data.TextLineDataset(["rows/0", "rows/1"]).batch(2)\nimport tfdist_ext\n'
+    fit = "model.fit(data.map(lambda text: (tf.ones([2, 1]), tf.strings.to_number(text)[:, None])), verbose=0)\n"
+    script = OWN.replace("import tfdist_ext\n", early).partition("model.fit")[0] + fit
+    assert_all_fail(run(tmp_path, SERVERS, script=script, changes={"rows/1": "5"}), "The input file `rows/1`")
 
 
 @full

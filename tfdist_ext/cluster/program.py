@@ -33,8 +33,6 @@ class _Command:
 
 
 _declared: _Command | None = None
-# By module name and file. The first digest is kept, because a later edit does not change the loaded code.
-_modules: dict[tuple[str, str], tuple[str, str] | None] = {}
 
 
 def declare(script: str, words: Sequence[str], flags: Mapping[str, str]) -> None:
@@ -63,17 +61,7 @@ def local_modules() -> dict[str, str]:
 
     Configuration files that the command line names count as modules.
     """
-    found = dict(_settings_files(tuple(_words(_script()) or ())))
-    for name, module in sys.modules.copy().items():
-        # Ordinary attribute access would load a lazy module.
-        if issubclass(type(module), types.ModuleType):
-            file = object.__getattribute__(module, "__dict__").get("__file__")
-            if isinstance(file, str):
-                if (name, file) not in _modules:
-                    _modules[name, file] = _describe_module(name, file)
-                if described := _modules[name, file]:
-                    found[described[0]] = described[1]
-    return dict(sorted(found.items()))
+    return {**_settings_files(tuple(_words(_script()) or ())), **_imported(len(sys.modules))}
 
 
 def digest_of_module(source: bytes) -> str:
@@ -106,7 +94,22 @@ def _settings_files(words: tuple[str, ...]) -> dict[str, str]:
     }
 
 
+@functools.lru_cache(maxsize=1)
+def _imported(num_modules: int) -> dict[str, str]:
+    """Walks all modules, which is too slow to repeat in every Keras call unless their number has changed."""
+    found = {}
+    for name, module in sys.modules.copy().items():
+        # Ordinary attribute access would load a lazy module.
+        if issubclass(type(module), types.ModuleType):
+            file = object.__getattribute__(module, "__dict__").get("__file__")
+            if isinstance(file, str) and (described := _describe_module(name, file)):
+                found[described[0]] = described[1]
+    return dict(sorted(found.items()))
+
+
+@functools.cache
 def _describe_module(name: str, file: str) -> tuple[str, str] | None:
+    """Returns a relative path and a digest. A later edit changes neither the loaded code nor this result."""
     if not file.endswith(".py") or _NOT_THE_USERS.match(name):
         return None
     path, depth = pathlib.Path(file).absolute(), name.count(".") + file.endswith("__init__.py")

@@ -88,7 +88,7 @@ def read(paths: Mapping[str, str], clock: Callable[[], float] = time.monotonic) 
 def sample(name: str) -> Sample | None:
     """Returns the sample of a regular file, or None if it cannot be read."""
     path = name.removeprefix("file://")
-    with contextlib.suppress(OSError, ValueError, tf.errors.OpError):
+    with contextlib.suppress(OSError, ValueError, zlib.error, tf.errors.OpError):
         if "://" in path:
             with tf.io.gfile.GFile(path, "rb") as file:
                 return _sample(file, file.size())
@@ -152,14 +152,16 @@ def _sample(file: Any, size: int) -> Sample:
     # Twice as much is read as is compared, so that enough remains without carriage returns.
     head = file.read(2 * _HEAD_BYTES)
     is_compressed, is_gzip = False, head.startswith(b"\x1f\x8b")
+    stream = zlib.decompressobj(zlib.MAX_WBITS | 32)
     if is_gzip or head.startswith(b"\x78"):
         with contextlib.suppress(zlib.error):  # Uncompressed data can start with these bytes too.
-            if content := zlib.decompressobj(zlib.MAX_WBITS | 32).decompress(head, _HEAD_BYTES):
+            if content := stream.decompress(head, _HEAD_BYTES):
                 head, is_compressed = content, True
     encoding = "compressed" if is_compressed else ""
     first_record = int.from_bytes(head[:8], "little") + _RECORD_HEADER_BYTES
-    if not is_compressed and len(head) < first_record <= min(size, _MAX_RECORD_BYTES):
-        head += file.read(first_record - len(head))
+    if len(head) < first_record <= _MAX_RECORD_BYTES:
+        more = file.read(first_record)
+        head += stream.decompress(stream.unconsumed_tail + more, first_record) if is_compressed else more
     if examples := list(_examples(head[: max(_HEAD_BYTES, first_record)])):
         return Sample(size, fingerprints.of_bytes(b"".join(examples)), encoding)
     # Compressed data ends with a checksum of the whole content.

@@ -177,6 +177,7 @@ def test_local_modules_are_those_outside_installed_packages(tmp_path, monkeypatc
         importlib.util.LazyLoader(spec.loader).exec_module(sys.modules["postponed"])
         found = program.local_modules()
         (tmp_path / "own/mine/losses.py").write_text("RATE = 2\n")
+        sys.modules["another"] = sys
         assert program.local_modules() == found
     finally:
         for name in set(sys.modules) - loaded:

@@ -27,7 +27,7 @@ def records(folder, label=1, order=1, count=3, image_bytes=8, compression=None):
         return tf.train.Example(features={"feature": {name: value}}).SerializeToString()
 
     parts = [
-        feature("image", bytes_list={"value": [b"x" * image_bytes]}),
+        feature("image", bytes_list={"value": [np.random.default_rng(0).bytes(image_bytes)]}),
         feature("label", int64_list={"value": [label, 1 - label]}),
     ]
     with tf.io.TFRecordWriter(str(folder / "records"), compression) as writer:
@@ -68,7 +68,14 @@ def test_binary_files_of_one_size(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"image_bytes": 500_000}, {"compression": "GZIP"}, {"compression": "ZLIB"}]
+    "options",
+    [
+        {},
+        {"image_bytes": 500_000},
+        {"compression": "GZIP", "image_bytes": 500_000},
+        {"compression": "GZIP"},
+        {"compression": "ZLIB"},
+    ],
 )
 def test_examples_are_compared_in_any_order_of_features(tmp_path, options):
     original, reordered = records(tmp_path, **options), records(tmp_path, order=-1, **options)
