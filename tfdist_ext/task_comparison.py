@@ -47,6 +47,10 @@ class Difference(NamedTuple):
     ranks: tuple[int, int]
     values: tuple[Any, Any]
 
+    def showing(self, value: object, other_value: object) -> Difference:
+        """Returns this difference with the values that its error should report."""
+        return Difference(self.key, self.ranks, (value, other_value))
+
 
 def gather(group: Group, value: object, *, name: str) -> list[Any]:
     """Returns the value of every task, by rank."""

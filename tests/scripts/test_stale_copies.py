@@ -181,6 +181,30 @@ def test_a_dataset_from_before_the_connection_to_the_servers(tmp_path):
 
 
 @full
+def test_workers_are_compared_with_each_other_if_the_chief_has_no_files(tmp_path):
+    removal = (
+        "import shutil, tfdist_ext\nif tfdist_ext.cluster.resolve().is_chief:\n    shutil.rmtree('rows')\n"
+    )
+    script = removal + OWN.replace(".batch(2),", ".batch(2).repeat(), steps_per_epoch=1000,")
+    outcome = run(tmp_path, ("chief", "worker", "worker", "ps"), script=script, changes={"rows/1": "5"})
+    assert_all_fail(outcome, "The input file `rows/1` has other contents on worker:")
+
+
+@full
+def test_a_plain_server_trains_with_a_warning(tmp_path):
+    server = (
+        "import tensorflow as tf\n"
+        "cluster = tf.distribute.cluster_resolver.TFConfigClusterResolver().cluster_spec()\n"
+        "tf.distribute.Server(cluster, 'worker', 0).join()\n"
+    )
+    with job(tmp_path, SERVERS, script=OWN, changes={"train.py": server}) as start:
+        chief, *_ = map(start, range(3))
+        code, output = chief.wait(jobs.SECONDS), (tmp_path / "0/log").read_text()
+    assert_trains(([code], [output]))
+    assert "plain `tf.distribute.Server` are not compared" in output
+
+
+@full
 def test_only_the_code_of_the_chief_matters_with_parameter_servers(tmp_path):
     changes = {"train.py": "raise SystemExit(3)\n", "settings.py": "SCALE = 2.0\n"}
     assert_trains(run(tmp_path, SERVERS, changes=changes, lines=("--seed 1 train.py --rate 2", "train.py")))

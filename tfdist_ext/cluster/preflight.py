@@ -178,7 +178,7 @@ def _mismatches(records: Sequence[Record]) -> Iterator[ConfigurationMismatchErro
     given = _by_name(records, "arguments", arguments.Argument.of)
     for found in task_comparison.differences(given, arguments.Argument.agrees_with):
         if not task_comparison.may_differ(records, *arguments.spellings(found.key)):
-            texts = found._replace(values=(found.values[0].text, found.values[1].text))
+            texts = found.showing(*(argument.text for argument in found.values))
             remedy = f"Start every task with the same arguments. {task_comparison.how_to_allow(found.key)}"
             yield _error(
                 records, texts, f"argument {found.key}", f"the script's `{found.key}`", remedy, _shown

@@ -116,9 +116,8 @@ def _describe_module(name: str, file: str) -> tuple[str, str] | None:
     root = path.parents[min(depth, len(path.parents) - 1)]
     if _is_installed(path.parent) or _holds_distributions(root) or (source := _read(file)) is None:
         return None
-    return name.replace(".", "/") + ("/__init__.py" if path.stem == "__init__" else ".py"), digest_of_module(
-        source
-    )
+    ending = "/__init__.py" if path.stem == "__init__" else ".py"
+    return name.replace(".", "/") + ending, digest_of_module(source)
 
 
 @functools.cache

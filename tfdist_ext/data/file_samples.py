@@ -60,13 +60,37 @@ def select(lists: Sequence[tf.Tensor], dataset: tf.data.Dataset) -> dict[str, st
     """Returns the paths to sample by their position in lists of names. All tasks choose the same positions."""
     sizes = [names.shape.num_elements() for names in lists]
     positions = random.Random(0).sample(range(sum(sizes)), min(sum(sizes), _MAX_FILES))
-    paths: dict[int, bytes] = {}
+    paths: dict[str, str] = {}
     for names, (start, end) in zip(lists, itertools.pairwise([0, *itertools.accumulate(sizes)]), strict=True):
         if own := [position for position in positions if start <= position < end]:
             chosen = tf.gather(tf.reshape(names, [-1]), [position - start for position in own]).numpy()
-            prefix, suffix = _affixes(chosen[0], dataset)
-            paths |= {at: prefix + name + suffix for at, name in zip(own, chosen, strict=True)}
-    return {str(at): os.fsdecode(paths[at][:_MAX_PATH_BYTES]) for at in positions}
+            found = {
+                str(at): os.fsdecode(name[:_MAX_PATH_BYTES]) for at, name in zip(own, chosen, strict=True)
+            }
+            paths |= completed(found, lambda: affixes(dataset))
+    return {str(at): paths[str(at)] for at in positions}
+
+
+def affixes(dataset: tf.data.Dataset) -> list[str]:
+    """Returns the string constants of a pipeline's functions, which may complete a name to a path."""
+    texts = [b""]
+    for stage in compat.dataset_nodes(dataset, compat.reader_inputs):
+        for function in compat.dataset_functions(stage):
+            constants = (node for node in graph_fingerprints.nodes_of(function.graph) if node.op == "Const")
+            texts += [text for node in constants for text in node.attr["value"].tensor.string_val[:1]]
+            captured = function.captured_inputs
+            texts += [one.numpy() for one in captured if one.dtype == tf.string and one.shape.rank == 0]
+    return [os.fsdecode(text[:_MAX_PATH_BYTES]) for text in dict.fromkeys(texts)][:_MAX_AFFIXES]
+
+
+def completed(names: Mapping[str, str], candidates: Callable[[], Sequence[str]]) -> dict[str, str]:
+    """Adds the `affixes` that turn the first name into a file of this host, as in `root + name + ".png"`."""
+    first, prefix, suffix = next(iter(names.values())), "", ""
+    if "://" not in first and not os.path.isfile(first):
+        texts = candidates()
+        pairs = itertools.product([*texts, *(f"{text}/" for text in texts if text)], texts)
+        prefix, suffix = next((pair for pair in pairs if os.path.isfile(first.join(pair))), ("", ""))
+    return {at: prefix + name + suffix for at, name in names.items()}
 
 
 def local(paths: Mapping[str, str]) -> dict[str, str]:
@@ -184,29 +208,3 @@ def _examples(head: bytes) -> Iterator[bytes]:
             return
         yield example.SerializeToString(deterministic=True)
         start = end + _RECORD_FOOTER_BYTES + _RECORD_HEADER_BYTES
-
-
-def _affixes(name: bytes, dataset: tf.data.Dataset) -> tuple[bytes, bytes]:
-    """Finds the constants with which a function completes a name to a path, as in `root + name + ".png"`."""
-    if b"://" in name or os.path.isfile(name):
-        return b"", b""
-    texts = [b""]
-    for stage in compat.dataset_nodes(dataset, compat.reader_inputs):
-        for function in compat.dataset_functions(stage):
-            nodes = graph_fingerprints.nodes_of(function.graph)
-            texts += [
-                text for one in nodes if one.op == "Const" for text in one.attr["value"].tensor.string_val[:1]
-            ]
-            strings = (
-                one for one in function.captured_inputs if one.dtype == tf.string and one.shape.rank == 0
-            )
-            texts += [one.numpy() for one in strings]
-    texts = list(dict.fromkeys(texts))[:_MAX_AFFIXES]
-    pairs = (
-        (start + slash, end)
-        for start in texts
-        for slash in (b"", b"/")
-        if start or not slash
-        for end in texts
-    )
-    return next((pair for pair in pairs if os.path.isfile(pair[0] + name + pair[1])), (b"", b""))

@@ -116,7 +116,7 @@ def _check_names(tensors: list[tf.Tensor], dataset: tf.data.Dataset, group: Grou
     ):
         (one, _), (other, _) = difference.values
         if not task_comparison.may_differ(records, one, other):
-            shown = difference._replace(values=(f"`{one}`", f"`{other}`"))
+            shown = difference.showing(f"`{one}`", f"`{other}`")
             raise _mismatch(group, shown, f"file at position {difference.key}", "input_files", _FILES_REMEDY)
 
 
@@ -141,7 +141,7 @@ def _mismatch(
     one, other = task_comparison.tasks_of(records, difference)
     return task_comparison.mismatch(
         records,
-        difference._replace(values=(value, other_value)),
+        difference.showing(value, other_value),
         field=field,
         problem=f"The workers have different input pipelines: the {subject} is {value} on {one} and {other_value} on "
         f"{other}.",

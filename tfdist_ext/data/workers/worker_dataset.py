@@ -196,7 +196,7 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
             sources, dataset.element_spec, num_workers, lengths, infinite, is_one_sequence=not everything
         )
         if not everything:
-            distributed.files = WorkerFiles(file_samples.of_pipeline(dataset))
+            distributed.files = WorkerFiles(file_samples.of_pipeline(dataset), dataset)
         return distributed
 
     @classmethod
@@ -221,7 +221,7 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         ]
         distributed = cls(sources, dataset.element_spec, num_workers, [None] * num_workers, shards.is_endless)
         distributed._num_example_shards = num_workers
-        distributed.files = WorkerFiles(file_samples.of_pipeline(dataset))
+        distributed.files = WorkerFiles(file_samples.of_pipeline(dataset), dataset)
         return distributed
 
     @classmethod
@@ -261,7 +261,9 @@ class WorkerDataset(compat.DistributedDataset, SourcedDataset):
         distributed = cls(sources, datasets[0].element_spec, num_workers, lengths, infinite, reason)
         distributed.source_datasets = datasets
         lists = file_samples.sharded_lists(datasets[0], num_workers)
-        distributed.files = WorkerFiles(file_samples.local(file_samples.select(lists, datasets[0])))
+        distributed.files = WorkerFiles(
+            file_samples.local(file_samples.select(lists, datasets[0])), datasets[0]
+        )
         return distributed
 
     @property

@@ -21,8 +21,9 @@ def register(record: task_comparison.Record) -> None:
     compat.register_python_function(_TOKEN, _answer)
 
 
-def _answer(paths: bytes) -> bytes:
-    return json.dumps([_record, file_samples.read(json.loads(paths))]).encode()
+def _answer(request: bytes) -> bytes:
+    paths, affixes = json.loads(request)
+    return json.dumps([_record, file_samples.read(file_samples.completed(paths, lambda: affixes))]).encode()
 
 
 class WorkerFiles:
@@ -30,10 +31,12 @@ class WorkerFiles:
 
     Args:
         paths: The local paths of `file_samples.select`.
+        dataset: Their pipeline. Workers complete the names that a chief without the files cannot.
     """
 
-    def __init__(self, paths: Mapping[str, str]):
+    def __init__(self, paths: Mapping[str, str], dataset: tf.data.Dataset | None = None):
         self._paths = paths
+        self._affixes = file_samples.affixes(dataset) if paths and dataset is not None else []
         self._first: tuple[task_comparison.Record, file_samples.Samples] | None = None
 
     def check(self, device: str) -> None:
@@ -49,7 +52,9 @@ class WorkerFiles:
         task = f"worker:{tf.DeviceSpec.from_string(device).task}"
         try:
             with tf.device(device):
-                (answer,) = tf.raw_ops.PyFunc(input=[json.dumps(self._paths)], token=_TOKEN, Tout=[tf.string])
+                (answer,) = tf.raw_ops.PyFunc(
+                    input=[json.dumps([self._paths, self._affixes])], token=_TOKEN, Tout=[tf.string]
+                )
                 record, samples = json.loads(answer.numpy())
         except tf.errors.InvalidArgumentError:
             messages.warn_once(
