@@ -70,11 +70,7 @@ def describe_this_task(
         "rank": cluster.rank if cluster.task in cluster.training_tasks else None,
         "protocol_version": PROTOCOL_VERSION,
         "world_size": cluster.world_size,
-        "tfdist_ext_version": own_version(),
-        "tensorflow_version": _version("tensorflow", "tensorflow-cpu", "tensorflow-tpu", "tf-nightly"),
-        "keras_version": _version("keras", "keras-nightly"),
-        # The patch level changes no model.
-        "python_version": f"{sys.version_info.major}.{sys.version_info.minor}",
+        **versions(),
         **program.describe(main_script),
         **context(),
         **_keras_settings(),
@@ -82,6 +78,17 @@ def describe_this_task(
     record = {name: value for name, value in facts.items() if value is not None}
     # That no seed was set is a fact of its own: one task seeded and another not is a mistake.
     return {**record, "seed": seed, environment.BUCKET_BYTES: environment.bucket_bytes()}
+
+
+def versions() -> dict[str, str | None]:
+    """Returns the fields of this task's record that name installed versions; None for a missing package."""
+    return {
+        "tfdist_ext_version": own_version(),
+        "tensorflow_version": _version("tensorflow", "tensorflow-cpu", "tensorflow-tpu", "tf-nightly"),
+        "keras_version": _version("keras", "keras-nightly"),
+        # The patch level changes no model.
+        "python_version": f"{sys.version_info.major}.{sys.version_info.minor}",
+    }
 
 
 def context(on_mismatch: str = "error") -> dict[str, Any]:

@@ -253,7 +253,7 @@ def test_a_host_that_is_cut_off_for_long_kills_its_tasks(site):
     job = site.run(jobs.STAYS, "--copy")
     pids = job.pids(2)
     site.lab.host("two").unplug()
-    assert "lost the connection to two: no response for 130 s" in job.wait(137).text
+    assert "lost the connection to two: no response for 135 s" in job.wait(137).text
     jobs.wait_until(lambda: not any(map(is_running, pids)))
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from tfdist_ext import builds
-from tfdist_ext.cluster import ClusterSpecification, Task, describe_this_task, environment
+from tfdist_ext.cluster import Task, environment, preflight
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.launch import lone_training
 from tfdist_ext.launch.local_job import LocalJob
@@ -111,10 +111,9 @@ class Agent:
         self._timeout_seconds = timeout_seconds
         if replaces is not None:
             _stop_agent(pathlib.Path(replaces))
-        facts = describe_this_task(ClusterSpecification())
         return {
-            "protocol": PROTOCOL,
-            "versions": {name: value for name, value in facts.items() if name.endswith("_version")},
+            "protocols": [PROTOCOL, preflight.PROTOCOL_VERSION],
+            "versions": preflight.versions(),
             "has_tensorflow": not builds.is_missing(),
             "python": sys.executable,
             "folder": str(self._folder),

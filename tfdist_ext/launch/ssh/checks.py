@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 
 import tfdist_ext
-from tfdist_ext.cluster import outcome
+from tfdist_ext.cluster import outcome, preflight
 from tfdist_ext.launch.ssh.channel import PROTOCOL, Message
 from tfdist_ext.launch.ssh.connection import HostError, UnreachableError
 from tfdist_ext.launch.ssh.request import Request
@@ -23,7 +23,7 @@ def check_package(facts: Message, request: Request) -> None:
         raise HostError(
             f"has tfdist_ext {version}, but this host has {tfdist_ext.__version__}. Install the same version"
         )
-    if facts["protocol"] != PROTOCOL:
+    if facts["protocols"] != [PROTOCOL, preflight.PROTOCOL_VERSION]:
         raise HostError(f"has another revision of tfdist_ext {version}. Install the one of this host")
     if request.runs_script and not facts["has_tensorflow"]:
         raise HostError(
@@ -67,7 +67,7 @@ def version_problems(facts: Mapping[str, Message]) -> dict[str, HostError]:
     """Returns the hosts whose Python, TensorFlow or Keras differs from that of most hosts."""
     differences = collections.defaultdict(list)
     for key, label in _COMPARED.items():
-        versions = {name: one["versions"][key] for name, one in facts.items() if key in one["versions"]}
+        versions = {name: one["versions"][key] for name, one in facts.items() if one["versions"].get(key)}
         for usual, _ in collections.Counter(versions.values()).most_common(1):
             example = next(name for name, version in versions.items() if version == usual)
             for name, version in versions.items():

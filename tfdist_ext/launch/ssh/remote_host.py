@@ -55,7 +55,7 @@ class RemoteHost:
         self.has_copy = False
         # TCP doubles its delay between retransmissions, so an outage can silence a connection for twice its length.
         usual = environment.DEFAULT_PEER_TIMEOUT_BETWEEN_HOSTS_SECONDS
-        self.silence_seconds = 2 * max(usual, environment.peer_timeout_seconds(usual, request.variables)) + 10
+        self.silence_seconds = 2 * max(usual, environment.peer_timeout_seconds(usual, request.variables)) + 15
         self._connect_seconds = environment.start_timeout_seconds(_CONNECT_SECONDS, request.variables)
         self._connection: Connection | None = None
         self._tasks: dict[int, RemoteTask] = {}
