@@ -15,8 +15,8 @@ from tfdist_ext.launch.supervision.children import Attachment
 from tfdist_ext.launch.supervision.output import LogFile, Printer
 from tfdist_ext.scripts import standard_input
 
-# The return code of a task whose host is lost. The agent kills it, if the host still runs.
-LOST = -signal.SIGKILL
+# A task whose host is lost counts as killed by SIGKILL, which the agent sends if the host still runs.
+LOST = -9
 
 
 class RemoteTask:
