@@ -9,8 +9,8 @@ from typing import Any
 from absl import logging
 
 SAME_SEED = (
-    "If the script shuffles, splits or samples data, call `keras.utils.set_random_seed(1)` at its top, and give "
-    "its other random generators a fixed seed."
+    "If the script shuffles, splits or samples data, call `keras.utils.set_random_seed(1)` at its top, as "
+    "`tfdist-ext train` does, and give its other random generators a fixed seed."
 )
 _METHODS = {
     "DenseToRagged": "ragged_batch",
