@@ -59,6 +59,7 @@ def test_every_policy_reaches_the_log_loss_of_one_device(tmp_path):
     assert sum(applied["asynchronous"]) == 240
 
 
+@pytest.mark.full
 def test_only_one_device_and_bounded_policies_run_once_per_seed(tmp_path):
     flags = "--workers 2 --sets 12 --delay-ms 2 --seeds 2 --target 0.6 --policies backup bounded".split()
     results, _ = run(tmp_path, *flags)

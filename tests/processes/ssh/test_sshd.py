@@ -6,12 +6,14 @@ import json
 import os
 import re
 import signal
+import subprocess
 import sys
 import time
 
 import numpy as np
 import pytest
 
+from tests import preloaded
 from tests.docs import pages
 from tests.processes.launch.test_run import is_running, signals_of_a_terminal  # noqa: F401
 from tests.processes.ssh import jobs
@@ -108,11 +110,16 @@ def result_of(job):
 
 
 @pytest.fixture(scope="module")
-def one_process():
+def one_process(tmp_path_factory):
     """The result of the script in plain Keras."""
     program = "import keras, runpy; keras.utils.set_random_seed(1); runpy.run_path('train.py')"
-    with ssh_lab.SshLab(["desk"]) as lab, contextlib.ExitStack() as stack:
-        return result_of(Site(lab, stack).start("python", "-c", program).wait())
+    folder = tmp_path_factory.mktemp("one_process")
+    (folder / "train.py").write_text(SCRIPT)
+    (folder / "seeded.py").write_text(program)
+    with preloaded.everywhere():
+        job = jobs.Job(subprocess.Popen([sys.executable, "seeded.py"], cwd=folder, **jobs.OUTPUT))
+    with contextlib.closing(job):
+        return result_of(job.wait())
 
 
 def assert_equal(job, one_process):
