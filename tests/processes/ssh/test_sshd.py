@@ -187,6 +187,28 @@ def test_parameter_servers_survive_a_lost_worker(site, tmp_path, victim):
 
 
 @pytest.mark.full
+def test_an_elastic_job_finishes_without_a_lost_host(site, one_process, tmp_path):
+    job = site.train("--hosts", "one:2,two", "--elastic", "2:3", arguments=["--pause", tmp_path / "go"])
+    job.until("paused")
+    site.lab.host("two").unplug()
+    site.lab.kill("two")
+    (tmp_path / "go").touch()
+    assert_equal(job.wait(), one_process)
+    assert "the results are in one:" in job.lines[-1]
+
+
+@pytest.mark.full
+def test_the_launchers_host_trains_in_its_own_directory_and_a_second_run_resumes(site, one_process):
+    for is_first in (True, False):
+        job = site.train("--hosts", "desk,two", "--checkpoints", "run-1").wait()
+        assert_equal(job, one_process)
+        assert ("Epoch 1/3" in job.text) == is_first
+        assert job.lines[-1].endswith(f"desk:{site.lab.home / PROJECT}")
+    assert sorted(os.listdir(site.project)) == ["model.keras", "run-1", "train.py"]
+    assert not (site.copy_on("two") / "run-1").exists()
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("command", DOCUMENTED)
 def test_the_commands_of_the_readme_and_the_guide(site, command):
     (site.project / "train.py").write_text(pages.read(pages.ROOT / "README.md").files["train.py"])
