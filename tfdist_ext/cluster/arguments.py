@@ -18,16 +18,21 @@ from typing import NamedTuple
 from tfdist_ext.task_comparison import Record
 
 _OPTION = re.compile(r"(--?[^\W\d][\w.-]*|[+~]*[^\W\d][\w.-]*(?==))(?:=(.*))?", re.DOTALL)
-# The last word of a name says what the value is: `--task-index` is an index, but `--task-weight` a weight.
+# The last word of a name says what the value is: `--task-index` is an index, but `--task-weight` a weight. Some last
+# words also name hyperparameters, as in `--ignore-index` and `--label-key`, so the word before them counts too.
 _PER_TASK_NAME = re.compile(
-    r"(.*-)?(rank|index|idx|id|task|job|role|worker|node|shard|chief|leader|master|(task|job|node|worker|run)-(name|type)"
+    r"(.*-)?(role|worker|node|shard|chief|leader|master|(job|node|worker|run)-(name|type)"
     r"|hosts?|hostname|address|addr|ip|port|interface|gpus?|cpus?|devices?|threads|workers"
-    r"|dir|directory|folder|path|root|file|url|out|output|logdir|log|log-level|verbose|verbosity|v+|quiet|progress"
-    r"|resume|attempt|token|key|secret|password)"
+    r"|dir|directory|folder|(?<!drop-)path|root|file|url|(?<!drop-|hold-)out|output|logdir|log|log-level"
+    r"|verbose|verbosity|v+|quiet|progress|resume|attempt|secret|password)"
+    r"|((.*-)?(local|global|world|task|job|run|worker|node|host|machine|pod|proc|process|replica|shard|gpu|cpu|device)-)?"
+    r"(rank|index|idx|id)"
+    r"|((.*-)?(api|access|auth|secret|private|ssh|session|hf|hub)-)?(key|token)"
     r"|(no-)?(save|export|plot|profile|tensorboard|wandb)(-.*)?"
 )
+_MAYBE_CREDENTIAL = re.compile(r".*-(key|token)")
 _LOCATION = re.compile(
-    r".*/.*|[\w.-]*[A-Za-z][\w.-]*:\d{4,5}|\d+(\.\d+){3}(:\d+)?"
+    r"(?![\d.]+/[\d.]+$).*/.*|[\w.-]*[A-Za-z][\w.-]*:\d{4,5}|\d+(\.\d+){3}(:\d+)?"
     r"|.+\.(keras|h5|ckpt|csv|tsv|txt|log|jsonl?|np[yz]|pkl|png|pdf|db|tfrecords?|parquet|gz)",
     re.DOTALL,
 )
@@ -65,7 +70,7 @@ class Argument(NamedTuple):
 def describe(words: Sequence[str], exists: Callable[[str], bool] = os.path.lexists) -> Description:
     """Returns, by name, the text of each argument, and that text without locations or None if it has only locations.
 
-    Arguments with a per-task name are omitted, so that credentials are not sent.
+    Arguments with a per-task name, which include credentials, are omitted. Other keys and tokens appear as digests.
 
     Example:
         >>> describe(["mnist", "--rank", "1", "--rate=0.1", "--data", "/mnt/a"], exists=lambda _: False)
@@ -82,9 +87,11 @@ def describe(words: Sequence[str], exists: Callable[[str], bool] = os.path.lexis
             values.setdefault(current, []).append(word)
     described: Description = {}
     for name, given in values.items():
-        if not _PER_TASK_NAME.fullmatch(name.lstrip("-+~").replace(".", "-").lower()):
+        plain_name = name.lstrip("-+~").replace(".", "-").lower()
+        if not _PER_TASK_NAME.fullmatch(plain_name):
             rest = [word for word in given if not (_LOCATION.fullmatch(word) or exists(word))]
-            described[name] = [_text(given), None if given and not rest else _text(rest)]
+            text = _hidden if _MAYBE_CREDENTIAL.fullmatch(plain_name) else _text
+            described[name] = [text(given), None if given and not rest else text(rest)]
     return described
 
 
@@ -122,6 +129,8 @@ def _templates(text: str, record: Record) -> list[str]:
 def _text(words: Sequence[str]) -> str:
     """Joins words. A long text, such as the result of a wildcard, is shortened and ends with its digest."""
     text = " ".join(words)
-    if len(text) <= _MAX_CHARACTERS:
-        return text
-    return f"{text[:_MAX_CHARACTERS]}... {hashlib.sha256(os.fsencode(text)).hexdigest()[:16]}"
+    return text if len(text) <= _MAX_CHARACTERS else f"{text[:_MAX_CHARACTERS]}... {_hidden(words)}"
+
+
+def _hidden(words: Sequence[str]) -> str:
+    return f"sha256:{hashlib.sha256(os.fsencode(' '.join(words))).hexdigest()[:16]}"

@@ -80,6 +80,8 @@ def test_line_endings_are_no_difference(describe):
         ("--is-chief --verbose --save-model --log-level info", ""),
         ("--batch_size 8", "--batch-size 8"),
         ("trainer.node_rank=0 lr=1", "trainer.node_rank=5 lr=1"),
+        ("--task chief --task-type chief --gpu-id 2", "--task worker --task-type worker --gpu-id 5"),
+        ("--hf-token a --model-out best --data-path a", "--hf-token b --model-out last --data-path b"),
     ],
 )
 def test_arguments_that_belong_to_the_task_may_differ(describe, first, second):
@@ -107,8 +109,16 @@ def test_a_name_that_exists_on_one_host_only(describe, tmp_path):
         ("--data=/a 10", "--data=/b 20", "`positional arguments`: '10' on"),
         ("model.rate=2", "model.rate=3", "`model.rate`"),
         ("--sizes" + " 8" * 200, "--sizes" + " 8" * 199 + " 9", "`--sizes`"),
+        ("--model-id small", "--model-id large", "`--model-id`"),
+        ("--ignore-index 255", "--ignore-index 100", "`--ignore-index`"),
+        ("--task regression", "--task ranking", "`--task`"),
+        ("--task_name mrpc", "--task_name cola", "`--task-name`"),
+        ("--label-key clicks", "--label-key sales", "`--label-key`: 'sha256:"),
+        ("--drop-path 0.1", "--drop-path 0.2", "`--drop-path`"),
+        ("--drop_out 0.1", "--drop_out 0.2", "`--drop-out`"),
+        ("--share 1/3", "--share 1/4", "`--share`"),
     ],
-    ids=range(11),
+    ids=range(19),
 )
 @pytest.mark.parametrize("flags", [None, {}], ids=["python", "train"])
 def test_other_arguments_are_named_and_the_advice_allows_them(describe, first, second, words, flags):
@@ -126,7 +136,7 @@ def test_a_pattern_allows_only_what_it_matches(describe):
 
 def test_credentials_are_not_sent_and_the_record_stays_small(describe):
     files = " ".join(f"data/{number}.csv" for number in range(5000))
-    text = json.dumps(describe(0, f"--api-key hunter2 --inputs {files}"))
+    text = json.dumps(describe(0, f"--api-key hunter2 --vault-token hunter2 --inputs {files}"))
     assert "hunter2" not in text and len(text) < 2000
 
 
