@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import functools
 import os
 import shutil
 import subprocess
@@ -115,20 +114,18 @@ class Host(_Namespace):
             self.run("ip", "link", "set", link, "up")
         for family, gateway in zip(("-4", "-6"), _gateways(subnet), strict=True):
             self.run("ip", family, "route", "add", "default", "via", gateway)
-
-    @functools.cached_property
-    def _chains(self) -> dict[str, tuple[_Namespace, tuple[str, str, str]]]:
         # What comes in is dropped here, and what goes out behind the wire: a host is told of what it drops itself.
-        chains = {
+        self._chains = {
             "in": (self, ("inet", "lab", "input")),
-            "out": (self._router, ("netdev", "lab", self._port)),
+            "out": (router, ("netdev", "lab", self._port)),
         }
+        if shutil.which("nft") is None:  # See `why_not`.
+            return
         for (where, chain), hook in zip(
-            chains.values(), ("hook input", f"hook ingress device {self._port}"), strict=True
+            self._chains.values(), ("hook input", f"hook ingress device {self._port}"), strict=True
         ):
             where.run("nft", "add", "table", *chain[:2])
             where.run("nft", "add", "chain", *chain, f"{{ type filter {hook} priority 0; }}")
-        return chains
 
     def unplug(self) -> None:
         """Takes its link down: nothing comes in or goes out, and nobody is told."""
@@ -171,7 +168,7 @@ class Host(_Namespace):
         """
         verdict = ["reject", "with", "tcp", "reset"] if refuse else ["drop"]
         to_port = ("iifname", "eth0", "tcp", "dport", str(port))
-        self.run("nft", "add", "rule", *self._chains["in"][1], *to_port, *verdict)
+        self.run("nft", "add", "rule", "inet", "lab", "input", *to_port, *verdict)
 
     def heal(self) -> None:
         """Ends every `cut` and `block` of this host, and what it loses silently."""
@@ -207,7 +204,7 @@ class Host(_Namespace):
             self.run("ip", "link", "set", "eth0", "mtu", str(most_bytes))
         else:
             too_long = ("meta", "length", ">", str(most_bytes))
-            self.run("nft", "add", "rule", *self._chains["in"][1], "iifname", "eth0", *too_long, "drop")
+            self.run("nft", "add", "rule", "inet", "lab", "input", "iifname", "eth0", *too_long, "drop")
 
 
 def enter(pid: int) -> None:
