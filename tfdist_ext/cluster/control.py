@@ -18,7 +18,7 @@ import queue
 import socket
 import time
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from absl import logging
 
@@ -27,6 +27,9 @@ from tfdist_ext.cluster import environment
 from tfdist_ext.cluster.preflight import own_version
 from tfdist_ext.cluster.specification import Task
 from tfdist_ext.daemon_threads import DaemonThread
+
+if TYPE_CHECKING:
+    import tensorflow as tf
 
 TOKEN = "tfdist_ext_control"
 LEAVING = "notice"
@@ -160,6 +163,14 @@ def one_line(text: str) -> str:
     return "".join(letter for letter in words if letter.isprintable())[:_MAX_REASON]
 
 
+def send(command: Mapping[str, Any]) -> tf.Tensor:
+    """Sends a command of this job to the task of the current device, and returns the answer as a tensor of JSON."""
+    import tensorflow as tf
+
+    text = tf.constant(json.dumps({**command, "job": _job_id()}))
+    return tf.raw_ops.PyFunc(input=[text], token=TOKEN, Tout=[tf.string])[0]
+
+
 def call(task: Task, text: str) -> dict[str, Any]:
     """Gives a command to a task and waits for its answer, for as long as that takes.
 
@@ -180,10 +191,8 @@ def call(task: Task, text: str) -> dict[str, Any]:
 
     from tfdist_ext import compat
 
-    text = json.dumps({**json.loads(text), "job": _job_id()})
     with compat.own_executor(), tf.device(device_of(task)):
-        (result,) = tf.raw_ops.PyFunc(input=[tf.constant(text)], token=TOKEN, Tout=[tf.string])
-        answer = json.loads(result.numpy())
+        answer = json.loads(send(json.loads(text)).numpy())
     if answer.get("error") == _OTHER_JOB:
         require_same_job(answer, str(task), "the chief")
     return answer
@@ -207,9 +216,8 @@ def ask(address: str, command: str, timeout_seconds: float) -> dict[str, Any] | 
         device_filters=["/job:tfdist_ext_none"], operation_timeout_in_ms=round(1000 * timeout_seconds)
     )
     config.graph_options.rewrite_options.disable_meta_optimizer = True
-    text = json.dumps({"command": command, "job": _job_id()})
     with tf.Graph().as_default() as graph, tf.device("/device:CPU:0"):
-        (result,) = tf.raw_ops.PyFunc(input=[tf.constant(text)], token=TOKEN, Tout=[tf.string])
+        result = send({"command": command})
     answers: queue.SimpleQueue[dict[str, Any] | None] = queue.SimpleQueue()
 
     def run() -> None:

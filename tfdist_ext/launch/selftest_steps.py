@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 
 import keras
@@ -43,8 +42,7 @@ def _replica_id() -> tf.Tensor:
 
 def _worker_index() -> tf.Tensor:
     with tf.device("/device:CPU:0"):
-        ping = tf.constant(json.dumps({"command": control.PING}))
-        (identity,) = tf.raw_ops.PyFunc(input=[ping], token=control.TOKEN, Tout=[tf.string])
+        identity = control.send({"command": control.PING})
         index = tf.strings.regex_replace(tf.reshape(identity, []), r'.*"task": "\w+:(\d+)".*', r"\1")
         return tf.strings.to_number(index, tf.int32)
 
