@@ -23,7 +23,7 @@ _OPTION = re.compile(r"(--?[^\W\d][\w.-]*|[+~]*[^\W\d][\w.-]*(?==))(?:=(.*))?", 
 _PER_TASK_NAME = re.compile(
     r"(.*-)?(role|worker|node|shard|chief|leader|master|(job|node|worker|run)-(name|type)"
     r"|hosts?|hostname|address|addr|ip|port|interface|gpus?|cpus?|devices?|threads|workers"
-    r"|dir|directory|folder|(?<!drop-)path|root|file|url|(?<!drop-|hold-)out|output|logdir|log|log-level"
+    r"|dir|directory|folder|(?<!drop-)(?<!name-or-)path|root|file|url|(?<!drop-|hold-)out|output|logdir|log|log-level"
     r"|verbose|verbosity|v+|quiet|progress|resume|attempt|secret|password)"
     r"|((.*-)?(local|global|world|task|job|run|worker|node|host|machine|pod|proc|process|replica|shard|gpu|cpu|device)-)?"
     r"(rank|index|idx|id)"
@@ -32,9 +32,15 @@ _PER_TASK_NAME = re.compile(
 )
 _MAYBE_CREDENTIAL = re.compile(r".*-(key|token)")
 _LOCATION = re.compile(
-    r"(?![\d.]+/[\d.]+$).*/.*|[\w.-]*[A-Za-z][\w.-]*:\d{4,5}|\d+(\.\d+){3}(:\d+)?"
-    r"|.+\.(keras|h5|ckpt|csv|tsv|txt|log|jsonl?|np[yz]|pkl|png|pdf|db|tfrecords?|parquet|gz)",
-    re.DOTALL,
+    r"(?![\d.]+/[\d.]+$).*/.*|[\w.-]*[A-Za-z][\w.-]*:\d{4,5}|\d+(\.\d+){3}(:\d+)?", re.DOTALL
+)
+# An ID on a model hub, such as `google/gemma-2b`, looks like a relative path.
+_HUB_OPTION = re.compile(
+    r"(.*-)?(model|tokenizer|preset|backbone|encoder|dataset|repo)(-name|-id|-name-or-path)?"
+)
+_HUB_ID = re.compile(r"(\w[\w-]*)/\w[\w.-]*")
+_FILE_NAME = re.compile(
+    r".+\.(keras|h5|ckpt|csv|tsv|txt|log|jsonl?|np[yz]|pkl|png|pdf|db|tfrecords?|parquet|gz)", re.DOTALL
 )
 _SETTINGS_FILE = re.compile(
     r"(?!.*\b(out|output|save|dump)\b)"
@@ -89,7 +95,7 @@ def describe(words: Sequence[str], exists: Callable[[str], bool] = os.path.lexis
     for name, given in values.items():
         plain_name = name.lstrip("-+~").replace(".", "-").lower()
         if not _PER_TASK_NAME.fullmatch(plain_name):
-            rest = [word for word in given if not (_LOCATION.fullmatch(word) or exists(word))]
+            rest = [word for word in given if not _is_location(plain_name, word, exists)]
             text = _hidden if _MAYBE_CREDENTIAL.fullmatch(plain_name) else _text
             described[name] = [text(given), None if given and not rest else text(rest)]
     return described
@@ -114,6 +120,17 @@ def settings_files(words: Sequence[str]) -> list[str]:
 def spellings(name: str) -> tuple[str, str]:
     """Returns a name of `describe` with hyphens and with underscores."""
     return name, re.sub(r"(?<=\w)-", "_", name)
+
+
+def _is_location(name: str, word: str, exists: Callable[[str], bool]) -> bool:
+    """Returns whether the value of an argument is a path or an address."""
+    if word.startswith(("hf://", "kaggle://")):
+        return False
+    if exists(word) or _FILE_NAME.fullmatch(word):
+        return True
+    if _HUB_OPTION.fullmatch(name) and (hub_id := _HUB_ID.fullmatch(word)):
+        return exists(hub_id[1])
+    return bool(_LOCATION.fullmatch(word))
 
 
 def _templates(text: str, record: Record) -> list[str]:

@@ -78,6 +78,7 @@ def test_line_endings_are_no_difference(describe):
         ("a/0.csv a/1.csv 3", "b/5.csv 3"),
         ("--model a.keras --peer 10.0.0.1:22", "--model b.keras --peer node-b:2222"),
         ("--is-chief --verbose --save-model --log-level info", ""),
+        ("--model-name-or-path /a/base --dataset a/b.csv", "--model-name-or-path ./b --dataset c/d/e"),
         ("--batch_size 8", "--batch-size 8"),
         ("trainer.node_rank=0 lr=1", "trainer.node_rank=5 lr=1"),
         ("--task chief --task-type chief --gpu-id 2", "--task worker --task-type worker --gpu-id 5"),
@@ -93,6 +94,7 @@ def test_a_name_that_exists_on_one_host_only(describe, tmp_path):
     (tmp_path / "two" / "copy").mkdir(parents=True)
     check_records([describe(0, "--mode train"), describe(1, "--mode train")])
     check_records([describe(0, "--data train"), describe(1, "--data copy")])
+    check_records([describe(0, "--model train/new"), describe(1, "--model copy/new")])
 
 
 @pytest.mark.parametrize(
@@ -117,8 +119,11 @@ def test_a_name_that_exists_on_one_host_only(describe, tmp_path):
         ("--drop-path 0.1", "--drop-path 0.2", "`--drop-path`"),
         ("--drop_out 0.1", "--drop_out 0.2", "`--drop-out`"),
         ("--share 1/3", "--share 1/4", "`--share`"),
+        ("--tokenizer google/gemma-2b", "--tokenizer google/gemma-1.1-2b", "`--tokenizer`"),
+        ("--model_name_or_path a/base", "--model_name_or_path a/tuned", "`--model-name-or-path`"),
+        ("hf://google/gemma-2b", "hf://google/gemma-2b-it", "`positional arguments`"),
     ],
-    ids=range(19),
+    ids=range(22),
 )
 @pytest.mark.parametrize("flags", [None, {}], ids=["python", "train"])
 def test_other_arguments_are_named_and_the_advice_allows_them(describe, first, second, words, flags):
