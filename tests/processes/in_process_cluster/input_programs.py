@@ -1,5 +1,6 @@
 """Runs on the chief: the kinds of input that `fit` takes, and what cannot work on workers."""
 
+import threading
 import time
 
 import keras
@@ -206,11 +207,17 @@ def input_report(cluster):
 def kept_by_the_chief(cluster, batches=160):
     """Trains on endless data that the chief reads, the last worker being slow; returns by policy the most it kept."""
     run, get = PushJob.run, ChiefFeed.get
-    most = [0]
+    most, num_fast_pushes, overtaken = [0], [0], threading.Event()
 
     def slow(self, worker):
         if worker.index == cluster[0] - 1:
+            # Where late pushes are dropped, the first one is two updates late on any machine.
+            assert policy not in ("bounded 1, drop", "one backup") or overtaken.wait(120)
             time.sleep(0.02)
+        else:
+            num_fast_pushes[0] += 1
+            if num_fast_pushes[0] >= 3:
+                overtaken.set()
         return run(self, worker)
 
     def watched(self, shard, position):
@@ -223,7 +230,8 @@ def kept_by_the_chief(cluster, batches=160):
     try:
         for policy in ("asynchronous", "bounded 1, drop", "one backup", "one backup, stale by 2", "clock 3"):
             models.in_single_precision()
-            most[0] = 0
+            most[0] = num_fast_pushes[0] = 0
+            overtaken.clear()
             placed = models.strategy(cluster, policy)
             with placed.scope():
                 model = models.row_counter(12)
