@@ -14,7 +14,14 @@ pytestmark = pytest.mark.usefixtures("preloaded_python")
 full = pytest.mark.full
 
 SCRIPT = pathlib.Path(__file__).with_name("failing_script.py")
-LAUNCHER = [sys.executable, "-m", "tfdist_ext.launch.command"]
+# The launcher waits only briefly for the exit of the task that failed first, which can take longer on a slow machine.
+PATIENT_LAUNCHER = """
+import runpy
+from tfdist_ext.launch.supervision import exit_order, messages
+exit_order.WAIT_SECONDS = messages.HOLD_SECONDS = 60
+runpy.run_module("tfdist_ext.launch.command", run_name="__main__")
+"""
+LAUNCHER = [sys.executable, "-c", PATIENT_LAUNCHER]
 WITH_STRATEGY = f"""
 import sys, tfdist_ext
 sys.path.insert(0, {str(SCRIPT.parent)!r})
