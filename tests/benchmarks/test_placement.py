@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from benchmarks import place_model, placement
+from tests import four_devices  # noqa: F401  Creates CPU:1 before TensorFlow starts.
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
