@@ -18,7 +18,9 @@ _REDUCIBLE = tuple(np.dtype(name) for name in ("float16", "float32", "float64", 
     BFLOAT16,
 )
 _INTEGERS = (np.dtype("int32"), np.dtype("int64"))
-REDUCTIONS = ("sum", "mean")
+# For values that were rounded to 16 bits for transfer: the sum of a host may be rounded again before it leaves.
+ROUNDED_SUM = "rounded_sum"
+REDUCTIONS = ("sum", "mean", ROUNDED_SUM)
 
 
 def check_reduction(dtype: np.dtype, reduction: str) -> None:

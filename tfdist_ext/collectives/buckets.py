@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 
 from tfdist_ext.collectives.buffer_pool import ALIGNMENT_BYTES
 
 # Large enough that the number of messages costs little, small enough that a large model's first message leaves while
 # the rest of the backward pass runs. On 2 processes of one host, 2, 4 and 8 MiB could not be told apart.
 DEFAULT_BYTES_PER_PACK = 4 * 1024 * 1024
+
+# Between hosts, a smaller bucket saves less time on the link than its messages cost.
+_SMALLEST_PACK_BYTES = 256 * 1024
+_LEAST_NUM_PACKS = 16
 
 # Segments start at multiples of the alignment, so that TensorFlow takes each one over without a copy.
 
@@ -39,6 +44,33 @@ def plan_buckets(
     """
     if bytes_per_pack < 0:
         raise ValueError(f"Argument `bytes_per_pack` must be >= 0; received {bytes_per_pack}.")
+    return _fill(dtypes, num_bytes, lambda _: bytes_per_pack or math.inf)
+
+
+def plan_graded(dtypes: Sequence[str], num_bytes: Sequence[int]) -> list[list[int]]:
+    """Like `plan_buckets`, for links that limit the speed. The buckets are in the order of their completion.
+
+    The link is idle until the first bucket is full, and nothing hides the transfer of the last one. So buckets double
+    in size from both ends, up to a sixteenth of all bytes or the default size.
+
+    Example:
+        >>> [len(bucket) for bucket in plan_graded(["float32"] * 64, [1 << 18] * 64)]
+        [1, 1, 2, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 2, 1, 1]
+    """
+    total = sum(num_bytes)
+    largest = min(DEFAULT_BYTES_PER_PACK, total / _LEAST_NUM_PACKS)
+
+    def limit(before: int) -> float:
+        return max(_SMALLEST_PACK_BYTES, min(largest, before, (total - before) / 2))
+
+    return sorted(_fill(dtypes, num_bytes, limit), key=min, reverse=True)
+
+
+def _fill(
+    dtypes: Sequence[str], num_bytes: Sequence[int | None], limit: Callable[[int], float]
+) -> list[list[int]]:
+    """Closes a bucket when it reaches a limit, which depends on the number of bytes in closed buckets."""
+    num_closed_bytes = 0
     open_buckets: dict[str, tuple[list[int], int]] = {}
     buckets: list[list[int]] = []
     for index in reversed(range(len(dtypes))):
@@ -51,7 +83,8 @@ def plan_buckets(
         bucket.append(index)
         size += num_bytes[index] or 0
         open_buckets[dtype] = (bucket, size)
-        if bytes_per_pack and size >= bytes_per_pack:
+        if size >= limit(num_closed_bytes):
+            num_closed_bytes += size
             del open_buckets[dtype]
     return buckets
 

@@ -197,7 +197,10 @@ class LogSmallSum(LogGather):
 
 
 class LogSum(_Rounds):
-    """A reduce-scatter, a gather of its segments, or both, in place. Rank r owns `bounds[r]` to `bounds[r + 1]`."""
+    """A reduce-scatter unless `reduction` is None, a gather of its segments, or both, in place.
+
+    Rank r owns `bounds[r]` to `bounds[r + 1]`.
+    """
 
     def __init__(
         self,
@@ -205,14 +208,13 @@ class LogSum(_Rounds):
         buffer: np.ndarray,
         bounds: Sequence[int],
         *,
-        scatters: bool = True,
+        reduction: str | None = "sum",
         gathers: bool = True,
-        reduction: str = "sum",
         chunk_bytes: int,
     ):
         super().__init__(rank, len(bounds) - 1, chunk_bytes)
         self._buffer, self._bounds = buffer, bounds
-        self._scatters, self._gathers, self._is_mean = scatters, gathers, reduction == "mean"
+        self._scatters, self._gathers, self._is_mean = reduction is not None, gathers, reduction == "mean"
 
     def _run(self) -> _Algorithm:
         if self._scatters:

@@ -103,31 +103,28 @@ class AllToAll(AllGather):
 class Broadcast:
     """Every rank gets the array of the root. See `message.Collective`.
 
-    Chunks flow down a binary tree without waiting for each other, so no rank sends the array more than twice. An
-    empty message reports up the tree that a subtree has joined, so that the root notices a rank which expects
-    something else. In a message with a chunk, `piece` is its number.
+    Chunks flow down a tree without waiting for each other. An empty message reports up the tree that a subtree has
+    joined, so that the root notices a rank which expects something else. In a message with a chunk, `piece` is its
+    number.
 
     Args:
         rank: This rank.
-        size: Number of ranks.
+        parents: The parent of each rank; None for the root.
         array: Contiguous; the value on the root, elsewhere overwritten with it.
-        root: Rank whose value counts.
         chunk_bytes: Largest payload of one message, the same on all ranks.
     """
 
     def __init__(
-        self, rank: int, size: int, array: np.ndarray, *, root: int, chunk_bytes: int = _CHUNK_BYTES
+        self, rank: int, parents: Sequence[int | None], array: np.ndarray, *, chunk_bytes: int = _CHUNK_BYTES
     ):
-        self._array, self._size, self._root = array, size, root
+        self._array, self._parents = array, parents
         self._chunk_bytes = chunk_bytes
         self._incoming = _Incoming(_flat(array), chunk_bytes)
         self._children = self._children_of(rank)
         self._unreported = set(self._children)
         self._ancestors: list[int] = []
-        node = (rank - root) % size
-        while node:
-            node = (node - 1) // 2
-            self._ancestors.append((node + root) % size)
+        while (parent := parents[rank]) is not None:
+            self._ancestors.append(rank := parent)
 
     @property
     def done(self) -> bool:
@@ -174,8 +171,7 @@ class Broadcast:
         return [] if self._unreported else [Message(parent, _EMPTY) for parent in self._ancestors[:1]]
 
     def _children_of(self, rank: int) -> list[int]:
-        first = 2 * ((rank - self._root) % self._size) + 1
-        return [(node + self._root) % self._size for node in range(first, min(first + 2, self._size))]
+        return [child for child, parent in enumerate(self._parents) if parent == rank]
 
 
 class Barrier:

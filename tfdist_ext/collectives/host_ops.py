@@ -21,7 +21,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat, errors
-from tfdist_ext.collectives import buckets, bundles, mixed_sums
+from tfdist_ext.collectives import arithmetic, buckets, bundles, mixed_sums
 from tfdist_ext.collectives.buffer_pool import BufferPool
 from tfdist_ext.collectives.future import Future
 from tfdist_ext.collectives.mpi.group import MpiGroup
@@ -71,24 +71,27 @@ class HostCollectives:
 
     Args:
         group: The `ProcessGroup`.
-        bytes_per_pack: See `buckets.plan_buckets`.
+        bytes_per_pack: See `buckets.plan_buckets`. None selects sizes that suit the hosts of the group.
         note_failure: Called with a typed error before TensorFlow turns it into `UnknownError`.
 
     Attributes:
         on_devices: TensorFlow's collectives over the same workers, if a sharded model uses them.
         quiet_errors: Errors that leave a graph as `OutOfRangeError`, for which TensorFlow logs no traceback.
+        transfer_dtype: The name of the dtype to which gradients are rounded for transfer, if any.
     """
 
     on_devices: DeviceCollectives | None = None
     quiet_errors: tuple[type[Exception], ...] = ()
+    transfer_dtype: str | None = None
 
-    def __init__(self, group, bytes_per_pack: int, note_failure):
+    def __init__(self, group, bytes_per_pack: int | None, note_failure):
         self.num_workers = group.size
         self.group = group
-        self.bytes_per_pack = bytes_per_pack
+        self.bytes_per_pack = buckets.DEFAULT_BYTES_PER_PACK if bytes_per_pack is None else bytes_per_pack
+        self._selects_sizes = bytes_per_pack is None
         self._note_failure = note_failure
         # The name of the last collective of each graph being traced: the operation itself would keep its graph.
-        self._last: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+        self._last: weakref.WeakKeyDictionary[Any, str | None] = weakref.WeakKeyDictionary()
         self._waiting: dict[int, Any] = {}
         self._numbers = itertools.count()
         # For each running call of `failing_quietly`, its errors. Shared with the copies that `among` returns.
@@ -176,8 +179,17 @@ class HostCollectives:
 
     def plan(self, tensors: Sequence[tf.Tensor]) -> list[list[int]]:
         """Returns the indices of the tensors in each bucket, last tensors first."""
-        sizes = [(t.shape.num_elements() or 0) * t.dtype.size for t in tensors]
-        return buckets.plan_buckets([t.dtype.name for t in tensors], sizes, self.bytes_per_pack)
+        return buckets.plan_buckets(*_dtypes_and_sizes(tensors), self.bytes_per_pack)
+
+    def plan_overlapped(self, gradients: Sequence[tf.Tensor]) -> list[list[int]]:
+        """Like `plan`, for gradients that are sent while the backward pass runs."""
+        if self._selects_sizes and self.group.hosts.count > 1:
+            return buckets.plan_graded(*_dtypes_and_sizes(gradients))
+        return self.plan(gradients)
+
+    def reduction_of(self, dtype: np.dtype) -> str:
+        """Returns the `reduction` for the sum of a buffer."""
+        return arithmetic.ROUNDED_SUM if self.transfer_dtype and dtype.name == self.transfer_dtype else "sum"
 
     def begin_sum(self, tensors: Sequence[tf.Tensor], name: str, begins_step: bool) -> tf.Tensor:
         """Starts the sum of one bucket ahead of the `sum` that counts the step, and returns its handle."""
@@ -284,7 +296,7 @@ class HostCollectives:
             futures, sums = [], {}
             for number in sorted(set(range(len(plan))) - set(carried)):
                 buffer, layout = self._pack(given[number])
-                futures.append(group.submit_all_reduce(buffer, name=f"{name}/{number}"))
+                futures.append(self._submit_all_reduce(buffer, f"{name}/{number}"))
                 sums[number] = list(_unpack(buffer, layout))
             for future in futures:
                 future.result()
@@ -303,9 +315,12 @@ class HostCollectives:
             if counts_step:
                 self._count_step()
             buffer, layout = self._pack(arrays)
-            return self.group.submit_all_reduce(buffer, name=name), _unpack(buffer, layout)
+            return self._submit_all_reduce(buffer, name), _unpack(buffer, layout)
 
         return submit
+
+    def _submit_all_reduce(self, buffer: np.ndarray, name: str) -> Future:
+        return self.group.submit_all_reduce(buffer, name=name, reduction=self.reduction_of(buffer.dtype))
 
     def _await(self, number):
         future, arrays, began = self._waiting.pop(int(number))
@@ -330,7 +345,7 @@ class HostCollectives:
     def in_separate_order(self) -> Iterator[None]:
         """Orders the collectives of the block among themselves only. The caller orders them with all others."""
         graph = tf.compat.v1.get_default_graph()
-        last = self._last.pop(graph)
+        last = self._last.pop(graph, None)
         try:
             yield
         finally:
@@ -429,6 +444,10 @@ def shares_buffers() -> bool:
     # In another thread, no graph, strategy or tape of the caller applies.
     with concurrent.futures.ThreadPoolExecutor(1) as executor:
         return executor.submit(probe).result()
+
+
+def _dtypes_and_sizes(tensors: Sequence[tf.Tensor]) -> tuple[list[str], list[int]]:
+    return [t.dtype.name for t in tensors], [(t.shape.num_elements() or 0) * t.dtype.size for t in tensors]
 
 
 def _taken(values: collections.deque) -> list:

@@ -15,8 +15,9 @@ import numpy as np
 from tfdist_ext import errors, operating_system, process_exit
 from tfdist_ext.collectives import algorithms, arithmetic, flags
 from tfdist_ext.collectives.buffer_pool import BufferPool
-from tfdist_ext.collectives.exchange import AllToAll, Broadcast
+from tfdist_ext.collectives.exchange import AllToAll
 from tfdist_ext.collectives.future import Future
+from tfdist_ext.collectives.hosts import Hosts
 from tfdist_ext.collectives.message import Collective
 from tfdist_ext.collectives.operation import Operation, is_background
 from tfdist_ext.collectives.streams import StreamTable
@@ -66,6 +67,7 @@ class ProcessGroup:
         size: Number of tasks.
         task_names: Names of all tasks, by rank.
         hellos: What each task said about itself at the start, by rank.
+        hosts: Which tasks share a host. Large data crosses the network once per host, not once per task.
         step: Training step for error messages, counted since this start; set by whoever counts steps, or None.
         lines: Where the program of each task is, for error messages.
         step_flag: A flag that travels with the all-reduces of the stream "step".
@@ -93,6 +95,7 @@ class ProcessGroup:
         self._timeout_seconds: float = options["collective_timeout_seconds"]
         self._chunk_bytes: int = options["ring_chunk_bytes"]
         self._direct_threshold_bytes: int = options["direct_threshold_bytes"]
+        self._set_hosts(Hosts((0,) * self.size))
         # Also at the end of the process: peers must be able to tell a program that ended from one that died.
         self._close = process_exit.register(process_exit.Stage.CLOSE, mesh.close)
         weakref.finalize(self, self._close).atexit = False
@@ -131,9 +134,10 @@ class ProcessGroup:
             peer_timeout_seconds: Silence after which a task counts as lost. One whose connection closes
                 counts as lost at once; one that is merely busy answers, since answering needs no Python.
             collective_timeout_seconds: Deadline of every operation.
-            ring_chunk_bytes: Size of one message of the ring, of a gather and of a broadcast.
+            ring_chunk_bytes: Largest size of one message of a reduction, a gather or a broadcast.
             direct_threshold_bytes: A reduction whose buffer times (size - 1) is at most this is gathered
-                and added by every task; a larger one is divided among them.
+                and added by every task; a larger one is divided among them. Between hosts, it must also send
+                few more bytes than a divided one.
 
         Raises:
             StartupTimeoutError: If a task did not answer in time.
@@ -182,6 +186,7 @@ class ProcessGroup:
         group = cls(mesh, table, identity, options)
         try:
             group.hellos = mesh.start(start_timeout_seconds, first_notice_seconds=first_notice_seconds)
+            group._set_hosts(Hosts.of(mesh.host_labels()))
         except BaseException:
             group.close()
             raise
@@ -217,10 +222,12 @@ class ProcessGroup:
                 belongs to the group until the result is there.
             name: Name of the operation, the same on all tasks.
             stream: Stream it belongs to.
-            reduction: "sum", or "mean" (sum divided by the number of tasks).
+            reduction: "sum", or "mean" (sum divided by the number of tasks). 16-bit floats are added in float32 and
+                rounded once. "rounded_sum" may also round the sum of each host, to send fewer bytes between hosts.
 
         Returns:
-            Future of `buffer`; it holds the same bits on all tasks, and in every run.
+            Future of `buffer`; it holds the same bits on all tasks, and in every run in which the same ranks share
+            a host.
         """
         if buffer.ndim != 1 or not buffer.flags.c_contiguous or not buffer.flags.writeable:
             raise ValueError(
@@ -240,31 +247,38 @@ class ProcessGroup:
             array.shape
         )
 
-    def submit_reduce_scatter(self, buffer: np.ndarray, bounds: Sequence[int], *, name: str) -> Future:
+    def submit_reduce_scatter(
+        self, buffer: np.ndarray, bounds: Sequence[int], *, name: str, reduction: str = "sum"
+    ) -> Future:
         """Sums `buffer[bounds[r]:bounds[r + 1]]` on rank r, in place.
 
         Args:
             buffer: See `submit_all_reduce`. Parts may still be in flight afterwards, so it must not be modified.
             bounds: `size + 1` ascending offsets, the same on all tasks.
             name: Name of the operation.
+            reduction: See `submit_all_reduce`.
 
         Returns:
             Future of `buffer`, of which only this task's segment is defined.
         """
-        arithmetic.check_reduction(buffer.dtype, "sum")
-        return self._submit_half("reduce_scatter", buffer, bounds, name)
+        arithmetic.check_reduction(buffer.dtype, reduction)
+        return self._submit_half(reduction, buffer, bounds, name)
 
     def submit_gather_segments(self, buffer: np.ndarray, bounds: Sequence[int], *, name: str) -> Future:
         """Copies each rank's segment to all tasks, in place; see `submit_reduce_scatter`."""
-        return self._submit_half("all_gather", buffer, bounds, name)
+        return self._submit_half(None, buffer, bounds, name)
 
-    def _submit_half(self, kind: str, buffer: np.ndarray, bounds: Sequence[int], name: str) -> Future:
+    def _submit_half(
+        self, reduction: str | None, buffer: np.ndarray, bounds: Sequence[int], name: str
+    ) -> Future:
         if len(bounds) != self.size + 1 or buffer.shape != (bounds[-1],):
             raise ValueError(
                 f"Argument `bounds` must divide {_describe(buffer)} among {self.size} tasks; received {bounds}."
             )
-        machine = self._algorithms.half(buffer, bounds, gathers=kind == "all_gather")
-        return self._submit(kind, name, "step", _describe(buffer), machine, buffer.nbytes)
+        kind = "reduce_scatter" if reduction else "all_gather"
+        machine = self._algorithms.half(buffer, bounds, reduction)
+        details = f"{_describe(buffer)} {reduction}" if reduction else _describe(buffer)
+        return self._submit(kind, name, "step", details, machine, buffer.nbytes)
 
     def submit_all_gather(self, array: Any, *, name: str, stream: str = "step") -> Future:
         """Collects the arrays of all tasks.
@@ -345,7 +359,7 @@ class ProcessGroup:
         array = np.array(array, order="C")
         if array.dtype.hasobject:
             raise ValueError(f"Argument `array` must hold numbers, not objects; received {array.dtype}.")
-        machine = Broadcast(self.rank, self.size, array, root=root, chunk_bytes=self._chunk_bytes)
+        machine = self._algorithms.broadcast(array, root)
         return self._submit(
             "broadcast", name, stream, f"{_describe(array)} from {root}", machine, array.nbytes
         )
@@ -398,9 +412,11 @@ class ProcessGroup:
         """Announces the end, after what was sent has arrived; waits a bounded time. May be called twice."""
         self._close()
 
-    @property
-    def _algorithms(self) -> algorithms.Algorithms:
-        return algorithms.for_group(self.rank, self.size, self._chunk_bytes, self._direct_threshold_bytes)
+    def _set_hosts(self, hosts: Hosts) -> None:
+        self.hosts = hosts
+        self._algorithms = algorithms.for_group(
+            self.rank, hosts, self._chunk_bytes, self._direct_threshold_bytes
+        )
 
     def _submit_all_reduce(
         self, buffer: np.ndarray, shape: tuple[int, ...], name: str, stream: str, reduction: str

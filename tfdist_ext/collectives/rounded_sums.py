@@ -1,7 +1,8 @@
 """Sums gradients that are rounded to 16 bits for transfer.
 
-A dense gradient is rounded on each worker, added in float32, and rounded once more. Sparse rows are rounded once.
-Every worker uses the rounded values, its own included, so all workers get the same bits.
+A dense gradient is rounded on each worker, added in float32, and rounded once more. The sum of the workers of one host
+is also rounded before it crosses the network. Sparse rows are rounded once. Every worker uses the rounded values, its
+own included, so all workers get the same bits.
 
 bfloat16 has the range of float32. For float16, the workers first sum the largest magnitude of each gradient, and divide
 the gradient by a power of two that puts this bound just below 2**15. Finite gradients then cannot overflow, whatever
@@ -63,6 +64,7 @@ class RoundedSums:
 
     def __init__(self, host: HostCollectives, dtype: tf.DType):
         self.host, self._dtype = host, dtype
+        host.transfer_dtype = dtype.name
         self.can_overlap = dtype == tf.bfloat16
 
     def encode(self, gradients: Sequence[tf.Tensor], name: str, counts_step: bool = False) -> Encoded:

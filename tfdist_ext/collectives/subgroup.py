@@ -28,6 +28,7 @@ class Subgroup(ProcessGroup):
         self.rank, self.size = self._ranks.index(parent.rank), len(ranks)
         self.task_names = tuple(parent.task_names[rank] for rank in ranks)
         self.hellos = [parent.hellos[rank] for rank in ranks]
+        self._set_hosts(parent.hosts.among(ranks))
 
     @property
     def step(self) -> int | None:

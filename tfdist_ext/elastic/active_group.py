@@ -16,6 +16,7 @@ import numpy as np
 from tfdist_ext import errors
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.collectives.future import Future
+from tfdist_ext.collectives.hosts import Hosts
 
 CUSTOM_LOOP = (
     "Custom training loops are unsupported when elastic workers regroup in place. Use `model.fit`, or pass "
@@ -52,14 +53,16 @@ class ActiveGroup:
         rank: This worker's position.
         size: The number of workers, present or not.
         task_names: Their names.
+        hosts: Their hosts according to their addresses, which do not change when a worker is replaced.
         step: See `ProcessGroup`.
         previous: The log of the last committed transaction, until all workers are known to have committed it.
     """
 
     last_failure: errors.CollectiveError | None = None
 
-    def __init__(self, rank: int, task_names: Sequence[str]):
+    def __init__(self, rank: int, task_names: Sequence[str], hosts: Hosts):
         self.rank, self.size, self.task_names = rank, len(task_names), tuple(task_names)
+        self.hosts = hosts
         self.step: int | None = None
         self.previous: Log | None = None
         self._group: ProcessGroup | None = None
@@ -86,7 +89,7 @@ class ActiveGroup:
             self.previous = self._log
         self._group = self._log = self._first = None
 
-    def submit_all_reduce(self, buffer: np.ndarray, *, name: str) -> Future:
+    def submit_all_reduce(self, buffer: np.ndarray, *, name: str, reduction: str = "sum") -> Future:
         """See `ProcessGroup`."""
         if (logged := self._next_logged()) is not None:
             buffer[:] = logged[0]
@@ -95,7 +98,7 @@ class ActiveGroup:
             return future
         assert self._group is not None and self._log is not None
         self._log.results.append([buffer])
-        return self._watched(self._group.submit_all_reduce(buffer, name=name))
+        return self._watched(self._group.submit_all_reduce(buffer, name=name, reduction=reduction))
 
     def all_reduce(self, array: np.ndarray, *, name: str) -> np.ndarray:
         """See `ProcessGroup`."""

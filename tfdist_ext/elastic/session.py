@@ -20,11 +20,13 @@ from absl import logging
 from tfdist_ext import errors, events
 from tfdist_ext.cluster import elastic_launch
 from tfdist_ext.collectives import ProcessGroup
+from tfdist_ext.collectives.hosts import Hosts
 from tfdist_ext.collectives.subgroup import Subgroup
 from tfdist_ext.elastic.active_group import ActiveGroup, Log
 from tfdist_ext.elastic.generation import Generation, Process
 from tfdist_ext.elastic.waiting import Following, JobFinished, Waiting
 from tfdist_ext.transport import topology
+from tfdist_ext.transport.addresses import Address
 
 _T = TypeVar("_T")
 RECOVERABLE = (errors.PeerLostError, errors.CollectiveTimeoutError)
@@ -54,7 +56,8 @@ class Session:
 
     def __init__(self, waiting: Waiting, connect: Callable[[Generation], ProcessGroup]):
         self.waiting = waiting
-        self.group = ActiveGroup(waiting.worker, waiting.names)
+        hosts = Hosts.of(Address.parse(address).host for address in waiting.addresses)
+        self.group = ActiveGroup(waiting.worker, waiting.names, hosts)
         self.count: int | None = 0
         self.generation: Generation | None = None
         self.describe_step: Callable[[], int | None] = lambda: None

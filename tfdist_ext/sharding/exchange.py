@@ -51,7 +51,11 @@ class Bucket:
             for index, (array, partition) in enumerate(zip(arrays, self._partitions, strict=True)):
                 for rank, start, _, size in partition.layout.blocks:
                     parts[rank * len(arrays) + index][...] = array[along(partition.axis, start, size)]
-            return self._host.group.submit_reduce_scatter(buffer, self._bounds, name=name), parts[self._own]
+            reduction = self._host.reduction_of(buffer.dtype)
+            future = self._host.group.submit_reduce_scatter(
+                buffer, self._bounds, name=name, reduction=reduction
+            )
+            return future, parts[self._own]
 
         return self._host.begin(submit, tensors, begins_step)
 

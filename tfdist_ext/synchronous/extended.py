@@ -62,9 +62,14 @@ _VARIABLE_CLASSES = {
 }
 
 
+def requested_pack_bytes(options: compat.CommunicationOptions) -> int | None:
+    """Returns the size from which gradients are sent, if the options or the environment set it."""
+    return options.bytes_per_pack or environment.bucket_bytes()
+
+
 def pack_bytes(options: compat.CommunicationOptions) -> int:
-    """Returns the size from which gradients are sent: that of the options, of the environment, or the default."""
-    return options.bytes_per_pack or environment.bucket_bytes() or buckets.DEFAULT_BYTES_PER_PACK
+    """Returns the requested size from which gradients are sent, or the default."""
+    return requested_pack_bytes(options) or buckets.DEFAULT_BYTES_PER_PACK
 
 
 # A type checker sees the mixins on top of what they are mixed into.

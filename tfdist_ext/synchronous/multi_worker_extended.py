@@ -24,7 +24,7 @@ from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.sharding.worker_layout import Layout
 from tfdist_ext.synchronous import local_devices, sharded_variable, texts
 from tfdist_ext.synchronous.consistency import values as variable_values
-from tfdist_ext.synchronous.extended import SynchronousExtended, pack_bytes
+from tfdist_ext.synchronous.extended import SynchronousExtended, requested_pack_bytes
 from tfdist_ext.synchronous.features import StepFeature
 from tfdist_ext.synchronous.fully_sharded.feature import WeightSharding
 from tfdist_ext.synchronous.gradients.compressed_sums import CompressedSums
@@ -99,7 +99,9 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         self._is_chief = cluster.is_chief
         if group is not None:
             self.backend = "MPI" if isinstance(group, MpiGroup) else "tfdist_ext ring"
-            world = HostCollectives(group, pack_bytes(communication_options), container_strategy.note_failure)
+            world = HostCollectives(
+                group, requested_pack_bytes(communication_options), container_strategy.note_failure
+            )
             self.groups = WorkerGroups.of(world, layout or Layout())
         if (self.groups.model is not None or shard_weights) and len(self.worker_devices) > 1:
             raise ValueError(

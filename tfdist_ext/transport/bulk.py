@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import socket
 from typing import Any
 
 import zmq
@@ -23,21 +24,23 @@ class BulkLinks:
     a link is opened only to the name that came in a peer's HELLO, over its link that the cluster secret protects.
 
     Attributes:
-        announcement: What peers must know to send large messages here, `{"host": ..., "endpoint": ...}`; empty
-            where there are no such sockets.
+        announcement: What peers must know to send large messages here, `{"host": ..., "endpoint": ...}`; only
+            `{"name": ...}` where there are no such sockets.
         links: The open links, by rank.
     """
 
     def __init__(self) -> None:
         host = _this_host()
         endpoint = f"{_PREFIX}{secrets.token_hex(16)}"
-        self.announcement: dict[str, str] = {"host": host, "endpoint": endpoint} if host else {}
+        self.announcement: dict[str, str] = (
+            {"host": host, "endpoint": endpoint} if host else {"name": socket.gethostname()}
+        )
         self.links: dict[int, BulkLink] = {}
 
     def listen(self, context: zmq.Context) -> zmq.Socket | None:
         """Opens the socket on which this task receives large messages, where there are such sockets."""
         self._context = context
-        if not self.announcement:
+        if "endpoint" not in self.announcement:
             return None
         listener = context.socket(zmq.PULL)
         listener.linger = 0
@@ -86,6 +89,12 @@ def _this_host() -> str | None:
         return None  # Not Linux: there are no abstract sockets either.
     # Containers may share a network and run as different users, whom the sockets keep apart.
     return " ".join([boot, *spaces, str(os.geteuid())]) if boot else None
+
+
+def host_label(announcement: Any) -> str:
+    """Returns the text by which a task's announcement identifies its host."""
+    fields = announcement if isinstance(announcement, dict) else {}
+    return str(fields.get("host") or fields.get("name"))
 
 
 def has_come(num_received: int, num_sent: Any) -> bool:

@@ -14,7 +14,7 @@ import time
 import zlib
 from typing import Any, NamedTuple
 
-PROTOCOL_VERSION = 6
+PROTOCOL_VERSION = 7
 MAX_BODY_BYTES = 64 * 1024
 MAX_JSON_BYTES = 4 * 1024 * 1024
 MAX_PAYLOAD_BYTES = 1 << 32

@@ -16,7 +16,7 @@ from tfdist_ext import deprecated
 from tfdist_ext.transport import framing, records, relay, security, silence, topology
 from tfdist_ext.transport.addresses import Address
 from tfdist_ext.transport.arrivals import Arrivals
-from tfdist_ext.transport.bulk import has_come
+from tfdist_ext.transport.bulk import has_come, host_label
 from tfdist_ext.transport.engine import Engine
 from tfdist_ext.transport.formation import Formation
 from tfdist_ext.transport.framing import Kind, ProtocolViolation
@@ -137,6 +137,13 @@ class Mesh:
         """
         self._connect_seconds = timeout_seconds
         return self._formation.wait(timeout_seconds, first_notice_seconds)
+
+    def host_labels(self) -> list[str]:
+        """Returns a text for each rank that is equal for tasks on one host. All tasks get the same, after `start`."""
+        own = self._routes.announcement
+        return [
+            host_label(own if rank == self._rank else self._bulk_of(rank)) for rank in range(len(self._names))
+        ]
 
     def call(self, function) -> None:
         """Has `function` run in the engine thread; never blocks."""

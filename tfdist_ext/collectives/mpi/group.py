@@ -70,13 +70,22 @@ class MpiGroup(Subgroup):
         details = f"{buffer.dtype.name}{list(shape)} {reduction}"
         return self._start("all_reduce", name, details, lambda ranks: ranks.all_reduce(buffer, divisor))
 
-    def _submit_half(self, kind: str, buffer: np.ndarray, bounds: Sequence[int], name: str) -> Future:
+    def _submit_half(
+        self, reduction: str | None, buffer: np.ndarray, bounds: Sequence[int], name: str
+    ) -> Future:
         if len(bounds) != self.size + 1 or buffer.shape != (bounds[-1],):
-            return super()._submit_half(kind, buffer, bounds, name)
+            return super()._submit_half(reduction, buffer, bounds, name)
         bounds = list(map(int, bounds))
-        half = Communicator.gather_segments if kind == "all_gather" else Communicator.reduce_scatter
+        details, divisor = f"{buffer.dtype.name} at {bounds}", self.size if reduction == "mean" else 1
+        if reduction is None:
+            return self._start(
+                "all_gather", name, details, lambda ranks: ranks.gather_segments(buffer, bounds)
+            )
         return self._start(
-            kind, name, f"{buffer.dtype.name} at {bounds}", lambda ranks: half(ranks, buffer, bounds)
+            "reduce_scatter",
+            name,
+            f"{details} {reduction}",
+            lambda ranks: ranks.reduce_scatter(buffer, bounds, divisor),
         )
 
     def submit_all_gather(self, array: Any, *, name: str, stream: str = _STEP) -> Future:

@@ -4,24 +4,22 @@ from __future__ import annotations
 
 import functools
 import itertools
+import zlib
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 import keras
 import tensorflow as tf
 
-from tfdist_ext import compat
-from tfdist_ext.collectives import buckets
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.collectives.host_ops import HostCollectives
-from tfdist_ext.graph_walk import producers, reachable
 from tfdist_ext.keras_seams import batch_statistics, optimizers, repeated_ids
 from tfdist_ext.sharding.members import members_of
 from tfdist_ext.sharding.storage import storage_of, storages_of
 from tfdist_ext.synchronous import local_devices
+from tfdist_ext.synchronous.gradients import backward_order
 from tfdist_ext.synchronous.gradients.routes import Finish, Largest, Route, Step, Term
 
-_EXPENSIVE = ("MatMul", "BatchMatMul", "Einsum", "Conv", "DepthwiseConv")
 # The buckets of a reduce-scatter that may be unfinished while the next one is computed. Each holds whole gradients.
 _MAX_IN_FLIGHT = 2
 
@@ -52,6 +50,7 @@ class GradientPath:
             None if tf.executing_eagerly() or not can_start else extended.groups.data
         )
         self._bytes_per_pack = extended.bytes_per_device_pack
+        self._planned: list[list[int]] = []
         # The positions of the values in each bucket that has started, and what waits for it.
         self._started: list[tuple[list[int], Finish]] = []
         # The positions whose values `start` has replaced with this worker's parts of the sums.
@@ -102,20 +101,56 @@ class GradientPath:
         self._started, self._finished = [], set()
         if self._ring is None:
             if self._bytes_per_pack and not tf.executing_eagerly():
-                _compute_by_packs(values[: len(variables)], self._bytes_per_pack)
+                backward_order.compute_by_packs(values[: len(variables)], self._bytes_per_pack)
             return list(values)
         terms = self._terms(variables, ([value] for value in values[: len(variables)]))
         dense = {index: term for index, term in enumerate(terms) if isinstance(term.parts[0], tf.Tensor)}
         route, early = next((pair for pair in self._by_route(dense) if pair[0].can_start), (None, {}))
-        positions = list(early)
-        planned = [
-            [positions[i] for i in bucket] for bucket in self._ring.plan([values[i] for i in positions])
-        ]
-        if route is None or len(planned) < 2 or (only_parts and not route.keeps_parts):
+        if route is None or (only_parts and not route.keeps_parts):
             return list(values)
-        scheduled = _unmovable(values[positions[0]].graph)
-        handles: list[tf.Tensor] = []
         values = list(values)
+        handles = (
+            self._start_parts(route, early, values) if route.keeps_parts else self._start_sums(route, early)
+        )
+        sent = {index for bucket, _ in self._started for index in bucket}
+        return [*handles, *(value for index, value in enumerate(values) if index not in sent)]
+
+    def _plan(self, terms: dict[int, Term], positions: Sequence[int]) -> list[list[int]]:
+        """Returns the positions in each bucket, given those of the gradients from the last to be computed."""
+        assert self._ring is not None
+        planned = self._ring.plan_overlapped([terms[index].parts[0] for index in positions])
+        return [[positions[index] for index in bucket] for bucket in planned]
+
+    def _start_sums(self, route: Route, terms: dict[int, Term]) -> list[tf.Tensor]:
+        """Starts all buckets but the last, in the order in which the backward pass produces them."""
+        assert self._ring is not None
+        if len(self._plan(terms, list(terms))) < 2:
+            return []
+        gradients = {index: term.parts[0] for index, term in terms.items()}
+        order = backward_order.InsertedSums(list(gradients.values()))
+        # The branch for a replica without examples has no backward pass. It is traced second.
+        self._planned = self._planned or self._plan(
+            terms, sorted(terms, key=lambda index: -order.position_of(gradients[index]))
+        )
+        # Workers compare names, so those with different buckets get an error.
+        checksum, handles = zlib.crc32(str(self._planned).encode()), []
+        with self._ring.in_separate_order():
+            for number, bucket in enumerate(self._planned[:-1]):
+                name = f"gradients/early {number} of plan {checksum:08x}"
+                start = functools.partial(self._start_bucket, route, terms, bucket, name, not number)
+                handles.append(order.insert([gradients[index] for index in bucket], start))
+        order.finish([gradients[index] for index in self._planned[-1]])
+        if handles:
+            self._ring.continue_after(handles[-1])
+        return handles
+
+    def _start_parts(self, route: Route, terms: dict[int, Term], values: list[Value]) -> list[tf.Tensor]:
+        """Sums all buckets but the last, a few at a time, and replaces their values with this worker's parts."""
+        planned = self._plan(terms, list(terms))
+        if len(planned) < 2:
+            return []
+        order = backward_order.AppendedSums(values[planned[0][0]].graph)
+        handles: list[tf.Tensor] = []
 
         def finish_oldest() -> None:
             bucket, finish = self._started.pop(0)
@@ -124,22 +159,23 @@ class GradientPath:
             self._finished.update(bucket)
 
         for number, bucket in enumerate(planned):
-            # Left to itself, the executor computes all input gradients before any weight gradient.
-            for op in _add_ancestors(scheduled, [values[index].op for index in bucket]):
-                if handles and op.type.startswith(_EXPENSIVE):
-                    compat.run_after(op, handles[-1].op)
+            order.compute([values[index] for index in bucket], after=handles[-1].op if handles else None)
             if bucket is not planned[-1]:
-                handle, finish = route.start(
-                    [terms[i] for i in bucket], f"gradients/early {number}", not number
+                handles.append(
+                    self._start_bucket(route, terms, bucket, f"gradients/early {number}", not number)
                 )
-                handles.append(handle)
-                self._started.append((bucket, finish))
-                if route.keeps_parts and len(handles) > _MAX_IN_FLIGHT:
+                if len(handles) > _MAX_IN_FLIGHT:
                     finish_oldest()
-        while route.keeps_parts and handles:
+        while handles:
             finish_oldest()
-        sent = {index for bucket, _ in self._started for index in bucket}
-        return [*handles, *(value for index, value in enumerate(values) if index not in sent)]
+        return handles
+
+    def _start_bucket(
+        self, route: Route, terms: dict[int, Term], bucket: list[int], name: str, begins_step: bool
+    ) -> tf.Tensor:
+        handle, finish = route.start([terms[index] for index in bucket], name, begins_step)
+        self._started.append((bucket, finish))
+        return handle
 
     # In cross-replica context.
 
@@ -171,36 +207,3 @@ class GradientPath:
             total if isinstance(total, list) else local_devices.copies(total, self._devices)
             for _, total in sorted(totals.items())
         ]
-
-
-def _compute_by_packs(gradients: Sequence[Value], bytes_per_pack: int) -> None:
-    """Orders backpropagation so that each pack is complete, and its all-reduce can start, before the next is begun."""
-    graph = tf.compat.v1.get_default_graph()
-    dense = [
-        gradient for gradient in gradients if tf.is_symbolic_tensor(gradient) and gradient.graph is graph
-    ]
-    sizes = [(gradient.shape.num_elements() or 0) * gradient.dtype.size for gradient in dense]
-    packs = buckets.plan_packs([gradient.dtype.name for gradient in dense], sizes, bytes_per_pack)
-    scheduled, before = _unmovable(graph) if len(packs) > 1 else set(), None
-    for pack in packs:
-        operations = [dense[index].op for index in pack]
-        for op in _add_ancestors(scheduled, operations):
-            if before is not None and op.type.startswith(_EXPENSIVE):
-                compat.run_after(op, before)
-        if pack is not packs[-1]:
-            with tf.control_dependencies(operations):
-                before = tf.no_op()
-
-
-def _unmovable(graph: tf.Graph) -> set[tf.Operation]:
-    """TensorFlow runs stateful operations in the order of their creation, so their inputs cannot wait for a bucket."""
-    found: set[tf.Operation] = set()
-    _add_ancestors(found, [op for op in graph.get_operations() if op.op_def.is_stateful])
-    return found
-
-
-def _add_ancestors(known: set[tf.Operation], operations: Iterable[tf.Operation]) -> list[tf.Operation]:
-    """Adds operations and all that they depend on to a set, and returns those that are new."""
-    added = reachable(operations, lambda op: [*producers(op), *op.control_inputs], excluded=known)
-    known.update(added)
-    return added
