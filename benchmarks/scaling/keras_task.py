@@ -1,4 +1,4 @@
-"""One process of a Keras contestant: `python -m benchmarks.scaling.keras_task WORKLOAD KIND FOLDER [PACK_BYTES]`."""
+"""One process of a Keras contestant: `python -m benchmarks.scaling.keras_task WORKLOAD KIND FOLDER`."""
 
 from __future__ import annotations
 
@@ -253,14 +253,13 @@ def _count_traffic(totals: dict[str, float]) -> None:
     mesh.send, mesh.send_now = counting(mesh.send), counting(mesh.send_now)
 
 
-def main(name: str, kind: str, folder: str, bytes_per_pack: str = "0") -> None:
+def main(name: str, kind: str, folder: str) -> None:
     """Trains until the benchmark ends this process."""
     traffic: dict[str, float] = {}
     strategy = tf.distribute.get_strategy()
-    if kind in ("synchronous", "lab", *TABLE_RUNS):
+    if kind in ("synchronous", *TABLE_RUNS):
         _count_traffic(traffic)
-        options = tf.distribute.experimental.CommunicationOptions(int(bytes_per_pack))
-        strategy = tfdist_ext.MultiWorkerMirroredStrategy(None, options, insecure=kind == "lab")
+        strategy = tfdist_ext.MultiWorkerMirroredStrategy()
     elif kind == "elastic":
         strategy = tfdist_ext.MultiWorkerMirroredStrategy(elastic=tfdist_ext.Elastic(min_workers=2))
     elif kind == "mpi":

@@ -70,7 +70,7 @@ class Task:
                 self._results.put(json.loads(line.removeprefix(PREFIX)))
         self._results.put(None)
 
-    def request(self, steps: int) -> None:
+    def request(self, steps: int | str) -> None:
         """Starts a round."""
         print(steps, file=self._process.stdin, flush=True)
 
@@ -105,7 +105,7 @@ class Ranks(Task):
         return _mean([super().result(), super().result()])
 
 
-def run_round(tasks: Sequence[Task], steps: int) -> dict[str, float]:
+def run_round(tasks: Sequence[Task], steps: int | str) -> dict[str, float]:
     """Runs a round on all tasks at once, and returns their mean measurements per step."""
     for task in tasks:
         task.request(steps)

@@ -51,15 +51,22 @@ class Ranking(nn.Module):
         return self.top(torch.cat([*(rows.sum(1) if rows.dim() > 2 else rows for rows in found), dense], 1))
 
 
+def join(path: str) -> tuple[int, int]:
+    """Forms a Gloo group of the workers in TF_CONFIG, if it is set, and returns the rank and the size."""
+    if "TF_CONFIG" not in os.environ:
+        return 0, 1
+    config = json.loads(os.environ["TF_CONFIG"])
+    rank, size = config["task"]["index"], len(config["cluster"]["worker"])
+    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+    torch.distributed.init_process_group("gloo", f"file://{path}", rank=rank, world_size=size)
+    return rank, size
+
+
 def main(name: str, kind: str, folder: str) -> None:
     """Trains with PyTorch's default Adam, or Adagrad for ranking, until the benchmark ends this process."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # As TensorFlow does.
-    workload, rank, size = WORKLOADS[name], 0, 1 if kind == "torch" else 2
-    if size > 1:
-        rank = json.loads(os.environ["TF_CONFIG"])["task"]["index"]
-        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-        torch.distributed.init_process_group("gloo", f"file://{folder}/{kind}", rank=rank, world_size=size)
+    workload, (rank, size) = WORKLOADS[name], join(f"{folder}/{kind}")
     if workload.table_rows:
         model = (_top if kind == "torchrec" else Ranking)(workload.features)
         columns = list(map(torch.tensor, clicks(workload.features)))

@@ -1,7 +1,5 @@
 """Measures how long `tfdist-ext run --hosts` takes to check its hosts, start a command on them and finish.
 
-    TFDIST_EXT_LAB=1 python -m benchmarks.hosts
-
 The hosts are network namespaces with a real sshd, which need root. They share this machine's cores, so the table also
 has the time of plain `ssh` to all hosts at once, and the CPU time on the launcher's host.
 """
@@ -34,19 +32,12 @@ def _measure(lab: ssh_lab.SshLab, command: Sequence[str]) -> tuple[float, float]
     return time.perf_counter() - started, sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - used
 
 
-def main(argv: Sequence[str] | None = None) -> None:
+def measure(options: argparse.Namespace) -> None:
     """Prints the medians for each number of hosts, and their ratios to the first."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--hosts", type=int, nargs="+", default=[2, 32])
-    parser.add_argument("--rounds", type=int, default=5)
-    arguments = parser.parse_args(argv)
-    if reason := ssh_lab.why_not():
-        parser.error(reason)
-    rows: dict[int, list[tuple[float, ...]]] = {count: [] for count in arguments.hosts}
+    counts = [shape.num_hosts for shape in options.shapes]
+    rows: dict[int, list[tuple[float, ...]]] = {count: [] for count in counts}
     with ssh_lab.SshLab(1 + max(rows)) as lab:
-        for _ in range(arguments.rounds):
+        for _ in range(options.rounds):
             for count, times in rows.items():
                 names = [host.name for host in lab.hosts[1 : 1 + count]]
                 ours = _measure(lab, ["tfdist-ext", "run", "--hosts", ",".join(names), "--", "true"])
@@ -58,11 +49,6 @@ def main(argv: Sequence[str] | None = None) -> None:
     print("| Hosts | Launcher, s | CPU time on its host, s | Plain `ssh HOST python`, s |\n|---|---|---|---|")
     for count, row in medians.items():
         cells = [
-            f"{one:.2f} ({one / first:.1f}x)"
-            for one, first in zip(row, medians[arguments.hosts[0]], strict=True)
+            f"{one:.2f} ({one / first:.1f}x)" for one, first in zip(row, medians[counts[0]], strict=True)
         ]
         print(f"| {count} | {' | '.join(cells)} |")
-
-
-if __name__ == "__main__":
-    main()

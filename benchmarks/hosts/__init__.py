@@ -1,0 +1,1 @@
+"""Benchmarks on several hosts with limited links."""

@@ -1,0 +1,55 @@
+"""One worker that trains the sleeping model at default settings: `python -m benchmarks.hosts.keras_task`."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+import tfdist_ext
+from benchmarks.hosts.model import BACKWARD_SECONDS, DEPTH, FORWARD_SECONDS, ROWS, WIDTH
+from benchmarks.scaling.workloads import Pacer
+
+
+def _delayed(x: tf.Tensor, seconds: float) -> tf.Tensor:
+    def sleep(values: np.ndarray) -> np.ndarray:
+        time.sleep(seconds)
+        return values.copy()
+
+    return tf.ensure_shape(tf.numpy_function(sleep, [x], x.dtype, stateful=False), x.shape)
+
+
+class Wait(keras.Layer):
+    """An identity that sleeps in both passes."""
+
+    def compute_output_shape(self, shape: Any) -> Any:
+        """Returns the shape of the input."""
+        return shape
+
+    @tfdist_ext.batch.per_example
+    def call(self, x: tf.Tensor) -> tf.Tensor:
+        """Returns the input."""
+        return tf.custom_gradient(
+            lambda x: (_delayed(x, FORWARD_SECONDS), lambda gradient: _delayed(gradient, BACKWARD_SECONDS))
+        )(x)
+
+
+def main() -> None:
+    """Trains until the benchmark ends this process."""
+    keras.utils.set_random_seed(1)
+    strategy, pacer = tfdist_ext.MultiWorkerMirroredStrategy(), Pacer()
+    with strategy.scope():
+        layers = [layer for _ in range(DEPTH) for layer in (keras.layers.Dense(WIDTH), Wait())]
+        model = keras.Sequential([keras.Input((WIDTH,)), *layers])
+        model.compile("sgd", "mse", jit_compile=False)
+    x = np.random.default_rng(0).random((ROWS * strategy.num_replicas_in_sync, WIDTH), np.float32)
+    data = tf.data.Dataset.from_tensor_slices((x, x)).repeat().batch(len(x))
+    callback = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: pacer.step_ended())
+    model.fit(data, steps_per_epoch=10**6, verbose=0, shuffle=False, callbacks=[callback])
+
+
+if __name__ == "__main__":
+    main()
