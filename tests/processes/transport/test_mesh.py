@@ -283,7 +283,7 @@ def test_g9_the_socket_for_large_messages_takes_nothing_else(caplog):
 
 def test_g9_what_cannot_share_a_local_socket_uses_the_other_way():
     bulk = BulkLinks()
-    if not bulk.announcement:
+    if "endpoint" not in bulk.announcement:
         pytest.skip("This system has no abstract sockets.")
     # Another user's processes may be in the same network, that of a container for instance.
     elsewhere = {**bulk.announcement, "host": bulk.announcement["host"] + "1"}

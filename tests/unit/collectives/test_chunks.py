@@ -36,7 +36,7 @@ def test_g1_gathers_and_broadcasts_are_cut_into_chunks(rows, from_back):
         for result, array in zip(machine.result(), arrays, strict=True):
             np.testing.assert_array_equal(result, array)
     values = [np.full((rows[1], 3), float(rank)) for rank in range(2)]
-    machines = [Broadcast(rank, 2, value, root=1, chunk_bytes=24) for rank, value in enumerate(values)]
+    machines = [Broadcast(rank, [1, None], value, chunk_bytes=24) for rank, value in enumerate(values)]
     assert max(exchange(machines, from_back)) <= 24
     np.testing.assert_array_equal(machines[0].result(), np.full((rows[1], 3), 1.0))
 

@@ -8,9 +8,8 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from tests.unit.collectives.test_state_machines import run
+from tests.unit.collectives.test_state_machines import on_one_host, run
 from tfdist_ext.collectives import circulant
-from tfdist_ext.collectives.exchange import Broadcast
 from tfdist_ext.collectives.message import Message
 from tfdist_ext.transport import ProtocolViolation
 
@@ -73,7 +72,7 @@ def test_halves_follow_uneven_bounds(size):
     for rank, buffer in enumerate(buffers):
         own = slice(bounds[rank], bounds[rank + 1])
         np.testing.assert_array_equal(buffer[own], total[own])
-    shuffled([circulant.LogSum(r, buffers[r], bounds, scatters=False, chunk_bytes=16) for r in range(size)])
+    shuffled([circulant.LogSum(r, buffers[r], bounds, reduction=None, chunk_bytes=16) for r in range(size)])
     np.testing.assert_array_equal(buffers, [total] * size)
 
 
@@ -132,7 +131,7 @@ def test_traffic_of_a_rank_is_logarithmic_in_messages_and_constant_in_bytes(size
 @pytest.mark.parametrize(("size", "root"), [(8, 0), (13, 5), (256, 255)])
 def test_no_rank_sends_a_broadcast_more_than_twice(size, root):
     arrays = [np.arange(100.0) * (rank == root) for rank in range(size)]
-    machines = [Broadcast(rank, size, arrays[rank], root=root, chunk_bytes=300) for rank in range(size)]
+    machines = [on_one_host(rank, size, 300).broadcast(arrays[rank], root) for rank in range(size)]
     assert max(sum(one.payload.nbytes for one in sent) for sent in traffic(machines)) == 2 * 800
     assert all(machine.done for machine in machines)
     np.testing.assert_array_equal(arrays, [np.arange(100.0)] * size)

@@ -10,11 +10,20 @@ import numpy as np
 import pytest
 from hypothesis import strategies as st
 
+from tfdist_ext.collectives import algorithms
 from tfdist_ext.collectives.direct import DirectAllReduce
-from tfdist_ext.collectives.exchange import AllGather, Barrier, Broadcast
+from tfdist_ext.collectives.exchange import AllGather, Barrier
+from tfdist_ext.collectives.hosts import Hosts
 from tfdist_ext.collectives.message import Message
-from tfdist_ext.collectives.ring import RingAllReduce
 from tfdist_ext.transport import ProtocolViolation
+
+
+def on_one_host(rank, size, chunk_bytes=1 << 20):
+    return algorithms.for_group(rank, Hosts((0,) * size), chunk_bytes, direct_threshold_bytes=0)
+
+
+def ring(rank, size, buffer, reduction="sum", chunk_bytes=1 << 20):
+    return on_one_host(rank, size, chunk_bytes).all_reduce(buffer, reduction)
 
 
 def run(machines, choose):
@@ -60,7 +69,7 @@ def test_all_reduce_of_small_integers_is_exact(dtype, rows, chunk_bytes, data):
     size = len(rows)
     makers = [lambda rank, buffer: DirectAllReduce(rank, size, buffer)]
     if size > 1 and rows[0]:
-        makers.append(lambda rank, buffer: RingAllReduce(rank, size, buffer, chunk_bytes=chunk_bytes))
+        makers.append(lambda rank, buffer: ring(rank, size, buffer, chunk_bytes=chunk_bytes))
     for make in makers:
         machines = [make(rank, np.array(row).astype(np.dtype(dtype))) for rank, row in enumerate(rows)]
         run(machines, lambda n: data.draw(st.integers(0, n - 1)))
@@ -84,7 +93,7 @@ def test_all_ranks_hold_the_same_bits_whatever_the_order_of_delivery(
     results = []
     for make in (
         lambda rank, buffer: DirectAllReduce(rank, size, buffer, reduction=reduction),
-        lambda rank, buffer: RingAllReduce(rank, size, buffer, reduction=reduction, chunk_bytes=16),
+        lambda rank, buffer: ring(rank, size, buffer, reduction=reduction, chunk_bytes=16),
     ):
         first = [make(rank, inputs[rank].copy()) for rank in range(size)]
         run(first, lambda n: 0)
@@ -113,7 +122,7 @@ def test_direct_sum_adds_in_rank_order():
     assert [machine.result()[0] for machine in machines] == [0.0, 0.0, 0.0]
 
 
-@pytest.mark.parametrize("make", [DirectAllReduce, lambda *a: RingAllReduce(*a, chunk_bytes=2)])
+@pytest.mark.parametrize("make", [DirectAllReduce, lambda *a: ring(*a, chunk_bytes=2)])
 def test_half_precision_is_rounded_once(make):
     # float16 has 11 significant bits: 2048 + 1 == 2048. Adding 1 three times to 2048 in float16 gives 2048;
     # the exact sum 2051 lies halfway between 2050 and 2052 and rounds to the even 2052.
@@ -124,7 +133,7 @@ def test_half_precision_is_rounded_once(make):
 
 
 def test_int32_wraps_around():
-    machines = [RingAllReduce(rank, 2, np.full(3, 2**31 - 1, np.int32)) for rank in range(2)]
+    machines = [ring(rank, 2, np.full(3, 2**31 - 1, np.int32)) for rank in range(2)]
     run(machines, lambda n: 0)
     assert machines[0].result().tolist() == [-2, -2, -2]
 
@@ -146,7 +155,7 @@ def test_all_gather_keeps_unequal_first_dimensions(num_rows, columns, data):
 @hypothesis.settings(max_examples=40)
 def test_broadcast_and_barrier(size, data):
     root = data.draw(st.integers(0, size - 1))
-    machines = [Broadcast(rank, size, np.array([[rank, 7]]), root=root) for rank in range(size)]
+    machines = [on_one_host(rank, size).broadcast(np.array([[rank, 7]]), root) for rank in range(size)]
     run(machines, lambda n: data.draw(st.integers(0, n - 1)))
     assert [machine.result().tolist() for machine in machines] == [[[root, 7]]] * size
     run([Barrier(rank, size) for rank in range(size)], lambda n: data.draw(st.integers(0, n - 1)))
@@ -155,27 +164,29 @@ def test_broadcast_and_barrier(size, data):
 @pytest.mark.parametrize(
     "message",
     [
-        Message(2, np.zeros(4, np.uint8)),  # not the previous rank
-        Message(0, np.zeros(3, np.uint8)),  # too short
-        Message(0, np.zeros(4, np.uint8), hop=9),
-        Message(0, np.zeros(4, np.uint8), piece=1),
+        Message(2, np.zeros(4, np.uint8), piece=2),  # not the previous rank
+        Message(0, np.zeros(3, np.uint8), piece=2),  # too short
+        Message(0, np.zeros(4, np.uint8), hop=9, piece=2),
+        Message(0, np.zeros(4, np.uint8), piece=0),  # a chunk that starts here
+        Message(0, np.zeros(4, np.uint8), hop=2, piece=1),  # a result before the sum
+        Message(0, np.zeros(4, np.uint8), piece=3),
     ],
 )
 def test_ring_refuses_messages_out_of_place(message):
-    machine = RingAllReduce(1, 3, np.zeros(3, np.float32))
+    machine = ring(1, 3, np.zeros(3, np.float32))
     machine.start()
     with pytest.raises(ProtocolViolation):
         machine.receive(message)
 
 
 def test_ring_refuses_a_message_that_comes_twice():
-    machine = RingAllReduce(1, 3, np.zeros(3, np.float32))
-    machine.receive(Message(0, np.zeros(4, np.uint8)))
+    machine = ring(1, 3, np.zeros(3, np.float32))
+    machine.receive(Message(0, np.zeros(4, np.uint8), piece=2))
     with pytest.raises(ProtocolViolation, match="twice"):
-        machine.receive(Message(0, np.zeros(4, np.uint8)))
+        machine.receive(Message(0, np.zeros(4, np.uint8), piece=2))
 
 
-@pytest.mark.parametrize("kind", [DirectAllReduce, RingAllReduce])
+@pytest.mark.parametrize("kind", [DirectAllReduce, ring])
 def test_volume(kind):
     """Each rank of a ring sends 2 (n - 1) / n of the buffer, in a direct exchange n - 1 times the buffer."""
     size, buffer = 4, np.zeros(100, np.float32)
@@ -188,7 +199,7 @@ def test_volume(kind):
         sent[rank] += data.nbytes
         received = message._replace(peer=rank, payload=memoryview(bytes(data)))
         queue.extend((message.peer, reply) for reply in machines[message.peer].receive(received))
-    assert sent == ([600] * size if kind is RingAllReduce else [1200] * size)
+    assert sent == ([600] * size if kind is ring else [1200] * size)
 
 
 @pytest.mark.parametrize("length", [4, 4096])
@@ -196,7 +207,7 @@ def test_infinities_are_summed_without_a_warning(length):
     # Loss scaling makes them on purpose, and decides by itself: inf - inf is NaN.
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        for make in (DirectAllReduce, functools.partial(RingAllReduce, chunk_bytes=1024)):
+        for make in (DirectAllReduce, functools.partial(ring, chunk_bytes=1024)):
             values = [np.full(length, np.inf, "float32"), np.full(length, -np.inf, "float32")]
             machines = [make(rank, 2, value) for rank, value in enumerate(values)]
             run(machines, lambda n: 0)
