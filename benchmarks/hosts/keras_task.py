@@ -29,7 +29,6 @@ class Wait(keras.Layer):
         """Returns the shape of the input."""
         return shape
 
-    @tfdist_ext.batch.per_example
     def call(self, x: tf.Tensor) -> tf.Tensor:
         """Returns the input."""
         return tf.custom_gradient(
@@ -43,7 +42,8 @@ def main() -> None:
     strategy, pacer = tfdist_ext.MultiWorkerMirroredStrategy(), Pacer()
     with strategy.scope():
         layers = [layer for _ in range(DEPTH) for layer in (keras.layers.Dense(WIDTH), Wait())]
-        model = keras.Sequential([keras.Input((WIDTH,)), *layers])
+        # Python code in a gradient cannot be analyzed, so without a declaration one worker would compute the batch.
+        model = tfdist_ext.batch.reduction("mean")(keras.Sequential([keras.Input((WIDTH,)), *layers]))
         model.compile("sgd", "mse", jit_compile=False)
     x = np.random.default_rng(0).random((ROWS * strategy.num_replicas_in_sync, WIDTH), np.float32)
     data = tf.data.Dataset.from_tensor_slices((x, x)).repeat().batch(len(x))

@@ -215,6 +215,8 @@ def _remedy(problem: Unknown) -> str:
             return remedy
     if isinstance(op, tf.Operation) and _has_fixed_rows(op):
         return USE_DYNAMIC_SIZE
+    if kind == "IdentityN" and problem.is_opaque:  # `per_example` does not make a custom gradient linear.
+        return f"If its custom gradient is linear and treats each example independently, {_DECLARE}"
     if problem.is_opaque:
         return (
             "If that code treats each example independently, decorate it with `@tfdist_ext.batch.per_example`, or "
