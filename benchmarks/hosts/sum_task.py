@@ -24,7 +24,6 @@ _AllReduce = Callable[[np.ndarray, str], object]
 
 def _ours() -> tuple[_AllReduce, Callable[[], object]]:
     from tfdist_ext.collectives import ProcessGroup, trees
-    from tfdist_ext.synchronous.process_groups import RING_CHUNK_BYTES
 
     config = json.loads(os.environ["TF_CONFIG"])
     addresses, secret = config["cluster"]["worker"], os.environ["TFDIST_EXT_CLUSTER_SECRET"]
@@ -34,7 +33,6 @@ def _ours() -> tuple[_AllReduce, Callable[[], object]]:
         task_names=addresses,
         secret=secret,
         peer_timeout_seconds=60,
-        ring_chunk_bytes=RING_CHUNK_BYTES,
     )
 
     def all_reduce(buffer: np.ndarray, algorithm: str) -> None:

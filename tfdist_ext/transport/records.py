@@ -29,6 +29,7 @@ _RECORDS_PER_KEY = 1 << 16
 _NONCE_BYTES = 12
 _TAG_BYTES = 16
 _LENGTHS = struct.Struct("!IQ")
+_BUFFER_BYTES = _LENGTHS.size + 2 * _RECORD_BYTES + 3 * _TAG_BYTES
 
 # Returns a writable buffer of the given number of bytes.
 Allocator = Callable[[int], memoryview]
@@ -46,6 +47,12 @@ def _ciphers_and_nonces(secret: bytes) -> Iterator[tuple[AESGCM, bytes]]:
             yield cipher, position.to_bytes(_NONCE_BYTES, "big")
 
 
+def _batches(head: memoryview, payload: memoryview) -> list[list[memoryview]]:
+    """Returns the plaintexts of a message by system call. The head goes with the first record of the payload."""
+    records = [payload[start : start + _RECORD_BYTES] for start in range(0, payload.nbytes, _RECORD_BYTES)]
+    return [[head, *records[:1]], *([record] for record in records[1:])]
+
+
 def receive_exactly(connection: socket.socket, buffer: memoryview) -> None:
     """Fills `buffer`, or raises `OSError` if the connection ends first."""
     while buffer.nbytes:
@@ -61,20 +68,18 @@ class RecordWriter:
     def __init__(self, connection: socket.socket, secret: bytes):
         self._connection = connection
         self._ciphers = _ciphers_and_nonces(secret)
-        self._ciphertext = allocate_new(_RECORD_BYTES + _TAG_BYTES)
+        self._ciphertext = allocate_new(_BUFFER_BYTES)
 
     def write(self, head: bytes, payload: memoryview) -> None:
         """Sends one message; blocks until the kernel has taken it."""
-        lengths = bytes(self._encrypt(_LENGTHS.pack(len(head), payload.nbytes)))
-        self._connection.sendall(lengths + self._encrypt(head))
-        for start in range(0, payload.nbytes, _RECORD_BYTES):
-            self._connection.sendall(self._encrypt(payload[start : start + _RECORD_BYTES]))
-
-    def _encrypt(self, plaintext: bytes | memoryview) -> memoryview:
-        cipher, nonce = next(self._ciphers)
-        record = self._ciphertext[: len(plaintext) + _TAG_BYTES]
-        cipher.encrypt_into(nonce, plaintext, None, record)
-        return record
+        first, *others = _batches(memoryview(head), payload)
+        for plaintexts in ([memoryview(_LENGTHS.pack(len(head), payload.nbytes)), *first], *others):
+            end = 0
+            for plaintext in plaintexts:
+                cipher, nonce = next(self._ciphers)
+                start, end = end, end + plaintext.nbytes + _TAG_BYTES
+                cipher.encrypt_into(nonce, plaintext, None, self._ciphertext[start:end])
+            self._connection.sendall(self._ciphertext[:end])
 
 
 class RecordReader:
@@ -83,7 +88,7 @@ class RecordReader:
     def __init__(self, connection: socket.socket, secret: bytes, allocate: Allocator = allocate_new):
         self._connection = connection
         self._ciphers = _ciphers_and_nonces(secret)
-        self._ciphertext = allocate_new(_RECORD_BYTES + _TAG_BYTES)
+        self._ciphertext = allocate_new(_BUFFER_BYTES)
         self._allocate = allocate
 
     def read(self) -> tuple[memoryview, memoryview]:
@@ -93,21 +98,25 @@ class RecordReader:
             ProtocolViolation: A record is not authentic, or the message is too large.
             OSError: The connection ended.
         """
-        head_bytes, payload_bytes = _LENGTHS.unpack(self._decrypt_into(allocate_new(_LENGTHS.size)))
+        self._decrypt_into([lengths := allocate_new(_LENGTHS.size)])
+        head_bytes, payload_bytes = _LENGTHS.unpack(lengths)
         if head_bytes > _RECORD_BYTES or payload_bytes > MAX_PAYLOAD_BYTES:
             raise ProtocolViolation(f"a message of {head_bytes + payload_bytes} bytes")
-        head = self._decrypt_into(allocate_new(head_bytes))
-        payload = self._allocate(payload_bytes)
-        for start in range(0, payload_bytes, _RECORD_BYTES):
-            self._decrypt_into(payload[start : start + _RECORD_BYTES])
+        head, payload = allocate_new(head_bytes), self._allocate(payload_bytes)
+        for plaintexts in _batches(head, payload):
+            self._decrypt_into(plaintexts)
         return head, payload
 
-    def _decrypt_into(self, plaintext: memoryview) -> memoryview:
-        cipher, nonce = next(self._ciphers)
-        record = self._ciphertext[: len(plaintext) + _TAG_BYTES]
-        receive_exactly(self._connection, record)
-        try:
-            cipher.decrypt_into(nonce, record, None, plaintext)
-        except InvalidTag:
-            raise ProtocolViolation("data that failed authentication") from None
-        return plaintext
+    def _decrypt_into(self, plaintexts: list[memoryview]) -> None:
+        records = self._ciphertext[: sum(plaintext.nbytes + _TAG_BYTES for plaintext in plaintexts)]
+        receive_exactly(self._connection, records)
+        for plaintext in plaintexts:
+            cipher, nonce = next(self._ciphers)
+            record, records = (
+                records[: plaintext.nbytes + _TAG_BYTES],
+                records[plaintext.nbytes + _TAG_BYTES :],
+            )
+            try:
+                cipher.decrypt_into(nonce, record, None, plaintext)
+            except InvalidTag:
+                raise ProtocolViolation("data that failed authentication") from None
