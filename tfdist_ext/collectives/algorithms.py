@@ -27,10 +27,10 @@ from tfdist_ext.transport import topology
 _MESSAGE_BYTES = 32 << 10
 # Between hosts, a segment is cut into this many chunks for pipelining, unless they would be smaller than this.
 _PIPELINE_DEPTH, _PIPELINE_BYTES = 4, 512 << 10
-# A star needs connections between all pairs of hosts.
-_MOST_HOSTS_IN_STAR = 16
-# A ring keeps the links full only if a host's segment takes long compared with a hop.
-_RING_BYTES = 1 << 20
+# A star has the fewest hops. But it connects all pairs of hosts, and its flows compete unless the segments are short.
+_MOST_HOSTS_IN_STAR, _STAR_BYTES = 16, 96 << 10
+# A ring of many hosts keeps the links full only if a segment takes long compared with a hop.
+_RING_BYTES = 512 << 10
 
 # The root, start and stop of each chunk.
 _Cuts = Sequence[tuple[int, int, int]]
@@ -171,11 +171,11 @@ class AcrossHosts(Algorithms):
 
     def _shape(self, num_bytes: int, reduction: str | None) -> trees.Shape:
         """Returns the shape of the trees across the hosts."""
-        count = self._hosts.count
+        count, segment_bytes = self._hosts.count, num_bytes / self._hosts.count
         # Only a star never sends a partial sum of several hosts, which needs 32 bits.
-        if count <= _MOST_HOSTS_IN_STAR and (reduction == ROUNDED_SUM or num_bytes < count * _RING_BYTES):
+        if count <= _MOST_HOSTS_IN_STAR and (reduction == ROUNDED_SUM or segment_bytes < _STAR_BYTES):
             return trees.star
-        return trees.chain if num_bytes >= count * _RING_BYTES else trees.binomial
+        return trees.binomial if topology.is_large(count) and segment_bytes < _RING_BYTES else trees.chain
 
     def _prefers_rounds(self, across: trees.Shape) -> bool:
         """Returns whether `circulant.LogSum` sends the same bytes over each link as the trees, in fewer messages."""

@@ -122,7 +122,12 @@ def random_case(kind, seed):
 @pytest.fixture
 def small_thresholds(monkeypatch):
     """Lets a few kilobytes reach every algorithm."""
-    for name, value in {"_MESSAGE_BYTES": 64, "_PIPELINE_BYTES": 128, "_RING_BYTES": 256}.items():
+    for name, value in {
+        "_MESSAGE_BYTES": 64,
+        "_PIPELINE_BYTES": 128,
+        "_STAR_BYTES": 96,
+        "_RING_BYTES": 256,
+    }.items():
         monkeypatch.setattr(algorithms, name, value)
 
 
@@ -168,7 +173,8 @@ def traffic(hosts, create):
         (layout(4, 4), 4 * MB, 12),
         (layout(4, 1), MB // 4, 6),
         (layout(8, 1), 8 * MB, 28),
-        (layout(8, 1), MB, 14),
+        (layout(8, 1), MB // 2, 14),
+        (layout(8, 1), MB, 6),
         (layout(32, 1), MB, 10),
         (layout(32, 2), MB, 62),
         (Hosts.of("abbbcbcb"), 3 * MB, 8),
