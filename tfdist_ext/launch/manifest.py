@@ -93,7 +93,9 @@ def _with_settings(request: Request, arguments: argparse.Namespace) -> tuple[Req
         hardware, change = ("GPUs", "add") if tuned.uses_gpus else ("CPUs", "remove")
         raise ValueError(f"the settings were tuned on {hardware}; remove --settings, or {change} --gpus")
     cpus = given(arguments.cpus) or tuned.cpus_per_worker or request.cpus
+    tuned, ignored = tuned.for_hosts(request.shape.num_trainers)
     settings, notes = tuned.adapted(1, cpus, tuned.gpus)
+    notes += ignored
     if tuned.uses_gpus:
         notes.append(f"The settings were tuned on one host with {host_gpus.describe(tuned.gpus or ())}.")
     if given(arguments.workers) is None and request.shape.num_trainers != tuned.settings.num_workers:

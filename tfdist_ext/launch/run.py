@@ -24,6 +24,7 @@ from tfdist_ext.launch.mpi import LocalMpi
 from tfdist_ext.launch.plan import PROTECTION_NEEDS_PS, SETTINGS_EXCLUDE_PS, JobShape, job_shape
 from tfdist_ext.launch.ssh import checks as ssh_checks
 from tfdist_ext.launch.ssh import request as ssh_request
+from tfdist_ext.launch.ssh.hosts import worker_slots
 from tfdist_ext.launch.ssh.job import SshJob
 from tfdist_ext.launch.supervision.decisions import Rules
 from tfdist_ext.launch.supervision.elastic_decisions import WorkerRange
@@ -107,6 +108,7 @@ def launch(
         tuned = None if arguments.settings is None else settings_file.read(arguments.settings)
         slots = ssh_request.slots(arguments, tuned.settings.num_workers if tuned else 1)
         shape = _shape(arguments, bounds, tuned, slots)
+        tuned = _for_hosts(tuned, shape, slots) if tuned else None
         rules, restart_rules = _rules(arguments, bounds)
         log_dir, report_dir = _made(arguments.log_dir), _made(arguments.report)
         variables = {**_variables(arguments, report_dir), **variables}
@@ -248,6 +250,13 @@ def _shape(
     if slots is not None:
         return shape.with_trainers(max(sum(slots.values()), bounds.max_workers if bounds else 0))
     return shape.with_trainers(tuned.settings.num_workers) if tuned and bounds is None else shape
+
+
+def _for_hosts(tuned: Tuned, shape: JobShape, slots: Mapping[str, int] | None) -> Tuned:
+    tuned, warnings = tuned.for_hosts(len(set(worker_slots(slots or {})[: shape.num_trainers])))
+    for warning in warnings:
+        say(warning)
+    return tuned
 
 
 def _settings(tuned: Tuned, shape: JobShape) -> Settings:

@@ -111,6 +111,9 @@ def test_a_trusted_network_is_not_protected_and_settings_apply_to_each_host(star
     (tmp_path / "tuned.json").write_text(json.dumps(settings))
     job = start("print(os.environ['TFDIST_EXT_BUCKET_BYTES'])", "--settings", "tuned.json").wait()
     assert job.text.count("] 1024") == 4
+    (tmp_path / "tuned.json").write_text(json.dumps({**settings, "num_cpus": 2}))  # Measured on one host.
+    job = start("print(os.environ.get('TFDIST_EXT_BUCKET_BYTES'))", "--settings", "tuned.json").wait()
+    assert job.text.count("] None") == 4 and job.text.count("ignoring the tuned `bucket_bytes`") == 1
 
 
 @pytest.mark.full

@@ -29,6 +29,7 @@ class Tuned:
         processor: Their model name, or None.
         gpus: The model name of each GPU that the host had, or None in a file that omits the hardware.
         uses_gpus: Whether the trials trained on GPUs.
+        num_hosts: How many such hosts trained together, or None in a file that was not measured.
     """
 
     settings: Settings
@@ -36,11 +37,31 @@ class Tuned:
     processor: str | None = None
     gpus: tuple[str, ...] | None = None
     uses_gpus: bool = False
+    num_hosts: int | None = None
 
     @property
     def cpus_per_worker(self) -> int | None:
         """The CPUs that each worker had."""
         return self.num_cpus and max(1, self.num_cpus // self.settings.num_workers)
+
+    def for_hosts(self, num_hosts: int) -> tuple[Tuned, list[str]]:
+        """Returns this without the settings that do not carry over between one host and several, and a warning.
+
+        Between hosts, gradients should leave during the backward pass. The default buckets are sized for that, and XLA
+        prevents it. Trials on one host cannot show either effect.
+        """
+        if self.num_hosts is None or (self.num_hosts > 1) == (num_hosts > 1):
+            return self, []
+        names = ["bucket_bytes"] * (self.settings.bucket_bytes is not None)
+        names += ["xla"] * (num_hosts > 1 and bool(self.settings.xla))
+        if not names:
+            return self, []
+        before, now = ("one host", "several") if num_hosts > 1 else ("several hosts", "one")
+        defaults: dict[str, Any] = dict.fromkeys(names)
+        return dataclasses.replace(self, settings=dataclasses.replace(self.settings, **defaults)), [
+            f"ignoring the tuned {' and '.join(f'`{name}`' for name in names)}, because the trials ran on {before} "
+            f"and this job runs on {now}. Run `tfdist-ext tune` {'with' if num_hosts > 1 else 'without'} --hosts"
+        ]
 
     def adapted(
         self, num_workers: int, num_cpus: int, gpus: Sequence[str] | None = None
@@ -129,8 +150,10 @@ def _from_document(document: Any) -> Tuned:
     if unknown := sorted(document["settings"].keys() - known):
         raise ValueError(f"unknown setting {unknown[0]!r}; the settings are {', '.join(known)}")
     num_cpus = document.get("num_cpus")
-    if num_cpus is not None and (type(num_cpus) is not int or num_cpus < 1):
-        raise ValueError(f"`num_cpus` must be a positive integer; received {num_cpus!r}")
+    num_hosts = document.get("num_hosts", num_cpus and 1)  # Earlier releases measured only one host.
+    for name, count in (("num_cpus", num_cpus), ("num_hosts", num_hosts)):
+        if count is not None and (type(count) is not int or count < 1):
+            raise ValueError(f"`{name}` must be a positive integer; received {count!r}")
     gpus, uses_gpus = document.get("gpus"), document.get("uses_gpus", False)
     if gpus is not None and not (isinstance(gpus, list) and all(isinstance(name, str) for name in gpus)):
         raise ValueError(f"`gpus` must be a list of names; received {gpus!r}")
@@ -142,5 +165,5 @@ def _from_document(document: Any) -> Tuned:
         gpus = None if processor is None else []  # `tune` wrote this format only for CPUs.
     return Tuned(
         settings=settings, num_cpus=num_cpus, processor=processor, gpus=None if gpus is None else tuple(gpus),
-        uses_gpus=uses_gpus,
+        uses_gpus=uses_gpus, num_hosts=num_hosts,
     )  # fmt: skip
