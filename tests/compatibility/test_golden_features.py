@@ -10,6 +10,7 @@ import pytest
 from tests import tiers
 from tests.compatibility.test_golden_phases import train_and_note_warnings
 from tfdist_ext.checkpoint.stores.opening import open_directory
+from tfdist_ext.launch import report
 from tfdist_ext.launch.tuning import settings_file
 from tfdist_ext.launch.tuning.settings import Settings, worker_runtime
 
@@ -94,3 +95,18 @@ def test_a_settings_file_keeps_its_values():
     assert tuned.adapted(2, 2, []) == (tuned.settings, [])
     settings, (warning,) = tuned.adapted(2, 2, ["T4"])
     assert settings == tuned.settings and "tuned on CPUs" in warning
+
+
+def test_a_bucket_size_from_one_host_does_not_apply_between_hosts():
+    tuned = settings_file.read(GOLDEN / "0.4.0/tuned.json")
+    assert tuned.for_hosts(1) == (tuned, [])
+    assert tuned.for_hosts(2)[0].settings == Settings(num_workers=2, xla=False)
+
+
+def test_run_records_without_hosts_keep_their_figures(tmp_path):
+    shutil.copytree(GOLDEN / "0.5.0/run", tmp_path, dirs_exist_ok=True)
+    text = report.write(str(tmp_path))
+    # As that release printed them.
+    assert "16 updates and 128 examples in 0.09 s of training (1,464 examples/s)" in text
+    assert "communication 36% of the time. Larger batches need less of it per example.\n" in text
+    assert json.loads((tmp_path / "report.json").read_text())["hosts"] == []

@@ -15,7 +15,12 @@ from tfdist_ext.sharding.storage import Storage, storage_of, storages_of
 
 
 def describe(
-    loop: loops.Loop, *, num_workers: int, traffic_options: Sequence[str], overhead_phases: Sequence[str]
+    loop: loops.Loop,
+    *,
+    num_workers: int,
+    traffic_options: Sequence[str],
+    overhead_phases: Sequence[str],
+    num_hosts: int | None = None,
 ) -> None:
     """Emits `fit_described` for a built model.
 
@@ -25,6 +30,7 @@ def describe(
         traffic_options: The arguments with which the strategy could reduce its traffic further.
         overhead_phases: The timed phases that one process would not have. Empty if this task's times cannot be
             compared with one process, or if another task compares them.
+        num_hosts: The number of hosts, if the workers know it. By default, their addresses decide.
     """
     model = loop.model
     tables = {
@@ -41,7 +47,7 @@ def describe(
         dense_bytes=sum(map(_num_bytes, dense)),
         steps_per_execution=int(model.steps_per_execution),
         num_workers=num_workers,
-        num_hosts=_num_hosts(loop.strategy),
+        num_hosts=num_hosts or _num_hosts(loop.strategy),
         traffic_options=list(traffic_options),
         overhead_phases=list(overhead_phases),
     )

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tfdist_ext.diagnostics.report import comparison, membership, run_page, tables
+from tfdist_ext.diagnostics.report import comparison, hosts, membership, run_page, tables
 from tfdist_ext.diagnostics.report.summary import summary_of
 from tfdist_ext.run_records.analysis.costs import read_prices
 from tfdist_ext.run_records.analysis.run import Run
@@ -79,7 +79,7 @@ def write(
     (folder / "report.json").write_text(_json(summary), encoding="utf-8")
     (folder / "trace.json").write_text(_json(trace(run)), encoding="utf-8")
     lines = [run_page.headline(summary), *(f"- {one['text']}" for one in summary["advice"])]
-    lines += membership.lines(summary) + tables.lines(summary)
+    lines += hosts.lines(summary) + membership.lines(summary) + tables.lines(summary)
     if summary["cost"] is not None:
         lines.append(f"Cost: {run_page.cost_text(summary['cost'])}")
     return "\n".join([*lines, f"Report: {folder / 'report.html'}", ""])

@@ -11,6 +11,7 @@ from tfdist_ext.cluster import ClusterSpecification, environment, mpirun, remedi
 from tfdist_ext.cluster.addresses import is_loopback
 
 RING, TENSORFLOW, MPI = "ring", "tensorflow", "mpi"
+RING_DESCRIPTION = "tfdist_ext ring"
 _NAMES = (None, RING, TENSORFLOW, MPI)
 _UNENCRYPTED = {TENSORFLOW: "TensorFlow's collectives", MPI: "MPI's collectives"}
 

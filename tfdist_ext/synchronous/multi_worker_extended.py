@@ -22,7 +22,7 @@ from tfdist_ext.data import messages
 from tfdist_ext.sharding import slots
 from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.sharding.worker_layout import Layout
-from tfdist_ext.synchronous import local_devices, sharded_variable, texts
+from tfdist_ext.synchronous import backends, local_devices, sharded_variable, texts
 from tfdist_ext.synchronous.consistency import values as variable_values
 from tfdist_ext.synchronous.extended import SynchronousExtended, requested_pack_bytes
 from tfdist_ext.synchronous.features import StepFeature
@@ -98,7 +98,7 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         self._cluster_resolver = cluster_lib.as_tf_resolver(cluster, num_gpus=num_gpus)
         self._is_chief = cluster.is_chief
         if group is not None:
-            self.backend = "MPI" if isinstance(group, MpiGroup) else "tfdist_ext ring"
+            self.backend = "MPI" if isinstance(group, MpiGroup) else backends.RING_DESCRIPTION
             world = HostCollectives(
                 group, requested_pack_bytes(communication_options), container_strategy.note_failure
             )

@@ -9,8 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable
 
-# A longer message takes its time for its length, and not for the way.
-_SHORT_BYTES = 16 << 10
+from tfdist_ext.transport.traffic import SHORT_BYTES, Traffic
 
 
 @dataclasses.dataclass
@@ -37,6 +36,9 @@ class Arrivals:
     Args:
         ranks: The other tasks.
 
+    Attributes:
+        traffic: The `Traffic` of each of them.
+
     Example:
         >>> arrivals = Arrivals([1])
         >>> arrivals.is_next(1, 0, is_bulk=False), arrivals.is_next(1, 2, is_bulk=False)
@@ -53,6 +55,7 @@ class Arrivals:
         self._expected = {False: dict.fromkeys(ranks, 0), True: dict.fromkeys(ranks, 0)}
         self._times = {rank: LinkTimes() for rank in ranks}
         self._last: dict[int, float] = {}  # When the last long message came.
+        self.traffic = {rank: Traffic() for rank in ranks}
 
     def begin_anew(self, rank: int) -> None:
         """Counts from the start: the first message of a task, its greeting, was taken."""
@@ -78,8 +81,9 @@ class Arrivals:
             sent_at: When it left, in Unix seconds by the clock of its sender.
             now: The same of now, by the clock of this task.
         """
+        self.traffic[rank].add(num_bytes, sent_at, now)
         times = self._times[rank]
-        if num_bytes <= _SHORT_BYTES:
+        if num_bytes <= SHORT_BYTES:
             times.least_seconds = min(times.least_seconds, now - sent_at)
             return
         last, self._last[rank] = self._last.get(rank, 0.0), now

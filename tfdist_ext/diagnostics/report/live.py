@@ -11,6 +11,7 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
+from tfdist_ext.diagnostics.report import hosts
 from tfdist_ext.run_records.analysis.run import Run
 from tfdist_ext.run_records.analysis.split import split_of
 from tfdist_ext.run_records.analysis.straggler import Straggler
@@ -21,10 +22,13 @@ from tfdist_ext.run_records.recording.windows import AFTERWARDS, Record
 RECENT_SECONDS = 10.0
 # Whoever was slow in this time is called so.
 _KEPT_SECONDS = 300.0
+# Links are measured over this time.
+_LINK_SECONDS = 30.0
 
 
 def latest(records: list[Record], now: float) -> list[Record]:
     """Returns records without what is too old to be shown."""
+    records = [r for r in records if r["kind"] != "traffic_timed" or r["at"] >= now - _LINK_SECONDS]
     return [r for r in records if r["kind"] not in ("steps", "pushes") or r["ended"] >= now - _KEPT_SECONDS]
 
 
@@ -104,4 +108,5 @@ def _notes(run: Run) -> list[Any]:
     if epochs:
         logs = ", ".join(f"{name} {value:.4g}" for name, value in epochs[-1]["logs"].items())
         notes.append(f"Epoch {epochs[-1]['epoch'] + 1} ended with {logs}.")
+    notes += hosts.lines({"hosts": hosts.summary_of(run)})
     return [Text(note) for note in notes]

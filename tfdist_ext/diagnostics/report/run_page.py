@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tfdist_ext import html_page
-from tfdist_ext.diagnostics.report import charts, membership, tables
+from tfdist_ext.diagnostics.report import charts, hosts, membership, tables
 from tfdist_ext.html_page import bullets, size, table, text
 
 # In the order in which they are drawn.
@@ -276,6 +276,7 @@ _SECTIONS: Sequence[tuple[str, Any]] = (
     ("Loss", _loss),
     ("Step time by phase", _split),
     ("Step time over the run", _over_time),
+    ("Hosts and links", hosts.section),
     ("Workers over the run", membership.section),
     ("Staleness", _ages),
     ("Dropped pushes", _dropped),

@@ -7,7 +7,7 @@ import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from tfdist_ext.diagnostics.report import membership, tables
+from tfdist_ext.diagnostics.report import hosts, membership, tables
 from tfdist_ext.run_records.analysis.advice import advice
 from tfdist_ext.run_records.analysis.costs import cost_of
 from tfdist_ext.run_records.analysis.run import Run, epochs_of, fits_of, startup_seconds, training_seconds
@@ -82,6 +82,7 @@ def summary_of(
             for r in run.of_kind(*FAILURES)
         ],
         **membership.summary_of(run),
+        "hosts": hosts.summary_of(run),
         "tables": tables.summary_of(run),
         "warnings": [r["text"] for r in run.of_kind("epoch_covers_more", "rows_overlap")],
         "not_written": max((r["not_written"] for r in run.others.get("ended", [])), default=0),

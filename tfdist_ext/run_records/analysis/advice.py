@@ -12,6 +12,7 @@ import time
 
 from tfdist_ext.run_records.analysis import remedies
 from tfdist_ext.run_records.analysis.bottleneck import bottleneck
+from tfdist_ext.run_records.analysis.host_links import host_links
 from tfdist_ext.run_records.analysis.run import Run
 from tfdist_ext.run_records.analysis.split import TimeSplit
 from tfdist_ext.run_records.analysis.straggler import Straggler
@@ -58,6 +59,13 @@ def advice(run: Run, split: TimeSplit, slow: list[Straggler]) -> list[Advice]:
 
 
 def _for_straggler(run: Run, one: Straggler) -> Advice:
+    for link in host_links(run) if one.phase == "network" else ():
+        if one.task in link.workers and link.bytes_per_second:
+            text = (
+                f"The link of {link} is {one.factor:.1f} times as slow as the others: it {link.usage}. Check its "
+                "network interface and other traffic on it, or leave the host out."
+            )
+            return Advice(text, _gain(run, one))
     what = {
         "input": "waited for its data",
         "compute": "computed",
@@ -157,10 +165,7 @@ def _for_all(run: Run, split: TimeSplit, named: set[str]) -> list[Advice]:
         )
         found.append(Advice(text, network))
     elif network >= _WORTH_A_WORD and not named:
-        lossy = remedies.for_traffic(run)
-        text = f"Steps wait for communication {network:.0%} of the time. Larger batches need less of it per example."
-        if lossy or not run.of_kind("slowdown_found"):
-            found.append(Advice(f"{text} {lossy}".rstrip(), network))
+        found += _for_communication(run, network)
     if run.kind == "pushes" and share("wait") >= _WORTH_A_WORD and (limit := bottleneck(run)) is not None:
         found.append(Advice(limit[0], min(share("wait"), limit[1])))
     elif run.kind == "pushes" and (waits := min(share("wait"), _share_of_updates(run))) >= _WORTH_A_WORD:
@@ -187,6 +192,25 @@ def _for_all(run: Run, split: TimeSplit, named: set[str]) -> list[Advice]:
             )
         )
     return found
+
+
+def _for_communication(run: Run, share: float) -> list[Advice]:
+    """Returns advice for steps that wait for communication for a share of the time."""
+    waits, links = f"Steps wait for communication {share:.0%} of the time", host_links(run)
+    links.sort(key=lambda link: -(link.busy_share or 0.0))
+    if link := next((link for link in links if link.is_busy), None):
+        text = (
+            f"{waits}, and the network is the limit: {link} {link.usage}. {remedies.for_busy_link(run, link)}"
+        )
+        return [Advice(text, min(share, link.busy_share or 0.0))]
+    if links and all(link.is_idle for link in links):
+        detail = (
+            f"The links are mostly idle, so a faster network would save at most {links[0].busy_share:.0%}."
+        )
+    else:
+        detail = remedies.for_traffic(run)
+    text = f"{waits}. Larger batches need less of it per example. {detail}"
+    return [Advice(text.rstrip(), share)] if detail or not run.of_kind("slowdown_found") else []
 
 
 def _share_of_updates(run: Run) -> float:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from tfdist_ext.run_records.analysis.host_links import HostLink, layouts
 from tfdist_ext.run_records.analysis.run import Run
 from tfdist_ext.run_records.recording.windows import Record
 
 # Below this size, the time of a transfer or an update is mostly latency.
 _LARGE_BYTES = 1 << 20
+# A step sends the dense variables at most three times. Traffic beyond twice that is mostly something else.
+_MOST_DENSE_COPIES = 6
 _STEPS_PER_EXECUTION = 16
 _FOR_INPUT = {
     "arrays": "The arrays are in memory, so this is mostly a fixed cost per batch. Increase the batch size.",
@@ -31,7 +34,9 @@ def _holds(run: Run, condition: Callable[[Record], bool]) -> bool:
 
 
 def is_on_one_host(run: Run) -> bool:
-    """Returns whether all workers have written records, and on the same host."""
+    """Returns whether all workers share a host. Host names decide only where the workers have not described that."""
+    if known := layouts(run):
+        return all(len(layout) == 1 for layout in known)
     hosts = {one["task"]: one.get("host") for one in run.processes if one["task"] in run.windows}
     num_workers = run.about.get("tasks", {}).get("worker", 0)
     return len(hosts) >= max(2, num_workers) and len(set(hosts.values())) == 1
@@ -56,7 +61,20 @@ def for_input_of_straggler(run: Run) -> str:
     return "Check whether its data source is slower, or its examples take longer to prepare."
 
 
-def for_traffic(run: Run) -> str:
+def for_busy_link(run: Run, link: HostLink) -> str:
+    """Returns the remedies for a link that limits the job.
+
+    Gradient accumulation is not among them, because the workers sum the gradients of every batch.
+    """
+    if not _holds(run, lambda fit: (link.bytes_per_step or 0) <= _MOST_DENSE_COPIES * fit["dense_bytes"]):
+        return "Most of that grows with the batch, as embedding rows do. Use a faster network, or one host."
+    return (
+        "Use a larger batch per worker, which sends no more per step; fewer hosts with more workers each, because a "
+        f"host sends its gradients once for all of them; or a faster network. {for_traffic(run, 'The')}"
+    ).rstrip()
+
+
+def for_traffic(run: Run, start: str = "If bandwidth is the limit, the") -> str:
     """Returns a sentence about lossy transfer if bandwidth may limit the job, or else an empty string."""
     if is_on_one_host(run) or not _holds(run, lambda fit: fit["dense_bytes"] >= _LARGE_BYTES):
         return ""
@@ -66,9 +84,7 @@ def for_traffic(run: Run) -> str:
     ]
     if not options:
         return ""
-    return (
-        f"If bandwidth is the limit, the strategy's {' or '.join(options)} sends less, but changes results."
-    )
+    return f"{start} strategy's {' or '.join(options)} sends less, but changes results."
 
 
 def for_callbacks(run: Run) -> str:

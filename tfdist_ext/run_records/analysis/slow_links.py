@@ -9,6 +9,7 @@ from __future__ import annotations
 import collections
 import statistics
 
+from tfdist_ext.run_records.analysis.host_links import host_links
 from tfdist_ext.run_records.analysis.run import Run
 from tfdist_ext.run_records.analysis.straggler import Straggler
 
@@ -20,8 +21,18 @@ _LEAST_SHARE = 0.05
 
 
 def slow_senders(run: Run) -> list[Straggler]:
-    """Returns the workers whose messages take far longer for each byte than those of the others."""
-    seconds_a_byte = _seconds_a_byte(run)
+    """Returns the workers whose messages take far longer for each byte than those of the others.
+
+    On several hosts, the first worker of a host stands for its link. The times of single peers cannot be compared
+    there, because only some messages use a link, and share it.
+    """
+    links = host_links(run)
+    if len(links) > 1:
+        seconds_a_byte = {
+            link.workers[0]: 1 / link.bytes_per_second for link in links if link.bytes_per_second
+        }
+    else:
+        seconds_a_byte = _seconds_a_byte(run)
     stood_still = _share_of_communication(run)
     found = []
     for task, own in seconds_a_byte.items():
@@ -33,7 +44,15 @@ def slow_senders(run: Run) -> list[Straggler]:
         if lost_share >= _LEAST_SHARE:
             lost = lost_share * (run.ended - run.began)
             found.append(Straggler(task, "network", factor, run.began, run.ended, True, lost, lost_share))
-    return found
+    if len(links) <= 1:
+        return found
+    slow = {host: one for one in found for host, link in enumerate(links) if link.workers[0] == one.task}
+    # A host that sends only to slow ones looks slow itself.
+    return [
+        one
+        for host, one in slow.items()
+        if links[host].is_busy and not slow.keys() >= set(links[host].receivers)
+    ]
 
 
 def _seconds_a_byte(run: Run) -> dict[str, float]:

@@ -8,7 +8,6 @@ them, they are written into a small variable instead.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import math
 import time
 import weakref
@@ -23,7 +22,9 @@ from tfdist_ext import events, graph_times
 from tfdist_ext.keras_seams import fit_events
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.participant import Logs, Participant, Stage
+from tfdist_ext.synchronous import backends
 from tfdist_ext.synchronous.steps import step_times
+from tfdist_ext.synchronous.steps.link_reports import LinkReports
 
 _HOST = "/device:CPU:0"
 _WIDTH = len(step_times.MARKS)
@@ -54,6 +55,7 @@ class StepClock:
         self._steps_of: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._described: weakref.WeakSet[loops.Loop] = weakref.WeakSet()
         self._read_at = self._traced_at = self._links_told_at = 0.0
+        self._links = LinkReports()
 
     # --- in the graph --------------------------------------------------------------------------------------------
     def new_step(self, of_several: bool) -> StepMarks:
@@ -138,6 +140,7 @@ class StepClock:
             first = self._steps_of[model] + 1
             self._steps_of[model] += len(began)
             began, startup = step_times.without_startup(began, marks, traces)
+            self._links.add_steps(len(began), float(np.sum(ended - began)))
             fields = step_times.divided(began, ended, marks, links)
             events.emit(
                 "steps_timed", task=self._extended.task_name, first=first, began=began, ended=ended,
@@ -145,6 +148,11 @@ class StepClock:
             )  # fmt: skip
         if self._read_at - self._links_told_at >= _LINKS_EVERY_SECONDS:
             self._tell_links()
+
+    def end_fit(self) -> None:
+        """Reports the remaining messages of a `fit`, so that they are not mixed with those before the next one."""
+        self._tell_links()
+        self._links, self._links_told_at, self._read_at = LinkReports(), 0.0, 0.0
 
     def count_from_optimizer(self, model: keras.Model) -> None:
         """Renumbers the steps of a model whose state was replaced."""
@@ -186,12 +194,8 @@ class StepClock:
 
     def _tell_links(self) -> None:
         self._links_told_at = self._read_at
-        group = self._extended.timed_group
-        for rank, times in group.arrivals.take_times().items() if group else ():
-            events.emit(
-                "link_timed", task=group.task_names[group.rank], source=group.task_names[rank],
-                **dataclasses.asdict(times),
-            )  # fmt: skip
+        if group := self._extended.timed_group:
+            self._links.emit(group, self._extended.backend == backends.RING_DESCRIPTION)
 
 
 class StepTimes(Participant):
@@ -212,6 +216,12 @@ class StepTimes(Participant):
         self._clock.tell(self._model, ends_epoch=True)
         yield
 
+    @contextlib.contextmanager
+    def ending(self, logs: Logs) -> Iterator[Logs]:
+        """See `Participant`."""
+        self._clock.end_fit()
+        yield logs
+
 
 def _describe(loop: loops.Loop) -> None:
     """Describes a `fit` whose step has been traced."""
@@ -225,9 +235,11 @@ def _describe(loop: loops.Loop) -> None:
     if is_replicated and strategy.transfer_dtype is None and not extended.compression_residuals:
         options = ["transfer_dtype", "compression"] if strategy.elastic_job is None else []
     phases = ["communication"] if is_replicated and strategy.is_leader else []
+    group = extended.timed_group
     fit_events.describe(
-        loop, num_workers=extended.num_workers, traffic_options=options, overhead_phases=phases
-    )
+        loop, num_workers=extended.num_workers, traffic_options=options, overhead_phases=phases,
+        num_hosts=group.hosts.count if group else None,
+    )  # fmt: skip
 
 
 def _num_taken(model) -> int:
