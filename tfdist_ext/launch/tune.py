@@ -18,6 +18,7 @@ from tfdist_ext.cluster import environment
 from tfdist_ext.launch import machine, mpi, run, train_flags
 from tfdist_ext.launch.defaults import given
 from tfdist_ext.launch.run import parse_with_command, positive, problem_with
+from tfdist_ext.launch.ssh import checks as ssh_checks
 from tfdist_ext.launch.ssh import request as ssh_request
 from tfdist_ext.launch.supervision.output import say
 from tfdist_ext.launch.tuning import host_gpus, settings_file, table
@@ -25,7 +26,8 @@ from tfdist_ext.launch.tuning.host import this_host
 from tfdist_ext.launch.tuning.measurement import Failure, Measurement
 from tfdist_ext.launch.tuning.search import Search
 from tfdist_ext.launch.tuning.settings import Settings, set_by_user
-from tfdist_ext.launch.tuning.trial import PythonCommand, run_trial
+from tfdist_ext.launch.tuning.ssh_hosts import SshHosts
+from tfdist_ext.launch.tuning.trial import PythonCommand, run_trial, start_locally
 
 _EPILOG = """\
 Each trial starts the script anew and times its first `fit`, without its callbacks and validation. Code before that
@@ -33,6 +35,9 @@ Each trial starts the script anew and times its first `fit`, without its callbac
 
   tfdist-ext tune -- tfdist-ext train train.py
   tfdist-ext train --settings tuned.json train.py
+
+  tfdist-ext tune -- tfdist-ext train --hosts one,two train.py
+  tfdist-ext train --settings tuned.json --hosts one,two train.py
 
   tfdist-ext tune -- python train.py
   tfdist-ext run --settings tuned.json -- python train.py
@@ -46,26 +51,43 @@ def main(argv: Sequence[str]) -> int:
         argv: Its flags, `--`, and the training command.
 
     Returns:
-        0 if settings were written, 1 if the script could not be measured, or 128 + the signal that stopped it.
+        0 if settings were written, 1 if the script could not be measured, or 128 + the signal that stopped it. If
+        hosts are not ready, the exit code of `run`.
     """
     parser = _parser()
     arguments, command = parse_with_command(parser, argv)
+    hosts = None
     try:
         if (of_train := _arguments_of_train(command)) is not None:
-            arguments.workers = _workers_of_train(of_train, arguments.workers)
+            flags, python = _flags_of_train(of_train), PythonCommand.of_train(of_train)
+            arguments.workers = _workers_of_train(flags, arguments.workers)
+            hosts = SshHosts(flags, python) if ssh_request.has_hosts(flags) else None
         elif problem := problem_with(command, parser.prog):
             raise ValueError(problem)
-        python = PythonCommand.of(command) if of_train is None else PythonCommand.of_train(of_train)
-        trials = _Trials(python, arguments.seconds, arguments.max_seconds)
+        else:
+            python = PythonCommand.of(command)
+        trials = _Trials(python, arguments.seconds, arguments.max_seconds, hosts)
         _check_output(arguments.output)
     except (ValueError, OSError) as error:
         parser.error(str(error))
-    host = this_host()
+    try:
+        problems = hosts.check(python) if hosts else {}
+    except KeyboardInterrupt:
+        return 128 + signal.SIGINT
+    if problems:
+        for line in ssh_checks.table(problems, trials.num_hosts):
+            say(line)
+        return ssh_checks.exit_code(problems)
+    host = hosts.host if hosts else this_host()
     search = Search(
-        trials.run, time.monotonic, host, max_seconds=arguments.max_seconds, num_workers=arguments.workers,
-        set_by_user=set_by_user(environment.inherited()), has_mpi=mpi.is_installed(),
+        trials.run, time.monotonic, host, max_seconds=arguments.max_seconds,
+        num_workers=hosts.num_workers if hosts else arguments.workers,
+        set_by_user=hosts.set_by_user if hosts else set_by_user(environment.inherited()),
+        has_mpi=not hosts and mpi.is_installed(), num_hosts=trials.num_hosts,
     )  # fmt: skip
-    say(f"tuning for at most {arguments.max_seconds:g} s; keep the host otherwise idle")
+    say(
+        f"tuning for at most {arguments.max_seconds:g} s; keep the host{'s' * (trials.num_hosts > 1)} otherwise idle"
+    )
     try:
         with _raising_on_signals():
             search.run()
@@ -86,8 +108,9 @@ def main(argv: Sequence[str]) -> int:
         return 1
     uses_gpus = search.best.runs[0].num_gpus > 0
     tuned = settings_file.Tuned(
-        settings=search.best.settings, num_cpus=host.num_cpus, processor=machine.processor(),
-        gpus=host_gpus.names(is_expected=uses_gpus), uses_gpus=uses_gpus,
+        settings=search.best.settings, num_cpus=host.num_cpus, num_hosts=trials.num_hosts, uses_gpus=uses_gpus,
+        processor=hosts.processor if hosts else machine.processor(),
+        gpus=hosts.gpus if hosts else host_gpus.names(is_expected=uses_gpus),
     )  # fmt: skip
     return _write(arguments.output, tuned, command)
 
@@ -101,21 +124,27 @@ def _arguments_of_train(command: Sequence[str]) -> list[str] | None:
     return None
 
 
-def _workers_of_train(argv: Sequence[str], num_workers: int | None) -> int | None:
-    """Returns the number of workers to tune for, given the arguments of `train` and the value of --workers."""
+def _flags_of_train(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="tfdist-ext train", usage=argparse.SUPPRESS, allow_abbrev=False)
     train_flags.add_flags(parser)
     run.add_flags(parser)
     flags = parser.parse_args(argv)
     if flags.ps:
         raise ValueError("`tune` supports only synchronous training. Remove --ps")
-    if ssh_request.has_hosts(flags):
-        raise ValueError(
-            "`tune` measures this host. Run it on one of the hosts, without --hosts or --hostfile"
-        )
+    if not set(flags.command) - {"--"}:
+        raise ValueError("no script to run. Example: tfdist-ext tune -- tfdist-ext train train.py")
     if flags.settings is not None:
         raise ValueError("`tune` chooses the settings. Remove --settings from the `train` command")
+    return flags
+
+
+def _workers_of_train(flags: argparse.Namespace, num_workers: int | None) -> int | None:
+    """Returns the number of workers to tune for, given the flags of `train` and the value of --workers."""
     of_train = given(flags.workers)
+    if ssh_request.has_hosts(flags) and (of_train, num_workers) != (None, None):
+        raise ValueError(
+            "on hosts, `tune` takes the number of workers after each name, as in --hosts one:2,two:2. Remove --workers"
+        )
     if of_train is not None and num_workers not in (None, of_train + flags.chief):
         raise ValueError("`tune` and `train` have different --workers. Remove one of them")
     return num_workers if of_train is None else of_train + flags.chief
@@ -154,21 +183,22 @@ def _write(path: pathlib.Path, tuned: settings_file.Tuned, command: Sequence[str
 class _Trials:
     """Runs trials and shows their progress: a line for each, with a running clock on a terminal."""
 
-    def __init__(self, command: PythonCommand, seconds: float, max_seconds: float):
+    def __init__(self, command: PythonCommand, seconds: float, max_seconds: float, hosts: SshHosts | None):
         if not 0 < seconds < max_seconds < float("inf"):
             raise ValueError(
                 f"--seconds must be above 0 and below a finite --max-seconds; received {seconds:g} and {max_seconds:g}"
             )
         self._command, self._seconds, self._max_seconds = command, seconds, max_seconds
         self._started_at, self._count = time.monotonic(), 0
+        self._start, self.num_hosts = (hosts.start, len(hosts.slots)) if hosts else (start_locally, 1)
 
     def run(self, settings: Settings, timeout_seconds: float) -> Measurement | Failure:
         self._count += 1
-        name = f"trial {self._count}: {table.label(settings)}"
+        name = f"trial {self._count}: {table.label(settings, self.num_hosts)}"
         try:
             result = run_trial(
                 self._command, settings, seconds=self._seconds, timeout_seconds=timeout_seconds,
-                on_wait=lambda: self._show(f"{self._elapsed()} {name} ..."),
+                on_wait=lambda: self._show(f"{self._elapsed()} {name} ..."), start=self._start,
             )  # fmt: skip
         finally:
             self._show("")
@@ -215,7 +245,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tfdist-ext tune",
         usage="tfdist-ext tune [flags] -- (python | tfdist-ext train) SCRIPT [ARGUMENTS]",
-        description="Finds the fastest CPU or GPU settings for a training script on this machine.",
+        description="Finds the fastest CPU or GPU settings for a training script, here or on several hosts.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,

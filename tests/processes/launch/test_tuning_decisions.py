@@ -12,6 +12,7 @@ from tfdist_ext.launch.tuning.host import Host, this_host
 from tfdist_ext.launch.tuning.measurement import Failure, Measurement, RateWindows
 from tfdist_ext.launch.tuning.search import Search
 from tfdist_ext.launch.tuning.settings import Settings, worker_runtime
+from tfdist_ext.launch.tuning.ssh_hosts import unequal_hosts
 from tfdist_ext.launch.tuning.trial import PythonCommand
 
 pytestmark = pytest.mark.quick
@@ -262,3 +263,39 @@ def test_only_commands_that_can_be_probed_are_accepted():
         PythonCommand.of(["sh", "train.sh"])
     with pytest.raises(ValueError, match="a script or a module"):
         PythonCommand.of([sys.executable, "-c", "pass"])
+
+
+def test_on_several_hosts_the_counts_are_per_host_and_one_worker_has_buckets():
+    def result_of(one):
+        return measured((120 if one.bucket_bytes == 2**20 else 100) / one.num_workers, gradient_bytes=2**26)
+
+    search, text, _ = searched(result_of, num_hosts=2)
+    assert search.best.settings == Settings(bucket_bytes=2**20)
+    assert "> 1 process per host, 1 MiB buckets" in text and "needs no distribution" not in text
+    assert "One process per host is 2.40 times as fast as 2 workers per host" in text
+
+
+@pytest.mark.parametrize(
+    ("measured_on", "num_hosts", "ignored"),
+    [
+        ({"num_cpus": 4}, 1, {}),
+        ({"num_cpus": 4}, 2, {"bucket_bytes": None, "xla": None}),
+        ({"num_cpus": 4, "num_hosts": 2}, 4, {}),
+        ({"num_cpus": 4, "num_hosts": 2}, 1, {"bucket_bytes": None}),
+        ({}, 2, {}),
+    ],
+)
+def test_what_depends_on_the_network_applies_only_as_it_was_measured(
+    tmp_path, measured_on, num_hosts, ignored
+):
+    settings = {"num_workers": 2, "onednn": True, "xla": True, "bucket_bytes": 2**25}
+    (tmp_path / "tuned.json").write_text(json.dumps({"format": 2, "settings": settings, **measured_on}))
+    tuned, warnings = settings_file.read(tmp_path / "tuned.json").for_hosts(num_hosts)
+    assert tuned.settings == Settings(**settings | ignored)
+    assert len(warnings) == bool(ignored) and all(f"`{name}`" in warnings[0] for name in ignored)
+
+
+def test_hosts_need_equal_resources_per_worker():
+    resources = {name: {"host": {"num_cpus": count}, "gpus": []} for name, count in (("a", 16), ("b", 8))}
+    assert not unequal_hosts({"a": 2, "b": 1}, resources)
+    assert "has 8 CPUs per worker, but a has 16 CPUs" in str(unequal_hosts({"a": 1, "b": 1}, resources)["b"])

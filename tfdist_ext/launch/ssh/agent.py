@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import pathlib
 import queue
@@ -17,7 +18,7 @@ from typing import Any
 from tfdist_ext import builds
 from tfdist_ext.cluster import Task, environment, preflight
 from tfdist_ext.cluster.ports import ReservedPorts
-from tfdist_ext.launch import lone_training
+from tfdist_ext.launch import lone_training, machine
 from tfdist_ext.launch.local_job import LocalJob
 from tfdist_ext.launch.plan import JobShape
 from tfdist_ext.launch.ssh import copies, network, snapshot, sources
@@ -25,8 +26,9 @@ from tfdist_ext.launch.ssh.channel import PROTOCOL, Channel, Message
 from tfdist_ext.launch.ssh.forwarding import ForwardedTask, ReportFiles
 from tfdist_ext.launch.supervision.children import Guard
 from tfdist_ext.launch.supervision.task_files import TaskFiles
-from tfdist_ext.launch.tuning import settings_file
-from tfdist_ext.launch.tuning.settings import Settings
+from tfdist_ext.launch.tuning import host_gpus, settings_file
+from tfdist_ext.launch.tuning.host import this_host
+from tfdist_ext.launch.tuning.settings import Settings, set_by_user
 
 _TICK_SECONDS = 0.5
 _REPLACE_SECONDS = 10.0
@@ -61,7 +63,7 @@ class Agent:
     def serve(self) -> None:
         """Returns when the connection has ended, or another agent of the job has replaced this one."""
         methods = (
-            *(self.describe, self.begin_copy, self.write_copy, self.finish_copy, self.enter),
+            *(self.describe, self.begin_copy, self.write_copy, self.finish_copy, self.enter, self.resources),
             *(
                 self.listen,
                 self.probe,
@@ -166,6 +168,7 @@ class Agent:
         if tuned is not None and num_workers:
             loaded = settings_file.Tuned(**{**tuned, "settings": Settings(**tuned["settings"])})
             settings, warnings = loaded.on_this_host(num_workers)
+        self._inherited = inherited
         self._job = LocalJob(inherited, "", num_threads=threads, settings=settings)
         return {
             "directory": directory,
@@ -173,6 +176,15 @@ class Agent:
             "files": {name: sources.digest(name) for name in files},
             "has_checkpoints": checkpoints is not None and os.path.isdir(checkpoints),
             "warnings": warnings,
+        }
+
+    def resources(self) -> Message:
+        """Returns what `tune` needs to know about this host, after `enter`."""
+        return {
+            "host": dataclasses.asdict(this_host()),
+            "processor": machine.processor(),
+            "gpus": host_gpus.names(is_expected=False),
+            "set_by_user": sorted(set_by_user(self._inherited)),
         }
 
     def listen(self, address: str | None) -> network.Target | None:

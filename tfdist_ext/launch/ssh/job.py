@@ -15,6 +15,7 @@ from typing import Any
 from tfdist_ext.cluster import Task, elastic_launch
 from tfdist_ext.launch.plan import HOST, JobShape, cluster_variables, tasks_with_address
 from tfdist_ext.launch.ssh import checks, hosts, network, snapshot
+from tfdist_ext.launch.ssh.channel import Message
 from tfdist_ext.launch.ssh.connection import HostError
 from tfdist_ext.launch.ssh.remote_host import RemoteHost
 from tfdist_ext.launch.ssh.remote_task import RemoteTask
@@ -35,12 +36,22 @@ class SshJob:
         shape: All tasks.
         secret: The cluster secret.
         min_workers: The lower bound of an elastic job, or None.
+        announce: Receives a message with the hosts of the tasks.
 
     Raises:
         ValueError: The hosts have too few slots.
     """
 
-    def __init__(self, request: Request, shape: JobShape, secret: str, min_workers: int | None = None):
+    def __init__(
+        self,
+        request: Request,
+        shape: JobShape,
+        secret: str,
+        min_workers: int | None = None,
+        *,
+        announce: Callable[[str], None] = say,
+    ):
+        self._announce = announce
         self._request, self._shape, self._secret, self._min_workers = request, shape, secret, min_workers
         self._placed = self._first_placed = hosts.place(shape, request.slots)
         self._slots = hosts.worker_slots(request.slots)[: shape.num_trainers]
@@ -87,6 +98,13 @@ class SshJob:
                 say(f"copied {what} to {', '.join(names)}")
         return {name: problems[name] for name in self._hosts if name in problems}
 
+    def resources(self) -> tuple[dict[str, Message], dict[str, HostError]]:
+        """Returns `Agent.resources` of each host after `check`, and the problems of those that fail."""
+        found: dict[str, Message] = {}
+        return found, self._on_hosts(
+            self._hosts, lambda host: found.update({host.name: host.call("resources")})
+        )
+
     @property
     def num_hosts(self) -> int:
         """The number of hosts that have tasks."""
@@ -100,7 +118,7 @@ class SshJob:
         names = [self._placed[task] for task in tasks_with_address(self._shape)]
         self._modes.clear()
         if not restart_count or self._placed != self._first_placed:
-            say(f"starting {hosts.describe(self._placed)}")
+            self._announce(f"starting {hosts.describe(self._placed)}")
         return cluster_variables(
             self._shape, [next(ports[name]) for name in names], [self._addresses[name] for name in names],
             self._secret, restart_count,

@@ -13,7 +13,7 @@ from typing import NoReturn
 from tfdist_ext import process_exit
 
 _NUM_WINDOWS = 8
-# Files in the folder of a trial: it is to see no checkpoints, and it has read one.
+# The folder of a trial that is to see no checkpoints, and the file with which a worker reports that it has read one.
 HIDE_CHECKPOINTS, READ_CHECKPOINT = "hide-checkpoints", "read-checkpoint"
 MIN_WINDOWS = 4
 # The first call traces the step, and the next ones fill caches and drain the input that was prefetched meanwhile.
@@ -28,7 +28,7 @@ class Measurement:
     Attributes:
         rates: Examples per second of all workers together, in consecutive windows of time.
         batch_size: The largest global batch.
-        peak_bytes: Peak resident memory; the sum over the workers.
+        peak_bytes: Peak resident memory; the largest sum over the workers of a host.
         gradient_bytes: The size of the trainable variables.
         uses_onednn: Whether oneDNN was on.
         uses_xla: Whether the model was compiled with XLA.
@@ -121,7 +121,7 @@ class ResultFile:
         """Writes a result atomically, unless the file has one already."""
         if not self._path.exists():
             draft = self._path.with_suffix(".draft")
-            draft.write_text(json.dumps(dataclasses.asdict(result)))
+            draft.write_text(json.dumps(dataclasses.asdict(result)) + "\n")
             draft.replace(self._path)
 
     def end_with(self, result: Measurement | Failure) -> NoReturn:
@@ -134,9 +134,10 @@ class ResultFile:
 
     def read(self) -> Measurement | Failure | None:
         """Returns the result, or None if there is none yet."""
-        if not self._path.exists():
+        # A copy from another host is not written atomically.
+        if not (self._path.exists() and (text := self._path.read_text()).endswith("\n")):
             return None
-        fields = json.loads(self._path.read_text())
+        fields = json.loads(text)
         return (
             Failure(fields["reason"], tuple(fields["output"]))
             if "reason" in fields

@@ -1,6 +1,7 @@
 """Runs a user's script in a worker of a trial, up to its first `fit`, and keeps it from writing training state.
 
-Usage: `python -m tfdist_ext.launch.tuning.probe FOLDER SECONDS (SCRIPT | -m MODULE) [ARGUMENTS]`.
+Usage: `python -m tfdist_ext.launch.tuning.probe FOLDER SECONDS (SCRIPT | -m MODULE) [ARGUMENTS]`. Under an SSH agent,
+FOLDER is only a name: the agent's report directory carries the result, and temporary files stay beside it.
 
 The replacements here exist only in trial processes, and must also work for scripts that never import this package.
 Each is made when the script imports its module, because scripts set environment variables before their imports.
@@ -11,6 +12,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import hashlib
+import json
 import os
 import pathlib
 import runpy
@@ -51,14 +53,14 @@ class _Readable:
         if self._scratch.records():
             return getattr(self._scratch, name)
         if name == "check" or (name == "names" and self.real.read_state_file()):  # Ours, or TensorFlow's.
-            self._marker.touch()
+            self._marker.write_text("\n")  # An agent does not send empty files.
         return getattr(self.real, name)
 
 
 class _Probe:
-    def __init__(self, folder: pathlib.Path, seconds: float):
-        self._folder, self._seconds = folder, seconds
-        self._result = ResultFile(folder)
+    def __init__(self, folder: pathlib.Path, results: pathlib.Path, seconds: float):
+        self._folder, self._results, self._seconds = folder, results, seconds
+        self._result = ResultFile(results)
         self._variables = environment.inherited()
         self._is_in_fit = False
 
@@ -129,8 +131,8 @@ class _Probe:
 
         def open_scratch(path: Any) -> Any:
             scratch = open_directory(self._scratch(path))
-            real = scratch if (self._folder.parent / HIDE_CHECKPOINTS).exists() else open_directory(path)
-            readable[scratch.path] = _Readable(real, scratch, self._folder.parent / READ_CHECKPOINT)
+            real = scratch if self._folder.parent.name == HIDE_CHECKPOINTS else open_directory(path)
+            readable[scratch.path] = _Readable(real, scratch, self._results.parent / READ_CHECKPOINT)
             return scratch
 
         def create_resumer(state: Any, participants: Any, directory: Any, *args: Any) -> Any:
@@ -169,10 +171,23 @@ class _Probe:
         module.RunRecord.__init__ = create
 
 
+def _folders(trial: str) -> tuple[pathlib.Path, pathlib.Path]:
+    """Creates this worker's directories for temporary files and for its result."""
+    scratch = results = pathlib.Path(trial)
+    if not scratch.is_absolute():
+        results = pathlib.Path(environment.inherited()[environment.REPORT])
+        scratch = results.parent / trial
+        environment.set_variable(environment.REPORT, None)
+    name = f"worker-{json.loads(environment.tf_config() or '')['task']['index']}"
+    for folder in (scratch, results):
+        (folder / name).mkdir(parents=True, exist_ok=True)
+    return scratch / name, results / name
+
+
 def main(argv: Sequence[str]) -> NoReturn:
     """Runs the script as Python would."""
     folder, seconds, *sys.argv[:] = argv
-    _Probe(pathlib.Path(folder), float(seconds)).install()
+    _Probe(*_folders(folder), float(seconds)).install()
     if sys.argv[0] == "-m":
         del sys.argv[0]
         runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

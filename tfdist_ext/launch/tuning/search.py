@@ -87,6 +87,7 @@ class Search:
         num_workers: The required number of workers, or None to search for it.
         set_by_user: The settings that the environment decides.
         has_mpi: Whether MPI is installed.
+        num_hosts: How many hosts train together. `host` and all numbers of workers describe one of them.
 
     Attributes:
         rows: The candidates so far, beginning with the baseline.
@@ -105,7 +106,9 @@ class Search:
         num_workers: int | None = None,
         set_by_user: Collection[str] = (),
         has_mpi: bool = False,
+        num_hosts: int = 1,
     ):
+        self.num_hosts = num_hosts
         self._trial, self._clock, self._host, self._num_workers = trial, clock, host, num_workers
         self._deadline, self._max_seconds = clock() + max_seconds, max_seconds
         self._baseline_seconds, self._has_mpi = 0.0, has_mpi
@@ -140,7 +143,7 @@ class Search:
             self._try_workers()
             self._try_mpi()
         self._try_threads()
-        if self.best.settings.num_workers > 1:
+        if self.best.settings.num_workers * self.num_hosts > 1:
             self._try_buckets(baseline.gradient_bytes)
 
     def _search_gpus(self, baseline: Measurement) -> None:

@@ -13,7 +13,7 @@ _HEADER = ("", "settings", "examples/s", "speed-up", "batch", "peak MiB", "resul
 _WIDTH = 110
 
 
-def label(settings: Settings) -> str:
+def label(settings: Settings, num_hosts: int = 1) -> str:
     """Names what differs from the defaults. An asterisk marks kernels that round differently.
 
     Example:
@@ -22,7 +22,7 @@ def label(settings: Settings) -> str:
     """
     workers = f"{settings.num_workers} {'pinned ' if settings.pin_cores else ''}workers"
     parts = [
-        workers if settings.num_workers > 1 else "1 process",
+        (workers if settings.num_workers > 1 else "1 process") + " per host" * (num_hosts > 1),
         settings.uses_mpi and "MPI",
         settings.onednn is not None and f"oneDNN {'on' if settings.onednn else 'off'}*",
         settings.keep_memory and "keep memory",
@@ -51,10 +51,10 @@ def render(search: Search) -> str:
 
 def _cells(row: Row, search: Search) -> tuple[str, ...]:
     if row.failure:
-        return "", label(row.settings), "-", "-", "-", "-", "failed"
+        return "", label(row.settings, search.num_hosts), "-", "-", "-", "-", "failed"
     return (
         ">" if row is search.best else "",
-        label(row.settings),
+        label(row.settings, search.num_hosts),
         f"{row.rate:,.{0 if row.rate >= 100 else 2}f}",
         f"{row.rate / search.rows[0].rate:.2f}",
         str(row.runs[0].batch_size),
@@ -69,7 +69,7 @@ def _notes(search: Search, rows: list[Row]) -> Iterator[str]:
         yield "* Changes floating-point rounding, so it applies only with --settings."
     for row in rows:
         if row.failure:
-            yield f"Failed ({label(row.settings)}): {shortened(row.failure.reason, 300)}"
+            yield f"Failed ({label(row.settings, search.num_hosts)}): {shortened(row.failure.reason, 300)}"
     yield from _worker_notes(search, [row for row in rows if not row.failure])
     if search.fixed:
         yield f"Not tried, because the script or the environment sets them: {', '.join(sorted(search.fixed))}."
@@ -84,10 +84,11 @@ def _gpu_notes(search: Search) -> Iterator[str]:
     num_gpus, num_workers = search.rows[0].runs[0].num_gpus, search.best.settings.num_workers
     if num_gpus:
         yield "Not tried, because the model trains on GPUs: the settings for CPUs. Peak memory is the host's."
+    flag = "the numbers in --hosts" if search.num_hosts > 1 else "--workers"
     if 0 < num_gpus < num_workers:
-        yield f"The {num_workers} workers share GPUs, because the host has {num_gpus}. Remove --workers to avoid that."
+        yield f"The {num_workers} workers share GPUs, because the host has {num_gpus}. Remove {flag} to avoid that."
     elif num_gpus % num_workers:
-        yield f"{num_workers} workers leave {num_gpus % num_workers} of the {num_gpus} GPUs unused. Remove --workers."
+        yield f"{num_workers} workers leave {num_gpus % num_workers} of the {num_gpus} GPUs unused. Remove {flag}."
 
 
 def _worker_notes(search: Search, rows: list[Row]) -> Iterator[str]:
@@ -100,14 +101,17 @@ def _worker_notes(search: Search, rows: list[Row]) -> Iterator[str]:
     count = many.settings.num_workers
     if many.verdict != "not confirmed" and not is_faster(many, one):
         speed = f"{one.rate / many.rate:.2f} times as fast" if is_faster(one, many) else "about as fast"
-        if one.runs[0].num_gpus:
+        if search.num_hosts > 1:
+            yield f"One process per host is {speed} as {count} workers per host."
+        elif one.runs[0].num_gpus:
             yield f"One process with all GPUs is {speed} as {count} workers."
         else:
             yield (
                 f"One process on all cores is {speed} as {count} workers: on this host, the job needs no distribution."
             )
     if (before := one.runs[0].batch_size) != (after := many.runs[0].batch_size):
+        each, flag = (" per host", "--hosts NAME:N") if search.num_hosts > 1 else ("", "--workers")
         yield (
             f"The worker count changes the global batch, and with it the training result: {before} examples in one "
-            f"process, {after} with {count} workers. Pass --workers to fix the count."
+            f"process{each}, {after} with {count} workers{each}. Pass {flag} to fix the count."
         )

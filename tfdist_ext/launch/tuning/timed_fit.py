@@ -127,7 +127,7 @@ def _shares_gpus_needlessly(strategy: tf.distribute.Strategy) -> bool:
     ordinals = [int(gpu.name.rpartition(":")[2]) for gpu in tf.config.get_visible_devices("GPU")]
     own = json.dumps(gpu_identity.identify(ordinals)).encode()
     used = [tuple(gpu) for one in group.all_gather_bytes(own, name="tune/gpus") for gpu in json.loads(one)]
-    return len(set(used)) < len(used) and _num_gpus(strategy) >= resolve().world_size
+    return len(set(used)) < len(used) and _num_gpus(strategy) >= group.hosts.most_members
 
 
 def _set_by_script(model: keras.Model, launch_variables: Mapping[str, str]) -> list[str]:

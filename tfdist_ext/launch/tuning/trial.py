@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import dataclasses
 import functools
@@ -16,12 +17,12 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 
-from tfdist_ext.cluster import environment
+from tfdist_ext.cluster import Task, environment
 from tfdist_ext.launch.local_job import LocalJob
 from tfdist_ext.launch.mpi import LocalMpi
 from tfdist_ext.launch.plan import JobShape
 from tfdist_ext.launch.run import secret_of_job
-from tfdist_ext.launch.supervision.children import Child, Guard
+from tfdist_ext.launch.supervision.children import NUM_LAST_LINES, Child, Guard, RunningTask
 from tfdist_ext.launch.supervision.decisions import ending
 from tfdist_ext.launch.tuning.measurement import (
     HIDE_CHECKPOINTS,
@@ -90,9 +91,43 @@ class PythonCommand:
             )
         return cls(list(command[:position]), program)
 
+    def probed(self, folder: str, seconds: float) -> list[str]:
+        """Returns the command with the probe; see `probe.py` for the arguments."""
+        return [*self.interpreter, "-m", _PROBE, folder, str(seconds), *self.program]
+
+
+StartWorkers = Callable[
+    [contextlib.ExitStack, PythonCommand, Settings, float, pathlib.Path], "list[Worker] | Failure"
+]
+
 
 def _is_python(word: str) -> bool:
     return bool(_PYTHON.fullmatch(pathlib.PurePath(word).name))
+
+
+def start_locally(
+    stack: contextlib.ExitStack,
+    command: PythonCommand,
+    settings: Settings,
+    seconds: float,
+    folder: pathlib.Path,
+) -> list[Worker] | Failure:
+    """Starts the workers of a trial on this host. They report in `folder`, and end with `stack`."""
+    job = LocalJob({**environment.inherited(), **command.variables}, secret_of_job(), settings=settings)
+    guard = stack.enter_context(contextlib.closing(Guard()))
+    shape = JobShape(num_workers=settings.num_workers)
+    mpi = stack.enter_context(LocalMpi([], job.plan, shape)) if settings.uses_mpi else None
+    try:
+        environments = (mpi or job).plan(shape, 0)
+    except OSError as error:
+        return Failure(" ".join(str(error).split()))
+    probed = [*(mpi.command if mpi else []), *command.probed(str(folder.absolute()), seconds)]
+    workers = []
+    for task, variables in environments.items():
+        start = functools.partial(Child, str(task), probed, variables, guard=guard, cpus=job.cpus_of(task))
+        workers.append(Worker(start, task, "this host", folder))
+        stack.callback(workers[-1].kill)
+    return workers
 
 
 def run_trial(
@@ -102,6 +137,7 @@ def run_trial(
     seconds: float,
     timeout_seconds: float,
     on_wait: Callable[[], None] = lambda: None,
+    start: StartWorkers = start_locally,
 ) -> Measurement | Failure:
     """Measures one candidate. However it ends, its processes and temporary files are gone afterwards.
 
@@ -111,12 +147,21 @@ def run_trial(
         seconds: How long to measure.
         timeout_seconds: The limit for the whole trial, including the script's start.
         on_wait: Called several times per second.
+        start: Starts the workers.
 
     Raises:
         OSError: A worker cannot be started or ended.
     """
     deadline = time.monotonic() + timeout_seconds
-    attempt = functools.partial(_attempt, command, settings, seconds, deadline, on_wait)
+
+    def attempt(folder: pathlib.Path) -> Measurement | Failure:
+        with contextlib.ExitStack() as stack:
+            workers = start(stack, command, settings, seconds, folder)
+            if isinstance(workers, Failure):
+                return workers
+            timeout = f"no result within {timeout_seconds:.0f} s"
+            return _await_result(workers, deadline, on_wait) or Failure(timeout, tuple(workers[0].last_lines))
+
     with tempfile.TemporaryDirectory(prefix="tfdist_ext-tune-") as name:
         folder = pathlib.Path(name)
         result = attempt(folder)
@@ -126,80 +171,60 @@ def run_trial(
             and time.monotonic() < deadline
         ):
             # A job that has finished may skip its training, so it is measured like a new one.
-            (fresh := folder / "again").mkdir()
-            (fresh / HIDE_CHECKPOINTS).touch()
-            if isinstance(again := attempt(fresh), Measurement):
-                return again
+            again = attempt(folder / HIDE_CHECKPOINTS)
+            return again if isinstance(again, Measurement) else result
     return result
 
 
-def _attempt(
-    command: PythonCommand,
-    settings: Settings,
-    seconds: float,
-    deadline: float,
-    on_wait: Callable[[], None],
-    folder: pathlib.Path,
-) -> Measurement | Failure:
-    job = LocalJob({**environment.inherited(), **command.variables}, secret_of_job(), settings=settings)
-    timeout_seconds = deadline - time.monotonic()
-    with contextlib.ExitStack() as stack:
-        guard = stack.enter_context(contextlib.closing(Guard()))
-        shape, workers = JobShape(num_workers=settings.num_workers), []
-        mpi = stack.enter_context(LocalMpi([], job.plan, shape)) if settings.uses_mpi else None
-        try:
-            environments = (mpi or job).plan(shape, 0)
-        except OSError as error:
-            return Failure(" ".join(str(error).split()))
-        start = [*(mpi.command if mpi else []), *command.interpreter, "-m", _PROBE]
-        for task, variables in environments.items():
-            own = folder / f"worker-{task.index}"
-            own.mkdir()
-            probed = [*start, str(own), str(seconds), *command.program]
-            workers.append(_Worker(probed, variables, job.cpus_of(task), guard, ResultFile(own)))
-            stack.callback(workers[-1].kill)
-        while time.monotonic() < deadline:
-            results = [worker.result() for worker in workers]
-            if failures := [result for result in results if isinstance(result, Failure)]:
-                return failures[0]
-            measured = [result for result in results if isinstance(result, Measurement)]
-            if len(measured) == len(workers):
-                return dataclasses.replace(measured[0], peak_bytes=sum(one.peak_bytes for one in measured))
-            on_wait()
-            time.sleep(_POLL_SECONDS)
-        return Failure(f"no result within {timeout_seconds:.0f} s", tuple(workers[0].child.last_lines))
+def _await_result(
+    workers: Sequence[Worker], deadline: float, on_wait: Callable[[], None]
+) -> Measurement | Failure | None:
+    while time.monotonic() < deadline:
+        results = [worker.result() for worker in workers]
+        if failures := [result for result in results if isinstance(result, Failure)]:
+            return failures[0]
+        measured = [result for result in results if isinstance(result, Measurement)]
+        if len(measured) == len(workers):
+            peak_bytes: collections.Counter[str] = collections.Counter()
+            for worker, one in zip(workers, measured, strict=True):
+                peak_bytes[worker.host] += one.peak_bytes
+            return dataclasses.replace(measured[0], peak_bytes=max(peak_bytes.values()))
+        on_wait()
+        time.sleep(_POLL_SECONDS)
+    return None
 
 
-class _Silent:
+class Worker:
+    """One process of a trial. It is its own `Printer`.
+
+    Args:
+        start: Starts the process, given its `printers`, `log_file`, `attachment` and `on_exit`.
+        task: Its task.
+        host: The name of its host.
+        folder: The local folder of the trial.
+    """
+
+    def __init__(self, start: Callable[..., RunningTask], task: Task, host: str, folder: pathlib.Path):
+        self._task, self.host, self._file = task, host, ResultFile(folder / f"worker-{task.index}")
+        self._code, self._has_exited = 0, threading.Event()
+        self.last_lines: collections.deque[str] = collections.deque(maxlen=NUM_LAST_LINES)
+        self._process = start(printers=(self, self), log_file=None, attachment=None, on_exit=self._exited)
+
     def write(self, name: str, lines: list[str]) -> None:
-        """Drops the lines; `Child` keeps the last ones."""
-
-
-class _Worker:
-    def __init__(
-        self,
-        command: Sequence[str],
-        variables: dict[str, str],
-        cpus: tuple[int, ...] | None,
-        guard: Guard,
-        file: ResultFile,
-    ):
-        self._file, self._code, self._has_exited = file, 0, threading.Event()
-        self.child = Child(
-            "worker", command, variables, printers=(_Silent(), _Silent()), log_file=None, guard=guard,
-            on_exit=self._exited, cpus=cpus,
-        )  # fmt: skip
+        """Keeps the last lines of the output."""
+        self.last_lines.extend(lines)
 
     def _exited(self, code: int) -> None:
         self._code = code
         self._has_exited.set()
 
     def result(self) -> Measurement | Failure | None:
+        """Returns what it has reported or why it has ended, or None while it runs."""
         has_exited = self._has_exited.is_set()  # First, so that a result written before the exit is seen.
         if (reported := self._file.read()) is not None or not has_exited:
             return reported
-        self.child.join_output(_EXIT_SECONDS)
-        lines = tuple(self.child.last_lines)
+        self._process.join_output(_EXIT_SECONDS)
+        lines = tuple(self.last_lines)
         if self._code == 0:
             return Failure(
                 "the script ended without calling `fit`. If it skips finished work, give it a new directory",
@@ -212,9 +237,9 @@ class _Worker:
 
     def kill(self) -> None:
         """Sends SIGKILL, because a script may save its state on any other signal."""
-        self.child.send_signal(signal.SIGKILL)
+        self._process.send_signal(signal.SIGKILL)
         if not self._has_exited.wait(_KILL_SECONDS):
             raise OSError(
-                f"process {self.child.pid} still runs {_KILL_SECONDS:.0f} s after SIGKILL, and would compete with "
+                f"{self._task} still runs on {self.host} {_KILL_SECONDS:.0f} s after SIGKILL, and would compete with "
                 "further trials. Check the GPU driver and the file systems that the script reads"
             )
