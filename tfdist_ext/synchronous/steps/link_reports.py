@@ -10,7 +10,7 @@ from typing import Any
 from tfdist_ext import events
 from tfdist_ext.collectives import ProcessGroup
 
-_MOST_SPANS = 256
+_MOST_SPANS = 128
 
 
 class LinkReports:
