@@ -56,7 +56,11 @@ def test_trials_run_on_the_hosts_and_their_file_works_there(tmp_path):
         (["--hosts", "one,three"], 83, "three  ssh: connect to host three"),
         (["--hosts", "one,two", "--workers", "2"], 2, "Remove --workers"),
         (["--hosts", "one,one,two,two"], 2, "each host once"),
-        (["--hosts", "one,two"], 1, "cannot tune this job: the script exited with code 1: KeyError: 'data'"),
+        (
+            ["--hosts", "one,two"],
+            1,
+            "cannot tune this job: the script ended with exit code 1: KeyError: 'data'",
+        ),
     ],
 )
 def test_a_problem_is_one_message(tmp_path, flags, code, message):

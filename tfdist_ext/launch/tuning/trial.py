@@ -224,7 +224,9 @@ class Worker:
         if (reported := self._file.read()) is not None or not has_exited:
             return reported
         if self._code == 0 and self._task.index:
-            return None  # Under `train`, the others end quietly if the leader fails, and only it has the reason.
+            return (
+                None  # Under `train`, the others end quietly if the leader fails, and only it has the reason.
+            )
         self._process.join_output(_EXIT_SECONDS)
         lines = tuple(self.last_lines)
         if self._code == 0:
