@@ -113,3 +113,10 @@ def test_only_a_worker_with_its_own_machine_should_get_another(policy, hosts):
     run = recorded.pushes(slow=1, factor=3.0, policy=policy)
     run.processes = [{"task": f"worker:{index}", "host": host} for index, host in enumerate(hosts)]
     assert ("replace the machine" if hosts == "abc" else "what else uses its cores") in advice_of(run).lower()
+
+
+def test_a_step_that_is_not_data_parallel_is_not_blamed_on_a_machine():
+    run = recorded.steps(num_steps=200, slow=0, factor=9.0)
+    assert "Replace the machine" in advice_of(run)
+    run.others["step_planned"] = [{"method": "train_step", "data_parallel": False, "reason": "it sorts"}]
+    assert "whole batch, because it sorts." in advice_of(run) and "machine" not in advice_of(run)

@@ -94,6 +94,9 @@ def _clock(seconds: float) -> str:
 def _remedy(run: Run, one: Straggler) -> str:
     if one.phase == "input":
         return remedies.for_input_of_straggler(run)
+    plans = [plan for plan in run.of_kind("step_planned") if plan["method"] == "train_step"]
+    if run.kind == "steps" and one.phase == "compute" and plans and not plans[-1]["data_parallel"]:
+        return f"One replica computes the whole batch, because {plans[-1]['reason']}."
     if one.phase == "between":
         return "Move its logging and other work from batch callbacks to the end of the epoch."
     if one.phase == "network":
