@@ -165,7 +165,9 @@ def test_top_shows_recent_links():
         assert sum("rate 98 Mbit/s, busy 49%" in str(note) for note in notes) == count
 
 
-@pytest.mark.parametrize(("period_bytes", "pause_seconds"), [(10**6, 0.5), (300_000, 0.002)])
+@pytest.mark.parametrize(
+    ("period_bytes", "pause_seconds"), [(10**6, 0.5), (300_000, 0.002), (300_000, -1e-6)]
+)
 @pytest.mark.parametrize("burst_bytes", [0, 256 << 10])
 def test_the_bursts_of_a_shaped_link_do_not_inflate_its_rate(
     run_of, period_bytes, pause_seconds, burst_bytes

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, TypeVar
 from tfdist_ext.run_records.analysis.run import Run
 from tfdist_ext.run_records.recording.windows import Record
 
-_SAMPLE_BYTES, _FEWEST_SAMPLES, _QUANTILE = 10**6, 5, 0.9
+_SAMPLE_BYTES, _LEAST_TOTAL_BYTES, _QUANTILE = 10**6, 5 * 10**6, 0.9
 # How much a traffic shaper is assumed to pass at once after a pause, and by what share that may distort a sample.
 _BURST_BYTES, _MOST_ERROR = 256 << 10, 0.15
 # A link that is busy for less of a step is mostly idle.
@@ -175,7 +175,7 @@ def _busy_periods(spans: Iterable[Sequence[Any]]) -> Iterator[_Period]:
 
 
 def _rate(periods: Iterable[_Period]) -> float | None:
-    """Returns the rate of consecutive periods, or None if too few samples determine it closely."""
+    """Returns the rate of consecutive periods, or None if too few of their bytes determine it closely."""
     samples, pauses, seconds, num_bytes = [], [], 0.0, 0
     for period in periods:
         pauses.append(period.idle_seconds_before)
@@ -186,7 +186,9 @@ def _rate(periods: Iterable[_Period]) -> float | None:
             if credit_seconds < 2 * _MOST_ERROR * seconds:
                 samples.append((num_bytes / (seconds + credit_seconds / 2), num_bytes))
             pauses, seconds, num_bytes = [], 0.0, 0
-    return _quantile(sorted(samples), _QUANTILE) if len(samples) >= _FEWEST_SAMPLES else None
+    # Not by their number: a link that is never idle gives one sample.
+    is_enough = sum(weight for _, weight in samples) >= _LEAST_TOTAL_BYTES
+    return _quantile(sorted(samples), _QUANTILE) if is_enough else None
 
 
 def _quantile(weighted: Sequence[tuple[_Item, int]], share: float) -> _Item:
