@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-
 import keras
-import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.collectives.host_ops import is_same_buffer, shares_buffers
+from tfdist_ext.collectives.host_ops import shares_buffers
 from tfdist_ext.sharding import kernels, slots, sparse_gradients
+from tfdist_ext.sharding.kernels.buffers import Matrix, in_place
 from tfdist_ext.sharding.members import members_of
 from tfdist_ext.sharding.stacked_update import Target
 
@@ -40,34 +38,6 @@ def try_update(optimizer: keras.Optimizer, target: Target, rate: tf.Tensor) -> b
         parts.append(target.part_of(optimizer, squares)[0])
     with tf.device(table.device):
         values = tf.ensure_shape(tf.cast(gradient.values, table.dtype), [None, table.shape[1]])
-        _in_place(loop, [gradient.indices, values, *(tf.cast(one, table.dtype) for one in scalars)], parts)
+        inputs = [gradient.indices, values, *(tf.cast(one, table.dtype) for one in scalars)]
+        in_place(loop, inputs, [Matrix(part.handle, part.dtype, part.shape[1]) for part in parts])
     return True
-
-
-def _in_place(
-    loop: Callable[..., None], inputs: Sequence[tf.Tensor], variables: Sequence[tf.Variable]
-) -> None:
-    """Calls a function with some inputs, followed by the writable values of variables."""
-    count, reads = len(inputs), []
-
-    def run(*arrays: np.ndarray) -> np.bool_:
-        if not all(map(is_same_buffer, arrays[count::2], arrays[count + 1 :: 2])):
-            raise RuntimeError(
-                "An embedding table was used by another thread during its update. Use the model only between steps, "
-                "or set TFDIST_EXT_KERNELS=0."
-            )
-        loop(*(one[()] for one in arrays[:count]), *arrays[count::2])
-        return np.True_
-
-    for variable in variables:
-        # Like any update, this empty one gives the variable a new buffer if a save or a tensor holds the current one.
-        with tf.control_dependencies(inputs):
-            nothing = tf.zeros([0, variable.shape[1]], variable.dtype)
-            tf.raw_ops.ResourceScatterUpdate(
-                resource=variable.handle, indices=tf.zeros([0], tf.int64), updates=nothing
-            )
-        # Two reads have the same address only if neither is a copy.
-        reads += [compat.read_without_copy(variable) for _ in range(2)]
-    with tf.control_dependencies([tf.numpy_function(run, [*inputs, *reads], tf.bool)]):
-        for variable in variables:  # It counts as a write, for which later reads wait.
-            tf.raw_ops.DisableCopyOnRead(resource=variable.handle)
