@@ -22,6 +22,7 @@ from tfdist_ext.layers import (
     TableConfig,
 )
 from tfdist_ext.sharding import repeats
+from tfdist_ext.sharding.dynamic import shards
 
 OPTIMIZERS = {**programs.OPTIMIZERS, "row_wise": lambda: tfdist_ext.optimizers.RowWiseAdagrad(0.1)}
 FEATURES = {
@@ -121,8 +122,10 @@ class TwoUpdates(Ranker):
 MODELS = {kind.__name__: kind for kind in (Ranker, InBatchNegatives, TwoUpdates)}
 
 
+@contextlib.contextmanager
 def always_compiled():
-    return mock.patch.object(repeats, "MIN_COMPILED_IDS", 0)
+    with mock.patch.object(repeats, "MIN_COMPILED_IDS", 0), mock.patch.object(shards, "MIN_COMPILED_ROWS", 0):
+        yield
 
 
 @contextlib.contextmanager

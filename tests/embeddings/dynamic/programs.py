@@ -222,9 +222,12 @@ def run(
     return {**result, "serial": list(filter(None, reasons)), "statistics": statistics}
 
 
-def on_workers(arguments=(), **options):
+def on_workers(arguments=(), compiling_workers=(), **options):
     keras.config.set_floatx("float64")
-    return run(tfdist_ext.MultiWorkerMirroredStrategy(**dict(arguments)), **options)
+    strategy = tfdist_ext.MultiWorkerMirroredStrategy(**dict(arguments))
+    is_compiled = strategy.cluster_resolver.task_id in compiling_workers
+    with mock.patch.object(shards, "MIN_COMPILED_ROWS", 0) if is_compiled else contextlib.nullcontext():
+        return run(strategy, **options)
 
 
 def on_servers(cluster, policy="synchronous", **options):

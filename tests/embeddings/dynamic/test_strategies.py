@@ -30,6 +30,9 @@ WORKERS = {
     "two devices, chained": ({"model": "Chained", "optimizer": "global_clipnorm"}, {"devices": 2}),
     "two devices, mixed": ({"model": "Mixed"}, {"devices": 2}),
     "two devices, two updates": ({"model": "TwoUpdates", "optimizer": "accumulated"}, {"devices": 2}),
+    "kernels, stacks": ({"model": "Stacks"}, {"compiling_workers": [0, 1]}),
+    "kernels, two updates": ({"model": "TwoUpdates"}, {"compiling_workers": [0, 1]}),
+    "kernels on one worker, mixed": ({"model": "Mixed"}, {"compiling_workers": [1], "devices": 2}),
     "tensorflow collectives": (
         {},
         {"sharded": False, "arguments": {"all_reduce": "tensorflow"}, "fresh": True},

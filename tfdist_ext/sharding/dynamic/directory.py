@@ -15,6 +15,8 @@ from tfdist_ext.sharding.stacking import Parts, positions_of, stable_order
 ONCE = 2**32
 # A partition that lacks room frees at least one row in so many, which spreads the cost of ranking its rows.
 EVICTION_FRACTION = 32
+# Each update multiplies the `DIGEST` by this, and then adds its changes.
+DIGEST_FACTOR = 48271
 
 
 class Keys(NamedTuple):
@@ -56,8 +58,10 @@ class Directory:
         totals: Their totals when this object was created.
     """
 
+    _maps_class = Maps
+
     def __init__(self, handles: Handles):
-        self.maps = Maps(handles)
+        self.maps = self._maps_class(handles)
         self.totals = self.maps.totals()
 
     def seeded(self, keys: Keys) -> tuple[tf.Tensor, tf.Tensor]:
@@ -98,22 +102,18 @@ class Directory:
             After all writes: the row of each key or -1, and the number of keys that each shard has rejected.
         """
         self.maps.refresh(self.totals, is_updating=True)
-        found = self.find(keys)
-        self._count(keys, found, found.counts + 1)
-        unknown = positions_of(~found.is_known)
+        known, _ = self._count(keys)
+        unknown = positions_of(known < 0)
         if select is not None:
             unknown = tf.gather(unknown, positions_of(select(keys.take(unknown))))
         positions, rows, rejections = self._admit(keys.take(unknown), eviction, prepare)
-        known = tf.where(found.is_known, found.rows, -1)
         return tf.tensor_scatter_nd_update(known, tf.gather(unknown, positions)[:, None], rows), rejections
 
     def count_up_to(self, keys: Keys, limit: int) -> tf.Tensor:
         """Like `record`. Returns which keys have reached `limit`; their counts start anew."""
         self.maps.refresh(self.totals, is_updating=True)
-        found = self.find(keys)
-        counts = found.counts + 1
-        self._count(keys, found, counts * tf.cast(counts < limit, tf.int64))
-        admitted = self._admit(keys.take(positions_of(~found.is_known)), "age", lambda *_: [])
+        rows, counts = self._count(keys, limit)
+        admitted = self._admit(keys.take(positions_of(rows < 0)), "age", lambda *_: [])
         with tf.control_dependencies([admitted.rows]):
             return counts >= limit
 
@@ -136,7 +136,7 @@ class Directory:
             turns, parts, tf.concat([maps.gather(turns, parts)[:, :ORDER], (rows - turns)[:, None]], 1)
         )
         changes = digests_of(values, rows - tf.gather(maps.first_rows, partitions), partitions, count)
-        columns[Total.DIGEST] = (columns[Total.DIGEST] * 48271 + changes) % PRIME
+        columns[Total.DIGEST] = (columns[Total.DIGEST] * DIGEST_FACTOR + changes) % PRIME
         with tf.control_dependencies([tf.group(written)]):
             totals = tf.stack(list(columns.values()), axis=1)
         with tf.control_dependencies([maps.commit(values[:0], rows[:0], shards[:0], totals)]):
@@ -145,10 +145,15 @@ class Directory:
     def _steps(self, partitions: tf.Tensor) -> tf.Tensor:
         return tf.gather(self.totals[:, Total.STEP] + 1, partitions)
 
-    def _count(self, keys: Keys, found: Found, counts: tf.Tensor) -> None:
-        known, scores = positions_of(found.is_known), counts * ONCE + self._steps(self._partitions(keys))
+    def _count(self, keys: Keys, limit: int | None = None) -> tuple[tf.Tensor, tf.Tensor]:
+        """Returns the row of each key or -1, and its count with this step. One that reaches `limit` is stored as 0."""
+        found = self.find(keys)
+        counts = found.counts + 1
+        stored = counts if limit is None else counts * tf.cast(counts < limit, tf.int64)
+        known, scores = positions_of(found.is_known), stored * ONCE + self._steps(self._partitions(keys))
         entries = tf.gather(tf.stack([keys.values, scores, found.order], 1), known)
         self.maps.write(tf.gather(found.rows, known), keys.parts.among(known), entries)
+        return tf.where(found.is_known, found.rows, -1), counts
 
     def _admit(self, new: Keys, eviction: str | None, prepare: Prepare) -> Admitted:
         """Gives rows to keys. The rows of the result wait for all writes of the update."""
@@ -184,7 +189,7 @@ class Directory:
         columns[Total.ADMISSIONS] += granted
         columns[Total.REJECTIONS] += needed - granted
         columns[Total.STEP] += 1
-        columns[Total.DIGEST] = (columns[Total.DIGEST] * 48271 + changes) % PRIME
+        columns[Total.DIGEST] = (columns[Total.DIGEST] * DIGEST_FACTOR + changes) % PRIME
         columns |= {Total.OCCUPIED: occupied + granted, Total.BASE_COUNT: base}
         with tf.control_dependencies([tf.group(written)]):
             totals = tf.stack(list(columns.values()), axis=1)

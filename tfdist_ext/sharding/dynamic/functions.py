@@ -29,9 +29,9 @@ class Rules(NamedTuple):
 
 
 @shared
-def rows_of(_: tuple[()], maps: Sequence[Handles], keys: tf.Tensor, lengths: tf.Tensor) -> tf.Tensor:
+def rows_of(kind: type[Directory], maps: Sequence[Handles], keys: tf.Tensor, lengths: tf.Tensor) -> tf.Tensor:
     """Returns a row for each key, which is the key's if it has one. `lengths` has the number of each shard's keys."""
-    directories = list(map(Directory, maps))
+    directories = list(map(kind, maps))
     for directory in directories:
         directory.maps.refresh(directory.totals, is_updating=False)
     return directories[0].maps.find(*_keys(maps, keys, lengths))
@@ -39,7 +39,7 @@ def rows_of(_: tuple[()], maps: Sequence[Handles], keys: tf.Tensor, lengths: tf.
 
 @shared
 def completed(
-    rules: Rules,
+    static: tuple[type[Directory], Rules],
     maps: Sequence[Handles],
     keys: tf.Tensor,
     lengths: tf.Tensor,
@@ -51,7 +51,8 @@ def completed(
     A key is `DUE` if this step would admit it, and then gets its initial values. The rows are checked after they have
     been read, because a parameter server may give one to another key at any time.
     """
-    (ids, *candidates), every = map(Directory, maps), _keys(maps, keys, lengths)
+    kind, rules = static
+    (ids, *candidates), every = map(kind, maps), _keys(maps, keys, lengths)
     is_known = ids.check(every, rows).is_known
     due = positions_of(~is_known)
     if rules.eviction is None:
@@ -69,7 +70,7 @@ def completed(
 
 @shared
 def updated(
-    static: tuple[Rules, Sequence[tuple[tf.DType, float | None]]],
+    static: tuple[type[Directory], Rules, Sequence[tuple[tf.DType, float | None]]],
     maps: Sequence[Handles],
     variables: Sequence[Sequence[tf.Tensor]],
     keys: tf.Tensor,
@@ -80,7 +81,8 @@ def updated(
     """Counts a step with distinct keys, and admits those that are due.
 
     Args:
-        static: The rules, and the dtype and initial value of each variable; None for the initial values of the row.
+        static: The implementation, the rules, and the dtype and initial value of each variable; None for the initial
+            values of the row.
         maps: The maps. Their mutexes are in the order in which they are locked.
         variables: For the table and for each of its slots, the handles of the shards.
         keys: The keys.
@@ -92,10 +94,10 @@ def updated(
         The gradients of the keys that have a row, those rows, their number for each shard, and each shard's number of
         rejected keys.
     """
-    (rules, initial_values), every = static, _keys(maps, keys, lengths)
+    (kind, rules, initial_values), every = static, _keys(maps, keys, lengths)
 
     def record() -> tuple[tf.Tensor, tf.Tensor]:
-        ids, *candidates = map(Directory, maps)
+        ids, *candidates = map(kind, maps)
 
         def reset(admitted: Keys, rows: tf.Tensor) -> list[tf.Operation]:
             initial, own = (

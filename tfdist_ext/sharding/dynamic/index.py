@@ -35,6 +35,11 @@ def find(handles: Sequence[tf.Tensor], keys: Sequence[tf.Tensor]) -> list[tf.Ten
     return found
 
 
+def buckets_of(handle: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+    """Returns the keys and the values in the buckets of a hash table, as two columns that share its memory."""
+    return tf.raw_ops.LookupTableExportV2(table_handle=handle, Tkeys=tf.int64, Tvalues=tf.int32)
+
+
 def insert(handle: tf.Tensor, keys: tf.Tensor, values: tf.Tensor) -> tf.Operation:
     """Adds keys with their rows, and the key `VERSION` with the version of the variables that have them."""
     return tf.raw_ops.LookupTableInsertV2(table_handle=handle, keys=keys, values=values)
@@ -62,7 +67,7 @@ def rebuild(
     tf.raw_ops.LookupTableImportV2(table_handle=scratch, keys=empty, values=tf.cast(empty, tf.int32))
     values = tf.concat([tf.cast(rows, tf.int32), [version]], 0)
     insert(scratch, tf.concat([keys, [keys_lib.VERSION]], 0), values)
-    keys, values = tf.raw_ops.LookupTableExportV2(table_handle=scratch, Tkeys=tf.int64, Tvalues=tf.int32)
+    keys, values = buckets_of(scratch)
     imported = tf.raw_ops.LookupTableImportV2(table_handle=handle, keys=keys, values=values)
     with tf.control_dependencies([imported]):
         return tf.constant(True)

@@ -11,8 +11,10 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.sharding import disk_table, sparse_gradients
+from tfdist_ext.collectives.host_ops import shares_buffers
+from tfdist_ext.sharding import disk_table, kernels, sparse_gradients
 from tfdist_ext.sharding.dynamic import functions, index
+from tfdist_ext.sharding.dynamic.directory import Directory
 from tfdist_ext.sharding.dynamic.keys import MAX_STACKED
 from tfdist_ext.sharding.dynamic.maps import Handles
 from tfdist_ext.sharding.dynamic.table import DynamicTable
@@ -23,6 +25,8 @@ from tfdist_ext.sharding.variable import is_sharded
 Slots = Sequence[tuple[keras.Variable, float | None]]
 # The graph of a function grows with its shards, so a large stack calls one function for each group of this many.
 _GROUP_SIZE = 32
+# Smaller maps stay in the CPU's caches, and do not repay the time that loading the kernels takes.
+MIN_COMPILED_ROWS = 2**15
 
 
 class Shard:
@@ -88,9 +92,12 @@ def _read(shards: Sequence[Shard], keys: Sequence[tf.Tensor], after: Sequence[tf
     with tf.control_dependencies(after):
         whole = tf.identity(joined(keys))
     maps, parts = maps_of(shards), Parts.of(keys)
-    rows = functions.rows_of((), maps, whole, parts.lengths)
+    kind = _implementation(shards) if after else Directory  # Only synchronous steps mark their lookups.
+    rows = functions.rows_of(kind, maps, whole, parts.lengths)
     values = list(map(Shard.gather, shards, parts.split(rows)))
-    result = functions.completed(shards[0].table.rules, maps, whole, parts.lengths, rows, joined(values))
+    result = functions.completed(
+        (kind, shards[0].table.rules), maps, whole, parts.lengths, rows, joined(values)
+    )
     for tensor in filter(tf.is_symbolic_tensor, (rows, *values, result) if after else ()):
         compat.run_independently(tensor.op)
     return result
@@ -129,7 +136,11 @@ def _update(
     gradients = list(map(sparse_gradients.summed, gradients))
     keys = [gradient.indices for gradient in gradients]
     values, rows, lengths, rejections = functions.updated(
-        (shards[0].table.rules, tuple((part.dtype, value) for part, value in reset[0])),
+        (
+            _implementation(shards),
+            shards[0].table.rules,
+            tuple((part.dtype, value) for part, value in reset[0]),
+        ),
         maps_of(shards, is_updating=True),
         [[part.handle for part, _ in same] for same in zip(*reset, strict=True)],
         joined(keys),
@@ -141,6 +152,26 @@ def _update(
         _warn_of(rejections, [weakref.ref(shard.table) for shard in shards])
     parts = Parts(lengths)
     return list(zip(parts.split(values), parts.split(rows), strict=True))
+
+
+def _implementation(shards: Sequence[Shard]) -> type[Directory]:
+    """Selects the kernels in the graph of a synchronous strategy. Any other may be saved, or run in another process."""
+    strategy, first = tf.distribute.get_strategy(), shards[0].rows
+    if compat.is_one_device(strategy) or isinstance(strategy, tf.distribute.ParameterServerStrategy):
+        return Directory
+    if (
+        tf.executing_eagerly()
+        or compat.is_exporting()
+        or index.is_on_server(first)
+        or "CPU" not in first.device
+    ):
+        return Directory
+    is_large = sum(shard.rows.shape[0] for shard in shards) >= MIN_COMPILED_ROWS
+    if not is_large or kernels.load() is None or not shares_buffers():
+        return Directory
+    from tfdist_ext.sharding.dynamic import compiled
+
+    return compiled.CompiledDirectory
 
 
 def _warn_of(rejections: tf.Tensor, tables: Sequence[weakref.ref[DynamicTable]]) -> None:
