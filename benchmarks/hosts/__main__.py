@@ -40,7 +40,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         "--kilobytes", nargs="+", type=float, default=[256, 8192], help="sizes of all-reduces"
     )
     parser.add_argument("--ddp-buckets", nargs="*", type=float, default=[1, 2], help="sizes to try, in MB")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument(
         "--torch-python", help="an interpreter with PyTorch, and TorchRec for the part `ranking`"
     )

@@ -10,11 +10,11 @@ from collections.abc import Mapping, Sequence
 from benchmarks.hosts import model, network
 from benchmarks.hosts.network import Link, Shape
 from benchmarks.scaling.tasks import Task
-from benchmarks.scaling.workloads import WARMUP_STEPS, WORKLOADS
+from benchmarks.scaling.workloads import WARMUP_STEPS
 
 _OURS, _DDP, _TUNED, _LIMIT = "tfdist_ext", "DDP", "DDP, best bucket size", "Limit of the link"
 _COLORS = {_LIMIT: "#999999", _OURS: "#0b5cad", _TUNED: "#e8923a", _DDP: "#b3541e"}
-_STEPS = 6
+_MOST_STEPS, _ROUND_SECONDS = 8, 2.0
 
 # The scaling efficiency of each contestant: its step alone, over its step on the hosts.
 _Efficiencies = dict[tuple[Shape, Link], dict[str, float]]
@@ -40,6 +40,10 @@ def _start(cluster: network.Cluster, python: str | None, buckets: Sequence[float
     return jobs
 
 
+def _num_steps(seconds: float) -> int:
+    return max(2, min(_MOST_STEPS, round(_ROUND_SECONDS / seconds)))
+
+
 def _shortest_step(alone: float, link_seconds: float) -> float:
     """Returns the step if each layer's gradient left as soon as it exists, and took only its time on the link."""
     layer = link_seconds / model.DEPTH
@@ -49,7 +53,9 @@ def _shortest_step(alone: float, link_seconds: float) -> float:
 def compare_with_ddp(options: argparse.Namespace) -> None:
     """Prints a row for each shape and link. A ratio divides each framework's step by its step alone."""
     for cluster, _, _ in network.clusters([Shape(1)], [Link(0)]):
-        alone, _ = _take_turns(cluster, _start(cluster, options.torch_python, ()), _STEPS, options.rounds)
+        alone, _ = _take_turns(
+            cluster, _start(cluster, options.torch_python, ()), _MOST_STEPS, options.rounds
+        )
     print("Step alone: " + ", ".join(f"{name} {1e3 * seconds:.0f} ms" for name, seconds in alone.items()))
     print(
         "\n| hosts | link | limit, ms | ours, ms | DDP, ms (ratio) | best bucket size | bytes over the minimum |"
@@ -61,8 +67,8 @@ def compare_with_ddp(options: argparse.Namespace) -> None:
         least_bytes = 2 * (shape.num_hosts - 1) / shape.num_hosts * model.GRADIENT_BYTES
         for link in links:
             cluster.limit(link)
-            seconds, sent = _take_turns(cluster, jobs, _STEPS, options.rounds)
             limit = _shortest_step(alone[_OURS], link.seconds_for(least_bytes))
+            seconds, sent = _take_turns(cluster, jobs, _num_steps(limit), options.rounds)
             row = efficiencies[shape, link] = {
                 _LIMIT: alone[_OURS] / limit,
                 _OURS: alone[_OURS] / seconds[_OURS],
@@ -95,7 +101,7 @@ def compare_with_torchrec(options: argparse.Namespace) -> None:
             )
         for link in links:
             cluster.limit(link)
-            seconds, sent = _take_turns(cluster, jobs, WORKLOADS["ranking"].steps, options.rounds)
+            seconds, sent = _take_turns(cluster, jobs, _MOST_STEPS, options.rounds)
             cells = [f"{1e3 * seconds[name]:.0f}; {sent[name] / 1e6:.2f}" for name in jobs]
             cells += [f"{seconds['TorchRec'] / seconds[_OURS]:.2f}"] if python else ["", ""]
             print(f"| {shape} | {link} | {' | '.join(cells)} |", flush=True)

@@ -63,7 +63,7 @@ class SizedGather:
     def receive(self, message: Message) -> list[Message]:
         """Passes a message to its stage, and starts the second one when the first is done."""
         hop, stage = divmod(message.hop, 2)
-        message = message._replace(hop=hop)
+        message = Message(*message[:2], hop, *message[3:])
         if stage == len(self._stages):
             self._early.append(message)
             return []
@@ -103,4 +103,4 @@ class SizedGather:
 
 
 def _in_stage(stage: int, messages: Sequence[Message]) -> list[Message]:
-    return [message._replace(hop=2 * message.hop + stage) for message in messages]
+    return [Message(*message[:2], 2 * message.hop + stage, *message[3:]) for message in messages]
