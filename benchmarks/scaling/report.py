@@ -20,7 +20,7 @@ HEADER = (
 _ALTERNATIVES = ("both", "limit", "ddp", "torchrec")
 _SERIES = {"both": "#b5b5b5", "synchronous": "#0b5cad", "mpi": "#79b4ec", "ddp": "#e8923a"}
 _RANKING_SERIES = {"collection": "#0b5cad", "torchrec": "#e8923a"}
-_PROJECTED_WORKERS = (8, 32, 256)
+_PROJECTED_WORKERS = (32, 256)
 _BYTES_PER_SECOND, _LATENCY_SECONDS = 10e9 / 8, 100e-6
 
 

@@ -41,9 +41,10 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         cluster_resolver: A `tf.distribute.cluster_resolver.ClusterResolver` or `tfdist_ext.cluster.
             ClusterSpecification`. By default TF_CONFIG, else the tasks of `mpirun` or `srun`, else one task.
         communication_options: `tf.distribute.experimental.CommunicationOptions`. `bytes_per_pack` is the size of a
-            message (by default TFDIST_EXT_BUCKET_BYTES, else 4 MiB), `timeout_seconds` the deadline of a collective
-            (by default 600, or three peer timeouts if that is longer); `implementation=NCCL` chooses
-            `all_reduce="tensorflow"`, where `AUTO` means NCCL if each replica has a physical GPU of its own.
+            message (by default TFDIST_EXT_BUCKET_BYTES, else 4 MiB, or less for CPUs on several hosts),
+            `timeout_seconds` the deadline of a collective (by default 600, or three peer timeouts if that is
+            longer); `implementation=NCCL` chooses `all_reduce="tensorflow"`, where `AUTO` means NCCL if each replica
+            has a physical GPU of its own.
         all_reduce: The all-reduce implementation: "ring" (this package's), "tensorflow" (TensorFlow's collectives,
             configured by `communication_options`) or "mpi" (through mpi4py). None selects TFDIST_EXT_ALL_REDUCE, else
             "tensorflow" if all workers have GPUs and share none, else "mpi" under `mpirun` without TF_CONFIG, else
