@@ -1,7 +1,7 @@
 """Selects the algorithm of each collective from the hosts of the group and the size of the data.
 
 The choice determines the order of additions, and thus the bits of a sum. It therefore never depends on a measurement at
-run time. The thresholds are where the times in `benchmarks.hosts --parts algorithms` cross.
+run time. `benchmarks.hosts --parts algorithms` compares the choices.
 """
 
 from __future__ import annotations
@@ -175,7 +175,7 @@ class AcrossHosts(Algorithms):
         # Only a star never sends a partial sum of several hosts, which needs 32 bits.
         if count <= _MOST_HOSTS_IN_STAR and (reduction == ROUNDED_SUM or segment_bytes < _STAR_BYTES):
             return trees.star
-        return trees.binomial if topology.is_large(count) and segment_bytes < _RING_BYTES else trees.chain
+        return trees.binomial if count > _MOST_HOSTS_IN_STAR and segment_bytes < _RING_BYTES else trees.chain
 
     def _prefers_rounds(self, across: trees.Shape) -> bool:
         """Returns whether `circulant.LogSum` sends the same bytes over each link as the trees, in fewer messages."""

@@ -47,21 +47,21 @@ def plan_buckets(
     return _fill(dtypes, num_bytes, lambda _: bytes_per_pack or math.inf)
 
 
-def plan_graded(dtypes: Sequence[str], num_bytes: Sequence[int]) -> list[list[int]]:
+def plan_graded(dtypes: Sequence[str], num_bytes: Sequence[int], num_hosts: int) -> list[list[int]]:
     """Like `plan_buckets`, for links that limit the speed. The buckets are in the order of their completion.
 
-    The link is idle until the first bucket is full, and nothing hides the transfer of the last one. So buckets double
-    in size from both ends, up to a sixteenth of all bytes or the default size.
+    The link is idle until the first bucket is full, and nothing hides the transfer of the last one. So buckets grow
+    from both ends, to a sixteenth of all bytes or to a full message for each host, but not beyond the default size.
 
     Example:
-        >>> [len(bucket) for bucket in plan_graded(["float32"] * 64, [1 << 18] * 64)]
-        [1, 1, 2, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 2, 1, 1]
+        >>> [len(bucket) for bucket in plan_graded(["float32"] * 64, [1 << 18] * 64, num_hosts=8)]
+        [1, 2, 6, 8, 8, 8, 8, 8, 8, 4, 2, 1]
     """
     total = sum(num_bytes)
-    largest = min(DEFAULT_BYTES_PER_PACK, total / _LEAST_NUM_PACKS)
+    largest = min(DEFAULT_BYTES_PER_PACK, max(total / _LEAST_NUM_PACKS, num_hosts * _SMALLEST_PACK_BYTES))
 
     def limit(before: int) -> float:
-        return max(_SMALLEST_PACK_BYTES, min(largest, before, (total - before) / 2))
+        return max(_SMALLEST_PACK_BYTES, min(largest, 2 * before, (total - before) / 2))
 
     return sorted(_fill(dtypes, num_bytes, limit), key=min, reverse=True)
 

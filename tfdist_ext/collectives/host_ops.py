@@ -184,7 +184,7 @@ class HostCollectives:
     def plan_overlapped(self, gradients: Sequence[tf.Tensor]) -> list[list[int]]:
         """Like `plan`, for gradients that are sent while the backward pass runs."""
         if self._selects_sizes and self.group.hosts.count > 1:
-            return buckets.plan_graded(*_dtypes_and_sizes(gradients))
+            return buckets.plan_graded(*_dtypes_and_sizes(gradients), self.group.hosts.count)
         return self.plan(gradients)
 
     def reduction_of(self, dtype: np.dtype) -> str:

@@ -63,7 +63,7 @@ class SizedGather:
     def receive(self, message: Message) -> list[Message]:
         """Passes a message to its stage, and starts the second one when the first is done."""
         hop, stage = divmod(message.hop, 2)
-        message = Message(*message[:2], hop, *message[3:])
+        message = _with_hop(message, hop)
         if stage == len(self._stages):
             self._early.append(message)
             return []
@@ -103,4 +103,8 @@ class SizedGather:
 
 
 def _in_stage(stage: int, messages: Sequence[Message]) -> list[Message]:
-    return [Message(*message[:2], 2 * message.hop + stage, *message[3:]) for message in messages]
+    return [_with_hop(message, 2 * message.hop + stage) for message in messages]
+
+
+def _with_hop(message: Message, hop: int) -> Message:
+    return Message(message.peer, message.payload, hop, message.piece, message.borrowed, message.volatile)

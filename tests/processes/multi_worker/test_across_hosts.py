@@ -62,7 +62,9 @@ def train_with_all_options(hosts):
 
     for name in [*OPTIONS, "again"] if hosts else ["default"]:
         totals = []
-        note = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs, to=totals: to.append(sent[0]))
+        note = keras.callbacks.LambdaCallback(
+            on_train_batch_end=lambda batch, logs, to=totals: to.append(sent[0])
+        )
         with mock.patch.object(Mesh, "send", counted):
             weights = fit(strategy_on(hosts, **OPTIONS.get(name, {})), make_model, note)
         results[name] = weights, (totals[STEPS - 1] - totals[0]) / (STEPS - 1)

@@ -174,7 +174,7 @@ def traffic(hosts, create):
         (layout(4, 1), MB // 4, 6),
         (layout(8, 1), 8 * MB, 28),
         (layout(8, 1), MB // 2, 14),
-        (layout(8, 1), MB, 6),
+        (layout(8, 1), MB, 14),
         (layout(32, 1), MB, 10),
         (layout(32, 2), MB, 62),
         (Hosts.of("abbbcbcb"), 3 * MB, 8),
@@ -289,7 +289,7 @@ def test_a_worker_that_is_lost_in_any_stage_is_named(connected_on, is_result, is
 @pytest.mark.parametrize("total", [MB, 8 * MB, 2048 * MB])
 def test_graded_buckets_are_small_at_both_ends(total):
     sizes = [64 << 10] * (total >> 16)
-    planned = buckets.plan_graded(["float32"] * len(sizes), sizes)
+    planned = buckets.plan_graded(["float32"] * len(sizes), sizes, num_hosts=2)
     assert [index for bucket in planned for index in bucket] == list(reversed(range(len(sizes))))
     assert len(planned[0]) == 4 and len(planned[-1]) <= 4 and max(map(len, planned)) <= 64
     assert len(planned) <= max(20, total // (4 * MB) + 10)
