@@ -198,6 +198,24 @@ def test_an_elastic_job_finishes_without_a_lost_host(site, one_process, tmp_path
 
 
 @pytest.mark.full
+def test_large_gradients_resume_bit_for_bit_and_survive_a_lost_worker_in_an_elastic_job(site, tmp_path):
+    wide = 'layers.Dense(16, "relu"), *(layers.Dense(300, "tanh") for _ in range(4))'
+    (site.project / "train.py").write_text(SCRIPT.replace('layers.Dense(16, "relu")', wide))
+    hosts = ["--hosts", "one:2,two:2"]
+    whole = result_of(site.train(*hosts).wait())
+    resuming = ["--checkpoints", "run-1", "--checkpoint-every", "5", "--max-restarts", "1"]
+    for name, flags, tolerance in (("resumed", resuming, 0), ("elastic", ["--elastic", "3:4"], 1e-6)):
+        job = site.train(*hosts, *flags, arguments=["--pause", tmp_path / name])
+        job.until("paused")
+        jobs.wait_until(lambda: list(site.copy_on("one").glob("run-1/*/checkpoint")))
+        os.kill(site.tasks("two")[0], signal.SIGKILL)
+        (tmp_path / name).touch()
+        result = result_of(job.wait())
+        assert result["updates"] == whole["updates"]
+        np.testing.assert_allclose(result["weights"], whole["weights"], rtol=0, atol=tolerance, err_msg=name)
+
+
+@pytest.mark.full
 def test_the_launchers_host_trains_in_its_own_directory_and_a_second_run_resumes(site, one_process):
     for is_first in (True, False):
         job = site.train("--hosts", "desk,two", "--checkpoints", "run-1").wait()
