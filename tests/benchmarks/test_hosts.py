@@ -1,4 +1,4 @@
-"""The benchmarks on several hosts, at toy size. They pin the bytes on the links, and no times."""
+"""The benchmarks on several hosts, at toy size. They pin the bytes on the links, and no upper bound on a time."""
 
 import re
 

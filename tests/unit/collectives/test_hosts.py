@@ -198,9 +198,9 @@ def test_rounded_values_cross_the_links_in_16_bits(hosts):
 
 
 def test_an_exact_sum_of_16_bit_values_is_rounded_once():
-    hosts, values = Hosts.of("aabb"), [2048, 1, -60000, 60000]
+    hosts = Hosts.of("aabb")
     for inputs, total in (
-        (values[:2] * 2, 4096),
+        ([2048, 1, 2048, 1], 4096),
         ([60000, 60000, -60000, -60000], 0),
         ([2048, 1, -2048, 0], 1),
     ):
