@@ -67,7 +67,7 @@ AREAS = {
     ),
     "ssh": Area(
         "tests/processes/ssh/ tests/processes/outcomes/test_ssh.py tests/benchmarks/test_hosts.py",
-        f"{_NAMESPACES}, OpenSSH or micromamba",
+        f"{_NAMESPACES}, VDE, OpenSSH or micromamba",
         processes=2,
         by_file=False,
         other_minutes=1,
