@@ -132,7 +132,13 @@ def test_a_failure_stops_the_others_and_the_job_restarts_on_new_ports(start):
 @pytest.mark.full
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
 def test_no_task_outlives_the_launcher(start, signum):
-    job = start(jobs.STAYS)
+    # Under `nohup` or in a background shell, the launcher would inherit these signals as ignored.
+    before = {one: signal.signal(one, signal.SIG_DFL) for one in (signal.SIGINT, signal.SIGHUP)}
+    try:
+        job = start(jobs.STAYS)
+    finally:
+        for one, handler in before.items():
+            signal.signal(one, handler)
     pids = job.pids(3)
     job.process.send_signal(signum)
     job.wait(-signum if signum == signal.SIGKILL else 128 + signum)
