@@ -141,3 +141,19 @@ def test_modules_have_no_import_cycle():
         # A folder that hands on names of its files is no file of its own.
         graph[name] = {one for one in found if modules[one].name != "__init__.py"}
     graphlib.TopologicalSorter(graph).prepare()
+
+
+def test_the_folders_of_the_checkpoint_package_have_no_import_cycle():
+    root = PACKAGE / "checkpoint"
+    folders = {path.parent.name for path in root.glob("*/*.py")}
+    graph = {
+        folder: {
+            parts[2]
+            for path in (root / folder).glob("*.py")
+            for parts in (name.split(".") for name in imports_of(path))
+            if parts[1] == "checkpoint" and parts[2] in folders - {folder}
+        }
+        for folder in folders
+    }
+    assert graph["format"] == set() and "format" in graph["state"]
+    graphlib.TopologicalSorter(graph).prepare()

@@ -13,8 +13,7 @@ import tensorflow as tf
 import tfdist_ext
 from tests.single_host import oracle
 from tfdist_ext import compat
-from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
-from tfdist_ext.checkpoint.format import failed_runs
+from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState, failed_runs
 from tfdist_ext.checkpoint.tensors import entries, server_tensors, shards, snapshot
 from tfdist_ext.checkpoint.workers import relay
 from tfdist_ext.layers import ShardedEmbedding

@@ -13,7 +13,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.checkpoint import edits, restoring
-from tfdist_ext.checkpoint.format.failed_runs import weights_not_finite
+from tfdist_ext.checkpoint.failed_runs import weights_not_finite
 from tfdist_ext.checkpoint.resuming import FitStart
 from tfdist_ext.checkpoint.state import early_checks, log_files, resumed_input
 from tfdist_ext.checkpoint.state.epoch_reading import EpochReading, read_reproducibly

@@ -18,9 +18,9 @@ from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint import edits, unfinished
+from tfdist_ext.checkpoint.failed_runs import why_failed
 from tfdist_ext.checkpoint.fit_start import Start
 from tfdist_ext.checkpoint.format import plain_data
-from tfdist_ext.checkpoint.format.failed_runs import why_failed
 from tfdist_ext.checkpoint.policies.keep_policies import metrics_of
 from tfdist_ext.checkpoint.resuming import FitStart
 from tfdist_ext.checkpoint.state import epoch_reading, fit_input, fit_numbers, log_files

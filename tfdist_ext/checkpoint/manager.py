@@ -13,8 +13,9 @@ from typing import Any
 from absl import logging
 
 from tfdist_ext import errors, events, operating_system
-from tfdist_ext.checkpoint import edits, save_job
-from tfdist_ext.checkpoint.format import failed_runs, layout, owner_lock
+from tfdist_ext.checkpoint import edits, failed_runs, save_job
+from tfdist_ext.checkpoint.fit_ending import FitEnding
+from tfdist_ext.checkpoint.format import layout, owner_lock
 from tfdist_ext.checkpoint.format.manifest import Piece
 from tfdist_ext.checkpoint.incremental import FullSaves, IncrementalSaves, Reduced
 from tfdist_ext.checkpoint.policies.keep_policies import KeepPolicy, KeepUnion, LatestN
@@ -30,7 +31,6 @@ from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.checkpoint.tensors import object_graph
 from tfdist_ext.checkpoint.workers import joining, preemption, save_part
 from tfdist_ext.checkpoint.workers.background import BackgroundWriter
-from tfdist_ext.checkpoint.workers.fit_ending import FitEnding
 from tfdist_ext.checkpoint.workers.leadership import Leadership
 from tfdist_ext.cluster.evaluator import evaluator_name
 from tfdist_ext.contracts import savable

@@ -12,6 +12,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, errors, events
+from tfdist_ext.checkpoint.fit_ending import BEFORE_END
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.incremental import FullSaves
 from tfdist_ext.checkpoint.selection import Selection
@@ -19,7 +20,6 @@ from tfdist_ext.checkpoint.state import random_streams, resumed_input
 from tfdist_ext.checkpoint.state.skipped_parts import UNBUILT_METRICS, skipped_parts
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.tensors import object_graph, saved_vocabularies, snapshot, vocabularies
-from tfdist_ext.checkpoint.workers.fit_ending import BEFORE_END
 from tfdist_ext.checkpoint.workers.participants import Participants
 from tfdist_ext.checkpoint.workers.save_part import (
     SHARED,
