@@ -8,11 +8,11 @@ from tfdist_ext.testing import WorkerPool
 
 @pytest.fixture
 def warnings(monkeypatch):
-    """The logged warnings, apart from the one about a slow disk, which depends on the machine."""
+    """The logged warnings, apart from the line of every resume and the one about a slow disk."""
     logged = []
 
     def warn(text, *values):
-        if not text.startswith("Training is blocked"):
+        if not (text % values).startswith(("Resuming call", "Resuming from step", "Training is blocked")):
             logged.append(text % values)
 
     monkeypatch.setattr(logging, "warning", warn)

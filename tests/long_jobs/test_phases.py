@@ -74,6 +74,22 @@ def two_phases(job, *interrupts):
     return first.history, between, second.history, job.weights
 
 
+def test_a_resume_logs_its_plan_in_one_line(tmp_path, caplog):
+    def lines():
+        found = [one.getMessage() for one in caplog.records if one.levelname == "WARNING"]
+        caplog.clear()
+        return [line for line in found if not line.startswith("Training is blocked")]
+
+    Job(tmp_path).fit(epochs=1)
+    assert lines() == []
+    Job(tmp_path).fit(epochs=2)
+    assert lines() == ["Resuming call 1 of `fit` at step 4, in epoch 2 of 2."]
+    job = Job(tmp_path)
+    job.manager.restore_or_initialize()
+    job.fit(epochs=3)
+    assert lines() == [f"Resuming from step 8 in {tmp_path}."]
+
+
 def interrupted(script, job, steps=5):
     with pytest.raises(KeyboardInterrupt):
         script(job, Interrupt(steps=steps))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import dataclasses
+import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -17,20 +17,18 @@ import keras
 from absl import logging
 
 from tfdist_ext import compat, errors
-from tfdist_ext.checkpoint import edits, unfinished
 from tfdist_ext.checkpoint.failed_runs import why_failed
-from tfdist_ext.checkpoint.fit_start import Start
 from tfdist_ext.checkpoint.format import plain_data
+from tfdist_ext.checkpoint.format.saved_state import FinishedFit
 from tfdist_ext.checkpoint.policies.keep_policies import metrics_of
-from tfdist_ext.checkpoint.resuming import FitStart
-from tfdist_ext.checkpoint.state import epoch_reading, fit_input, fit_numbers, log_files
+from tfdist_ext.checkpoint.resume import edits, report, unfinished
+from tfdist_ext.checkpoint.resume.executor import Fit, FitStart
+from tfdist_ext.checkpoint.state import epoch_reading, fit_input, log_files
 from tfdist_ext.checkpoint.state.callback_states import CallbackStates
 from tfdist_ext.checkpoint.state.epoch_reading import EpochReading
-from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinishedFit
-from tfdist_ext.checkpoint.state.input_rewind import InputRewind
+from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS
 from tfdist_ext.checkpoint.state.model_settings import Settings
 from tfdist_ext.checkpoint.state.training_state import TrainingState
-from tfdist_ext.checkpoint.stock import fit_position
 from tfdist_ext.checkpoint.tensors import object_graph, weight_digests
 from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.contracts import savable
@@ -97,9 +95,8 @@ class CheckpointedFit(Participant):
     states_class: type[CallbackStates] = CallbackStates
     resumes_in_process = True
     _interrupts: Interrupts
-    _start: Start
+    _start: FitStart
     _reading: EpochReading
-    _states: CallbackStates
 
     def __init__(self, callback: CheckpointCallback, callbacks: keras.callbacks.CallbackList):
         self.state = callback.state
@@ -108,13 +105,10 @@ class CheckpointedFit(Participant):
         self._params: dict[str, Any] = callback.params
         self._metrics = metrics_of(self._manager.keep_policy)
         self._has_final_state = False
-        self._num_passes_before = 0
         self._last_logs: Logs = None
         self._save_at_end: Callable[[], None] | None = None
         self._resumes = self.resumes_in_process and not self._manager.leadership.is_elastic
         self._unfinished: unfinished.UnfinishedFit | None = None
-        self._rewind: InputRewind | None = None
-        self._keeps_settings = False
 
     def exit_if_requested(self, *, may_save: bool) -> None:
         """Exits if SIGTERM has arrived; saves first if `may_save`, which requires being between two steps."""
@@ -123,9 +117,7 @@ class CheckpointedFit(Participant):
     def catch_up(self) -> None:
         """Restores the state with which the other elastic workers ended the `fit` that this worker has skipped."""
         if not self._has_final_state:
-            restored = self._manager.resumer.catch_up().restored
-            if restored is not None:
-                self._states.load(restored.python["callbacks"] or {})
+            self._manager.resumer.catch_up(self._start.callbacks)
 
     @contextlib.contextmanager
     def beginning(self) -> Iterator[None]:
@@ -146,79 +138,28 @@ class CheckpointedFit(Participant):
         self._reading.on_step_end = self._after_step
         if state.fit_input is not None:
             self._reading.reopening = state.fit_input.reopening
-        self._num_passes_before = position.num_opened
-        state.stopped_within = None
-        state.ends_fit = False
+        state.stopped_within, state.ends_fit = None, False
         manager.begin_fit(restores=False)
-        numbers = {
-            "initial_epoch": compat.initial_epoch_argument(self._model),
-            "epochs": self._params["epochs"],
-        }
-        if fit_numbers.begin(
-            state, manager.directory.path, manager.participants, resumes=self._resumes, **numbers
-        ):
-            manager.resumer.begin_phase()
-        pending, state.settings = edits.Edits(state, manager.participants), self.settings()
-        earlier = unfinished.of_model(self._model).get(manager.directory.path)
-        start = self._restore(pending, earlier, numbers["initial_epoch"])
-        self._states = state.callbacks = self.states_class(
-            callbacks, [self._callback], state.callback_baselines
+        fit = Fit(
+            params=self._params,
+            callbacks=callbacks,
+            create_states=functools.partial(
+                self.states_class, callbacks, [self._callback], state.callback_baselines
+            ),
+            dataset=dataset,
+            reading=self._reading,
+            settings=self.settings(),
+            continues_stopped=self._callback._continue_stopped,
+            resumes_in_process=self._resumes,
+            requires_settings=self.requires_settings(),
         )
-        if earlier is not None and earlier.number == state.fit:
-            self._states.resume(earlier.callbacks)
-        self._start = Start(
-            state,
-            manager.participants,
-            start,
-            self._params["epochs"],
-            self._callback._continue_stopped,
-            pending,
-        )
-        if self._resumes:
-            self._rewind_input(start)
-        self._start.before_callbacks(callbacks, dataset)
-        yield
-        self._states.begun(list(state.variable_objects().values()))
-        manager.leadership.lock_if_elastic_leader(manager)
-        self._start.after_callbacks(self._reading)
-        if start.is_stock:
-            fit_position.go_to(state, self._params)
-        self.explain_start(self._start)
-        self._start.release(self._reading)
-
-    def _restore(
-        self, pending: edits.Edits, earlier: unfinished.UnfinishedFit | None, first_epoch: int
-    ) -> FitStart:
-        """Restores the checkpoint of this call, and keeps the edits made since an earlier attempt raised."""
-        state, resumer = self.state, self._manager.resumer
-        resumption = None
-        if earlier and earlier.number == state.fit and state.calls.may_resume and not resumer.has_restored:
-            resumption = unfinished.Resumption(state, earlier)
-        start = resumer.begin_fit(self._params["epochs"], is_edited=pending.is_edited)
-        if earlier and resumption and start.restored is not None:
-            pending.is_edited = resumption.finish(start.restored)
-            if earlier.optimizer() is self._model.optimizer:
-                state.settings, self._keeps_settings = earlier.settings, True
-            return dataclasses.replace(start, is_explicit=True)
-        if earlier and start.restored is None and not (start.is_skipped or start.is_stock):
-            logging.warning(
-                "The previous `fit` did not finish and is not resumed, because %s. This call starts at epoch %d with "
-                "the weights that are already trained. To start over, create the model again and use a new directory.",
-                "it has no checkpoint" if resumption else "the model was compiled again, or the data or epochs differ",
-                first_epoch + 1,
-            )  # fmt: skip
-        return start
-
-    def _rewind_input(self, start: FitStart) -> None:
-        state, fit = self.state, compat.RunningFit.current()
-        assert state.position is not None
-        validation_data = fit.validation_data if fit and state.fit_input else None
-        self._rewind = InputRewind(state.position, validation_data, (self._manager.directory.path, state.fit))
-        if start.restored is not None or start.is_stock:
-            self._rewind.rewind()
-            self._num_passes_before = state.position.num_opened
+        self._start = manager.resumer.begin_fit(fit)
+        with self._start.around_callbacks():
+            yield
+            manager.leadership.lock_if_elastic_leader(manager)
+        self.explain_start(self._start, fit)
         if not self._start.is_complete:
-            self._rewind.mark()
+            self._start.release()
 
     def _note_failure(self) -> None:
         compat.set_first_epoch(self._model, 0)
@@ -248,11 +189,15 @@ class CheckpointedFit(Participant):
         """Returns the settings with which the call starts."""
         return self.state.current_settings()
 
-    def explain_start(self, start: Start) -> None:
-        """Logs what the user must know about the start of the call."""
-        if start.restored is not None and self.state.settings is not None and not self._keeps_settings:
-            self._manager.resumer.report_changes(self.state.settings, start.restored)
-        start.explain()
+    def requires_settings(self) -> bool:
+        """See `Fit`."""
+        return False
+
+    def explain_start(self, start: FitStart, fit: Fit) -> None:
+        """Logs the plan, and what else the user must know about the start of the call."""
+        if start.plan.saved and self.state.settings is fit.settings:
+            self._manager.resumer.report_changes(fit.settings, start.plan.saved)
+        report.log(start, self.state, self._params["epochs"])
 
     def saves_final_state(self) -> bool:
         """Returns whether the end of the call is saved even if no save is due."""
@@ -371,7 +316,7 @@ class CheckpointedFit(Participant):
             is_stopped=bool(self._model.stop_training),
             history=(list(vars(history).get("epoch", ())), _plain(history.history)),
             logs=self._last_logs and _plain(self._last_logs),
-            passes=self.state.position.passes_since(self._num_passes_before),
+            passes=self.state.position.passes_since(self._start.num_passes_before),
         )
 
     def _warn_of_missing_metrics(self, logs: dict[str, Any]) -> None:
@@ -398,31 +343,26 @@ class CheckpointedFit(Participant):
             self._stop_if_interrupted(is_saved=True)
         self._interrupts.close()
         self._stop_if_interrupted(is_saved=True)  # One may have arrived since the last check.
-        fit_numbers.end(self.state, manager.directory.path, digests)
-        unfinished.of_model(self._model).pop(manager.directory.path, None)
-        if self._rewind is not None:
-            self._rewind.forget()
+        self._start.end(digests)
 
     @contextlib.contextmanager
     def _ending(self, logs: Logs) -> Iterator[Logs]:
-        manager, state, start = self._manager, self.state, self._start
+        manager, state, start, record = self._manager, self.state, self._start, self._start.plan.record
         compat.set_first_epoch(self._model, 0)
         if len(state.calls.finished) < state.fit:
-            is_known = start.is_complete and (start.record is not None or start.restored is None)
-            state.calls.finished.append(
-                start.record if is_known else self._record(is_saved=start.is_complete)
-            )
+            is_known = start.is_complete and (record is not None or start.restored is None)
+            state.calls.finished.append(record if is_known else self._record(is_saved=start.is_complete))
         try:
             with self._saving_the_end():
-                yield copy.deepcopy(start.record.logs) if start.is_complete and start.record else logs
+                yield copy.deepcopy(record.logs) if start.is_complete and record else logs
         finally:
             assert state.position is not None
             state.position.reading = state.callbacks = state.stopped_within = self._save_at_end = None
             state.ends_fit = False
             if state.fit_input is not None:
                 state.fit_input.close()
-            self._has_final_state = start.restored is not None
-            manager.ending.held = start.restored = None
+            self._has_final_state, manager.ending.held = start.restored is not None, None
+            start.release()
 
     @contextlib.contextmanager
     def _saving_the_end(self) -> Iterator[None]:

@@ -13,7 +13,7 @@ from typing import Any
 from absl import logging
 
 from tfdist_ext import errors, events, operating_system
-from tfdist_ext.checkpoint import edits, failed_runs, save_job
+from tfdist_ext.checkpoint import failed_runs, save_job
 from tfdist_ext.checkpoint.fit_ending import FitEnding
 from tfdist_ext.checkpoint.format import layout, owner_lock
 from tfdist_ext.checkpoint.format.manifest import Piece
@@ -22,8 +22,9 @@ from tfdist_ext.checkpoint.policies.keep_policies import KeepPolicy, KeepUnion, 
 from tfdist_ext.checkpoint.policies.pace import Pace
 from tfdist_ext.checkpoint.policies.save_decision import SaveDecision
 from tfdist_ext.checkpoint.policies.save_policies import EverySteps, SavePolicy
-from tfdist_ext.checkpoint.restoring import Restored
-from tfdist_ext.checkpoint.resuming import Resumer
+from tfdist_ext.checkpoint.resume import edits
+from tfdist_ext.checkpoint.resume.executor import Resumer
+from tfdist_ext.checkpoint.resume.restoring import Reader, Restored
 from tfdist_ext.checkpoint.state import early_checks
 from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS, FinalStates
 from tfdist_ext.checkpoint.state.training_state import TrainingState
@@ -128,7 +129,8 @@ class TrainingCheckpointManager:
         # An evaluator never saves, and its tables are not in memory.
         is_tracked = incremental and not evaluator_name(state.strategy)
         self._saves = IncrementalSaves(self.directory, self.participants) if is_tracked else FullSaves()
-        self.resumer = Resumer(state, self.participants, self.directory, self._saves, note_restore)
+        self._reader = Reader(state, self.participants, self.directory, self._saves, note_restore)
+        self.resumer = Resumer(state, self._reader)
         if not evaluator_name(state.strategy):
             edits.watch(state.model)
         self.ending = FitEnding(state, self.participants)
@@ -180,7 +182,7 @@ class TrainingCheckpointManager:
     def _join(self) -> None:
         if self._joined is None:
             self._joined = joining.join(self.participants, self.directory.path)
-            self.resumer.sees_directory = self._joined.sees_directory
+            self._reader.sees_directory = self._joined.sees_directory
 
     def _give_directory_back(self) -> None:
         if self.participants.index == 0 and self.leadership.is_writer:

@@ -32,12 +32,13 @@ from tfdist_ext.checkpoint.format.manifest import (
     Piece,
     TensorRecord,
 )
+from tfdist_ext.checkpoint.format.saved_state import python_file
 from tfdist_ext.checkpoint.policies.keep_policies import KeepPolicy
 from tfdist_ext.checkpoint.tensors import server_tensors
 from tfdist_ext.checkpoint.tensors.snapshot import Snapshot
 from tfdist_ext.checkpoint.workers import relay
 from tfdist_ext.checkpoint.workers.participants import Participants
-from tfdist_ext.checkpoint.workers.save_part import SHARED, Part, python_file, shards_prefix, text_of
+from tfdist_ext.checkpoint.workers.save_part import SHARED, Part, shards_prefix, text_of
 
 # How TensorFlow calls what the system says of a disk that is full, or may not be written to.
 _SYSTEM_ERRORS = {

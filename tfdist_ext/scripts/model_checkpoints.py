@@ -16,12 +16,15 @@ import keras
 from absl import logging
 
 from tfdist_ext import compat, errors
-from tfdist_ext.checkpoint.fit_start import Start
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord, Piece, newest_first
+from tfdist_ext.checkpoint.format.saved_settings import PLATFORM, changes
 from tfdist_ext.checkpoint.keras_callback import CheckpointCallback, CheckpointedFit
 from tfdist_ext.checkpoint.manager import TrainingCheckpointManager
 from tfdist_ext.checkpoint.policies.save_policies import SavePolicy
-from tfdist_ext.checkpoint.state import fit_numbers, model_settings
+from tfdist_ext.checkpoint.resume import earlier_calls, report
+from tfdist_ext.checkpoint.resume.executor import Fit, FitStart
+from tfdist_ext.checkpoint.resume.plan import ChangedCallError
+from tfdist_ext.checkpoint.state import model_settings
 from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS
 from tfdist_ext.checkpoint.state.model_settings import Settings
 from tfdist_ext.checkpoint.state.training_state import TrainingState
@@ -32,7 +35,6 @@ from tfdist_ext.scripts.model_choice import Identity
 
 # The final states of a model's first calls are kept: as many as fit into the bytes, within these bounds.
 FINAL_STATES_BYTES, MIN_FINAL_STATES, MAX_FINAL_STATES = 2 << 30, 10, 200
-_PLATFORM = "the platform"
 
 
 class Warnings:
@@ -108,7 +110,7 @@ class ModelCheckpoints:
             self.manager.state.settings or Settings(),
             model_settings.of_model(self.manager.state.model),
         )
-        self.varying.update(model_settings.changes(now.model | now.other, before.model | before.other))
+        self.varying.update(changes(now.model | now.other, before.model | before.other))
 
     def participant(self, callbacks: keras.callbacks.CallbackList) -> CheckpointedFit:
         """Returns the participant of the `fit` that has these callbacks."""
@@ -129,7 +131,7 @@ class _State(TrainingState):
 
     def python_state(self) -> dict[str, Any]:
         reports = trial_reports.saved(() if self.callbacks is None else self.callbacks.given)
-        return super().python_state() | {trial_reports.KEY: reports}
+        return super().python_state() | {"trial_reports": reports}
 
     def require(self, pieces: list[Piece]) -> list[Piece]:
         for piece in pieces:
@@ -190,23 +192,21 @@ class _CheckpointedFit(CheckpointedFit):
         self, owner: ModelCheckpoints, callback: CheckpointCallback, callbacks: keras.callbacks.CallbackList
     ) -> None:
         super().__init__(callback, callbacks)
-        self._owner, self._rejected = owner, list[str]()
+        self._owner = owner
 
     @contextlib.contextmanager
     def beginning(self) -> Iterator[None]:
         weights = self._owner.first_weights
-        weights.current, weights.saved = fit_numbers.sample_of_weights(self._model), None
-        self._step_before = self.state.step
+        weights.current, weights.saved = earlier_calls.sample_of_weights(self._model), None
         try:
             with super().beginning():
                 yield
         except errors.CheckpointMismatchError as error:
             differences = [line for line in str(error).splitlines() if line.startswith("  ")]
             found = [line.strip() for line in differences] or [str(error)]
-            raise changed_script(self._owner.directory, self._model, found) from None
+            folder = error.path if isinstance(error, ChangedCallError) else ""
+            raise changed_script(self._owner.directory, self._model, found, folder) from None
         owner, manager = self._owner, self._manager
-        if self._rejected:
-            raise changed_script(owner.directory, self._model, self._rejected, manager.directory.path)
         # The directory is locked by now.
         if (
             owner.identity
@@ -222,19 +222,11 @@ class _CheckpointedFit(CheckpointedFit):
             {key: text for key, text in one.items() if key not in self._owner.varying}
             for one in (found.model, found.other)
         ]
-        return Settings(kept[0], kept[1] | {_PLATFORM: model_identity.platform(self._model)})
+        return Settings(kept[0], kept[1] | {PLATFORM: model_identity.platform(self._model)})
 
-    def _changes_of_model(self, saved: Settings) -> list[str]:
-        """Returns the layers, losses and optimizers in which a later call differs from its checkpoint."""
-        own = self.state.settings or Settings()
-        if (
-            not self._owner.identity
-            or self.state.fit == 1
-            or saved.other.get(_PLATFORM) != own.other[_PLATFORM]
-        ):
-            return []
-        found = model_settings.changes(own.model, saved.model)
-        return [f"call {self.state.fit} of `fit`: {one}" for one in found.values()]
+    def requires_settings(self) -> bool:
+        # Settings may be computed from weights that are missing.
+        return self._owner.identity is not None and self._owner.warnings.is_new("missing weights")
 
     def saves_final_state(self) -> bool:
         model, keep = self._model, self._owner.keep
@@ -254,21 +246,17 @@ class _CheckpointedFit(CheckpointedFit):
             )
         return self.state.fit <= keep.num_final_states
 
-    def explain_start(self, start: Start) -> None:
-        saved = Settings.of_checkpoint(start.restored.python if start.restored else {})
-        # Settings may be computed from weights that are missing.
-        if self._owner.warnings.is_new("missing weights") and (rejected := self._changes_of_model(saved)):
-            self._rejected = rejected
-            return
-        if start.restored is not None:
-            trial_reports.restore(self._states.given, start.restored.python.get(trial_reports.KEY, []))
+    def explain_start(self, start: FitStart, fit: Fit) -> None:
+        saved, record = start.plan.saved, start.plan.record
+        if saved:
+            trial_reports.restore(start.callbacks.given, saved.trial_reports)
         once, directory = self._owner.warnings.once, self._owner.directory
         new_run = f"To start a new run, delete {directory} or pass another directory to `--checkpoints`."
         call = f"Call {self.state.fit} of `fit` on the model `{self._model.name}`"
         if not start.is_complete:
-            if start.restored is not None:
+            if saved:
                 once(f"Resuming from {directory}: step {self.state.step} of the model `{self._model.name}`.")
-        elif start.restored is None and (start.record is None or start.record.step != self._step_before):
+        elif start.plan.is_stale:
             once(
                 f"{call} is skipped, but its final weights are not in {directory}. Until a later call restores its "
                 "checkpoint, the script sees older weights than in the first run.",
@@ -278,29 +266,28 @@ class _CheckpointedFit(CheckpointedFit):
             once(
                 f"Calls of `fit` that had finished are restored from {directory} instead of trained. {new_run}"
             )
-        if start.is_complete and start.record is not None and start.record.epochs != self._params["epochs"]:
+        if start.is_complete and record is not None and record.epochs != self._params["epochs"]:
             once(
-                f"{call} had finished with epochs={start.record.epochs}, so epochs={self._params['epochs']} has no "
+                f"{call} had finished with epochs={record.epochs}, so epochs={self._params['epochs']} has no "
                 f"effect. {new_run}"
             )
-        if start.restored is not None and self._owner.warnings.is_new("missing weights"):
-            assert self.state.settings is not None
-            changes = [f"`{path}`" for path in start.lost_edits]
+        if saved and self._owner.warnings.is_new("missing weights"):
+            found = [f"`{path}`" for path in start.lost_edits]
             if (
                 self.state.fit > 1 or self._owner.identity is None
             ):  # Otherwise `model_choice` has compared them.
-                changes[:0] = [
-                    start.changes_of_input() if start.is_complete else "",
+                found[:0] = [
+                    report.changes_of_input(self.state, saved) if start.is_complete else "",
                     "the initial weights or the learning rate" * self._owner.first_weights.have_changed,
                     *(
                         one
-                        for one in self.state.settings.changes_since(saved)
-                        if not one.startswith(_PLATFORM)
+                        for one in fit.settings.changes_since(saved.settings)
+                        if not one.startswith(PLATFORM)
                     ),
                 ]
-            if any(changes):
+            if any(found):
                 once(
                     f"{call} is restored from its checkpoint, which does not reflect changes in "
-                    f"{names.listing(filter(None, changes), 5)}. {new_run}",
+                    f"{names.listing(filter(None, found), 5)}. {new_run}",
                     "changes",
                 )

@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from tfdist_ext.checkpoint.state.model_settings import changes
+from tfdist_ext.checkpoint.format.saved_settings import changes
 
 BATCH_SIZE = "the batch size"
 

@@ -13,7 +13,6 @@ from typing import Any
 from tfdist_ext.checkpoint.state import python_objects
 from tfdist_ext.loop.callbacks import nested
 
-KEY = "trial_reports"
 Reports = list[tuple[int, float]]
 
 

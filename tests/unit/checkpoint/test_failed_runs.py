@@ -137,7 +137,7 @@ def test_f14_a_stop_that_is_no_failure_is_complete(tmp_path, warnings):
     assert len(fit()["loss"]) == 2
     seen = jobs.Seen()
     fit(seen)
-    assert seen.epochs == [] and not warnings
+    assert seen.epochs == [] and warnings == ["Resuming: `EarlyStopping` had ended this `fit` at step 20."]
 
 
 def test_f14_what_an_earlier_version_saved_of_a_failure_is_named(tmp_path, warnings):

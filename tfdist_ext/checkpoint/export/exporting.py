@@ -22,6 +22,7 @@ from tfdist_ext.checkpoint.export.served_table import TABLE_DTYPES, ServedTable
 from tfdist_ext.checkpoint.export.weights import SavedWeights
 from tfdist_ext.checkpoint.format.file_system import LocalFileSystem
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
+from tfdist_ext.checkpoint.format.saved_state import SavedState
 from tfdist_ext.checkpoint.selection import Selection
 from tfdist_ext.checkpoint.stores.model_folders import open_to_read
 from tfdist_ext.checkpoint.tensors import object_graph, snapshot
@@ -147,12 +148,10 @@ def _export(
     target: pathlib.Path,
     record: CheckpointRecord,
 ) -> int:
-    python = save_part.decode_python(pathlib.Path(record.path, save_part.python_file(0)).read_bytes())
+    paths = SavedState.read(record.path).paths
     with contextlib.ExitStack() as stack:
         with tf.device(HERE):
-            weights = SavedWeights(
-                model, os.path.join(record.path, save_part.SHARED), python["paths"], rename
-            )
+            weights = SavedWeights(model, os.path.join(record.path, save_part.SHARED), paths, rename)
             tables = [ServedTable(table, saved.num_rows, table_dtype) for table, saved in weights.tables]
             stack.enter_context(weights.lent())
         with _without_fallback():

@@ -8,7 +8,7 @@ from typing import Any
 
 from tfdist_ext import errors
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
-from tfdist_ext.checkpoint.restoring import read_python
+from tfdist_ext.checkpoint.format.saved_state import SavedState
 from tfdist_ext.checkpoint.selection import Selection
 from tfdist_ext.checkpoint.stores.model_folders import open_to_read
 from tfdist_ext.checkpoint.tensors import contents, names, saved_vocabularies, vocabularies
@@ -56,7 +56,7 @@ def read_vocabularies(directory: str | os.PathLike[str], *, step: int | None = N
 
 
 def _read(record: CheckpointRecord) -> dict[str, list[Any]] | None:
-    paths = read_python(record)["paths"]
+    paths = SavedState.read(record.path).paths
     if contents.STORED_VOCABULARIES not in paths:
         return None
     saved = [one for one in saved_vocabularies.listed(record.path, paths) if one.keys]

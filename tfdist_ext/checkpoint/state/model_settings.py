@@ -6,13 +6,11 @@ import collections
 import dataclasses
 import functools
 import inspect
-import json
 import numbers
 import re
 import secrets
 import sys
 import types
-import zlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -21,13 +19,12 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.checkpoint.format.saved_settings import DIGEST, UNREADABLE, SavedSettings
 from tfdist_ext.checkpoint.state import python_objects
 from tfdist_ext.checkpoint.state.pass_order import pipelines_of
 from tfdist_ext.checkpoint.tensors import names, naming, vocabularies
 from tfdist_ext.data import fingerprints, object_settings
 
-DIGEST = "#"
-"""Starts a text, or the end of a subject, that would mean nothing in a message."""
 _PARTS = (
     keras.Loss,
     keras.Optimizer,
@@ -40,37 +37,12 @@ _IGNORED = {"capacity", "num_shards", "shard_over_workers", "supports_jit", "lay
 _ADAPTED = re.compile(r"mean|variance|summary|bin_boundaries|.*(vocabulary|idf_weights).*")
 # Other methods, such as `get_config`, can be repaired after a crash without affecting training.
 _TRAINING_METHODS = ("call", "__call__", "train_step", "compute_loss", "update_step")
-_MAX_DEPTH, _MAX_ELEMENTS, _MAX_BYTES = 5, 1 << 16, 1 << 28
-_UNREADABLE = "possibly "
+_MAX_DEPTH, _MAX_ELEMENTS = 5, 1 << 16
 _OF_THIS_PROCESS = DIGEST + secrets.token_hex(8)
 
 
-@dataclasses.dataclass
-class Settings:
-    """Texts by subject. Only subjects that two descriptions share are compared, because releases add some.
-
-    Attributes:
-        model: The layers, losses and optimizers, with their arguments.
-        other: Custom code, the numbers that it uses, and further values that may or may not matter.
-    """
-
-    model: dict[str, str] = dataclasses.field(default_factory=dict)
-    other: dict[str, str] = dataclasses.field(default_factory=dict)
-
-    @functools.cached_property
-    def stored(self) -> bytes:
-        """The form for a checkpoint."""
-        return zlib.compress(json.dumps([self.model, self.other]).encode())
-
-    @classmethod
-    def of_checkpoint(cls, python: Mapping[str, Any]) -> Settings:
-        """Returns the settings in the Python state of a checkpoint; none up to release 0.4.0."""
-        stored = python.get("settings")
-        return cls(*json.loads(zlib.decompressobj().decompress(stored, _MAX_BYTES))) if stored else cls()
-
-    def changes_since(self, saved: Settings) -> list[str]:
-        """Returns a phrase for each difference."""
-        return [*changes(self.model, saved.model).values(), *changes(self.other, saved.other).values()]
+class Settings(SavedSettings):
+    """A description that is being collected."""
 
     def add(self, subject: str, value: Any, *, is_model: bool, depth: int = _MAX_DEPTH) -> None:
         """Describes a value, and the objects and functions within it."""
@@ -79,7 +51,7 @@ class Settings:
         try:
             self._add(subject, value, is_model, depth)
         except Exception:  # It must not prevent a save, and counts as changed in the next process.
-            self.other[_UNREADABLE + subject] = _OF_THIS_PROCESS
+            self.other[UNREADABLE + subject] = _OF_THIS_PROCESS
 
     def _add(self, subject: str, value: Any, is_model: bool, depth: int) -> None:
         add = functools.partial(self.add, is_model=is_model, depth=depth - 1)
@@ -212,15 +184,3 @@ def _lookups(pipeline: tf.data.Dataset) -> Iterator[str]:
 def digest(value: object) -> str:
     """Returns the text for a value that is too long to show."""
     return DIGEST + fingerprints.of_bytes(repr(value).encode())
-
-
-def changes(now: Mapping[str, str], saved: Mapping[str, str]) -> dict[str, str]:
-    """Returns a phrase by subject for each one that both have, with different texts, or that one could not read."""
-    unreadable = sorted(subject for subject in now.keys() ^ saved.keys() if subject.startswith(_UNREADABLE))
-    return {subject: subject for subject in unreadable} | {
-        subject: subject.partition(DIGEST)[0]
-        if text.startswith(DIGEST)
-        else f"{subject} (from {saved[subject]} to {text})"
-        for subject, text in now.items()
-        if saved.get(subject, text) != text
-    }

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from tfdist_ext import compat
+from tfdist_ext.checkpoint.format.saved_state import SavedState
 from tfdist_ext.checkpoint.state import input_changes
 from tfdist_ext.checkpoint.state.input_changes import BATCH_SIZE, LENGTH, VALUES, Batching, InputDescription
 from tfdist_ext.checkpoint.state.input_position import ITERATOR, REPLAY, InputPosition
@@ -49,7 +50,7 @@ class ResumedInput:
 
 
 def adapted(
-    python: Mapping[str, Any],
+    record: SavedState,
     position: InputPosition,
     dataset: Any,
     participants: Participants,
@@ -59,13 +60,14 @@ def adapted(
     """Returns where reading continues. Runs on every worker.
 
     Args:
-        python: This worker's saved Python state.
+        record: This worker's record, which has an input position.
         position: The position to load the result into.
         dataset: What training iterates over.
         participants: The workers, which all make the same decision.
         is_verified: Whether the caller compares Python input with that of the checkpoint.
     """
-    state, within, first_step = python["input"], python["within"], python["batch"]
+    assert record.input is not None
+    state, within, first_step = record.input, record.within, record.batch
     current = position.description
     saved = InputDescription.from_plain(state["description"]) if "description" in state else None
     own = {} if saved is None else current.changes_since(saved)
@@ -82,7 +84,7 @@ def adapted(
     }
     if not changes and is_verified:
         return ResumedInput(
-            state=state, within=within, first_step=first_step, batches_of_pass=python["batches_of_pass"]
+            state=state, within=within, first_step=first_step, batches_of_pass=record.batches_of_pass
         )
     if not changes:
         doubt = (
@@ -98,7 +100,7 @@ def adapted(
             state=state,
             within=within,
             first_step=first_step,
-            batches_of_pass=python["batches_of_pass"],
+            batches_of_pass=record.batches_of_pass,
             doubts_length=saved is None or current.is_opaque,
         )
     state = {**state, "description": current.to_plain()}

@@ -11,6 +11,7 @@ from typing import Any
 import keras
 
 from tfdist_ext import compat
+from tfdist_ext.checkpoint.format.saved_state import SavedState
 from tfdist_ext.checkpoint.tensors import matching, object_graph
 from tfdist_ext.checkpoint.tensors.contents import Contents
 from tfdist_ext.checkpoint.tensors.snapshot import VariableList
@@ -22,7 +23,7 @@ def to_build(
     flexible: Collection[keras.Optimizer],
     list_variables: Callable[[], VariableList],
     prefix: str,
-    python: Mapping[str, Any],
+    record: SavedState,
 ) -> Iterator[tuple[keras.Optimizer, list[Any]]]:
     """Yields each unbuilt optimizer with its variables, if the program has all of them.
 
@@ -32,7 +33,7 @@ def to_build(
         flexible: Optimizers to leave out if the model has trainable variables that no saved optimizer trained.
         list_variables: Returns the variables of the program.
         prefix: The checkpoint's variable files.
-        python: The checkpoint's Python state.
+        record: The checkpoint's record.
     """
     excluded = []
     if model is not None and has_stock_step(model) and getattr(model, "optimizer", None) is not None:
@@ -40,11 +41,11 @@ def to_build(
     if all(one.built or one in excluded for one in optimizers.values()):
         return
     variables = list_variables()
-    saved, here = variables.beside(prefix, python["paths"])
+    saved, here = variables.beside(prefix, record.paths)
     objects, sources = variables.objects_by_key(), matching.match(saved, here).sources
     sources = {here.whole(key): saved.whole(source) for key, source in sources.items()}
     partners = {source: objects[key] for key, source in sources.items() if key in objects}
-    trained = {path: python.get("optimizers", {}).get(path) or _in_graph(saved, path) for path in optimizers}
+    trained = {path: record.optimizers.get(path) or _in_graph(saved, path) for path in optimizers}
     covered = {id(partners.get(key)) for keys in trained.values() for key in keys}
     if not covered.issuperset(map(id, getattr(model, "trainable_variables", ()))):
         excluded += flexible

@@ -17,6 +17,7 @@ import tensorflow as tf
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.format.manifest import Piece
+from tfdist_ext.checkpoint.format.saved_state import SavedState
 from tfdist_ext.checkpoint.state import log_files, model_settings, random_streams, saved_optimizers
 from tfdist_ext.checkpoint.state.callback_states import Baselines, CallbackStates
 from tfdist_ext.checkpoint.state.fit_calls import FitCalls
@@ -181,6 +182,7 @@ class TrainingState:
 
     def build_as_saved(self, prefix: str, python: dict[str, Any]) -> None:
         """Builds optimizers for the variables that they trained in a checkpoint, given its files and Python state."""
+        saved = SavedState.parse({"step": 0, "fit": 0} | python)
         # With the model, Keras builds its optimizer for all variables, of which a custom step may apply only some.
         optimizer = getattr(self.model, "optimizer", None)
         is_custom = optimizer is not None and not saved_optimizers.has_stock_step(self.model)
@@ -193,7 +195,7 @@ class TrainingState:
         # With `allow_missing`, the model may have changed, and `build` then covers all its trainable variables.
         flexible = self._optimizers() if self.allow_missing else []
         for optimizer, trained in saved_optimizers.to_build(
-            self.model, optimizers, flexible, self._current_variables, prefix, python
+            self.model, optimizers, flexible, self._current_variables, prefix, saved
         ):
             with self.strategy.scope():
                 optimizer.build(trained)
@@ -356,20 +358,21 @@ class TrainingState:
         Returns:
             A message for each part that could not be restored.
         """
-        self.step, self.epoch, self.batch = state["step"], state["epoch"], state["batch"]
-        notes = random_streams.restore_process(state["random"], steps_aside)
-        for name in sorted(set(state["objects"]) ^ set(self._stateful)):
-            side = "the checkpoint" if name in state["objects"] else "the program"
+        saved = SavedState.parse(state)
+        self.step, self.epoch, self.batch = saved.step, saved.epoch, saved.batch
+        notes = random_streams.restore_process(saved.random, steps_aside)
+        for name in sorted(set(saved.objects) ^ set(self._stateful)):
+            side = "the checkpoint" if name in saved.objects else "the program"
             if not object_graph.matches(name, self.allow_missing):
                 raise errors.CheckpointMismatchError(
                     f"Object `{name}` is only in {side}. Pass the same objects to TrainingState as when it was saved, "
                     f"or allow_missing=[{name!r}]."
                 )
             notes.append(f"object `{name}` is only in {side}")
-        self.load_objects_state(state["objects"])
+        self.load_objects_state(saved.objects)
         ledger = savable(self.strategy).saved_ledger
-        if ledger is not None and state["books"] is not None:
-            ledger.load_state_dict(state["books"])
+        if ledger is not None and saved.books is not None:
+            ledger.load_state_dict(saved.books)
         return notes
 
     # --- completeness ------------------------------------------------------------------------------------------------

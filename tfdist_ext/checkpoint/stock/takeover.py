@@ -10,7 +10,6 @@ from absl import logging
 
 from tfdist_ext import errors, events
 from tfdist_ext.checkpoint.format.directory import Directory
-from tfdist_ext.checkpoint.restoring import Restored
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.stock import files, graphs
 from tfdist_ext.checkpoint.tensors import matching, names, object_graph
@@ -21,8 +20,13 @@ from tfdist_ext.compat import GraphEdges
 _ADAPT_STATE = ("*/token_counts", "*/token_document_counts", "*/num_documents")
 
 
-def restore(state: TrainingState, workers: Participants, directory: Directory) -> Restored | None:
-    """Restores the latest checkpoint of a `tf.train.CheckpointManager`, if there is one. Runs on every worker.
+def restore(
+    state: TrainingState, workers: Participants, directory: Directory
+) -> tuple[int, str, tuple[str, ...]] | None:
+    """Restores the variables of the latest checkpoint of a `tf.train.CheckpointManager`. Runs on every worker.
+
+    Returns:
+        Its step, its path, and notes on what it lacks; None if there is no such checkpoint.
 
     Raises:
         CheckpointCorruptError: It is damaged.
@@ -31,19 +35,18 @@ def restore(state: TrainingState, workers: Participants, directory: Directory) -
     with files.opened(workers, directory) as bundle:
         if bundle is None:
             return None
-        state.build_as_saved(bundle.prefix, {"paths": {}})
+        state.build_as_saved(bundle.prefix, {})
         plan = _Plan(state, bundle)
         files.together(workers, plan.require_match)
         files.together(workers, lambda: state.variables().assign(bundle.prefix, plan.sources))
-        state.step, state.epoch, state.batch = plan.step() or 0, 0, 0
-        notes = tuple(plan.notes())
+        step, notes = plan.step() or 0, tuple(plan.notes())
     logging.warning(
         "Restored step %d from the `tf.train.Checkpoint` %s, but: %s. Its files are never changed, so "
         "`tf.train.latest_checkpoint` keeps returning it until you delete the file `checkpoint` after the next save.",
-        state.step, bundle.path, "; ".join(notes),
+        step, bundle.path, "; ".join(notes),
     )  # fmt: skip
-    events.emit("checkpoint_restored", step=state.step, path=bundle.path)
-    return Restored(step=state.step, epoch=0, batch=0, path=bundle.path, notes=notes, python={})
+    events.emit("checkpoint_restored", step=step, path=bundle.path)
+    return step, bundle.path, notes
 
 
 class _Plan:

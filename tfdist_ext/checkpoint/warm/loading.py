@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import numbers
 import os
-import pathlib
 from collections.abc import Mapping, Sequence
 
 import keras
@@ -15,6 +14,7 @@ from absl import logging
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
+from tfdist_ext.checkpoint.format.saved_state import SavedState
 from tfdist_ext.checkpoint.selection import Selection
 from tfdist_ext.checkpoint.state.held_variables import held_variables
 from tfdist_ext.checkpoint.stock import files
@@ -111,9 +111,7 @@ def warm_start(
 
     def load(record: CheckpointRecord) -> WarmStartReport:
         prefix = os.path.join(record.path, save_part.SHARED)
-        paths = save_part.decode_python(pathlib.Path(record.path, save_part.python_file(0)).read_bytes())[
-            "paths"
-        ]
+        paths = SavedState.read(record.path).paths
         lookups = {one.name for one in saved_vocabularies.listed(record.path, paths)}
         lookups |= {one.name for one in variables.vocabulary_layers}
         stored, here = variables.beside(prefix, paths)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from typing import Any
 
 import tensorflow as tf
 
@@ -15,11 +14,6 @@ from tfdist_ext.contracts import savable
 from tfdist_ext.errors import CheckpointIncompleteError, TfdistError
 
 SHARED = "state"
-
-
-def python_file(worker: int) -> str:
-    """Returns the name of the file with the Python state of a worker."""
-    return f"worker-{worker:05d}.json"
 
 
 def arrays_prefix(worker: int) -> str:
@@ -154,8 +148,3 @@ def iterator_restorer(folder: str, worker: int):
         tf.train.Checkpoint(iterator=iterator).read(prefix).assert_consumed()
 
     return restore
-
-
-def decode_python(text: bytes) -> dict[str, Any]:
-    """Returns the Python state in a worker's file."""
-    return plain_data.loads(text)

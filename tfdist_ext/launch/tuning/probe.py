@@ -126,7 +126,7 @@ class _Probe:
 
     def _redirect_checkpoints(self, module: Any) -> None:
         """Makes every manager write to an empty directory. It reads the real one, unless the trial hides that."""
-        open_directory, resumer, join = module.open_directory, module.Resumer, module.joining.join
+        open_directory, reader, join = module.open_directory, module.Reader, module.joining.join
         readable: dict[str, _Readable] = {}
 
         def open_scratch(path: Any) -> Any:
@@ -135,8 +135,8 @@ class _Probe:
             readable[scratch.path] = _Readable(real, scratch, self._results.parent / READ_CHECKPOINT)
             return scratch
 
-        def create_resumer(state: Any, participants: Any, directory: Any, *args: Any) -> Any:
-            return resumer(state, participants, readable[directory.path], *args)
+        def create_reader(state: Any, participants: Any, directory: Any, *args: Any) -> Any:
+            return reader(state, participants, readable[directory.path], *args)
 
         def join_like_real(participants: Any, directory: str) -> Any:
             # For an object store, this writes nothing and makes the chief read for all workers.
@@ -146,9 +146,9 @@ class _Probe:
         def steps(manager: Any) -> list[int]:
             return sorted({one.step for one in readable[manager.directory.path].records() if not one.problem})
 
-        module.open_directory, module.Resumer, module.joining.join = (
+        module.open_directory, module.Reader, module.joining.join = (
             open_scratch,
-            create_resumer,
+            create_reader,
             join_like_real,
         )
         module.TrainingCheckpointManager.steps = steps

@@ -16,6 +16,7 @@ import keras
 from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.checkpoint.format.saved_state import Plain, SavedState
 from tfdist_ext.checkpoint.state import model_settings
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.tensors import names, weight_digests
@@ -65,6 +66,7 @@ class Edits:
         event: What last happened to the model before these edits, or None if it is not watched.
         is_edited: Whether any worker has changed weights since then.
         may_have_trained: Whether steps of a custom loop may be among the changes.
+        are_kept: Whether there are edits, and they stay in place of the restored values.
     """
 
     def __init__(self, state: TrainingState, participants: Participants) -> None:
@@ -77,6 +79,7 @@ class Edits:
         self._has_baseline = bool(baseline and baseline.digests)
         self.may_have_trained = self.event != CREATED and (self.event == RESTORED or not self._has_baseline)
         self.is_edited = any(participants.gather(bool(self._touched), "edited weights", stream="restore"))
+        self.are_kept = False
         self._restored: Digests = {}
         self._by_callbacks: set[int] = set()
 
@@ -84,7 +87,7 @@ class Edits:
         """Notes that no restore follows, because the program has restored the checkpoint before its edits."""
         settle(self._model, RESTORED, self._before)
         self._touched, self.event = set(), RESTORED
-        self._has_baseline = True
+        self._has_baseline, self.are_kept = True, self.is_edited
 
     def callbacks_begin(self) -> None:
         """Starts to notice edits in `on_train_begin`."""
@@ -96,23 +99,25 @@ class Edits:
             self._by_callbacks = weight_digests.changed(weight_digests.of_model(self._model), self._restored)
 
     def resolve(
-        self, python: Mapping[str, Any] | None, *, extends: bool, is_requested: bool = False
-    ) -> list[str]:
-        """Repeats what can be repeated after a restore, and returns the paths of the weights whose edits are lost.
+        self, restored: SavedState | None, *, extends: bool, is_requested: bool = False
+    ) -> tuple[Plain | None, list[str]]:
+        """Repeats what can be repeated after a restore.
 
         Args:
-            python: The Python state of the restored checkpoint, or None if there was none.
+            restored: The record of the restored checkpoint, or None if there was none.
             extends: Whether a finished call is trained further, as in a daily job.
             is_requested: Whether the program has asked for the checkpoint, so that nothing is repeated.
+
+        Returns:
+            The `SavedState.start` of later checkpoints, and the paths of the weights whose edits are lost.
         """
         weights = [] if self._model is None else self._model.weights
         tables = tables_among(weights)
         ids = [edit.digest for table in tables for edit in table.journal.edits]
-        own = {"seed": _seeds(self._model), "weights": list(self._before.values()), "ids": ids}
-        saved = None if python is None else python.get("start")
-        self._state.start = own if python is None else saved
-        if python is None or self._model is None:
-            return []
+        own: Plain = {"seed": _seeds(self._model), "weights": list(self._before.values()), "ids": ids}
+        start = saved = own if restored is None else restored.start
+        if restored is None or self._model is None:
+            return start, []
         is_new_day = extends and self._state.fit <= 1
         lost = self._overwritten(saved, is_new_day, is_requested) | self._by_callbacks
         known = saved["ids"] if saved else None
@@ -121,7 +126,7 @@ class Edits:
             repeats = all(
                 one == ids for one in self._participants.gather(ids, "edited IDs", stream="restore")
             )
-            self._state.start = (saved or own) | {"ids": ids}
+            start = (saved or own) | {"ids": ids}
         for table in tables:
             if edits := list(table.journal.edits):
                 lost -= set(map(id, table.variables))
@@ -129,12 +134,12 @@ class Edits:
                     edits if is_new_day else [edit for edit in edits if edit.digest not in (known or ())]
                 )
                 repeated = journal.to_repeat(pending, known) if repeats and (saved or is_new_day) else []
-                _repeat(table, repeated, python["step"])
+                _repeat(table, repeated, restored.step)
                 if len(repeated) < len(pending):
                     lost.add(id(table.variable))
             elif table.journal.num_bytes and is_new_day:
                 lost.add(id(table.variable))
-        return [weight.path for weight in weights if id(weight) in lost]
+        return start, [weight.path for weight in weights if id(weight) in lost]
 
     def _overwritten(self, saved: Mapping[str, Any] | None, is_new_day: bool, is_requested: bool) -> set[int]:
         start = weight_digests.comparable(self._before, saved["weights"] if saved else [])

@@ -11,8 +11,8 @@ import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext.checkpoint import edits
-from tfdist_ext.checkpoint.restoring import Restored
+from tfdist_ext.checkpoint.format.saved_state import SavedState
+from tfdist_ext.checkpoint.resume import edits
 from tfdist_ext.checkpoint.state.callback_states import LeftCallbacks
 from tfdist_ext.checkpoint.state.held_variables import held_optimizers
 from tfdist_ext.checkpoint.state.training_state import TrainingState
@@ -69,7 +69,7 @@ class Resumption:
     """Carries edits across the restore that resumes an unfinished call. Runs on every worker."""
 
     def __init__(self, state: TrainingState, call: UnfinishedFit) -> None:
-        self._state, self._call = state, call
+        self._state = state
         edited = call.edited(state)
         self._knows_edits, self._edited = edited is not None, edited or []
         model: keras.Model = state.model
@@ -80,23 +80,14 @@ class Resumption:
         self._keeps_all = any(id(one) in in_tables for one in self._edited)
         self._snapshot = state.variables().snapshot() if edited else None
 
-    def finish(self, restored: Restored) -> bool:
-        """Repeats the edits after the restore, logs the result, and returns whether they include weights."""
+    def finish(self, restored: SavedState) -> bool:
+        """Repeats the edits after the restore, and returns whether they include weights."""
         state = self._state
-        state.start = restored.python.get("start")
-        if restored.step == self._call.saved_step:
-            logging.warning("Resuming the interrupted `fit` at step %d.", restored.step)
-        else:
-            logging.warning(
-                "The previous `fit` raised an exception. Resuming from the checkpoint of step %d; later steps are "
-                "repeated.",
-                restored.step,
-            )
         if not self._knows_edits:
             edits.warn_of_lost([one.path for one in _variables(state)], restored.step)
         if self._snapshot is None:
             return False
-        start = weight_digests.comparable(self._weights, state.start["weights"] if state.start else [])
+        start = weight_digests.comparable(self._weights, restored.start["weights"] if restored.start else [])
         weights = [one for one in self._edited if id(one) in self._weights]
         is_repeated = all(start.get(id(one)) == self._weights[id(one)] for one in weights)
         kept = self._edited

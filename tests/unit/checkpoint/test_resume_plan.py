@@ -1,0 +1,134 @@
+"""The decisions of a resume, row by row as in docs/design/exact-resume.md."""
+
+import pathlib
+import subprocess
+import sys
+
+import pytest
+
+from tfdist_ext import errors
+from tfdist_ext.checkpoint.format.saved_settings import PLATFORM, SavedSettings
+from tfdist_ext.checkpoint.format.saved_state import FinishedFit, SavedState
+from tfdist_ext.checkpoint.resume import numbering, plan, stock_position
+from tfdist_ext.checkpoint.resume.numbering import Numbering, Previous
+from tfdist_ext.checkpoint.resume.plan import Action, Call, Process, Saved, Source, plan_resume
+from tfdist_ext.checkpoint.resume.stock_position import Lengths
+
+
+def finished(step=8, epochs=2, is_saved=True):
+    return FinishedFit(
+        step=step, epochs=epochs, is_saved=is_saved, is_stopped=False, history=([], {}), logs=None, passes=[]
+    )
+
+
+LOOP = SavedState(step=5)
+WITHIN = SavedState(step=5, epoch=1, batch=1, fit=1)
+END = SavedState(step=8, epoch=2, fit=1, finished_fits=[finished()], ends_fit=True)
+AFTER = SavedState(step=8, epoch=2, fit=1, finished_fits=[finished()])
+SECOND = SavedState(step=11, batch=3, fit=2, finished_fits=[finished()])
+UNRECORDED = SavedState(step=11, batch=3, fit=2, finished_fits=[None])
+STOP = {"batch": 2, "metrics": [], "log_files": None}
+STOPPED = SavedState(step=2, epoch=1, fit=1, ends_fit=True, stopped=True, stopped_within=STOP)
+FIRST, NEXT, TRAINED = Call(1, 2), Call(2, 2), Process(may_resume=False)
+
+
+@pytest.mark.parametrize(
+    ("saved", "call", "process", "source", "action", "text"),
+    [
+        (Saved(None), FIRST, Process(), Source.STOCK, Action.START, "starts from no checkpoint"),
+        (Saved(None), NEXT, TRAINED, Source.MEMORY, Action.BEGIN_PHASE, "Call 2"),
+        (Saved(END), NEXT, Process(), Source.MEMORY, Action.BEGIN_PHASE, "Call 2"),
+        (Saved(LOOP), FIRST, Process(), Source.LOOP, Action.START, "custom loop"),
+        (Saved(WITHIN, WITHIN), FIRST, Process(), Source.OWN, Action.CONTINUE, "step 5, in epoch 2 of 2"),
+        (Saved(END, END), FIRST, Process(), Source.OWN, Action.RETURN_FINISHED, "nothing is left"),
+        (Saved(END, END), Call(1, 3), Process(), Source.OWN, Action.CONTINUE, "step 8, in epoch 3 of 3"),
+        (Saved(AFTER, END), FIRST, Process(), Source.END, Action.RETURN_FINISHED, "saved after call 1"),
+        (Saved(AFTER, AFTER), Call(1, 3), Process(), Source.OWN, Action.CONTINUE, "step 8"),
+        (Saved(SECOND, END), FIRST, Process(), Source.END, Action.RETURN_FINISHED, "belongs to call 2"),
+        (Saved(STOPPED, STOPPED), FIRST, Process(), Source.OWN, Action.RETURN_FINISHED, "continue_stopped"),
+        (Saved(STOPPED, STOPPED), Call(1, 2, 0, True), Process(), Source.OWN, Action.CONTINUE, "epoch 1 of"),
+        (Saved(END, WITHIN), FIRST, Process(), Source.OWN, Action.CONTINUE, "step 5"),
+        (Saved(WITHIN, None, "torn"), FIRST, Process(), Source.OWN, Action.REFUSE, "torn"),
+        (Saved(SECOND, None, "torn"), NEXT, Process(), Source.OWN, Action.BEGIN_PHASE, "from no checkpoint"),
+        (Saved(SECOND, None, "torn", True), NEXT, Process(), Source.OWN, Action.REFUSE, "has overwritten"),
+        (Saved(SECOND, None, "torn"), FIRST, Process(), Source.END, Action.REFUSE, "Put it back"),
+        (Saved(None, LOOP), Call(1, 2, 1), Process(), Source.STOCK, Action.TAKE_OVER, "after 1 epochs"),
+        (Saved(None, LOOP), FIRST, Process(), Source.STOCK, Action.REFUSE, "has no epoch"),
+    ],
+)
+def test_decisions(saved, call, process, source, action, text):
+    found = plan_resume(saved, call, process)
+    assert (plan.select(saved.newest, call, process), found.action) == (source, action)
+    assert text in found.reason and "\n" not in found.reason
+    assert found.is_routine == (action in (Action.START, Action.BEGIN_PHASE))
+
+
+def test_a_skipped_call_names_what_it_cannot_return():
+    lost = plan_resume(Saved(UNRECORDED), FIRST, Process())
+    assert lost.is_stale and lost.reads_ahead and "state and History were not saved" in lost.warnings[0]
+    expired = plan_resume(Saved(SECOND, None, "deleted"), Call(1, 2, needs_final_states=False), Process())
+    assert expired.is_stale and not expired.warnings
+    raised = plan_resume(Saved(SECOND, END), Call(1, 3), Process())
+    assert not raised.is_stale and "epochs=3 has no effect" in raised.warnings[0]
+
+
+def test_a_later_call_of_a_script_is_refused_only_if_its_settings_are_comparable():
+    def planned(rate, platform):
+        own = SavedState(step=11, fit=2, settings=SavedSettings({"rate": "0.1"}, {PLATFORM: "one device"}))
+        required = SavedSettings({"rate": rate}, {PLATFORM: platform})
+        return plan_resume(Saved(own, own), Call(2, 2, required=required), Process())
+
+    refused = planned("0.2", "one device")
+    assert refused.action is Action.REFUSE and issubclass(refused.error, errors.CheckpointMismatchError)
+    assert "call 2 of `fit`: rate (from 0.1 to 0.2)" in refused.reason
+    assert planned("0.1", "one device").action is planned("0.2", "two workers").action is Action.CONTINUE
+
+
+@pytest.mark.parametrize(
+    ("facts", "epochs", "expected"),
+    [
+        ({}, (0, 2), Numbering(2)),
+        ({"is_state_new": True}, (0, 2), None),
+        ({"is_state_new": True, "is_model_changed": True}, (0, 2), Numbering(2)),
+        ({"is_state_new": True, "data_differs": True}, (0, 2), Numbering(2)),
+        ({"is_state_new": True, "data_differs": None}, (0, 2), Numbering(2)),
+        ({"is_state_new": True, "data_differs": None}, (0, 4), None),
+        ({"has_raised": True}, (0, 2), Numbering(1, is_retry=True)),
+        ({"has_raised": True}, (0, 5), Numbering(1, is_retry=True)),
+        ({"has_raised": True, "has_same_contents": False}, (0, 2), Numbering(1)),
+        ({"has_raised": True, "is_recompiled": True}, (0, 2), Numbering(2)),
+        ({"has_raised": True, "is_state_new": True}, (0, 2), None),
+    ],
+)
+def test_the_number_of_a_second_call(facts, epochs, expected):
+    previous = Previous(1, 0 if facts.get("has_raised") else 1, (0, 2), (0, 2), **facts)
+    assert numbering.number_call(previous, epochs, resumes=True) == expected
+
+
+def test_a_new_state_retries_a_later_phase_unless_it_looks_like_the_first():
+    previous = Previous(2, 1, (2, 4), (0, 2), has_raised=True, is_state_new=True)
+    assert numbering.number_call(previous, (2, 4), resumes=True) == Numbering(2, is_retry=True)
+    assert numbering.number_call(previous, (0, 2), resumes=True) is None
+
+
+@pytest.mark.parametrize(
+    ("lengths", "expected"),
+    [
+        (Lengths(4, 4), (2, 3, [4, 0, 4, 0], 3)),
+        (Lengths(4, 4, steps_per_execution=2), (2, 2, [4, 0, 4, 0], 2)),
+        (Lengths(None, 5, 5), (2, 1, [], 11)),
+        (Lengths(6, 4, 4), (3, 1, [6], 5)),  # Epochs of 4, 2 and 4 steps.
+        (Lengths(4, 4, is_python=True), (2, 0, None, 0)),
+    ],
+)
+def test_the_position_after_eleven_steps(lengths, expected):
+    assert stock_position.derive(11, 0, 9, lengths)[:4] == expected
+
+
+def test_planning_needs_no_tensorflow():
+    modules = ", ".join(module.__name__ for module in (plan, numbering))
+    code = f"import sys, {modules}, tfdist_ext.scripts.model_choice; print('tensorflow' in sys.modules)"
+    root = pathlib.Path(plan.__file__).parents[3]
+    assert (
+        subprocess.check_output([sys.executable, "-c", code], cwd=root, text=True, timeout=120) == "False\n"
+    )

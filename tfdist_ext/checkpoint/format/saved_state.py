@@ -1,0 +1,133 @@
+"""The record of what a worker has saved besides tensors. Only this module parses it, for all releases."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import pathlib
+from collections.abc import Sequence
+from typing import Any
+
+from tfdist_ext.checkpoint.format import plain_data
+from tfdist_ext.checkpoint.format.saved_settings import SavedSettings
+
+Plain = dict[str, Any]
+
+
+def python_file(worker: int) -> str:
+    """Returns the name of the file with the record of a worker."""
+    return f"worker-{worker:05d}.json"
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class FinishedFit:
+    """What is needed to skip one call of `fit`.
+
+    Attributes:
+        step: The step at which it ended.
+        epochs: Its `epochs` argument.
+        is_saved: Whether a checkpoint of its final state was written.
+        is_stopped: Whether a callback stopped it.
+        history: The `epoch` and `history` of its result.
+        logs: The logs of its last epoch.
+        passes: For each pass that it opened over the input, the number of batches that were requested.
+    """
+
+    step: int
+    epochs: int
+    is_saved: bool
+    is_stopped: bool
+    history: tuple[list[int], dict[str, list[Any]]]
+    logs: Plain | None
+    passes: list[int]
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class SavedState:
+    """One worker's record in one checkpoint. A field that its release did not write has the default.
+
+    Attributes:
+        step: Updates applied.
+        epoch: The current epoch.
+        batch: Steps completed in that epoch.
+        fit: The number of the latest call of `fit` that had started; 0 if none had.
+        finished_fits: The calls that had ended. None stands for one that raised, or that the release did not record.
+        ends_fit: Whether this is the final state of the latest call.
+        stopped: Whether a callback had stopped that call.
+        stopped_within: The `batch`, `metrics` and `log_files` at a stop within an epoch.
+        within: Whether training continues within the pass over the input.
+        batches_of_pass: The length of a pass that Keras had counted.
+        start: Fingerprints of the `seed`, `weights` and `ids` with which the call started.
+        settings: The settings with which it started.
+        paths: The names of the variables, by key.
+        optimizers: The keys of the variables that each optimizer trained, by its path.
+        before_end: The keys of the variables that the end of the call changed.
+        is_end_edited: Whether a custom `on_train_end` made such a change.
+        after_end: The `random` and `objects` with which the call returned, if its end could change anything.
+        plain: The record as it is stored. The remaining fields are parsed by the objects that wrote them.
+    """
+
+    step: int
+    epoch: int = 0
+    batch: int = 0
+    fit: int = 0
+    finished_fits: Sequence[FinishedFit | None] = ()
+    ends_fit: bool = False
+    stopped: bool = False
+    stopped_within: Plain | None = None
+    within: bool = False
+    batches_of_pass: int | None = None
+    start: Plain | None = None
+    settings: SavedSettings = dataclasses.field(default_factory=SavedSettings)
+    paths: dict[str, str] = dataclasses.field(default_factory=dict)
+    optimizers: dict[str, list[str]] = dataclasses.field(default_factory=dict)
+    before_end: Sequence[str] = ()
+    is_end_edited: bool = False
+    after_end: Plain | None = None
+    plain: Plain = dataclasses.field(default_factory=dict)
+    worker: int = 0
+    input: Plain | None = None
+    fit_input: Plain | None = None
+    callbacks: Plain | None = None
+    log_files: Plain | None = None
+    random: Plain = dataclasses.field(default_factory=dict)
+    objects: Plain = dataclasses.field(default_factory=dict)
+    books: Plain | None = None
+    trial_reports: Sequence[list[tuple[int, float]]] = ()
+
+    @classmethod
+    def read(cls, folder: str, worker: int = 0) -> SavedState:
+        """Reads the record of a worker from a checkpoint."""
+        return cls.parse(plain_data.loads(pathlib.Path(folder, python_file(worker)).read_bytes()))
+
+    @classmethod
+    def parse(cls, plain: Plain) -> SavedState:
+        """Returns the record for the result of `TrainingState.python_state` or of `summary`."""
+        known = {field.name: plain[field.name] for field in dataclasses.fields(cls) if field.name in plain}
+        finished = [one and FinishedFit(**one) for one in plain.get("finished_fits", ())]
+        known["finished_fits"] = finished + [None] * (plain["fit"] - 1 - len(finished))
+        known["settings"] = SavedSettings.parse(plain.get("settings"))
+        return cls(**known | {"step": plain["step"], "plain": plain})
+
+    def summary(self) -> Plain:
+        """Returns the stored fields that give the place in the script, which are small enough to send."""
+        return {
+            key: self.plain[key] for key in self.plain.keys() & {"step", "fit", "finished_fits", "ends_fit"}
+        }
+
+    def record_of(self, number: int) -> FinishedFit | None:
+        """Returns the record of a call, counted from 1."""
+        return self.finished_fits[number - 1] if number <= len(self.finished_fits) else None
+
+    def before_stop(self) -> SavedState:
+        """Returns the record of a stopped run as if it had been saved at the step of the stop."""
+        if (stop := self.stopped_within) is None:
+            return dataclasses.replace(self, stopped=False)
+        callbacks = copy.deepcopy(self.callbacks or {})
+        history = callbacks.get("History", {}).get("state", {})
+        for values in (history.get("epoch", []), *history.get("history", {}).values()):
+            del values[-1:]
+        return dataclasses.replace(
+            self, stopped=False, epoch=self.epoch - 1, batch=stop["batch"], within=True, callbacks=callbacks,
+            log_files=stop["log_files"],
+        )  # fmt: skip

@@ -1,0 +1,467 @@
+"""Carries out the plan of a resume. No other module restores a training state or assigns its place in the script."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import dataclasses
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import keras
+from absl import logging
+
+from tfdist_ext import compat, errors
+from tfdist_ext.checkpoint.format.saved_state import SavedState
+from tfdist_ext.checkpoint.resume import earlier_calls, edits, restoring, stock_position, unfinished
+from tfdist_ext.checkpoint.resume import plan as plans
+from tfdist_ext.checkpoint.resume.plan import Action, Call, Plan, Process, Saved, Source
+from tfdist_ext.checkpoint.resume.restoring import Reader, Restored
+from tfdist_ext.checkpoint.state import early_checks, log_files, resumed_input
+from tfdist_ext.checkpoint.state.callback_states import CallbackStates
+from tfdist_ext.checkpoint.state.epoch_reading import EpochReading, read_reproducibly
+from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS
+from tfdist_ext.checkpoint.state.held_state import HeldState
+from tfdist_ext.checkpoint.state.input_position import REPLAY
+from tfdist_ext.checkpoint.state.input_rewind import InputRewind
+from tfdist_ext.checkpoint.state.model_settings import Settings
+from tfdist_ext.checkpoint.state.training_state import TrainingState
+from tfdist_ext.checkpoint.tensors import names, object_graph, weight_digests
+from tfdist_ext.cluster.evaluator import evaluator_name
+from tfdist_ext.contracts import SourcedDataset, savable
+
+
+class Fit(NamedTuple):
+    """A call of `fit` that is starting.
+
+    Attributes:
+        params: Those of its callbacks.
+        callbacks: Its callbacks.
+        create_states: Returns what saves them.
+        dataset: What it iterates over.
+        reading: How it reads that.
+        settings: The settings with which it starts.
+        continues_stopped: See `Call`.
+        resumes_in_process: Whether it is resumed if it repeats a call that raised.
+        requires_settings: Whether a later call is refused if its model differs from that of its checkpoint.
+    """
+
+    params: dict[str, Any]
+    callbacks: Sequence[keras.callbacks.Callback]
+    create_states: Callable[[], CallbackStates]
+    dataset: Any
+    reading: EpochReading
+    settings: Settings
+    continues_stopped: bool
+    resumes_in_process: bool
+    requires_settings: bool
+
+
+class Resumer:
+    """The restores of one manager. All methods run on every worker."""
+
+    def __init__(self, state: TrainingState, reader: Reader) -> None:
+        self._state, self._reader = state, reader
+        self._participants, self._path = reader.participants, reader.directory.path
+        # What the script has restored for the next call, and the step that it has asked for.
+        self._explicit: Restored | None = None
+        self._step: int | None = None
+        self._has_taken_over = False
+        self._reported: set[str] = set()
+
+    def restore(self, step: int | None) -> Restored | None:
+        """Restores a checkpoint at the request of the script."""
+        state = self._state
+        pending, settings = edits.Edits(state, self._participants), state.current_settings()
+        is_restart = state.calls.may_resume and not state.fit and not evaluator_name(state.strategy)
+        restored = self._restore(step)
+        if pending.event == edits.CREATED:
+            state.settings = settings
+        saved = restored.saved if restored else None
+        state.start, lost = pending.resolve(saved, extends=bool(saved and saved.ends_fit), is_requested=True)
+        if restored is None:
+            restored = self._take_over()
+            self._has_taken_over = restored is not None
+            return restored
+        if is_restart:
+            logging.warning("Resuming from step %d in %s.", restored.step, self._path)
+        if step is None and not pending.may_have_trained:  # Otherwise it is a rollback.
+            edits.warn_of_lost(lost, restored.step)
+        edits.settle(state.model, edits.RESTORED)
+        # The script may change the settings before a later call, and an evaluator needs only some of them.
+        if pending.event == edits.CREATED and restored.saved.fit <= 1:
+            self.report_changes(settings, restored.saved)
+        return restored
+
+    def report_changes(self, settings: Settings, saved: SavedState) -> None:
+        """Logs the settings that differ from those of a checkpoint, each once."""
+        if new := [one for one in settings.changes_since(saved.settings) if one not in self._reported]:
+            self._reported.update(new)
+            logging.warning(
+                "Step %d was trained with other settings: %s. Variables, which include the learning rate, come from "
+                "the checkpoint, and all else from this program. For another model, use another directory.",
+                saved.step, names.listing(new, 8),
+            )  # fmt: skip
+
+    def restore_once(self) -> Restored | None:
+        """Restores the newest checkpoint, unless this process has restored or saved one."""
+        if self._explicit is None and self._state.calls.may_resume and not self._has_taken_over:
+            return self.restore(None)
+        if self._explicit is not None:
+            is_edited = edits.Edits(self._state, self._participants).is_edited
+            is_edited |= self._explicit.saved.is_end_edited
+            restoring.prepare_for_fit(self._state, self._explicit, is_edited=is_edited)
+        return self._explicit
+
+    def forget_restore(self) -> None:
+        """Notes that the state has moved past all that was restored."""
+        self._explicit = self._step = self._state.calls.ahead = None
+        self._state.calls.may_resume = self._has_taken_over = False
+        edits.training(self._state.model)
+
+    def _restore(self, step: int | None) -> Restored | None:
+        state, calls = self._state, self._state.calls
+        # Between skipped calls, the newest checkpoint is the one that was the newest at this point of the script.
+        so_far = earlier_calls.calls_so_far(state, self._path)
+        latest_fit = len(so_far.finished) if so_far.ahead is not None else None
+        self._explicit = None
+        if latest_fit is None:
+            self._step, calls.ahead = step, None
+        try:
+            restored = self._reader.restore(
+                step, lambda one: latest_fit is None or (one.fit or 0) <= latest_fit
+            )
+        except (errors.CheckpointCorruptError, errors.CollectiveError):
+            raise
+        except Exception:  # A mismatch, which a worker whose own code has failed raises as that failure.
+            newest = None if state.fit or state.position is None else self._reader.newest(self._step)
+            if (first := plans.instead_of_mismatch(newest)) is None:
+                raise
+            restored = self._reader.restore_end(1, first.record)
+            logging.warning("%s", first.reason)
+        else:
+            self._explicit = restored if latest_fit is None else None
+        if restored is None:
+            return None
+        if state.position is not None and restored.saved.input is not None:
+            resumed = resumed_input.adapted(
+                restored.saved, state.position, state.position.plain, self._participants
+            )
+            restored.go_to_input(state.position, resumed)
+            state.batch = resumed.first_step
+        if not state.fit:
+            calls.may_resume = True
+        elif len(calls.finished) == state.fit:
+            calls.restored_steps.add(restored.step)
+        return restored
+
+    def _take_over(self) -> Restored | None:
+        if (restored := self._reader.restore_stock()) is not None:
+            self._state.step, self._state.epoch, self._state.batch = restored.step, 0, 0
+            edits.settle(self._state.model, edits.RESTORED)
+        return restored
+
+    def catch_up(self, callbacks: CallbackStates) -> None:
+        """Restores the end of the call that other workers have finished without this one."""
+        state, number = self._state, self._state.fit
+        state.calls.may_resume, self._step = True, None
+        newest = self._reader.newest(None)
+        if newest is None or (record := newest.record_of(number)) is None:
+            return
+        state.calls.finished = list(newest.finished_fits[:number])
+        try:
+            restored = self._reader.restore_end(number, record)
+        except errors.CheckpointCorruptError as error:
+            if object_graph.matches(EARLIER_FITS, state.allow_missing):
+                return
+            message = plans.missing_final_state(self._path, number, record)
+            raise errors.CheckpointCorruptError(message, path=self._path) from error
+        if restored is not None:
+            callbacks.load(restored.saved.callbacks or {})
+
+    def begin_fit(self, fit: Fit) -> FitStart:
+        """Numbers a call, restores what belongs to it, and returns its start.
+
+        Raises:
+            CheckpointError: The plan is to refuse.
+        """
+        state, call = self._state, self._number(fit)
+        model: keras.Model = state.model
+        pending, state.settings = edits.Edits(state, self._participants), fit.settings
+        earlier = unfinished.of_model(model).get(self._path)
+        repeated = earlier if earlier and earlier.number == call.number else None
+        process = Process(
+            step=state.step,
+            may_resume=state.calls.may_resume,
+            is_skipping=state.calls.ahead is not None,
+            has_restored=self._explicit is not None,
+            has_unfinished=earlier is not None,
+            is_retry=repeated is not None and state.calls.may_resume and self._explicit is None,
+            interrupted_step=repeated.saved_step if repeated else None,
+        )
+        resumption = unfinished.Resumption(state, repeated) if repeated and process.is_retry else None
+        plan, restored = self._read(fit, call, process, is_edited=pending.is_edited)
+        if plan.reads_ahead:
+            with contextlib.suppress(errors.CheckpointMismatchError):
+                self._reader.restore(self._step)
+        if plan.is_skipped and plan.record is not None:
+            state.step = plan.record.step
+        if restored and repeated and resumption:
+            state.start, pending.is_edited = restored.saved.start, resumption.finish(restored.saved)
+            if repeated.optimizer() is model.optimizer:
+                state.settings = repeated.settings
+        if restored and (resumption or (process.has_restored and not plan.is_skipped)):
+            pending.keep()
+        state.callbacks = fit.create_states()
+        if repeated:
+            state.callbacks.resume(repeated.callbacks)
+        return FitStart(state, self._reader, fit, plan, restored, pending)
+
+    def _number(self, fit: Fit) -> Call:
+        state, epochs = self._state, (compat.initial_epoch_argument(self._state.model), fit.params["epochs"])
+        assert state.position is not None
+        found, calls, state.step = earlier_calls.begin(
+            state, self._path, self._participants, epochs, resumes=fit.resumes_in_process
+        )
+        if found.warning:
+            logging.warning("%s", found.warning)
+        calls.may_resume |= found.is_retry
+        calls.finished = [*calls.finished, *[None] * found.number][: found.number - 1]
+        if calls is not state.calls:
+            # A new state begins a phase: what the script has restored into it belongs to another input.
+            if self._step is not None:
+                calls.restored_steps.add(self._step)
+            self._explicit = self._step = None
+            state.position.unload()
+        state.calls, state.fit = calls, found.number
+        return Call(
+            found.number, epochs[1], epochs[0], fit.continues_stopped,
+            needs_final_states=not object_graph.matches(EARLIER_FITS, state.allow_missing),
+            required=fit.settings if fit.requires_settings else None,
+        )  # fmt: skip
+
+    def _read(
+        self, fit: Fit, call: Call, process: Process, *, is_edited: bool
+    ) -> tuple[Plan, Restored | None]:
+        """Restores the checkpoint that the plan selects, and returns the plan with it."""
+        state, reader, number = self._state, self._reader, call.number
+        explicit, self._explicit = self._explicit, None
+        newest = explicit.saved if explicit else None
+        if newest is None and process.may_resume:
+            newest = state.calls.ahead or reader.newest(self._step)
+        state.calls.ahead = newest if newest and newest.fit > number else None
+        source, stock, restored, damage = plans.select(newest, call, process), None, None, None
+        if source is Source.STOCK and (self._has_taken_over or self._take_over()):
+            stock, call = SavedState(step=state.step), dataclasses.replace(call, lengths=_lengths(state, fit))
+        elif source is Source.LOOP and explicit is None:
+            self.restore(self._step)
+        elif source is Source.MEMORY and explicit and explicit.saved.input and state.dataset is not None:
+            new_pass = resumed_input.ResumedInput(state=explicit.saved.input, within=False, first_step=0)
+            explicit.go_to_input(state.position, new_pass)
+        elif source is Source.OWN and explicit:
+            restored = explicit
+            restoring.prepare_for_fit(state, restored, is_edited=is_edited)
+        else:
+            try:
+                if source is Source.OWN:
+                    restored = reader.restore(self._step, lambda one: one.fit in (None, number), fit=number)
+                elif source is Source.END and newest:
+                    restored = reader.restore_end(number, newest.record_of(number), fit=number)
+            except errors.CheckpointCorruptError as error:
+                damage = error
+        has_overwritten = bool(damage) and source is Source.OWN and state.variables().is_restored_in_place
+        saved = Saved(
+            newest, restored.saved if restored else stock, str(damage or ""), has_overwritten, self._path
+        )
+        plan = plans.plan_resume(saved, call, process)
+        if plan.action is Action.REFUSE:
+            cause = None if plan.reason == saved.damage else damage
+            raise plan.error(plan.reason, path=self._path) from cause
+        return plan, restored
+
+
+class FitStart:
+    """Brings Keras to the epoch and the step of a plan, as if no callback had begun again. Runs on every worker.
+
+    Attributes:
+        plan: The plan.
+        restored: The checkpoint of this call, for as long as it is needed; or None.
+        callbacks: The state of its callbacks.
+        is_complete: Whether the call had finished, so that it runs no epoch.
+        num_passes_before: The passes over the input that do not belong to this call.
+        lost_edits: The paths of the weights whose edits the restore has discarded.
+    """
+
+    def __init__(
+        self,
+        state: TrainingState,
+        reader: Reader,
+        fit: Fit,
+        plan: Plan,
+        restored: Restored | None,
+        pending: edits.Edits,
+    ) -> None:
+        assert state.position is not None and state.callbacks is not None
+        self.plan, self.restored, self.is_complete = plan, restored, plan.action is Action.RETURN_FINISHED
+        self.lost_edits: list[str] = []
+        self._state, self._position, self.callbacks = state, state.position, state.callbacks
+        self._fit, self._pending, self._participants = fit, pending, reader.participants
+        self._model: keras.Model = state.model
+        self._path = reader.directory.path
+        self._held: HeldState | None = None
+        self._hide_metrics: Callable[[], None] | None = None
+        self._rewind: InputRewind | None = None
+        if fit.resumes_in_process:
+            running = compat.RunningFit.current()
+            validation_data = running.validation_data if running and state.fit_input else None
+            self._rewind = InputRewind(self._position, validation_data, (self._path, state.fit))
+            if restored is not None or plan.action is Action.TAKE_OVER:
+                self._rewind.rewind()
+            if not self.is_complete:
+                self._rewind.mark()
+        self.num_passes_before = self._position.num_opened
+
+    @contextlib.contextmanager
+    def around_callbacks(self) -> Iterator[None]:
+        """Protects what was restored from `on_train_begin`, and then sets the first epoch and step."""
+        state, fit, plan, saved, pending = self._state, self._fit, self.plan, self.plan.saved, self._pending
+        saved_input = saved.input if saved and not plan.is_skipped else None
+        dataset = read_reproducibly(self._position, fit.dataset, saved_input)
+        extends = plan.record is not None and not self.is_complete
+        with contextlib.ExitStack() as stack:
+            if self.restored is not None:
+                if extends and not pending.are_kept:
+                    restoring.restore_edited_end(state, self.restored)
+                    pending.callbacks_begin()
+                # Edits that only the chief has made are broadcast after the callbacks.
+                self._held = HeldState(state, with_weights=not pending.are_kept)
+            if saved or self.is_complete:
+                positions = saved.log_files if saved else None
+                stack.enter_context(
+                    log_files.resuming(fit.callbacks, positions, rewinds=not self.is_complete)
+                )
+            yield
+            self.callbacks.begun(list(state.variable_objects().values()))
+        if saved:
+            pending.callbacks_end()
+            for note in self._put_back(saved):
+                logging.warning("Restored step %d, but: %s.", saved.step, note)
+        if not pending.are_kept:
+            state.start, self.lost_edits = pending.resolve(saved, extends=extends)
+        if self.is_complete:
+            self._held = HeldState(state) if pending.are_kept and saved and saved.after_end else None
+            self._skip_epochs(dataset)
+            return
+        has_epochs = compat.initial_epoch_argument(self._model) < fit.params["epochs"]
+        early_checks.before_training(state, will_save=has_epochs)
+        fit.reading.on_first_step = functools.partial(early_checks.after_first_step, state, will_save=True)
+        if saved:
+            self._continue(saved, dataset)
+        elif plan.position:
+            self._go_to(plan.position)
+
+    def release(self) -> None:
+        """Frees the record and the files that were sent to this worker."""
+        self.restored, self.plan = None, dataclasses.replace(self.plan, saved=None)
+
+    def end_epoch(self) -> None:
+        """Ends what applies only to the epoch that was resumed."""
+        if self._hide_metrics is not None:
+            self._hide_metrics()
+            self._hide_metrics = None
+
+    def restore_end(self) -> None:
+        """Undoes what the end of a call that had finished has done a second time."""
+        if self.is_complete and self.restored is not None:
+            restoring.restore_end(self._state, self.restored)
+            if self._held is not None:
+                self._held.put_variables_back()
+                self._held = None
+
+    def end(self, digests: weight_digests.Digests) -> None:
+        """Notes that the call has returned, with the fingerprints of its weights."""
+        earlier_calls.end(self._state, self._path, digests)
+        unfinished.of_model(self._model).pop(self._path, None)
+        if self._rewind is not None:
+            self._rewind.forget()
+
+    def _put_back(self, saved: SavedState) -> list[str]:
+        assert self._held is not None
+        held, self._held = self._held, None
+        held.put_back()
+        return self.callbacks.load(copy.deepcopy(saved.callbacks or {}))
+
+    def _skip_epochs(self, dataset: Any) -> None:
+        state, position, record = self._state, self._position, self.plan.record
+        saved = self.plan.saved or SavedState(step=state.step)
+        # Keras runs no epoch whose number is not below `epochs`.
+        compat.set_first_epoch(self._model, self._fit.params["epochs"])
+        if self.restored is not None:
+            self.restored.go_to_input(position)
+            if state.fit_input is not None:
+                state.fit_input.load(saved.fit_input, None)
+        passes = record.passes if record else ((saved.input or {}).get("asked") or [])[position.num_opened :]
+        position.skip_fit(dataset, passes, may_postpone=state.calls.ahead is None and state.fit_input is None)
+        self._model.stop_training = record.is_stopped if record else saved.stopped
+        if record is not None and not saved.callbacks:
+            self._model.history.epoch, self._model.history.history = copy.deepcopy(record.history)
+
+    def _continue(self, saved: SavedState, dataset: Any) -> None:
+        state, reading = self._state, self._fit.reading
+        assert self.restored is not None
+        compat.set_first_epoch(self._model, saved.epoch)
+        if saved.input is None:
+            return
+        is_python = state.fit_input is not None and state.fit_input.is_python
+        resumed = resumed_input.adapted(
+            saved, self._position, dataset, self._participants, is_verified=is_python
+        )
+        if state.fit_input is not None:
+            state.fit_input.load(saved.fit_input, resumed)
+        self.restored.go_to_input(self._position, resumed)
+        reading.first_step, reading.batches_of_pass = resumed.first_step, resumed.batches_of_pass
+        reading.doubts_length = resumed.doubts_length
+        if not saved.batch:
+            return
+        if self.restored.saved.stopped and saved.stopped_within:
+            metrics = saved.stopped_within["metrics"]
+            for variable, value in zip(self._model.metrics_variables, metrics, strict=False):
+                variable.assign(value)
+        self._held = HeldState(state)
+        reading.on_begin = functools.partial(self._begin_within_epoch, saved, resumed)
+
+    def _begin_within_epoch(self, saved: SavedState, resumed: resumed_input.ResumedInput) -> None:
+        """Undoes `reset_metrics` and `on_epoch_begin`, which had their effect before the interruption."""
+        self._fit.reading.on_begin = None
+        self._put_back(saved)
+        if not resumed.within:
+            self._model.reset_metrics()
+        self._hide_metrics = compat.show_metrics_without_steps(self._model)
+
+    def _go_to(self, derived: stock_position.Position) -> None:
+        state, position, num_batches = self._state, self._position, derived.num_batches
+        compat.set_first_epoch(self._model, derived.epoch)
+        state.epoch, state.batch, self._fit.reading.first_step = derived.epoch, derived.batch, derived.batch
+        if derived.passes is not None:
+            running = compat.RunningFit.current()
+            dataset = running and running.epochs.dataset
+            asked = [*position.passes_since(0), *derived.passes, *([num_batches] if num_batches else [])]
+            layout = dataset.input_layout if isinstance(dataset, SourcedDataset) else {}
+            place = {"asked": asked, "num_opened": len(asked), "num_batches": num_batches, "layout": layout}
+            position.load(
+                {**position.state(), **place, "how": REPLAY, "leases": None}, within=bool(num_batches)
+            )
+
+
+def _lengths(state: TrainingState, fit: Fit) -> stock_position.Lengths:
+    running = compat.RunningFit.current()
+    assert running is not None
+    return stock_position.Lengths(
+        num_batches=running.epochs.data_adapter.num_batches,
+        steps=fit.params["steps"],
+        steps_per_epoch=running.epochs.steps_per_epoch,
+        steps_per_execution=running.epochs.steps_per_execution,
+        is_python=state.fit_input is not None and state.fit_input.is_python,
+        has_servers=savable(state.strategy).saved_ledger is not None,
+    )
