@@ -224,6 +224,21 @@ def test_a_new_state_for_an_unchanged_model_continues_the_epochs(tmp_path):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_new_state_on_the_same_dataset_continues_its_order(is_killed, tmp_path, warnings):
+    def script(job, *interrupts):
+        job.fit(epochs=1)
+        job.read(job.source, tmp_path)
+        return job.fit(*interrupts, epochs=3).history, job.weights
+
+    if is_killed:
+        interrupted(script, Job(tmp_path), steps=3)
+    plain = Job()
+    np.testing.assert_equal(script(Job(tmp_path)), (plain.fit(epochs=3).history, plain.weights))
+    assert ["step 6 is beyond epochs=1" in one for one in warnings] == [True] * is_killed
+
+
+@pytest.mark.full
 def test_a_phase_that_starts_from_the_best_checkpoint_resumes(tmp_path):
     def script(job, *interrupts):
         job.manager.keep_policy = LatestN(4)

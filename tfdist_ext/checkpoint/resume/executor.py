@@ -311,15 +311,13 @@ class FitStart:
         self._path = reader.directory.path
         self._held: HeldState | None = None
         self._hide_metrics: Callable[[], None] | None = None
-        self._rewind: InputRewind | None = None
         if fit.resumes_in_process:
             running = compat.RunningFit.current()
             validation_data = running.validation_data if running and state.fit_input else None
-            self._rewind = InputRewind(self._position, validation_data, (self._path, state.fit))
+            rewind = InputRewind(self._position, validation_data, (self._path, state.fit))
             if restored is not None or plan.action is Action.TAKE_OVER:
-                self._rewind.rewind()
-            if not self.is_complete:
-                self._rewind.mark()
+                rewind.rewind(warns=not self.is_complete)
+            rewind.mark()
         self.num_passes_before = self._position.num_opened
 
     @contextlib.contextmanager
@@ -383,8 +381,6 @@ class FitStart:
         """Notes that the call has returned, with the fingerprints of its weights."""
         earlier_calls.end(self._state, self._path, digests)
         unfinished.of_model(self._model).pop(self._path, None)
-        if self._rewind is not None:
-            self._rewind.forget()
 
     def _put_back(self, saved: SavedState) -> list[str]:
         assert self._held is not None

@@ -218,6 +218,11 @@ def _continue(own: SavedState, call: Call, process: Process) -> Plan:
             else f"The checkpoint of step {own.step} is the end of these {call.epochs} epochs: nothing is left to "
             "train in this `fit`. If it is the last one, raise `epochs` or choose another directory for a new run."
         )
+        if (own.epoch, own.batch) > (call.epochs, 0):
+            reason = (
+                f"The checkpoint of step {own.step} is beyond epochs={call.epochs}, so nothing is left to train, and "
+                "this `fit` returns with those later weights. For a shorter run, choose another directory."
+            )
         return Plan(Action.RETURN_FINISHED, reason, saved=own, record=record, is_cut_short=is_cut_short)
     reason = (
         f"Resuming call {call.number} of `fit` at step {own.step}, in epoch {own.epoch + 1} of {call.epochs}."

@@ -1,4 +1,4 @@
-"""Rewinds the input to the start of an unfinished `fit`, so that it can be replayed as in a new process."""
+"""Rewinds the input to the start of a `fit` that is resumed, so that it can be replayed as in a new process."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ class InputRewind:
             one for one in originals if compat.differs_by_pass(one) or compat.captures_datasets(one)
         ]
 
-    def rewind(self) -> None:
-        """Returns to the `mark` of an earlier attempt at the call, if there was one."""
+    def rewind(self, *, warns: bool) -> None:
+        """Returns to the `mark` of an earlier run of the call, if there was one. `warns` reports a failure."""
         position = self._position
         found = {
             one: mark for one in (position, *self._stages) if (mark := _marks.get(one, {}).get(self._call))
@@ -57,10 +57,11 @@ class InputRewind:
             if mark.counter is not None:
                 compat.set_shuffle_counter(stage, mark.counter)
         is_distributed = not isinstance(position.pipeline, tf.data.Dataset)
-        if any(is_distributed or mark.counter is None for mark in found.values()):
+        if warns and any(is_distributed or mark.counter is None for mark in found.values()):
             logging.warning(
-                "The shuffle order of this dataset cannot be rewound, so the interrupted epoch may repeat some "
-                "examples and omit others. To resume exactly, restart the process."
+                "The shuffle order of this dataset cannot be rewound, so it differs from that of an uninterrupted run, "
+                "and a resumed epoch may repeat some examples and omit others. To resume exactly, restart the "
+                "process."
             )
 
     def mark(self) -> None:
@@ -70,8 +71,3 @@ class InputRewind:
         _marks.setdefault(self._position, {})[self._call] = _Mark(passes, None)
         for stage in self._stages:
             _marks.setdefault(stage, {})[self._call] = _Mark(passes, compat.shuffle_counter(stage))
-
-    def forget(self) -> None:
-        """Removes the marks of a call that has finished."""
-        for one in (self._position, *self._stages):
-            _marks.get(one, {}).pop(self._call, None)
