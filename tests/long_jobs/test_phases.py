@@ -332,6 +332,62 @@ def test_the_last_checkpoint_has_the_final_weights_and_still_resumes_exactly(end
     np.testing.assert_equal(train(4, tmp_path, restores_first=True), train(4))
 
 
+class FirstBias(keras.callbacks.Callback):
+    bias = None
+
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state):
+        pass
+
+    def on_epoch_begin(self, epoch, logs=None):
+        if self.bias is None:
+            self.bias = float(self.model.weights[-1][0])
+
+
+def saves_after_fit(directory, epochs, *, restores=False, edits=False, **arguments):
+    counter = tf.Variable(0)
+    optimizer = keras.optimizers.SGD(0.05, use_ema=True, ema_momentum=0.5)
+    job = Job(directory, optimizer=optimizer, runs=counter, **arguments)
+    if restores:
+        job.manager.restore_or_initialize()
+    plateau, first = keras.callbacks.ReduceLROnPlateau("loss", 0.5, patience=2, min_delta=1e9), FirstBias()
+    history = job.fit(plateau, first, epochs=epochs).history
+    if edits:
+        job.model.weights[-1].assign([7.0])
+    counter.assign_add(1)
+    if directory:
+        job.model.evaluate(job.dataset, verbose=0)
+        job.manager.save(wait=True)
+    return history, job.weights, int(counter), first.bias
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("restores", [False, True])
+def test_more_epochs_after_a_save_at_the_end_of_the_script(restores, tmp_path, warnings):
+    saves_after_fit(tmp_path, 2)
+    history, weights, runs, _ = saves_after_fit(tmp_path, 4, restores=restores)
+    np.testing.assert_equal((history, weights), saves_after_fit(None, 4)[:2])
+    assert runs == 2 and not warnings
+
+
+@pytest.mark.full
+def test_more_epochs_keep_the_edits_that_were_saved_after_fit(tmp_path):
+    saves_after_fit(tmp_path, 2, edits=True)
+    history, _, _, bias = saves_after_fit(tmp_path, 4)
+    assert bias == 7 and history["learning_rate"] == saves_after_fit(None, 4)[0]["learning_rate"]
+
+
+@pytest.mark.full
+def test_more_epochs_without_the_final_state_are_reported(tmp_path, warnings):
+    saves_after_fit(tmp_path, 2)
+    (final,) = (one for one in Job(tmp_path).manager.directory.records() if one.ended_fit)
+    shutil.rmtree(final.path)
+    assert len(saves_after_fit(tmp_path, 4)[0]["loss"]) == 2
+    assert ["History start anew" in one for one in warnings] == [True]
+
+
 @pytest.mark.full
 def test_an_error_in_on_train_end_loses_no_training(tmp_path):
     def fail(logs):

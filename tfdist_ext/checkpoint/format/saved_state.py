@@ -107,7 +107,8 @@ class SavedState:
         finished = [one and FinishedFit(**one) for one in plain.get("finished_fits", ())]
         known["finished_fits"] = finished + [None] * (plain["fit"] - 1 - len(finished))
         known["settings"] = SavedSettings.parse(plain.get("settings"))
-        return cls(**known | {"step": plain["step"], "plain": plain})
+        known["step"] = plain["step"]
+        return cls(**known, plain=plain)
 
     def summary(self) -> Plain:
         """Returns the stored fields that give the place in the script, which are small enough to send."""

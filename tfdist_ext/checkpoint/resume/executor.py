@@ -278,7 +278,14 @@ class Resumer:
         if plan.action is Action.REFUSE:
             cause = None if plan.reason == saved.damage else damage
             raise plan.error(plan.reason, path=self._path) from cause
-        return plan, restored
+        if restored is None or not plans.needs_end(plan):
+            return plan, restored
+        if (end := reader.open_end(number, restored.step)) is None:
+            return dataclasses.replace(plan, warnings=(plans.WITHOUT_END,)), restored
+        restoring.undo_end(state, self._participants, end)
+        # Variables and objects stay as the script has saved them.
+        own = dataclasses.replace(end.saved, before_end=(), is_end_edited=False, after_end=None)
+        return plans.plan_resume(Saved(newest, own), call, process), dataclasses.replace(end, saved=own)
 
 
 class FitStart:

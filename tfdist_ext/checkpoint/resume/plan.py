@@ -17,6 +17,10 @@ from tfdist_ext.checkpoint.resume import stock_position
 from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS
 
 Action = enum.Enum("Action", "START CONTINUE RETURN_FINISHED BEGIN_PHASE TAKE_OVER REFUSE")
+WITHOUT_END = (
+    "This checkpoint was saved after its `fit` had returned, and the final state of that call is missing. The "
+    "callbacks and the History start anew, and training continues from the weights with which the call returned."
+)
 
 
 class Source(enum.Enum):
@@ -163,6 +167,14 @@ def plan_resume(saved: Saved, call: Call, process: Process) -> Plan:
             "from its beginning.",
         )
     return _train_from_memory(source, call, process)
+
+
+def needs_end(plan: Plan) -> bool:
+    """Returns whether a call is extended from a `save()` after its end, which lacks the state of its callbacks."""
+    saved, record = plan.saved, plan.record
+    if plan.action is not Action.CONTINUE or saved is None or record is None:
+        return False
+    return record.is_saved and not saved.ends_fit and saved.step == record.step
 
 
 def instead_of_mismatch(newest: SavedState | None) -> Plan | None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import functools
 import os
 import pathlib
 from collections.abc import Callable, Mapping
@@ -19,10 +21,17 @@ from tfdist_ext.checkpoint.format.saved_state import FinishedFit, SavedState
 from tfdist_ext.checkpoint.incremental import FullSaves
 from tfdist_ext.checkpoint.selection import Selection
 from tfdist_ext.checkpoint.state import random_streams, resumed_input
+from tfdist_ext.checkpoint.state.held_state import HeldState
 from tfdist_ext.checkpoint.state.skipped_parts import UNBUILT_METRICS, skipped_parts
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.stock import files, takeover
-from tfdist_ext.checkpoint.tensors import object_graph, saved_vocabularies, snapshot, vocabularies
+from tfdist_ext.checkpoint.tensors import (
+    object_graph,
+    saved_vocabularies,
+    snapshot,
+    vocabularies,
+    weight_digests,
+)
 from tfdist_ext.checkpoint.workers.participants import Participants
 from tfdist_ext.checkpoint.workers.save_part import SHARED, arrays_prefix, iterator_restorer
 from tfdist_ext.cluster.evaluator import evaluator_name
@@ -139,10 +148,7 @@ class Reader:
         if self.participants.index == 0 and not self._has_looked_for_stock:
             self._has_looked_for_stock = True
             files.warn_of_ignored(self.directory)
-        return Restored(
-            step=saved.step, epoch=saved.epoch, batch=saved.batch, path=selection.path, notes=tuple(notes),
-            saved=saved, received=selection.received,
-        )  # fmt: skip
+        return _restored(saved, selection, tuple(notes))
 
     def restore_end(
         self, number: int, finished: FinishedFit | None, *, fit: int | None = None
@@ -150,15 +156,25 @@ class Reader:
         """Restores the final state of a call, unless it was never saved; see `restore`."""
         if finished is None or not finished.is_saved:
             return None
+        return self.restore(finished.step, functools.partial(self._is_end, number), fit=fit)
 
-        def accepts(record: CheckpointRecord) -> bool:
-            # A call that an earlier release finished has no marked checkpoint.
-            is_marked = any(
-                one.step == record.step and one.ended_fit == number for one in self.directory.records()
-            )
-            return record.ended_fit == number if is_marked else record.fit in (None, number)
+    def open_end(self, number: int, step: int) -> Restored | None:
+        """Returns the final state of a call without restoring it, or None if it is missing or damaged."""
+        accepts = functools.partial(self._is_end, number)
+        selection = Selection(
+            self.participants, self.directory, self.sees_directory, step, accepts, self._unusable
+        )
+        with contextlib.suppress(errors.CheckpointCorruptError):
+            if (saved := selection.read(lambda record: self._own_record(record)[0])) and saved.ends_fit:
+                return _restored(saved, selection, ())
+        return None
 
-        return self.restore(finished.step, accepts, fit=fit)
+    def _is_end(self, number: int, record: CheckpointRecord) -> bool:
+        # A call that an earlier release finished has no marked checkpoint.
+        is_marked = any(
+            one.step == record.step and one.ended_fit == number for one in self.directory.records()
+        )
+        return record.ended_fit == number if is_marked else record.fit in (None, number)
 
     def restore_stock(self) -> Restored | None:
         """Restores the variables of the latest `tf.train.Checkpoint`, if there is one."""
@@ -180,10 +196,14 @@ class Reader:
             state.build_as_saved(prefix, saved.plain)
         state.build()
 
+    def _own_record(self, record: CheckpointRecord) -> tuple[SavedState, int]:
+        """Returns this worker's record, or the chief's if it has none, and the number of workers that saved."""
+        index, workers = self.participants.index, len(list(pathlib.Path(record.path).glob("worker-*.json")))
+        return SavedState.read(record.path, index if index < workers else 0), workers
+
     def _read(self, record: CheckpointRecord, fit: int | None) -> tuple[SavedState, list[str]]:
         state, index = self._state, self.participants.index
-        workers = len(list(pathlib.Path(record.path).glob("worker-*.json")))
-        saved = SavedState.read(record.path, index if index < workers else 0)
+        saved, workers = self._own_record(record)
         if fit not in (None, saved.fit):
             raise ValueError(f"it belongs to call {saved.fit} of `fit`, not to call {fit}")
         self._saves.forget()
@@ -197,6 +217,26 @@ class Reader:
         notes += state.load_python_state(final, steps_aside=index if index >= workers else 0)
         _read_arrays(state, self.participants, record, workers)
         return saved, notes
+
+
+def _restored(saved: SavedState, selection: Selection, notes: tuple[str, ...]) -> Restored:
+    return Restored(
+        step=saved.step, epoch=saved.epoch, batch=saved.batch, path=selection.path, notes=notes, saved=saved,
+        received=selection.received,
+    )  # fmt: skip
+
+
+def undo_end(state: TrainingState, participants: Participants, end: Restored) -> None:
+    """Returns the variables that the end of a call changed to their earlier values, unless they were edited since."""
+    if not end.saved.before_end or end.saved.is_end_edited:
+        return
+    held, digests = HeldState(state), weight_digests.of_model(state.model)
+    _read_variables(state, end.path, end.saved, {key: key for key in end.saved.before_end}.get)
+    is_edited = digests != weight_digests.of_model(state.model)
+    if any(participants.gather(is_edited, "edits after the end", stream="restore")):
+        held.put_variables_back()
+    else:
+        _read_variables(state, end.path, end.saved, _before_end(end.saved, lambda key: None))
 
 
 def prepare_for_fit(state: TrainingState, restored: Restored, *, is_edited: bool) -> None:
