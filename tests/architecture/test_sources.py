@@ -221,3 +221,16 @@ def test_the_check_sees_attributes_of_others():
 )
 def test_the_checks_see_through_aliases(code, expected):
     assert any(text.startswith(expected) for text, _ in imports_and_names(ast.parse(code)))
+
+
+def test_only_the_executor_of_a_resume_assigns_the_training_state(violations):
+    def rule(tree):
+        for node in nodes_of(tree):
+            is_assigned = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+            if is_assigned and ast.unparse(node.value) in ("state", "self._state", "self.state"):
+                yield node.attr, node.lineno
+
+    found = violations(rule)
+    files = {line.partition(":")[0] for line in found if line.startswith(("checkpoint/", "scripts/"))}
+    # The callback and the manager record the progress of training.
+    assert files == {f"checkpoint/{name}.py" for name in ("resume/executor", "keras_callback", "manager")}
