@@ -223,7 +223,8 @@ def ask(address: str, command: str, timeout_seconds: float) -> dict[str, Any] | 
     def run() -> None:
         answer = None
         try:
-            with tf.compat.v1.Session(f"grpc://{address}", graph, config) as session:
+            # After an error, `with session` closes it in another thread, whose own error would be printed.
+            with contextlib.closing(tf.compat.v1.Session(f"grpc://{address}", graph, config)) as session:
                 answer = json.loads(session.run(result))
         except tf.errors.OpError as error:
             if isinstance(error, tf.errors.InvalidArgumentError) and TOKEN in error.message:

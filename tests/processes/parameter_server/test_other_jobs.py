@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+import tensorflow as tf
 
 from tests.processes.parameter_server.scheduled_job import Job
 from tests.unit.cluster import processes
@@ -78,6 +79,16 @@ assert control.ask(sys.argv[1], control.IDENTIFY, 120) == {}
 @pytest.mark.full
 def test_a_request_leaves_tensorflow_uninitialized_and_accepts_a_plain_server():
     subprocess.run([sys.executable, "-c", _PLAIN_SERVER, *free_addresses(1)], check=True, timeout=300)
+
+
+@pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
+def test_a_task_that_restarts_during_a_request_causes_no_traceback(monkeypatch):
+    def abort(*arguments):
+        raise tf.errors.AbortedError(None, None, "Session is not found.")
+
+    monkeypatch.setattr(tf.compat.v1.Session, "run", abort)
+    monkeypatch.setattr(tf.compat.v1.Session, "close", abort)
+    assert control.ask(free_addresses(1)[0], control.IDENTIFY, processes.DEADLINE_SECONDS) is None
 
 
 def test_a_task_that_does_not_respond_does_not_pass(monkeypatch):
