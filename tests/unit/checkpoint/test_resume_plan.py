@@ -26,6 +26,7 @@ WITHIN = SavedState(step=5, epoch=1, batch=1, fit=1)
 END = SavedState(step=8, epoch=2, fit=1, finished_fits=[finished()], ends_fit=True)
 AFTER = SavedState(step=8, epoch=2, fit=1, finished_fits=[finished()])
 SECOND = SavedState(step=11, batch=3, fit=2, finished_fits=[finished()])
+SECOND_END = SavedState(step=16, epoch=2, fit=2, finished_fits=[finished(), finished(16)], ends_fit=True)
 UNRECORDED = SavedState(step=11, batch=3, fit=2, finished_fits=[None])
 STOP = {"batch": 2, "metrics": [], "log_files": None}
 STOPPED = SavedState(step=2, epoch=1, fit=1, ends_fit=True, stopped=True, stopped_within=STOP)
@@ -45,6 +46,7 @@ FIRST, NEXT, TRAINED = Call(1, 2), Call(2, 2), Process(may_resume=False)
         (Saved(AFTER, END), FIRST, Process(), Source.END, Action.RETURN_FINISHED, "saved after call 1"),
         (Saved(AFTER, AFTER), Call(1, 3), Process(), Source.OWN, Action.CONTINUE, "step 8"),
         (Saved(SECOND, END), FIRST, Process(), Source.END, Action.RETURN_FINISHED, "belongs to call 2"),
+        (Saved(SECOND_END, END), FIRST, Process(), Source.END, Action.RETURN_FINISHED, "belongs to call 2"),
         (Saved(STOPPED, STOPPED), FIRST, Process(), Source.OWN, Action.RETURN_FINISHED, "continue_stopped"),
         (Saved(STOPPED, STOPPED), Call(1, 2, 0, True), Process(), Source.OWN, Action.CONTINUE, "epoch 1 of"),
         (Saved(END, WITHIN), FIRST, Process(), Source.OWN, Action.CONTINUE, "step 5"),
