@@ -172,6 +172,7 @@ class SaveJob:
         with self.directory.begin(self.manifest.step, self.attempt) as draft:
             index = self.participants.index
             names = _write_part(draft, index, self.part.python, self.part.bundles(index))
+            names += [draft.attach(name, content) for name, content in self.part.files.items()]
             if self.part.shared is not None:
                 prefix = shards_prefix(index) if self.part.spans_workers else SHARED
                 names += _write_bundle(draft, prefix, self.part.shared)

@@ -102,6 +102,7 @@ _SHARDED = "A variable can be sharded across parameter servers."
 _LOSS = "Replicas have unequal batch sizes, and summed losses must not be divided by the replica count."
 _METRIC = "A metric that takes one value per batch receives one value for the global batch."
 _STAGED = "Several workers may save to one path."
+_KEPT = f"{_STAGED} Checkpoints keep the files that callbacks save."
 _CONFIGURED = (
     "A script under `tfdist-ext train` or `DataParallel` may configure devices after they were set up."
 )
@@ -148,9 +149,9 @@ TABLE: tuple[Patch, ...] = (
     Patch(keras.callbacks.CallbackList, "on_epoch_end", "self, epoch, logs", "Epochs of custom loops are reported."),
     # --- Saving ---
     *_all(keras.callbacks.BackupAndRestore, "_save_model on_train_end", "self, ...", "Only the chief keeps a backup."),
-    *_all(keras_state.keras_saving, "save_model save_weights_only", "model, filepath, ...", _STAGED),
+    *_all(keras_state.keras_saving, "save_model save_weights_only", "model, filepath, ...", _KEPT),
     Patch(keras_state.keras_saving, "get_attr_skipset", "obj_type", "One worker can save alone, also in the scope."),
-    Patch(keras_state.keras_h5_saving, "save_model_to_hdf5", "model, filepath, ...", _STAGED),
+    Patch(keras_state.keras_h5_saving, "save_model_to_hdf5", "model, filepath, ...", _KEPT),
     *_all(keras_state.keras_saving.H5IOStore, "__init__ close", "self, ...", _STAGED),
     Patch(keras_state.keras_files, "urlretrieve", "url, filename, ...", _DOWNLOADED),
     Patch(keras_state.keras_files, "extract_archive", "file_path, path, archive_format", _DOWNLOADED),

@@ -19,6 +19,7 @@ from tfdist_ext.checkpoint.state.callback_attributes import VARIABLES, is_of_ker
 from tfdist_ext.checkpoint.state.callback_states import Baselines, CallbackStates
 from tfdist_ext.contracts import Stateful
 from tfdist_ext.data import fingerprints
+from tfdist_ext.scripts import whole_script
 
 _OWNERS = (keras.Layer, keras.metrics.Metric, keras.optimizers.Optimizer)
 _GENERATORS = (keras.random.SeedGenerator, tf.random.Generator)
@@ -56,6 +57,11 @@ class CallbackObjects(CallbackStates):
             name: {path: _fingerprint(part) for path, part in _parts(callback).items()}
             for name, callback in self._custom.items()
         }
+
+    def locate(self, path: str) -> str:
+        """See `CallbackStates`. A directory that is named after a worker's own clock is private."""
+        turns = whole_script.current and whole_script.current.turns
+        return turns.files.overlay.mirror(path) if turns and turns.files.overlay.covers(path) else path
 
     def is_saved_otherwise(self, value: object) -> bool:
         """See `CallbackStates`."""

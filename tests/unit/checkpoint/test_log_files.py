@@ -48,12 +48,21 @@ def test_repeated_epochs_have_one_row(tmp_path, append, num_saved):
     assert path.read_text() == (text(0, 1, 2, 3, 7) if append else text(7))
 
 
-def test_a_skipped_fit_and_an_old_checkpoint_keep_all_rows(tmp_path):
+def test_a_skipped_fit_that_appends_and_an_old_checkpoint_keep_all_rows(tmp_path):
     path = tmp_path / "log.csv"
-    resumed(path, False, interrupted(path, False, 1), False)
+    resumed(path, True, interrupted(path, True, 1), False)
     assert path.read_text() == text(0, 1, 2)
     resumed(path, False, None, True, 3)
     assert path.read_text() == text(0, 1, 2, 3)
+
+
+@pytest.mark.parametrize("append", [False, True])
+def test_a_skipped_fit_brings_its_rows_back(tmp_path, append):
+    path = tmp_path / "log.csv"
+    saved = interrupted(path, append, 2)
+    path.unlink() if append else path.write_text(text(7))
+    resumed(path, append, saved, False)
+    assert path.read_text() == text(0, 1)
 
 
 def test_a_file_with_other_content_is_not_rewound(tmp_path):

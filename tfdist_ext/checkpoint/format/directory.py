@@ -26,6 +26,7 @@ from tfdist_ext.checkpoint.format.file_system import (
     remove_tree,
 )
 from tfdist_ext.checkpoint.format.layout import (
+    ATTACHED,
     COMMITTED,
     DELETED,
     DRAFT,
@@ -240,7 +241,7 @@ class CheckpointDirectory(Directory):
         if record.manifest is None:
             return record.problem
         for file in record.manifest.files:
-            problem = _problem_of_file(os.path.join(record.path, file.name), file)
+            problem = _problem_of_file(os.path.join(record.path, file.name), file, deep)
             if problem is not None:
                 return problem
         matches = [BUNDLE_DATA.fullmatch(file.name) for file in record.manifest.files] if deep else []
@@ -367,11 +368,13 @@ def problem_of_size(file: FileRecord, num_bytes: int | None) -> str | None:
     return None
 
 
-def _problem_of_file(path: str, file: FileRecord) -> str | None:
+def _problem_of_file(path: str, file: FileRecord, deep: bool) -> str | None:
+    # Tensors and model files are large, and are verified when they are read.
+    is_hashed = file.checksum != CRC32C_PER_TENSOR and (deep or not file.name.startswith(ATTACHED))
     try:
         if problem := problem_of_size(file, os.path.getsize(path)):
             return problem
-        if file.checksum != CRC32C_PER_TENSOR and checksum_of_file(path) != file.checksum:
+        if is_hashed and checksum_of_file(path) != file.checksum:
             return f"{file.name} is damaged: its checksum is not the one that was written."
     except FileNotFoundError:
         return problem_of_size(file, None)

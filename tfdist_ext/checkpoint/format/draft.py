@@ -7,13 +7,15 @@ import dataclasses
 import hashlib
 import os
 import re
+import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import IO
 
 from absl import logging
 
 from tfdist_ext.checkpoint.format import chains
 from tfdist_ext.checkpoint.format.file_system import FileSystem, explain, remove_tree
-from tfdist_ext.checkpoint.format.layout import COMMITTED, DRAFT, delete_folder, folder_name, read_record
+from tfdist_ext.checkpoint.format.layout import ATTACHED, COMMITTED, DRAFT, delete_folder, folder_name, read_record
 from tfdist_ext.checkpoint.format.manifest import (
     CRC32C_PER_TENSOR,
     FILE_NAME,
@@ -90,6 +92,23 @@ class Draft:
         """
         with self.explained(len(data)):
             self._file_system.write(self.path(name), data)
+
+    def link(self, name: str) -> bool:
+        """Adds a file that is named after its content from another checkpoint, and returns whether that worked."""
+        for record in self._others():
+            with contextlib.suppress(OSError):
+                os.link(os.path.join(record.path, name), self.path(name))
+                return True
+        return False
+
+    def attach(self, name: str, content: IO[bytes]) -> str:
+        """Adds a file that is named after its content, and returns the name."""
+        with self.explained():
+            if not self.link(name):
+                content.seek(0)
+                with open(self.path(name), "wb") as target:
+                    shutil.copyfileobj(content, target)
+        return name
 
     def seal(self, names: Iterable[str]) -> list[FileRecord]:
         """Makes files durable and records what they are. They must not be written to any more.
@@ -208,7 +227,8 @@ class Draft:
 def _record(path: str, name: str) -> FileRecord:
     if BUNDLE_DATA.fullmatch(name):
         return FileRecord(name=name, num_bytes=os.path.getsize(path), checksum=CRC32C_PER_TENSOR)
-    return FileRecord(name=name, num_bytes=os.path.getsize(path), checksum=checksum_of_file(path))
+    checksum = name.replace(ATTACHED, "sha256:") if name.startswith(ATTACHED) else checksum_of_file(path)
+    return FileRecord(name=name, num_bytes=os.path.getsize(path), checksum=checksum)
 
 
 def checksum_of_file(path: str) -> str:

@@ -26,6 +26,8 @@ from tfdist_ext.errors import CheckpointError
 _NAME = re.compile(r"(checkpoint|\.draft|\.deleted)-(\d{10,})-([0-9A-Za-z]{1,64})")
 _MODEL = re.compile(r"model-(\d+)(-[a-z]+-\d+)?")
 SET_ASIDE = "not-finite"
+# Followed by its SHA-256, names the copy of a model file within a checkpoint.
+ATTACHED = "file-"
 COMMITTED, DRAFT, DELETED = "checkpoint", ".draft", ".deleted"
 # Each save lists the directory several times, and chains have dozens of checkpoints.
 _manifest_of = functools.lru_cache(maxsize=80)(Manifest.from_json)

@@ -42,6 +42,25 @@ class FinishedFit:
     passes: list[int]
 
 
+@dataclasses.dataclass(frozen=True)
+class SavedFile:
+    """A model file that a callback had saved.
+
+    Attributes:
+        path: Where it was.
+        anchor: The name of the path in the program from which that follows, or an empty string.
+        fields: The texts that complete that path.
+        stamp: Its size, and the time of its last change in nanoseconds.
+        copy: The file of the checkpoint that has its content, or None.
+    """
+
+    path: str
+    anchor: str
+    fields: list[str]
+    stamp: list[int]
+    copy: str | None
+
+
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class SavedState:
     """One worker's record in one checkpoint. A field that its release did not write has the default.
@@ -64,6 +83,7 @@ class SavedState:
         before_end: The keys of the variables that the end of the call changed.
         is_end_edited: Whether a custom `on_train_end` made such a change.
         after_end: The `random` and `objects` with which the call returned, if its end could change anything.
+        files: In the chief's record, the model files of the calls so far, oldest first.
         plain: The record as it is stored. The remaining fields are parsed by the objects that wrote them.
     """
 
@@ -84,6 +104,7 @@ class SavedState:
     before_end: Sequence[str] = ()
     is_end_edited: bool = False
     after_end: Plain | None = None
+    files: Sequence[SavedFile] | None = None
     plain: Plain = dataclasses.field(default_factory=dict)
     worker: int = 0
     input: Plain | None = None
@@ -108,6 +129,8 @@ class SavedState:
         known["finished_fits"] = finished + [None] * (plain["fit"] - 1 - len(finished))
         known["settings"] = SavedSettings.parse(plain.get("settings"))
         known["step"] = plain["step"]
+        if "files" in plain:
+            known["files"] = [SavedFile(**one) for one in plain["files"]]
         return cls(**known, plain=plain)
 
     def summary(self) -> Plain:

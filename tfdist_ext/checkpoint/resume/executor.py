@@ -334,6 +334,7 @@ class FitStart:
         saved_input = saved.input if saved and not plan.is_skipped else None
         dataset = read_reproducibly(self._position, fit.dataset, saved_input)
         extends = plan.record is not None and not self.is_complete
+        self.callbacks.files.watch(self._model)
         with contextlib.ExitStack() as stack:
             if self.restored is not None:
                 if extends and not pending.are_kept:
@@ -348,6 +349,7 @@ class FitStart:
                 )
             yield
             self.callbacks.begun(list(state.variable_objects().values()))
+        self._put_files_back()
         if saved:
             pending.callbacks_end()
             for note in self._put_back(saved):
@@ -386,8 +388,18 @@ class FitStart:
 
     def end(self, digests: weight_digests.Digests) -> None:
         """Notes that the call has returned, with the fingerprints of its weights."""
+        self.callbacks.files.close()
         earlier_calls.end(self._state, self._path, digests)
         unfinished.of_model(self._model).pop(self._path, None)
+
+    def _put_files_back(self) -> None:
+        # An elastic worker that catches up must not replace the files of those that train.
+        job = savable(self._state.strategy).elastic_job
+        if self.restored is not None and not (job and job.is_skipping):
+            folder, is_chief = self.restored.path, self._participants.index == 0
+            saved = (self.restored.saved if is_chief else SavedState.read(folder)).files
+            if saved is not None or self.is_complete:
+                self.callbacks.files.put_back(saved, folder, self.callbacks.locate, warns=is_chief)
 
     def _put_back(self, saved: SavedState) -> list[str]:
         assert self._held is not None

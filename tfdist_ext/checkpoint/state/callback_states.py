@@ -31,6 +31,7 @@ from tfdist_ext.checkpoint.state.callback_attributes import (
     without_sign,
 )
 from tfdist_ext.checkpoint.state.outside_state import OutsideState
+from tfdist_ext.checkpoint.state.written_files import WrittenFiles
 
 # They say how one fit is shown.
 _SHOWS_ONLY = (
@@ -85,10 +86,12 @@ class CallbackStates:
 
     Attributes:
         given: All of the callbacks.
+        files: The model files that they save.
     """
 
     def __init__(self, callbacks: Sequence[Any], own: Sequence[Any] = (), baselines: Baselines | None = None):
         self.given = list(callbacks)
+        self.files = WrittenFiles([one for one in callbacks if one not in own])
         kept = [callback for callback in callbacks if callback not in own and not _shows_only(callback)]
         self._callbacks = dict(zip(_names(kept), kept, strict=True))
         baselines = {} if baselines is None else baselines
@@ -99,6 +102,10 @@ class CallbackStates:
         self._watched = [one for one in callbacks if one not in own and not self.has_state_dict(one)]
         self._outside: dict[str, OutsideState] = {}
         self._edits: dict[str, dict[str, bytes]] = {}
+
+    def locate(self, path: str) -> str:
+        """Returns where this process stores the file that a callback saves to a path."""
+        return path
 
     def left(self) -> LeftCallbacks:
         """Records the callbacks after an exception."""

@@ -17,13 +17,16 @@ import keras
 from tfdist_ext import compat
 from tfdist_ext.data import fingerprints
 
+_KEPT_BYTES = 1 << 20
+
 
 def positions(callbacks: Sequence[keras.callbacks.Callback]) -> dict[str, Any]:
-    """Returns the size, fingerprint and columns of each log file by name, as plain data."""
+    """Returns the size, fingerprint, columns and, if it is small, the content of each log file by name."""
     found = {}
     for logger in _loggers(callbacks):
         content = read(logger.filename)
         found[logger.filename] = [len(content), fingerprints.of_bytes(content), logger.keys]
+        found[logger.filename] += [content] * (0 < len(content) <= _KEPT_BYTES)
     return found
 
 
@@ -36,8 +39,8 @@ def resuming(
     Args:
         callbacks: The callbacks of the `fit`.
         saved: The `positions` in the checkpoint, or None if it has none.
-        rewinds: Whether to remove the rows written after the checkpoint. A file that no longer starts with the saved
-            content is left as it is.
+        rewinds: Whether to remove the rows that were appended after the checkpoint. A logger that does not append
+            always gets its saved content back, and one that does keeps a file with other content.
     """
     with contextlib.ExitStack() as stack:
         for logger in _loggers(callbacks):
@@ -45,10 +48,12 @@ def resuming(
         yield
     for logger in filter(is_open, _loggers(callbacks)):
         logger.csv_file.close()
-        if rewinds and saved and logger.filename in saved:
-            size, fingerprint, logger.keys = saved[logger.filename]
-            content = read(logger.filename)
-            if len(content) > size and fingerprints.of_bytes(content[:size]) == fingerprint:
+        if saved and logger.filename in saved:
+            size, fingerprint, keys, *kept = saved[logger.filename]
+            content, logger.keys = read(logger.filename), keys if rewinds else logger.keys
+            if kept and content != kept[0] and (not logger.append or kept[0].startswith(content)):
+                write(logger.filename, kept[0])
+            elif rewinds and len(content) > size and fingerprints.of_bytes(content[:size]) == fingerprint:
                 write(logger.filename, content[:size])
         reopen(logger)
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import os
+from collections.abc import Mapping
+from typing import IO
 
 import tensorflow as tf
 
@@ -40,6 +42,7 @@ class Part:
         own: Arrays that are its own, or None.
         iterator: State of its `tf.data` iterator, or None where the input is replayed.
         adapted: On the chief, the vocabularies and bucket boundaries, or None.
+        files: On the chief, the contents of model files, by name.
         shared: Its part of the variables: its shards, and on the chief also all unsharded ones.
         spans_workers: Whether a variable is sharded over workers.
         problem: What of it could not be read, or None.
@@ -49,6 +52,7 @@ class Part:
     own: Snapshot | None = None
     iterator: Snapshot | None = None
     adapted: Snapshot | None = None
+    files: Mapping[str, IO[bytes]] = dataclasses.field(default_factory=dict)
     shared: Snapshot | None = None
     spans_workers: bool = False
     problem: str | None = None
@@ -83,6 +87,7 @@ def own_part(state, index: int) -> Part:
     """
     variables = state.variables()
     python = {**state.python_state(), "paths": variables.paths(), "worker": index}
+    python["files"], files = state.callbacks.files.capture() if state.callbacks and index == 0 else ([], {})
     adapted = vocabularies.tensors_of(variables.vocabulary_layers) if index == 0 else {}
     own = savable(state.strategy).own_arrays
     iterator = None if state.position is None else state.position.iterator_to_save()
@@ -91,6 +96,7 @@ def own_part(state, index: int) -> Part:
         own=Snapshot.of_arrays({name: value.read_value() for name, value in own.items()}) if own else None,
         iterator=iterator_snapshot(iterator),
         adapted=Snapshot.of_arrays(adapted) if adapted else None,
+        files=files,
     )
 
 
