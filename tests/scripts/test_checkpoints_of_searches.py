@@ -44,6 +44,10 @@ def results(trials, *arguments):
     return found and found["result"]
 
 
+def alone(settings, *arguments):
+    return run(trial, *arguments, **settings)
+
+
 def power(exponent):
     return lambda y, predicted: keras.ops.abs(y - predicted) ** exponent
 
@@ -96,7 +100,7 @@ def test_a_search_that_skips_finished_trials(kind, tmp_path):
 
 
 def test_a_change_of_the_only_model_is_named(tmp_path, caplog):
-    results([{}], tmp_path, 2)
+    alone({}, tmp_path, 2)
     for settings, text in [
         ({"activation": "relu"}, "dense.activation (from tanh to relu)"),
         ({"loss": "mae"}, "loss (from 'mse' to 'mae')"),
@@ -105,13 +109,13 @@ def test_a_change_of_the_only_model_is_named(tmp_path, caplog):
         ({"skip": True}, "the connections of the layers"),
     ]:
         with pytest.raises(errors.CheckpointMismatchError) as raised:
-            results([settings], tmp_path)
+            alone(settings, tmp_path)
         assert str(raised.value).splitlines()[1:-1] == [f"  {text}"]
     (tmp_path / "model-1/model.json").write_text("{")
     with pytest.raises(errors.CheckpointCorruptError, match="Delete it"):
-        results([{}], tmp_path)
+        alone({}, tmp_path)
     (tmp_path / "model-1/model.json").unlink()
-    results([{"loss": "mae"}], tmp_path)
+    alone({"loss": "mae"}, tmp_path)
     assert Interruption.num_steps == 2 and "changes in loss (from 'mse' to 'mae')" in caplog.text
 
 
@@ -120,7 +124,7 @@ def test_a_daily_job_continues_on_new_data(tmp_path, caplog):
     for day in range(2):
         results([{"data": lambda day=day: (X + day, Y), "epochs": day + 1}], tmp_path)
         assert Interruption.num_steps == 2
-    assert "model-1, which does not reflect changes in the data." in caplog.text
+    assert "model-1, which does not reflect changes in the data, the loop variable" in caplog.text
 
 
 @pytest.mark.full

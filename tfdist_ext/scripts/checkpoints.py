@@ -9,7 +9,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import sys
 import threading
+import traceback
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -30,7 +32,7 @@ from tfdist_ext.keras_seams import trainer
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.callbacks import CallbackListener, nested
 from tfdist_ext.loop.participant import Participant, Stage
-from tfdist_ext.scripts import model_choice, model_identity
+from tfdist_ext.scripts import call_place, model_choice, model_identity
 from tfdist_ext.scripts.model_checkpoints import ModelCheckpoints, Warnings, changed_script
 
 DEFAULT_SECONDS = 300.0
@@ -67,9 +69,8 @@ def resume_every_fit(
     if every_steps is not None:
         policy = EverySteps(every_steps) if every_seconds is None else EverySteps(every_steps) | policy
     # The script may change the working directory.
-    _script = _Script(
-        directory.rstrip("/") if "://" in directory else os.path.abspath(directory), policy, incremental
-    )
+    directory = directory.rstrip("/") if "://" in directory else os.path.abspath(directory)
+    _script = _Script(directory, policy, incremental, len(list(traceback.walk_stack(sys._getframe(1)))) - 1)
     _install()
 
 
@@ -81,12 +82,15 @@ def _install() -> None:
 class _Script:
     """The checkpoints of one run of a script."""
 
-    def __init__(self, directory: str, policy: SavePolicy, incremental: bool) -> None:
+    def __init__(self, directory: str, policy: SavePolicy, incremental: bool, num_outer_frames: int) -> None:
         self.warnings = Warnings()
         self._directory, self._policy, self._incremental = directory, policy, incremental
         self._thread = os.getpid(), threading.get_ident()
         self._folders: dict[str, dict[int, model_choice.Folder]] = {}
         self._taken: list[int] = []
+        self._num_outer_frames = num_outer_frames
+        # Setting TensorFlow's seed replaces this object.
+        self._seeds = compat.operation_seeds()
 
     def participants(self, loop: loops.Loop) -> list[Participant]:
         """Returns what takes part in a loop that is about to start."""
@@ -123,7 +127,8 @@ class _Script:
         """Returns the checkpoints of a model. The model holds them, so that both are freed together."""
         owner, checkpoints = vars(model).get(_ATTRIBUTE, (None, None))
         if owner is not self:
-            task, identity = _lone_task(model), model_identity.describe(model, arguments, callbacks)
+            place = call_place.describe(self._num_outer_frames)
+            task, identity = _lone_task(model), model_identity.describe(model, arguments, callbacks, place)
             choice = self._choose(model, task, identity)
             self._explain(model, task, choice)
             self._taken.append(choice.number)
@@ -148,7 +153,9 @@ class _Script:
                             "the script. If it does not restore them, training starts from the beginning. To continue "
                             "from them, copy them to `model-1` in a new directory, and pass that to `--checkpoints`."
                         )
-                choice = list(model_choice.choose(identity, self._folders[task], self._taken))
+                has_reseeded = compat.operation_seeds() is not self._seeds
+                folders = self._folders[task]
+                choice = list(model_choice.choose(identity, folders, self._taken, has_reseeded=has_reseeded))
             except errors.CheckpointError as error:
                 failure = error
         found, problem = workers.gather([choice, str(failure)], "the checkpoints of a model", stream="join")[
@@ -165,7 +172,21 @@ class _Script:
         changes, subject = names.listing(choice.changes, 5), f"The model `{model.name}`"
         if choice.kind == "changed":
             raise changed_script(self._directory, model, choice.changes, own)
-        if choice.kind == "unverified":
+        twin = f"{subject} has the same settings, data and random numbers as {closest}, apart from {changes}"
+        seed_each = (
+            "seed each by its index, with `keras.utils.set_random_seed(index)` before its first random draw"
+        )
+        if choice.kind == "repeated":
+            raise errors.CheckpointMismatchError(
+                f"{twin}, so it would repeat that result. The script has skipped finished work, and its random numbers "
+                f"start over after a restart. For distinct models or trials, {seed_each}. Or do not skip them: "
+                "`--checkpoints` restores finished models without training."
+            )
+        if choice.kind == "twin":
+            self.warnings.once(
+                f"{twin}. It is trained from the start. If the two should differ, {seed_each}.", "twin"
+            )
+        elif choice.kind == "unverified":
             self.warnings.once(
                 f"{own} has no {model_identity.FILE}, so it is matched to a model by its order in the script. If the "
                 "script has changed or skips finished models, pass another directory to `--checkpoints`.",

@@ -1,7 +1,7 @@
 """Decides which saved model of a script, if any, a model continues.
 
 Order alone does not identify a model, because a restarted search skips its finished trials. A finished call is returned
-only to an identical one. Training continues on other data only where the model is at its place in the script.
+only to an identical one at the same place in the script. Training continues on other data only at that place, too.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from tfdist_ext.checkpoint.format.saved_settings import changes
 
-BATCH_SIZE = "the batch size"
+BATCH_SIZE, SEED = "the batch size", "the random seed"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -25,6 +25,8 @@ class Identity:
         start: What depends on earlier random numbers or on files that the script writes, such as the initial weights.
         epochs: The argument of `fit`.
         platform: What can change the description of an unchanged script, such as the number of replicas.
+        place: See `call_place.describe`.
+        random: A fingerprint of the random state of the process, or an empty string.
     """
 
     model: dict[str, str]
@@ -32,6 +34,8 @@ class Identity:
     start: dict[str, str]
     epochs: int
     platform: str
+    place: dict[str, str] = dataclasses.field(default_factory=dict)
+    random: str = ""
 
 
 class Folder(NamedTuple):
@@ -53,8 +57,9 @@ class Choice(NamedTuple):
 
     Attributes:
         number: The folder to use.
-        kind: "same", "unverified" or "continued" if its checkpoints are restored; "new" if it has none; or "changed"
-            if the script's only model has changed.
+        kind: "same", "unverified" or "continued" if its checkpoints are restored; "new" if it has none, or "twin" if it
+            also equals the closest model in all but its place; "repeated" if an uninterrupted run would have drawn
+            other random numbers for such a twin; or "changed" if the script's only model has changed.
         changes: The differences from the closest saved model.
         closest: The folder of that model.
     """
@@ -65,13 +70,22 @@ class Choice(NamedTuple):
     closest: int = 0
 
 
-def choose(own: Identity, folders: Mapping[int, Folder], taken: Sequence[int]) -> Choice:
-    """Selects a folder, given those that existed when the script started and those of its earlier models."""
-    place = len(taken) + 1 if list(taken) == list(range(1, len(taken) + 1)) else None
-    at_place = folders.get(place or 0, Folder(None, 0, False))
-    if place and at_place.fit and at_place.identity is None:
-        return Choice(place, "unverified")
-    accepted, rejected = [], []
+def choose(
+    own: Identity, folders: Mapping[int, Folder], taken: Sequence[int], *, has_reseeded: bool = True
+) -> Choice:
+    """Selects a folder.
+
+    Args:
+        own: The model.
+        folders: Those that existed when the script started.
+        taken: Those of its earlier models.
+        has_reseeded: Whether the script has set a seed of its own.
+    """
+    turn = len(taken) + 1 if list(taken) == list(range(1, len(taken) + 1)) else None
+    in_turn = folders.get(turn or 0, Folder(None, 0, False))
+    if turn and in_turn.fit and in_turn.identity is None:
+        return Choice(turn, "unverified")
+    accepted, rejected, twins, other_starts = [], [], [], []
     for number, (saved, fit, is_finished) in folders.items():
         if saved is None or number in taken:
             continue
@@ -80,23 +94,52 @@ def choose(own: Identity, folders: Mapping[int, Folder], taken: Sequence[int]) -
         if own.epochs != saved.epochs and not is_extended:
             training["epochs"] = f"epochs (from {saved.epochs} to {own.epochs})"
         found = [*model.values(), *training.values(), *changes(own.start, saved.start).values()]
+        elsewhere = list(dict.fromkeys(changes(own.place, saved.place).values()))
         was_interrupted = not is_finished and number == max(folders)
         is_other = bool(model) and own.platform == saved.platform
-        if not found:
+        continued = Choice(number, "continued", found + elsewhere, number)
+        if not found and not elsewhere:
             accepted.append((int(is_extended), Choice(number, "same")))
         elif not fit:
             continue
-        elif is_other and len(folders) == 1 and number == place:
+        elif elsewhere:
+            # The loop of a daily job may count days, and a loop over the remaining work starts to count anew.
+            if (was_interrupted and not found) or (
+                is_extended and len(folders) == 1 == turn and not is_other
+            ):
+                accepted.append((3, continued))
+            elif not found and own.random == saved.random:
+                twins.append((number, elsewhere))
+            else:
+                rejected.append((len(found) + 0.5, number, found + elsewhere))
+        elif is_other and len(folders) == 1 and number == turn:
             return Choice(number, "changed", found, number)
         elif is_other or (len(folders) > 1 and (model or BATCH_SIZE in training)):
             rejected.append((len(found), number, found))
-        elif (was_interrupted and not training) or (number == place and (was_interrupted or is_extended)):
-            accepted.append((2, Choice(number, "continued", found, number)))
+        elif (was_interrupted and not training) or (number == turn and (was_interrupted or is_extended)):
+            accepted.append((2, continued))
         else:
             rejected.append((len(found), number, found))
+            other_starts += [continued] * (not training and saved.place.keys() >= _running(own))
     if accepted:
         return min(accepted)[1]
     used = {*taken, *(number for number, folder in folders.items() if folder.fit)}
     free = min(set(range(1, len(used) + 2)) - used)
-    _, closest, found = min(rejected, default=(0, 0, []))
-    return Choice(free, "new", found, closest)
+    if not twins:
+        _, closest, found = min(rejected, default=(0, 0, []))
+        return Choice(free, "new", found, closest)
+    if has_reseeded and not any(_has_drawn_on(own, folder.identity) for folder in folders.values()):
+        return Choice(free, "twin", twins[0][1], twins[0][0])
+    # The script has skipped work, and its random numbers start over. The model at this place has the right ones.
+    return other_starts[0] if other_starts else Choice(free, "repeated", twins[0][1], twins[0][0])
+
+
+def _running(identity: Identity) -> set[str]:
+    return {subject for subject, text in identity.place.items() if text}
+
+
+def _has_drawn_on(own: Identity, saved: Identity | None) -> bool:
+    """Returns whether an equal model was created from later random numbers of the same seed."""
+    if saved is None or saved.random in ("", own.random):
+        return False
+    return saved.start.get(SEED) == own.start.get(SEED) and not changes(own.model, saved.model)

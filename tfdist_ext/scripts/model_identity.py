@@ -14,20 +14,26 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat, errors, format_versions
-from tfdist_ext.checkpoint.format import file_system, layout, strict_json
+from tfdist_ext.checkpoint.format import file_system, layout, plain_data, strict_json
 from tfdist_ext.checkpoint.format.manifest import newest_first
-from tfdist_ext.checkpoint.state import fit_input, input_description, model_settings, python_objects
+from tfdist_ext.checkpoint.state import (
+    fit_input,
+    input_description,
+    model_settings,
+    python_objects,
+    random_streams,
+)
 from tfdist_ext.checkpoint.state.input_changes import InputDescription
 from tfdist_ext.checkpoint.state.model_settings import Settings, digest
 from tfdist_ext.checkpoint.stores import model_folders
 from tfdist_ext.checkpoint.stores.object_store import FsspecStore
 from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.checkpoint.tensors import vocabularies, weight_digests
-from tfdist_ext.data import object_settings
+from tfdist_ext.data import fingerprints, object_settings
 from tfdist_ext.loop.callbacks import nested
-from tfdist_ext.scripts.model_choice import BATCH_SIZE, Folder, Identity
+from tfdist_ext.scripts.model_choice import BATCH_SIZE, SEED, Folder, Identity
 
-FILE, FORMAT = "model.json", 1
+FILE, FORMAT = "model.json", 2
 _ARGUMENTS = ("class_weight", "shuffle", "steps_per_epoch", "validation_split")
 _STEERING = (
     keras.callbacks.EarlyStopping,
@@ -44,7 +50,10 @@ def platform(model: keras.Model) -> str:
 
 
 def describe(
-    model: keras.Model, arguments: Mapping[str, Any], callbacks: keras.callbacks.CallbackList
+    model: keras.Model,
+    arguments: Mapping[str, Any],
+    callbacks: keras.callbacks.CallbackList,
+    place: dict[str, str],
 ) -> Identity:
     """Describes the running call of `fit`, given the arguments that the script has passed."""
     fit = compat.RunningFit.current()
@@ -71,16 +80,18 @@ def describe(
     weights = list(weight_digests.of_model(model).values())
     start = {"initial_epoch": str(arguments.get("initial_epoch", 0))}
     if compat.global_seed() is not None:
-        start["the random seed"] = str(compat.global_seed())
+        start[SEED] = str(compat.global_seed())
         # Another strategy may shard the weights differently, or create them at another time.
         parts = digest([platform(model), [one.partition(":")[0] for one in weights]])
         start[f"the initial weights{parts}"] = digest(weights)
     if isinstance(given, tf.data.Dataset):
         start["the shuffle seed"] = digest(data.seeds)
     epochs = int(fit.callback_params()["epochs"] or 0)
+    streams = random_streams.state_of_process()
     return Identity(
-        model=settings.model, training=training, start=start, epochs=epochs, platform=platform(model)
-    )
+        model=settings.model, training=training, start=start, epochs=epochs, platform=platform(model), place=place,
+        random=fingerprints.of_bytes(plain_data.dumps([streams["python"], streams["numpy"]])),
+    )  # fmt: skip
 
 
 def _data(given: Any, data: InputDescription) -> Iterator[object]:
@@ -120,7 +131,9 @@ def write(folder: str, identity: Identity) -> None:
     Raises:
         CheckpointError: The folder is not writable.
     """
-    content = json.dumps({format_versions.KEY: FORMAT, **dataclasses.asdict(identity)}, indent=1).encode()
+    place = {subject: text for subject, text in identity.place.items() if text}
+    fields = {format_versions.KEY: FORMAT, **dataclasses.asdict(identity), "place": place}
+    content = json.dumps(fields, indent=1).encode()
     try:
         if "://" in folder:
             FsspecStore(folder).put(FILE, content)
@@ -162,9 +175,9 @@ def _read(folder: str) -> Identity | None:
             return None
         fields = strict_json.read(dict[str, Any], strict_json.parse(content))
         format_versions.check(fields, FORMAT, path)
-        return strict_json.read(
-            Identity, {key: one for key, one in fields.items() if key != format_versions.KEY}
-        )
+        if fields.pop(format_versions.KEY, 1) == 1:
+            fields |= {"place": {}, "random": ""}
+        return strict_json.read(Identity, fields)
     except FileNotFoundError:
         return None
     except (OSError, ValueError, strict_json.MalformedError) as error:
