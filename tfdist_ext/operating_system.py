@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pathlib
 from collections.abc import Callable
 
@@ -14,6 +15,11 @@ try:
     IS_POSIX = True
 except ImportError:
     IS_POSIX = False
+
+# Any other type may be mounted on several hosts.
+LOCAL_FILE_SYSTEMS = frozenset(
+    "aufs bcachefs btrfs ext2 ext3 ext4 f2fs fuse.fuse-overlayfs overlay ramfs rootfs squashfs tmpfs xfs zfs".split()
+)
 
 
 def require_posix(feature: str = "Starting a cluster") -> None:
@@ -31,6 +37,18 @@ def boot_id() -> str:
         return pathlib.Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
         return ""
+
+
+def is_on_local_disk(path: str) -> bool:
+    """Returns whether a path is on a file system of this host alone."""
+    import psutil
+
+    kinds = {one.mountpoint: one.fstype for one in psutil.disk_partitions(all=True)}
+    real = pathlib.Path(os.path.realpath(path))
+    return (
+        next((kinds[str(one)] for one in (real, *real.parents) if str(one) in kinds), "")
+        in LOCAL_FILE_SYSTEMS
+    )
 
 
 def after_fork(action: Callable[[], None]) -> None:

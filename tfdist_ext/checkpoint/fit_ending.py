@@ -28,11 +28,13 @@ class FitEnding:
 
     Attributes:
         held: What the next save writes in place of the current state, with its completeness report; or None.
+        keeps_copy: See `save_part.with_variables`.
     """
 
     def __init__(self, state: TrainingState, participants: Participants):
         self._state, self._participants = state, participants
         self.held: tuple[Part, list[Piece], Exception | None] | None = None
+        self.keeps_copy = False
 
     def capture(self, *, blocks: bool) -> tuple[Part, list[Piece], Exception | None]:
         """Returns this worker's part of the current state, the completeness report, and what is wrong with either."""
@@ -44,7 +46,10 @@ class FitEnding:
                 raise
             # The other workers are saving, and learn of it when all have written.
             pieces, part, problem = [], Part(python=b"", problem=save_part.text_of(error)), error
-        return save_part.with_variables(part, self._state, self._participants, blocks=blocks), pieces, problem
+        part = save_part.with_variables(
+            part, self._state, self._participants, blocks=blocks, keeps_copy=self.keeps_copy
+        )
+        return part, pieces, problem
 
     def hold(self) -> None:
         """Captures the state after the last epoch."""
@@ -63,8 +68,9 @@ def _with_final_state(
     before: Part, state: TrainingState, participants: Participants, is_edited: bool
 ) -> Part:
     after = save_part.with_variables(
-        dataclasses.replace(before, shared=None), state, participants, blocks=False
-    )
+        dataclasses.replace(before, shared=None), state, participants, blocks=False,
+        keeps_copy=before.shared is not None,
+    )  # fmt: skip
     earlier, later = (part.shared.entries if part.shared else [] for part in (before, after))
     is_comparable = after.problem is None and list(map(_identity, earlier)) == list(map(_identity, later))
     own = (

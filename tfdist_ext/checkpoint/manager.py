@@ -14,6 +14,7 @@ from absl import logging
 
 from tfdist_ext import errors, events, operating_system
 from tfdist_ext.checkpoint import failed_runs, save_job
+from tfdist_ext.checkpoint.copies.second_copy import SecondCopy
 from tfdist_ext.checkpoint.fit_ending import FitEnding
 from tfdist_ext.checkpoint.format import layout, owner_lock
 from tfdist_ext.checkpoint.format.manifest import Piece
@@ -46,7 +47,7 @@ class TrainingCheckpointManager:
     Args:
         state: What to save.
         directory: A directory or an `fsspec` URL ("s3://bucket/run"). On a shared file system each worker writes its
-            own part; otherwise the chief writes everything.
+            own part; otherwise the chief writes everything, and a second host keeps a copy at this path.
         save: When to save: `EverySteps`, `EverySeconds`, `OverheadBudget`, joined by `|`.
         keep: What to keep: `LatestN`, `BestN`, joined by `|`. The final state of each finished `fit` is kept too.
         asynchronous: Whether to write in the background. Training then pays only for reading the variables and for
@@ -134,6 +135,8 @@ class TrainingCheckpointManager:
         if not evaluator_name(state.strategy):
             edits.watch(state.model)
         self.ending = FitEnding(state, self.participants)
+        self.second_copy = SecondCopy(self.participants, self.directory.path)
+        self._is_incremental = incremental
 
     # --- restoring -------------------------------------------------------------------------------------------------
     def restore_or_initialize(self, step: int | None = None) -> Restored | None:
@@ -181,8 +184,10 @@ class TrainingCheckpointManager:
 
     def _join(self) -> None:
         if self._joined is None:
-            self._joined = joining.join(self.participants, self.directory.path)
-            self._reader.sees_directory = self._joined.sees_directory
+            joined = joining.join(self.participants, self.directory.path)
+            self.second_copy.start(joined.sees_directory)
+            self.ending.keeps_copy = self.second_copy.is_kept_here and not self._is_incremental
+            self._joined, self._reader.sees_directory = joined, joined.sees_directory
 
     def _give_directory_back(self) -> None:
         if self.participants.index == 0 and self.leadership.is_writer:
@@ -262,6 +267,7 @@ class TrainingCheckpointManager:
             return
         self._writer.wait()
         moved, left = failed_runs.set_aside(self.state, self.participants, self.directory)
+        self.second_copy.update()
         failed_runs.warn(self.state.step, reason, moved, left, self.directory.path)
 
     def wait(self, timeout_seconds: float | None = None) -> None:
@@ -419,13 +425,19 @@ class TrainingCheckpointManager:
         attempt = f"{self._joined.token}{self._num_attempts:04x}"
         self.statistics["num_bytes"] = reduced.part.num_bytes
         name = layout.folder_name(layout.COMMITTED, self.state.step, attempt)
+        is_replicated = not (self._is_incremental or reduced.part.spans_workers)
+        if is_first and (self.leadership.is_elastic or savable(self.state.strategy).saved_ledger is not None):
+            self.second_copy.warn_if_alone()
         return save_job.SaveJob(
             part=reduced.part,
-            manifest=save_job.new_manifest(self.state, specs, pieces, metrics, attempt, reduced.bases),
+            manifest=save_job.new_manifest(
+                self.state, specs, pieces, metrics, attempt, reduced.bases, is_replicated=is_replicated
+            ),
             attempt=attempt,
             directory=self.directory,
             directory_is_shared=all(self._joined.sees_directory),
             participants=self.participants,
+            second_copy=self.second_copy,
             keep=self._kept(),
             is_first=is_first,
             committed=functools.partial(reduced.committed, name),

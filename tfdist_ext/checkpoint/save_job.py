@@ -20,7 +20,9 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import errors, events
-from tfdist_ext.checkpoint.format import owner_lock
+from tfdist_ext.checkpoint.copies.disk import REPLICATED
+from tfdist_ext.checkpoint.copies.second_copy import SecondCopy
+from tfdist_ext.checkpoint.format import layout, owner_lock
 from tfdist_ext.checkpoint.format.bundle_index import bundle_slices
 from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.format.draft import Draft
@@ -58,6 +60,7 @@ class SaveJob:
         directory: `Directory` that gets the checkpoint.
         directory_is_shared: Whether all workers see it. If not, the chief writes everybody's part.
         participants: `Participants`, the processes that save together.
+        second_copy: Follows the directory after the commit.
         keep: What to keep.
         is_first: Whether this job has saved nothing before: what earlier ones left half done is then removed.
         committed: Called after the commit.
@@ -70,6 +73,7 @@ class SaveJob:
     directory: Directory
     directory_is_shared: bool
     participants: Participants
+    second_copy: SecondCopy
     keep: KeepPolicy
     is_first: bool
     committed: Callable[[], None]
@@ -115,6 +119,7 @@ class SaveJob:
             "checkpoint_committed", step=self.manifest.step, path=outcome["path"], seconds=seconds,
             num_bytes=0 if self.part.shared is None else self.part.shared.num_bytes,
         )  # fmt: skip
+        self.second_copy.update()
 
     def _gather(self, value: Any, name: str) -> list[Any]:
         return self.participants.gather(
@@ -145,6 +150,10 @@ class SaveJob:
     def _stage(self, cleanup: contextlib.ExitStack) -> dict[str, Any]:
         """Writes this worker's shards to a temporary folder, from which they are relayed to the chief."""
         if self.part.shared is None:
+            return {}
+        if not self.part.spans_workers:  # This worker keeps the second copy.
+            name = layout.folder_name(layout.COMMITTED, self.manifest.step, self.attempt)
+            self.second_copy.write_replica(self.directory.path, name, self.part.shared)
             return {}
         folder = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="checkpoint-"))
         self.part.shared.write(os.path.join(folder, shards_prefix(self.participants.index)))
@@ -239,6 +248,8 @@ def new_manifest(
     metrics,
     attempt,
     bases: tuple[str, ...],
+    *,
+    is_replicated: bool = False,
 ) -> Manifest:
     """Describes a checkpoint as far as it is known before its files are.
 
@@ -249,6 +260,7 @@ def new_manifest(
         metrics: Numbers by name.
         attempt: Token of the save.
         bases: The checkpoints on which it builds.
+        is_replicated: Whether a second host can write the variables from its own memory.
     """
     strategy = state.strategy
     position = state.position
@@ -266,7 +278,7 @@ def new_manifest(
             for key, (dtype, shape) in shared_specs.items()
         ),
         pieces=tuple(pieces),
-        cluster={"workers": list(state.participants.task_names)},
+        cluster={"workers": list(state.participants.task_names), REPLICATED: is_replicated},
         fingerprint={
             "tfdist_ext": sys.modules["tfdist_ext"].__version__,
             "tensorflow": tf.__version__,

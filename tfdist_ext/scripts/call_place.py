@@ -109,8 +109,8 @@ def _names(node: ast.AST) -> frozenset[str]:
 
 def _counter(value: Any) -> str:
     """Returns the text of an integer, or of the number of an Optuna trial."""
-    if type(value).__module__.startswith("optuna."):
-        value = getattr(value, "number", None)
+    if type(value).__module__.startswith("optuna.trial"):
+        value = value.number
     return str(value) if isinstance(value, numbers.Integral) else ""
 
 

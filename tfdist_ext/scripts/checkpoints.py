@@ -19,6 +19,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat, errors
+from tfdist_ext.checkpoint.copies.second_copy import SecondCopy
 from tfdist_ext.checkpoint.format import layout
 from tfdist_ext.checkpoint.keras_callback import CheckpointCallback
 from tfdist_ext.checkpoint.policies.save_policies import EverySeconds, EverySteps, SavePolicy
@@ -46,6 +47,7 @@ def resume_every_fit(
     every_steps: int | None = None,
     every_seconds: float | None = None,
     incremental: bool = False,
+    second_copy: SecondCopy | None = None,
 ) -> None:
     """Saves checkpoints in every later `fit` of this thread, and resumes from those that exist.
 
@@ -60,6 +62,7 @@ def resume_every_fit(
         every_steps: The number of steps between checkpoints.
         every_seconds: The time between checkpoints.
         incremental: See `TrainingCheckpointManager`.
+        second_copy: The result of `collect`, if it has been called.
 
     Raises:
         ValueError: An interval is not positive.
@@ -71,7 +74,16 @@ def resume_every_fit(
     # The script may change the working directory.
     directory = directory.rstrip("/") if "://" in directory else os.path.abspath(directory)
     _script = _Script(directory, policy, incremental, len(list(traceback.walk_stack(sys._getframe(1)))) - 1)
+    _script.second_copy = second_copy
     _install()
+
+
+def collect(strategy: tf.distribute.Strategy, directory: str) -> SecondCopy:
+    """Gives the chief the newest checkpoints of all models that any host has. Runs on every worker."""
+    directory = directory.removeprefix("file://").removeprefix("local://")
+    second_copy = SecondCopy(participants.of_strategy(strategy), directory)
+    second_copy.start()
+    return second_copy
 
 
 @functools.cache
@@ -84,6 +96,7 @@ class _Script:
 
     def __init__(self, directory: str, policy: SavePolicy, incremental: bool, num_outer_frames: int) -> None:
         self.warnings = Warnings()
+        self.second_copy: SecondCopy | None = None
         self._directory, self._policy, self._incremental = directory, policy, incremental
         self._thread = os.getpid(), threading.get_ident()
         self._folders: dict[str, dict[int, model_choice.Folder]] = {}
@@ -129,6 +142,9 @@ class _Script:
         if owner is not self:
             place = call_place.describe(self._num_outer_frames)
             task, identity = _lone_task(model), model_identity.describe(model, arguments, callbacks, place)
+            is_alone = len(participants.of_strategy(model.distribute_strategy).task_names) == 1
+            if self.second_copy is None and not is_alone:
+                self.second_copy = collect(model.distribute_strategy, self._directory)
             choice = self._choose(model, task, identity)
             self._explain(model, task, choice)
             self._taken.append(choice.number)
@@ -136,6 +152,8 @@ class _Script:
                 model, self._directory, layout.model_folder(choice.number, task), self._policy, self.warnings,
                 None if choice.kind == "unverified" else identity, self._incremental,
             )  # fmt: skip
+            if self.second_copy is not None and not is_alone:
+                checkpoints.manager.second_copy = self.second_copy
             vars(model)[_ATTRIBUTE] = self, checkpoints
         return checkpoints
 

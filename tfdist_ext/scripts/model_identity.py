@@ -33,7 +33,7 @@ from tfdist_ext.data import fingerprints, object_settings
 from tfdist_ext.loop.callbacks import nested
 from tfdist_ext.scripts.model_choice import BATCH_SIZE, SEED, Folder, Identity
 
-FILE, FORMAT = "model.json", 2
+FILE, FORMAT = layout.IDENTITY_FILE, 2
 _ARGUMENTS = ("class_weight", "shuffle", "steps_per_epoch", "validation_split")
 _STEERING = (
     keras.callbacks.EarlyStopping,

@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 
 from tfdist_ext import after_import, errors
-from tfdist_ext.checkpoint.format import file_system, plain_data
+from tfdist_ext.checkpoint.format import file_system, layout, plain_data
 from tfdist_ext.checkpoint.state import random_streams
 from tfdist_ext.checkpoint.stores.object_store import FsspecStore
 from tfdist_ext.collectives import ProcessGroup
 
-FILE = "seed.json"
+FILE = layout.SEED_FILE
 _FORMAT_VERSION = 1
 
 

@@ -12,6 +12,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat, process_exit
+from tfdist_ext.checkpoint.copies.second_copy import SecondCopy
 from tfdist_ext.cluster import ClusterSpecification, environment, program
 from tfdist_ext.collectives import lines
 from tfdist_ext.keras_seams import trainer
@@ -38,6 +39,7 @@ class Task:
     def __init__(self, script: Script, request: Request, cluster: ClusterSpecification):
         self._script, self._request, self._cluster = script, request, cluster
         self._whole: whole_script.WholeScript | None = None
+        self._second_copy: SecondCopy | None = None
         program.declare(script.code.co_filename, request.arguments, request.compared_flags)
         standard_input.share()
         handlers = list(python_logging.root.handlers)
@@ -52,6 +54,7 @@ class Task:
                 every_steps=request.every_steps,
                 every_seconds=request.every_seconds,
                 incremental=request.incremental,
+                second_copy=self._second_copy,
             )
         # absl adds a handler when it first logs, which would disable the script's `logging.basicConfig`.
         python_logging.root.handlers[:] = handlers
@@ -74,6 +77,8 @@ class Task:
             match_single_device=request.match_single_device,
             variable_partitioner=partitioner,
         )
+        if request.checkpoints is not None and whole_script.fixed_group(strategy) is not None:
+            self._second_copy = checkpoints.collect(strategy, request.checkpoints)  # With the seed.
         seed = seeds.agree(
             whole_script.fixed_group(strategy),
             request.seed,

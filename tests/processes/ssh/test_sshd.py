@@ -223,7 +223,9 @@ def test_the_launchers_host_trains_in_its_own_directory_and_a_second_run_resumes
         assert ("Epoch 1/3" in job.text) == is_first
         assert job.lines[-1].endswith(f"desk:{site.lab.home / PROJECT}")
     assert sorted(os.listdir(site.project)) == ["model.keras", "run-1", "train.py"]
-    assert not (site.copy_on("two") / "run-1").exists()
+    assert sorted(os.listdir(site.copy_on("two") / "run-1/model-1")) == sorted(
+        os.listdir(site.project / "run-1/model-1")
+    )
 
 
 @pytest.mark.full

@@ -7,6 +7,7 @@ The index is an uncompressed LevelDB table (`tensorflow/core/util/tensor_bundle/
 
 from __future__ import annotations
 
+import hashlib
 import pathlib
 from collections.abc import Callable, Collection, Iterator
 from typing import NamedTuple
@@ -51,6 +52,17 @@ def bundle_slices(prefix: str, keys: Collection[str] | None = None) -> dict[str,
     names = tf.train.load_checkpoint(prefix).get_variable_to_shape_map()  # Verifies the index.
     entries = dict(_table_items(pathlib.Path(f"{prefix}.index").read_bytes()))
     return {name: _slices(prefix, name.encode(), entries[name.encode()]) for name in keys or names}
+
+
+def content_digest(prefix: str) -> str:
+    """Returns a digest of the keys, types and checksums of a bundle's tensors, however its files divide them."""
+    digest = hashlib.sha256()
+    for key, serialized in _table_items(pathlib.Path(f"{prefix}.index").read_bytes()):
+        if key:  # The header has the number of files.
+            entry = compat.BundleEntry.FromString(serialized)
+            entry.shard_id = entry.offset = 0
+            digest.update(key + entry.SerializeToString())
+    return digest.hexdigest()
 
 
 def _slices(prefix: str, name: bytes, serialized: bytes) -> list[StoredSlice]:

@@ -15,7 +15,14 @@ from absl import logging
 
 from tfdist_ext.checkpoint.format import chains
 from tfdist_ext.checkpoint.format.file_system import FileSystem, explain, remove_tree
-from tfdist_ext.checkpoint.format.layout import ATTACHED, COMMITTED, DRAFT, delete_folder, folder_name, read_record
+from tfdist_ext.checkpoint.format.layout import (
+    ATTACHED,
+    COMMITTED,
+    DRAFT,
+    delete_folder,
+    folder_name,
+    read_record,
+)
 from tfdist_ext.checkpoint.format.manifest import (
     CRC32C_PER_TENSOR,
     FILE_NAME,
@@ -129,13 +136,14 @@ class Draft:
             self._file_system.fsync_folder(self.folder)
             return [_record(self.path(name), name) for name in names]
 
-    def commit(self, manifest: Manifest) -> CheckpointRecord:
+    def commit(self, manifest: Manifest, *, is_copy: bool = False) -> CheckpointRecord:
         """Makes the checkpoint exist, then deletes others of the same step on which no checkpoint builds.
 
         Runs on: chief
 
         Args:
             manifest: Of this step and attempt, with the files of all tasks.
+            is_copy: Whether it was committed on another disk, and keeps its date.
 
         Returns:
             The record. Its manifest has a later date than all others in the directory, whatever the clock says.
@@ -152,7 +160,7 @@ class Draft:
         target = os.path.join(self._directory, folder_name(COMMITTED, self.step, self.attempt))
         with self.explained():
             others = self._others()
-            manifest = _dated_after(manifest, others)
+            manifest = manifest if is_copy else _dated_after(manifest, others)
             self.require_files(manifest.files)
             # This order is the protocol. The files of all tasks are durable since they were sealed; now the manifest,
             # then its name. Only then the folder gets the name by which readers know it, in one atomic act: the commit.

@@ -28,6 +28,8 @@ _MODEL = re.compile(r"model-(\d+)(-[a-z]+-\d+)?")
 SET_ASIDE = "not-finite"
 # Followed by its SHA-256, names the copy of a model file within a checkpoint.
 ATTACHED = "file-"
+# The files of `tfdist-ext train` in its directory, and in the subdirectory of each model.
+SEED_FILE, IDENTITY_FILE = "seed.json", "model.json"
 COMMITTED, DRAFT, DELETED = "checkpoint", ".draft", ".deleted"
 # Each save lists the directory several times, and chains have dozens of checkpoints.
 _manifest_of = functools.lru_cache(maxsize=80)(Manifest.from_json)

@@ -401,9 +401,9 @@ class StoreDraft(Draft):
         super().__init__(file_system, spill, draft.step, draft.attempt)
         self._place = directory
 
-    def commit(self, manifest: Manifest) -> CheckpointRecord:
+    def commit(self, manifest: Manifest, *, is_copy: bool = False) -> CheckpointRecord:
         """Makes the checkpoint exist: on this machine, and then in the store, if that answers; see `Draft.commit`."""
-        record = super().commit(manifest)
+        record = super().commit(manifest, is_copy=is_copy)
         self._place.store_all()
         return record
 

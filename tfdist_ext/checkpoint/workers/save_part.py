@@ -43,7 +43,7 @@ class Part:
         iterator: State of its `tf.data` iterator, or None where the input is replayed.
         adapted: On the chief, the vocabularies and bucket boundaries, or None.
         files: On the chief, the contents of model files, by name.
-        shared: Its part of the variables: its shards, and on the chief also all unsharded ones.
+        shared: Its part of the variables: its shards, and on the chief or for a second copy all unsharded ones.
         spans_workers: Whether a variable is sharded over workers.
         problem: What of it could not be read, or None.
     """
@@ -100,7 +100,7 @@ def own_part(state, index: int) -> Part:
     )
 
 
-def with_variables(part: Part, state, participants, *, blocks: bool) -> Part:
+def with_variables(part: Part, state, participants, *, blocks: bool, keeps_copy: bool = False) -> Part:
     """Returns the part with the variables that this worker saves. Runs on every worker.
 
     Args:
@@ -108,16 +108,18 @@ def with_variables(part: Part, state, participants, *, blocks: bool) -> Part:
         state: `TrainingState`.
         participants: Who saves together.
         blocks: Whether training waits until the part is written.
+        keeps_copy: Whether this worker writes all variables too, if it holds them.
     """
     variables = state.variables()
+    has_all = participants.index == 0 or (keeps_copy and not variables.spans_workers)
     try:
-        if participants.index == 0 or participants.reads_together:
+        if has_all or participants.reads_together:
             shared = variables.snapshot(outlives_step=not blocks)
         else:
             shared = variables.take_part_in_snapshot()
     except Exception as error:  # noqa: BLE001 - told to all when they have written
         return dataclasses.replace(part, problem=text_of(error))
-    if participants.index == 0 or variables.spans_workers:
+    if has_all or variables.spans_workers:
         return dataclasses.replace(part, shared=shared, spans_workers=variables.spans_workers)
     return part
 

@@ -84,7 +84,10 @@ class SshJob:
             problems = self._on_hosts(self._hosts, lambda host: host.connect(marker))
         connected = [name for name in self._hosts if name not in problems]
         problems |= self._on_hosts(connected, RemoteHost.prepare)
-        if (leader := self._placed[self._first_leader()]) not in problems:
+        # Synchronous workers take the checkpoints from any host.
+        sources = [] if self._shape.num_ps or self._min_workers is not None else connected
+        is_held = any(self._hosts[name].facts.get("has_checkpoints") for name in sources)
+        if (leader := self._placed[self._first_leader()]) not in problems and not is_held:
             problems |= self._on_hosts(
                 [leader], lambda host: checks.check_leader(leader, host.facts, self._request)
             )

@@ -16,10 +16,7 @@ from tfdist_ext import operating_system
 from tfdist_ext.cluster import environment
 from tfdist_ext.scripts.files import paths
 
-# Any other type may be mounted on several hosts.
-_LOCAL = frozenset(
-    "aufs bcachefs btrfs ext2 ext3 ext4 f2fs fuse.fuse-overlayfs overlay ramfs rootfs squashfs tmpfs xfs zfs".split()
-)
+_LOCAL = operating_system.LOCAL_FILE_SYSTEMS
 
 
 class Host(TypedDict):

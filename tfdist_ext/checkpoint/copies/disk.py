@@ -1,0 +1,180 @@
+"""Lists, receives and deletes the checkpoints of a run on this host's disk.
+
+DIR/.run    identifies the run, so that the checkpoints of two runs with one directory name are never mixed
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import pathlib
+import posixpath
+import secrets
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+from tfdist_ext import errors
+from tfdist_ext.checkpoint.copies.plan import Disk, Held
+from tfdist_ext.checkpoint.format import file_system, layout, owner_lock
+from tfdist_ext.checkpoint.format.bundle_index import content_digest
+from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
+from tfdist_ext.checkpoint.format.draft import Draft
+from tfdist_ext.checkpoint.format.manifest import FILE_NAME, FileRecord, Manifest
+from tfdist_ext.checkpoint.tensors.snapshot import Snapshot
+from tfdist_ext.checkpoint.workers.save_part import SHARED
+
+RUN_FILE = ".run"
+REPLICATED = "replicated"
+"""The key in `Manifest.cluster` that marks a checkpoint whose variables every worker held."""
+_LOCAL = file_system.LocalFileSystem()
+
+
+class RunDisk:
+    """The directory of a run, with the subdirectories of a script's models. Paths are relative to it.
+
+    Args:
+        root: The directory.
+        task: The name of this worker, for locks.
+    """
+
+    def __init__(self, root: str, task: str) -> None:
+        self.root, self._task = root, task
+        self._locked: set[str] = set()
+        self._replicas: dict[str, list[FileRecord]] = {}
+
+    def describe(self, copied: Collection[str] = ()) -> Disk:
+        """Lists and checks the checkpoints. It trusts the `copied` ones, and omits models that have exactly those."""
+        held, set_aside = [], []
+        changed = {posixpath.dirname(path) for path in set(self.paths()) ^ set(copied)}
+        for folder, directory in self._directories():
+            known: dict[str, str | None] = {}
+            for record in directory.records() if folder in changed else ():
+                manifest, path = (
+                    record.manifest or Manifest(step=0, attempt=""),
+                    posixpath.join(folder, record.name),
+                )
+                size = sum(
+                    one.num_bytes for one in manifest.files if not one.name.startswith(layout.ATTACHED)
+                )
+                bases = [posixpath.join(folder, name) for name in record.bases]
+                is_intact = path in copied or directory.check(record, known=known) is None
+                is_replicated = bool(manifest.cluster.get(REPLICATED, True))
+                held.append(Held(path, manifest.created_unix_seconds, size, bases, is_replicated, is_intact))
+            set_aside += [
+                posixpath.join(folder, name.replace(layout.SET_ASIDE, layout.COMMITTED, 1))
+                for name in directory.names()
+                if name.startswith(layout.SET_ASIDE)
+            ]
+        # A directory without the file is identified by its content, on which all hosts that share it agree.
+        return Disk(self._read(RUN_FILE) or min((one.path for one in held), default=""), held, set_aside)
+
+    def paths(self) -> list[str]:
+        """Lists the checkpoints without reading them."""
+        return [
+            posixpath.join(folder, name)
+            for folder, directory in self._directories()
+            for name in directory.names()
+            if (layout.parse_name(name) or ("",))[0] == layout.COMMITTED
+        ]
+
+    def mark(self, run: str) -> None:
+        """Records the run."""
+        self._write(RUN_FILE, run)
+
+    def offer(self, path: str) -> dict[str, Any]:
+        """Describes a checkpoint for `needs` and `receive` on another host."""
+        return {
+            "manifest": pathlib.Path(self.root, path, FILE_NAME).read_text(),
+            "variables": content_digest(os.path.join(self.root, path, SHARED)),
+            "notes": list(map(self._read, _notes_of(path))),
+        }
+
+    def write_replica(self, path: str, variables: Snapshot) -> None:
+        """Writes this worker's own variables for a checkpoint that the chief is writing at the same time."""
+        with self._draft(path) as draft, draft.explained(variables.num_bytes):
+            self._replicas[path] = draft.seal(variables.write(draft.path(SHARED)))
+
+    def needs(self, path: str, offer: Mapping[str, Any]) -> tuple[str, dict[str, int]]:
+        """Returns the folder that receives a checkpoint, and the sizes of the files that it lacks."""
+        draft = self._draft(path)
+        if path not in self._replicas or content_digest(draft.path(SHARED)) != offer["variables"]:
+            self._replicas.pop(path, None)
+            draft.abandon()
+            draft = self._draft(path)
+        sizes = {}
+        for file in Manifest.from_json(offer["manifest"]).files:
+            is_written = path in self._replicas and file.name.startswith(f"{SHARED}.")
+            if not is_written and not (file.name.startswith(layout.ATTACHED) and draft.link(file.name)):
+                sizes[file.name] = file.num_bytes
+        return draft.folder, sizes
+
+    def receive(self, path: str, offer: Mapping[str, Any]) -> None:
+        """Commits a checkpoint whose files have arrived, after the files that identify its model and its seed."""
+        manifest, own = Manifest.from_json(offer["manifest"]), self._replicas.pop(path, [])
+        # The number of data files depends on the cores of a host.
+        sent = [file for file in manifest.files if not (own and file.name.startswith(f"{SHARED}."))]
+        with self._draft(path) as draft:
+            if draft.seal(file.name for file in sent) != sent:
+                raise errors.CheckpointError(f"{path} has changed while it was copied.", path=self.root)
+            for name, text in zip(_notes_of(path), offer["notes"], strict=True):
+                if text:
+                    self._write(name, text)
+            self.delete(path)  # A damaged one.
+            owner_lock.confirm(os.path.dirname(draft.folder))
+            draft.commit(dataclasses.replace(manifest, files=(*sent, *own)), is_copy=True)
+
+    def delete(self, *paths: str) -> None:
+        """Deletes checkpoints, if they exist."""
+        for path in paths:
+            directory = self._locked_directory(path)
+            for record in directory.records():
+                if record.name == posixpath.basename(path):
+                    directory.delete(record)
+
+    def release(self) -> None:
+        """Removes unfinished copies, and gives the locks back."""
+        self._replicas.clear()
+        while self._locked:
+            directory = CheckpointDirectory(self._locked.pop())
+            with contextlib.suppress(errors.CheckpointError):
+                directory.sweep(older_than_seconds=-1.0)
+            owner_lock.give_back(directory.path, id(self))
+
+    def _directories(self) -> Iterator[tuple[str, CheckpointDirectory]]:
+        root = CheckpointDirectory(self.root)
+        for folder in ["", *layout.model_folders(root.names())]:
+            yield folder, CheckpointDirectory(os.path.join(self.root, folder))
+
+    def _locked_directory(self, path: str) -> CheckpointDirectory:
+        folder, name = posixpath.split(path)
+        if layout.parse_name(name) is None or layout.model_folders([folder]) != [folder] * bool(folder):
+            raise errors.CheckpointError(f"{path!r} is not the path of a checkpoint.", path=self.root)
+        directory = CheckpointDirectory(os.path.join(self.root, folder))
+        if directory.path not in self._locked:
+            owner_lock.hold(directory.path, self._task, self)
+            self._locked.add(directory.path)
+        return directory
+
+    def _draft(self, path: str) -> Draft:
+        _, step, attempt = layout.parse_name(posixpath.basename(path)) or ("", 0, "")
+        return self._locked_directory(path).begin(step, attempt)
+
+    def _read(self, name: str) -> str:
+        try:
+            return pathlib.Path(self.root, name).read_text()
+        except FileNotFoundError:
+            return ""
+
+    def _write(self, name: str, text: str) -> None:
+        if self._read(name) != text:
+            path = os.path.join(self.root, name)
+            draft = os.path.join(os.path.dirname(path), f".{secrets.token_hex(8)}")
+            file_system.make_folders(_LOCAL, os.path.dirname(path))
+            _LOCAL.write(draft, text.encode())
+            _LOCAL.fsync_file(draft)
+            _LOCAL.replace(draft, path)
+
+
+def _notes_of(path: str) -> list[str]:
+    return [layout.SEED_FILE, posixpath.join(posixpath.dirname(path), layout.IDENTITY_FILE)]
