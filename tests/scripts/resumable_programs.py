@@ -328,6 +328,29 @@ def reloaded_model(callbacks, folder):
     return [first, fitted(callbacks, X, Y, model=keras.saving.load_model(path), epochs=2, batch_size=BATCH)]
 
 
+def folds_with_one_file(callbacks, folder, num_folds=3):
+    """Each fold reloads the same files, which a built-in and a custom callback write."""
+    best, log, results = os.path.join(folder, "best.keras"), os.path.join(folder, "log.csv"), []
+
+    class First(keras.callbacks.Callback):
+        def on_epoch_end(self, epoch, logs=None):
+            if epoch == 0:
+                self.model.save_weights(f"{folder}/first.weights.h5")
+
+    for fold in range(num_folds):
+        model, keeper = (
+            network(),
+            keras.callbacks.ModelCheckpoint(best, "loss", save_best_only=True, mode="max"),
+        )
+        more = [keeper, First(), keras.callbacks.CSVLogger(log)]
+        fitted(callbacks, X[fold::3], Y[fold::3], model=model, epochs=2, batch_size=BATCH, more=more)
+        for path in (best, f"{folder}/first.weights.h5"):
+            model.load_weights(path)
+            results.append(model.get_weights())
+        results.append(pd.read_csv(log).to_numpy())
+    return results
+
+
 class Pair(keras.Model):
     """Has two optimizers, no `call`, layers that its step builds, and its own `compile` and `fit`."""
 

@@ -121,7 +121,8 @@ def choose(
         else:
             rejected.append((len(found), number, found))
             other_starts += [continued] * (not training and saved.place.keys() >= _running(own))
-    if accepted:
+    # A folder without checkpoints cannot correct the random numbers of a twin.
+    if accepted := [one for one in accepted if folders[one[1].number].fit or not twins]:
         return min(accepted)[1]
     used = {*taken, *(number for number, folder in folders.items() if folder.fit)}
     free = min(set(range(1, len(used) + 2)) - used)

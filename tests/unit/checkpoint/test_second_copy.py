@@ -1,0 +1,257 @@
+"""Hosts with their own disks keep a second copy. Each host is a thread with its own directory and host name."""
+
+import concurrent.futures
+import errno
+import os
+import random
+import shutil
+import threading
+
+import numpy as np
+import pytest
+
+from tfdist_ext import errors
+from tfdist_ext.checkpoint.copies import disk, plan, second_copy
+from tfdist_ext.checkpoint.copies.plan import Disk, Held
+from tfdist_ext.checkpoint.format import layout, plain_data
+from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
+from tfdist_ext.checkpoint.format.manifest import Manifest
+from tfdist_ext.checkpoint.tensors import shares, snapshot
+
+
+class Worker:
+    reads_together = False
+
+    def __init__(self, index, board, barrier):
+        self.index, self._board, self._barrier, self.num_sent = index, board, barrier, 0
+        self.task_names = tuple(f"worker:{one}" for one in range(len(board)))
+
+    def gather(self, value, name, *, stream):
+        self._board[self.index] = plain_data.dumps([name, value])
+        self._barrier.wait()
+        names, values = zip(*map(plain_data.loads, self._board), strict=True)
+        self._barrier.wait()
+        assert set(names) == {name}
+        return list(values)
+
+    def send(self, payload, source, targets, *, stream):
+        self.num_sent += len(payload)
+        return self.gather(payload, "file", stream=stream)[source]
+
+
+class Job:
+    """A job on the hosts with the given one-letter names; the first is the chief."""
+
+    def __init__(self, root, hosts):
+        board, barrier = [None] * len(hosts), threading.Barrier(len(hosts), timeout=120)
+        self.hosts, self.roots = hosts, [str(root / host) for host in hosts]
+        self.workers = [Worker(index, board, barrier) for index in range(len(hosts))]
+        self.copies = list(map(second_copy.SecondCopy, self.workers, self.roots))
+        self.on_all(lambda index: self.copies[index].start())
+
+    def on_all(self, action):
+        def run(index):
+            threading.current_thread().name = self.hosts[index]
+            action(index)
+
+        with concurrent.futures.ThreadPoolExecutor(len(self.hosts)) as pool:
+            futures = [pool.submit(run, index) for index in range(len(self.hosts))]
+        assert len({str(future.exception()) for future in futures}) == 1
+        futures[0].result()
+
+    def save(self, step, folder="", replica=None, is_replicated=True, keep=2):
+        directory = CheckpointDirectory(os.path.join(self.roots[0], folder))
+        with directory.begin(step) as draft:
+            files = tuple(draft.seal(variables(step).write(draft.path("state"))))
+            cluster = {disk.REPLICATED: is_replicated}
+            name = draft.commit(Manifest(step=step, attempt=draft.attempt, files=files, cluster=cluster)).name
+        directory.retain(lambda records: [record.step for record in records][-keep:])
+
+        def follow(index):
+            if replica is not None and self.copies[index].is_kept_here:
+                self.copies[index].write_replica(
+                    os.path.join(self.roots[index], folder), name, variables(replica)
+                )
+            self.copies[index].update()
+
+        self.on_all(follow)
+
+
+def variables(value):
+    return snapshot.Snapshot.of_arrays({name: np.full(1000, value, "float32") for name in "ab"})
+
+
+def held(root, folder=""):
+    """Returns the value in each checkpoint, all of which must be intact."""
+    directory = CheckpointDirectory(root / folder)
+    assert [directory.check(record, deep=True) for record in directory.records()] == [None] * len(
+        directory.records()
+    )
+    return [snapshot.read_arrays(f"{record.path}/state")["a"][0] for record in directory.records()]
+
+
+@pytest.fixture(autouse=True)
+def host_names(monkeypatch):
+    monkeypatch.setattr(second_copy.socket, "gethostname", lambda: threading.current_thread().name)
+
+
+def test_a_new_chief_gets_all_models_with_the_seed(tmp_path, caplog):
+    job = Job(tmp_path, "abc")
+    (tmp_path / "a/seed.json").write_text("seed")
+    job.save(5, "model-1")
+    (tmp_path / "a/model-2").mkdir()
+    (tmp_path / "a/model-2/model.json").write_text("identity")
+    for step in (1, 2, 3):
+        job.save(step, "model-2")
+    assert not caplog.text and not (tmp_path / "c").exists()
+    for replaced in "bab":
+        shutil.rmtree(tmp_path / replaced)
+        Job(tmp_path, "abc")
+    for host in "ab":
+        assert held(tmp_path / host, "model-1") == [5] and held(tmp_path / host, "model-2") == [2, 3]
+        assert (tmp_path / host / "seed.json").read_text() == "seed"
+        assert (tmp_path / host / "model-2/model.json").read_text() == "identity"
+    assert caplog.text.count(f"from b:{tmp_path}/b, because a lacks it") == 1
+
+
+@pytest.mark.parametrize("replica", [7, 8])
+def test_only_variables_that_differ_on_the_keeper_are_sent(tmp_path, monkeypatch, replica):
+    monkeypatch.setattr(
+        shares, "deal", lambda entries, *_: [entries] if is_main() else [[one] for one in entries]
+    )
+    job = Job(tmp_path, "ab")
+    job.save(7, replica=replica)
+    assert held(tmp_path / "b") == [7] and (job.workers[0].num_sent > 0) == (replica != 7)
+    assert not [name for name in os.listdir(tmp_path / "b") if name.startswith((".draft", ".owner"))]
+
+
+def is_main():
+    return threading.current_thread() is threading.main_thread()
+
+
+def test_another_run_is_neither_read_nor_changed(tmp_path, caplog):
+    Job(tmp_path, "ab").save(1)
+    Job(tmp_path, "cd").save(9)
+    Job(tmp_path, "ad").save(2)
+    assert held(tmp_path / "a") == [1, 2] and held(tmp_path / "d") == [9]
+    assert "d has another run" in caplog.text and caplog.text.count("Only the disk of a") == 1
+    with pytest.raises(errors.CheckpointError, match="different runs"):
+        Job(tmp_path, "ebd")
+
+
+def test_checkpoints_of_an_earlier_release_are_found_and_copied(tmp_path):
+    Job(tmp_path, "a").save(1)
+    for hosts, step in (("ba", 2), ("ac", 3)):
+        Job(tmp_path, hosts).save(step)
+    assert held(tmp_path / "b") == [1, 2] and held(tmp_path / "a") == held(tmp_path / "c") == [2, 3]
+
+
+def test_damage_is_repaired_and_what_was_set_aside_stays_away(tmp_path):
+    job = Job(tmp_path, "ab")
+    for step in (1, 2):
+        job.save(step)
+    chief = CheckpointDirectory(tmp_path / "a")
+    os.truncate(f"{chief.records()[0].path}/state.index", 3)
+    chief.set_aside(chief.records()[1])
+    Job(tmp_path, "ab")
+    assert held(tmp_path / "a") == held(tmp_path / "b") == [1]
+
+
+def test_a_large_sharded_checkpoint_is_reported_once_and_so_is_its_loss(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(plan, "MAX_SENT_BYTES", 100)
+    job = Job(tmp_path, "ab")
+    for step in (1, 2):
+        job.save(step, is_replicated=False)
+    assert held(tmp_path / "b") == [] and caplog.text.count("are not copied") == 1 and "s3://" in caplog.text
+    shutil.rmtree(tmp_path / "a")
+    Job(tmp_path, "ab")
+    assert "none of these hosts has its checkpoints" in caplog.text
+
+
+def test_a_full_disk_of_the_keeper_is_a_warning_and_of_a_new_chief_an_error(tmp_path, monkeypatch, caplog):
+    def seal(draft, names):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    job = Job(tmp_path, "ab")
+    job.save(1)
+    original = disk.Draft.seal
+    with monkeypatch.context() as patch:
+        patch.setattr(disk.Draft, "seal", lambda *given: (original if is_main() else seal)(*given))
+        for step in (2, 3):
+            job.save(step, replica=step, keep=1)
+        assert held(tmp_path / "b") == [1] and caplog.text.count("the disk is full") == 1
+        with pytest.raises(errors.CheckpointError, match="make a the chief"):
+            Job(tmp_path, "ca")
+    job.save(4, keep=1)
+    assert held(tmp_path / "b") == [4]
+
+
+def test_one_host_keeps_no_copy(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(second_copy.socket, "gethostname", lambda: "same")
+    Job(tmp_path, "ab").save(1)
+    assert not (tmp_path / "b").exists() and not caplog.text
+
+
+def test_a_path_from_another_host_stays_in_the_directory(tmp_path):
+    with pytest.raises(errors.CheckpointError, match="not the path"):
+        disk.RunDisk(str(tmp_path / "a"), "worker:0").delete(
+            "../" + layout.folder_name(layout.COMMITTED, 1, "a")
+        )
+
+
+def simulate(seed):
+    """Kills a job at any point of its exchanges, and replaces one host whenever two have its progress."""
+    rng, disks, date, safe = random.Random(seed), {host: {} for host in "abc"}, 0, 0
+
+    def described(host):
+        return Disk("run", list(disks[host].values()))
+
+    def copy(source, target, path):
+        if rng.random() < 0.1:
+            raise InterruptedError
+        assert set(disks[source][path].bases) <= disks[target].keys()
+        disks[target][path] = disks[source][path]
+
+    def update(chief, keeper):
+        found = plan.plan_update(described(chief), disks[keeper])
+        for path in found.sent:
+            copy(chief, keeper, path)
+        for path in found.deleted:
+            del disks[keeper][path]
+        assert disks[keeper] == disks[chief]
+        return max((one.date for one in disks[chief].values()), default=0)
+
+    for _ in range(8):
+        hosts = rng.sample(sorted(disks), 3)
+        chief, newest = (
+            hosts[0],
+            max((one.date for found in disks.values() for one in found.values()), default=0),
+        )
+        start = plan.plan_start(described(chief), {worker: described(hosts[worker]) for worker in (1, 2)})
+        try:
+            for worker, path in start.fetched:
+                copy(hosts[worker], chief, path)
+            own = disks[chief]
+            assert max((one.date for one in own.values()), default=0) == newest >= safe
+            # Each model saves four times. Its last checkpoint builds on the one before, and both are kept.
+            assert all(f"model-{end // 4}/{end}" in own for end in range(3, newest, 4))
+            safe = update(chief, hosts[start.keeper])
+            for date in range(newest + 1, newest + rng.randrange(5)):
+                folder = f"model-{date // 4}"
+                own[f"{folder}/{date}"] = Held(
+                    f"{folder}/{date}", date, bases=[f"{folder}/{date - 1}"] * (date % 4 == 3)
+                )
+                own.pop(f"{folder}/{date - 2}", None)
+                safe = update(chief, hosts[start.keeper])
+        except InterruptedError:
+            pass
+        complete = [
+            host for host in hosts if max((one.date for one in disks[host].values()), default=0) >= safe
+        ]
+        if len(complete) > 1:
+            disks[rng.choice(hosts)].clear()
+    return safe
+
+
+def test_hosts_in_any_order_lose_no_copied_step():
+    assert sum(simulate(seed) > 4 for seed in range(2000)) > 1000
