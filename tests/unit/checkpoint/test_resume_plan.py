@@ -124,7 +124,68 @@ def test_a_new_state_retries_a_later_phase_unless_it_looks_like_the_first():
     ],
 )
 def test_the_position_after_eleven_steps(lengths, expected):
-    assert stock_position.derive(11, 0, 9, lengths)[:4] == expected
+    assert stock_position.derive(11, 0, 9, lengths, {})[:4] == expected
+
+
+def take_over(step, counters, initial_epoch=0, length=4, may_skip_steps=False):
+    call = Call(1, 9, initial_epoch, lengths=Lengths(length, length, may_skip_steps=may_skip_steps))
+    return plan_resume(Saved(None, SavedState(step=step), counters=counters), call, Process())
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected", "text"),
+    [
+        ((12, {"epoch": 3}), (3, 0), "agree"),
+        ((12, {"epoch": 2}), (3, 0), "agree"),  # The index of the last epoch.
+        ((14, {"epoch": 3}), (3, 2), "agree"),
+        ((12, {"epoch": 3, "step": 96}), (3, 0), "agree"),  # It counts examples.
+        ((12, {"epoch": 3, "epochs": 9}), (3, 0), "agree"),
+        ((36, {"epochs": 9}), (9, 0), "nothing is left"),
+        (
+            (4, {"epoch": 3}),
+            (3, 0),
+            "if it is an index, pass `initial_epoch=4`",
+        ),  # Compiled after two epochs.
+        ((4, {"epochs": 3}), (3, 0), "`epochs`=3 counts the finished"),
+        ((4, {"epoch": 2, "global_step": 12}), (3, 0), "agree"),
+        ((6, {"epoch": 3, "global_step": 14}), (3, 2), "agree"),
+        ((6, {"global_step": 14}), (3, 2), "`global_step`=14 counts steps"),
+        ((0, {"epoch": 3}), (3, 0), "`initial_epoch=4`"),  # No optimizer.
+        ((0, {"epoch": 0}), (0, 0), "`initial_epoch=1`"),
+        ((0, {"step": 1}, 0, None), (0, 0), "counted none"),
+        ((12, {"step": 12}), (3, 0), "`step`=12 counts steps"),
+        ((12, {"step": 13}), (3, 0), "had 4 steps too"),  # From 1, as in TensorFlow's guide.
+        ((12, {"step": 4}), (3, 0), "had 4 steps too"),  # It counts epochs from 1.
+        ((12, {"epoch": 3}, 0, None), (3, 0), "`initial_epoch=4`"),
+        ((11, {"epoch": 3}, 0, 4, True), (3, 0), "`initial_epoch=4`"),  # Loss scaling has skipped a step.
+        ((11, {"step": 12}, 0, 4, True), (3, 0), "`step`=12 counts steps"),
+        ((8, {"epoch": 3}, 2), (2, 0), "the checkpoint has `epoch`=3"),
+    ],
+)
+def test_the_counters_of_a_stock_checkpoint_give_the_epoch(arguments, expected, text):
+    found = take_over(*arguments)
+    assert (found.action, found.position[:2], found.is_routine) == (Action.TAKE_OVER, expected, False)
+    assert text in found.reason
+
+
+@pytest.mark.parametrize(
+    ("step", "counters", "text"),
+    [
+        (8, {"epoch": 3}, "2 epochs of 4 steps and 0 more"),  # From 1, or compiled after one epoch.
+        (11, {"epoch": 3}, "2 epochs of 4 steps and 3 more"),  # From 1, or the data has grown.
+        (6, {"epoch": 3}, "1 epochs of 4 steps and 2 more"),
+        (24, {"epoch": 3}, "6 epochs of 4 steps"),  # The batches were half as large.
+        (4, {"epoch": 3, "step": 24}, "6 epochs of 4 steps"),
+        (4, {"epochs": 9}, "may be the total"),
+        (10, {"global_step": 12}, "`global_step`=12, which fits neither"),
+        (8, {"step": 5}, "`step`=5, which fits neither"),
+    ],
+)
+def test_counters_that_contradict_the_steps_need_an_initial_epoch(step, counters, text):
+    found = take_over(step, counters)
+    assert (found.action, found.error) == (Action.REFUSE, errors.CheckpointError)
+    assert text in found.reason and "as `initial_epoch`" in found.reason
+    assert take_over(step, counters, 3).position[:2] == (3, 0)
 
 
 def test_planning_needs_no_tensorflow():

@@ -107,6 +107,23 @@ def test_an_epoch_that_is_unknown_or_beyond_the_last_is_reported(tmp_path, caplo
 
 
 @full
+@pytest.mark.parametrize("counter", [tf.Variable, lambda n: keras.Variable(float(n))], ids=["tf", "keras"])
+def test_the_saved_epoch_outlasts_a_second_compile(tmp_path, caplog, counter):
+    def after_epoch(epoch, logs):
+        if epoch == 2:
+            save(tmp_path, net=old, optimizer=old.optimizer, epoch=counter(3), best_epoch=counter(1))
+
+    old, data = network(), batches()
+    old.fit(data, epochs=2, shuffle=False, verbose=0)
+    old.compile(keras.optimizers.Adam(0.05), "mse")
+    saving = keras.callbacks.LambdaCallback(on_epoch_end=after_epoch)
+    old.fit(data, initial_epoch=2, epochs=4, shuffle=False, verbose=0, callbacks=[saving])
+    assert fit(tmp_path, model := network(), batches()).epoch == [3]
+    assert_equal(values(model), values(old))
+    assert "lacks the input position, random state" in caplog.text and "`epoch`=3 counts" in caplog.text
+
+
+@full
 def test_smaller_batches_of_unknown_number_are_all_read(tmp_path):
     train(tmp_path, network(), batches())
     fit(tmp_path, model := network(), batches(4).filter(lambda x, y: True), initial_epoch=2)

@@ -271,9 +271,8 @@ class Resumer:
             except errors.CheckpointCorruptError as error:
                 damage = error
         has_overwritten = bool(damage) and source is Source.OWN and state.variables().is_restored_in_place
-        saved = Saved(
-            newest, restored.saved if restored else stock, str(damage or ""), has_overwritten, self._path
-        )
+        found = restored.saved if restored else stock
+        saved = Saved(newest, found, str(damage or ""), has_overwritten, self._path, reader.stock_counters)
         plan = plans.plan_resume(saved, call, process)
         if plan.action is Action.REFUSE:
             cause = None if plan.reason == saved.damage else damage
@@ -479,4 +478,7 @@ def _lengths(state: TrainingState, fit: Fit) -> stock_position.Lengths:
         steps_per_execution=running.epochs.steps_per_execution,
         is_python=state.fit_input is not None and state.fit_input.is_python,
         has_servers=savable(state.strategy).saved_ledger is not None,
+        may_skip_steps=isinstance(
+            getattr(state.model, "optimizer", None), keras.optimizers.LossScaleOptimizer
+        ),
     )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from tfdist_ext import errors
@@ -46,6 +47,7 @@ class Saved(NamedTuple):
         damage: Why it could not be read, or an empty string.
         has_overwritten: Whether the attempt has overwritten variables.
         directory: The path, for messages.
+        counters: The counters of epochs and steps in a stock checkpoint, by keyword.
     """
 
     newest: SavedState | None
@@ -53,6 +55,7 @@ class Saved(NamedTuple):
     damage: str = ""
     has_overwritten: bool = False
     directory: str = ""
+    counters: Mapping[str, int] = {}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -156,7 +159,8 @@ def plan_resume(saved: Saved, call: Call, process: Process) -> Plan:
     if source is Source.END:
         return _skip(saved, call, process)
     if own is not None:
-        return _take_over(own.step, call) if source is Source.STOCK else _continue(own, call, process)
+        is_stock = source is Source.STOCK
+        return _take_over(own.step, saved.counters, call) if is_stock else _continue(own, call, process)
     if saved.damage and call.number == 1:
         return Plan(Action.REFUSE, saved.damage)
     if saved.damage and saved.has_overwritten:
@@ -280,16 +284,15 @@ def _skip(saved: Saved, call: Call, process: Process) -> Plan:
     )  # fmt: skip
 
 
-def _take_over(step: int, call: Call) -> Plan:
-    if not step and not call.initial_epoch:
+def _take_over(step: int, counters: Mapping[str, int], call: Call) -> Plan:
+    if not step and not call.initial_epoch and not counters:
         return Plan(Action.TAKE_OVER, "`fit` starts with the restored variables.", is_routine=True)
-    position = stock_position.derive(step, call.initial_epoch, call.epochs, call.lengths)
-    if position is None:
+    position = stock_position.derive(step, call.initial_epoch, call.epochs, call.lengths, counters)
+    if isinstance(position, str):
         return Plan(
             Action.REFUSE,
-            f"The `tf.train.Checkpoint` of step {step} has no epoch, and the length of the input is unknown. Pass the "
-            "number of finished epochs to `fit` as `initial_epoch`, or apply `tf.data.experimental.assert_cardinality` "
-            "to the dataset.",
+            f"The `tf.train.Checkpoint` of step {step} {position}. Pass the number of finished epochs to `fit` as "
+            "`initial_epoch`. To start at the first epoch, call `warm_start` and save to a new directory.",
             error=errors.CheckpointError,
         )
     reason = (

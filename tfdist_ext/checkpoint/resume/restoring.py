@@ -94,6 +94,7 @@ class Reader:
 
     Attributes:
         sees_directory: By worker, whether it sees the chief's directory. Set once the workers have joined.
+        stock_counters: The counters of the `tf.train.Checkpoint` that was restored, by keyword.
     """
 
     def __init__(
@@ -106,6 +107,7 @@ class Reader:
     ) -> None:
         self.participants, self.directory = participants, directory
         self.sees_directory: list[bool] = []
+        self.stock_counters: dict[str, int] = {}
         self._state, self._saves, self._on_restored = state, saves, on_restored
         self._has_looked_for_stock = False
         self._unusable: dict[str, str] = {}
@@ -180,7 +182,7 @@ class Reader:
         """Restores the variables of the latest `tf.train.Checkpoint`, if there is one."""
         if (found := takeover.restore(self._state, self.participants, self.directory)) is None:
             return None
-        step, path, notes = found
+        step, path, notes, self.stock_counters = found
         self._on_restored(step)
         return Restored(step=step, epoch=0, batch=0, path=path, notes=notes, saved=SavedState(step=step))
 

@@ -12,6 +12,7 @@ from tfdist_ext import errors, events
 from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.stock import files, graphs
+from tfdist_ext.checkpoint.stock.counters import EPOCH_NAMES, STEP_NAMES
 from tfdist_ext.checkpoint.tensors import matching, names, object_graph
 from tfdist_ext.checkpoint.workers.participants import Participants
 from tfdist_ext.compat import GraphEdges
@@ -22,11 +23,11 @@ _ADAPT_STATE = ("*/token_counts", "*/token_document_counts", "*/num_documents")
 
 def restore(
     state: TrainingState, workers: Participants, directory: Directory
-) -> tuple[int, str, tuple[str, ...]] | None:
+) -> tuple[int, str, tuple[str, ...], dict[str, int]] | None:
     """Restores the variables of the latest checkpoint of a `tf.train.CheckpointManager`. Runs on every worker.
 
     Returns:
-        Its step, its path, and notes on what it lacks; None if there is no such checkpoint.
+        Its step, its path, notes on what it lacks, and its counters by keyword; None if there is no such checkpoint.
 
     Raises:
         CheckpointCorruptError: It is damaged.
@@ -46,7 +47,7 @@ def restore(
         step, bundle.path, "; ".join(notes),
     )  # fmt: skip
     events.emit("checkpoint_restored", step=step, path=bundle.path)
-    return step, bundle.path, notes
+    return step, bundle.path, notes, plan.counters
 
 
 class _Plan:
@@ -58,9 +59,10 @@ class _Plan:
         self._stored, self._own = self._variables.beside(bundle.prefix, {})[0], self._variables.described
         self._saved, self._here = graphs.Graph(self._stored.graph), graphs.Graph(self._own.graph)
         self._problems: list[str] = []
+        self.counters = dict(self._counters())
         self._lacks = [
             "the input position",
-            "the epoch",
+            *["the epoch"] * self.counters.keys().isdisjoint(EPOCH_NAMES),
             "random state",
             "the state of metrics and callbacks",
         ]
@@ -176,11 +178,18 @@ class _Plan:
             max(self._count(one) for one in {node, *saved.edges[node].values()} & saved.optimizers)
             for node in _unpaired_optimizers(saved, saved.optimizers - paired)
         }
-        for name in () if len(counts) == 1 else ("step", "global_step"):
-            key = saved.keys.get(saved.edges[0].get(name, -1), "")
-            if self._stored.specs.get(key) in (("int32", ()), ("int64", ())):
-                return max(0, int(self._reader.get_tensor(key)))
+        for name in () if len(counts) == 1 else STEP_NAMES:
+            if name in self.counters:
+                return self.counters[name]
         return min(counts - {0}, default=0) if counts else None
+
+    def _counters(self) -> Iterator[tuple[str, int]]:
+        for name in (*EPOCH_NAMES, *STEP_NAMES):
+            key = self._saved.keys.get(self._saved.edges[0].get(name, -1), "")
+            dtype, shape = self._stored.specs.get(key) or ("", None)
+            if shape == () and dtype.startswith(("int", "uint", "float")):
+                if (value := float(self._reader.get_tensor(key))).is_integer():
+                    yield name, max(0, int(value))
 
     def _count(self, optimizer: int) -> int:
         return int(self._reader.get_tensor(self._saved.items(optimizer, GraphEdges.OPTIMIZER_VARIABLES)["0"]))
