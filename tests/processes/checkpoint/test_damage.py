@@ -131,6 +131,15 @@ def test_c18_whatever_is_damaged_the_checkpoint_before_is_restored(name, path, t
         assert again.checkpoints.restore_or_initialize().step == 2 and again.is_at(2)
 
 
+@pytest.mark.parametrize("byte", [b"\0", b"\x7f", b"\xa5", b"\xff"])
+def test_a_data_file_of_garbage_is_skipped(byte, path, passed_over):
+    file = folder_of(path, 2) / "state.data-00000-of-00001"
+    file.write_bytes(byte * file.stat().st_size)
+    job = Job(path)
+    assert job.checkpoints.restore_or_initialize().step == 1 and job.is_at(1)
+    assert [step for step, _ in passed_over] == ["0000000002"]
+
+
 @pytest.mark.parametrize("name", FILES)
 def test_where_none_is_intact_there_is_one_error_that_names_all_and_no_variable_is_changed(name, path):
     for step in (1, 2):

@@ -6,6 +6,8 @@ The index file of a bundle carries a CRC-32C of every tensor, and TensorFlow com
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
+from typing import Any
 
 import tensorflow as tf
 
@@ -36,6 +38,20 @@ def verify_bundle(prefix: str) -> str | None:
         except _DAMAGE as error:
             return f"Tensor {tensor} of {name} is damaged: {_first_line(error)}"
     return None
+
+
+def read_tensors(prefix: str, keys: Iterable[str] | None = None) -> dict[str, Any]:
+    """Returns some or all tensors of a bundle as NumPy values.
+
+    Raises:
+        ValueError: The bundle is missing or damaged.
+    """
+    try:
+        reader = tf.train.load_checkpoint(prefix)
+        keys = reader.get_variable_to_shape_map() if keys is None else keys
+        return {key: reader.get_tensor(key) for key in keys}
+    except _DAMAGE as error:
+        raise ValueError(f"{prefix} is missing or damaged: {_first_line(error)}") from error
 
 
 def _first_line(error: Exception) -> str:

@@ -15,6 +15,7 @@ from absl import logging
 
 from tfdist_ext import compat, errors, events
 from tfdist_ext.checkpoint.fit_ending import BEFORE_END
+from tfdist_ext.checkpoint.format.bundle import read_tensors
 from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.format.saved_state import FinishedFit, SavedState
@@ -354,7 +355,7 @@ def _read_arrays(
     for worker in range(workers):
         prefix = os.path.join(record.path, arrays_prefix(worker))
         if (worker == index or (index == 0 and worker >= present)) and os.path.exists(f"{prefix}.index"):
-            for name, array in snapshot.read_arrays(prefix).items():
+            for name, array in read_tensors(prefix).items():
                 total[name] = array if name not in total else total[name] + array
     if total:
         savable(state.strategy).restore_own_arrays(total)

@@ -14,6 +14,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat, errors
+from tfdist_ext.checkpoint.format.bundle import read_tensors
 from tfdist_ext.checkpoint.format.increments import chain_of
 from tfdist_ext.checkpoint.tensors import contents, names, vocabularies
 from tfdist_ext.checkpoint.tensors.names import Name
@@ -45,10 +46,9 @@ class Saved:
     def read(self) -> dict[str, np.ndarray]:
         """Returns the parts of its state, from the newest link of the chain that has vocabularies."""
         links = chain_of(os.path.join(self.folder, BUNDLE))
-        reader = tf.train.load_checkpoint(
-            next((one for one in links if os.path.exists(f"{one}.index")), links[0])
-        )
-        return {part: reader.get_tensor(key) for part, key in self.keys.items()}
+        prefix = next((one for one in links if os.path.exists(f"{one}.index")), links[0])
+        values = read_tensors(prefix, self.keys.values())
+        return {part: values[key] for part, key in self.keys.items()}
 
 
 @dataclasses.dataclass(frozen=True)

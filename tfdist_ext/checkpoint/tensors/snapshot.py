@@ -20,6 +20,7 @@ from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.format import stacks
+from tfdist_ext.checkpoint.format.bundle import read_tensors
 from tfdist_ext.checkpoint.format.bundle_index import StoredSlice
 from tfdist_ext.checkpoint.format.increments import saved_specs
 from tfdist_ext.checkpoint.tensors import (
@@ -427,19 +428,9 @@ def _local_copy(slices: Sequence[StoredSlice], table: DiskTable) -> RowFile | No
         return None
 
 
-def read_arrays(prefix: str) -> dict[str, np.ndarray]:
-    """Returns everything in a file that `of_arrays` was written to.
-
-    Raises:
-        tf.errors.DataLossError: The file is damaged.
-    """
-    reader = tf.train.load_checkpoint(prefix)
-    return {key: reader.get_tensor(key) for key in reader.get_variable_to_shape_map()}
-
-
 def saved_graph(prefix: str):
-    """Returns the `TrackableObjectGraph` of a file."""
-    text = tf.train.load_checkpoint(prefix).get_tensor(compat.OBJECT_GRAPH_KEY)
+    """Returns the `TrackableObjectGraph` of a file, or raises `ValueError` if it is damaged."""
+    (text,) = read_tensors(prefix, [compat.OBJECT_GRAPH_KEY]).values()
     return compat.TrackableObjectGraph.FromString(text)
 
 
