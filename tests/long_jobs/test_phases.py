@@ -346,6 +346,60 @@ class FirstBias(keras.callbacks.Callback):
             self.bias = float(self.model.weights[-1][0])
 
 
+def flip_a_bit(folder, value):
+    (data,) = (one for one in folder.glob("state.data-*") if value.tobytes() in one.read_bytes())
+    content = bytearray(data.read_bytes())
+    content[content.index(value.tobytes())] ^= 1
+    data.write_bytes(content)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("version", ["", "before_end/"])
+@pytest.mark.parametrize("restores", ["in fit", "first", "before the damage"])
+def test_damage_to_either_version_of_a_final_state(restores, version, tmp_path, warnings):
+    def start():
+        job = Job(tmp_path)
+        job.manager.keep_policy = LatestN(2)
+        return job
+
+    def train(job):
+        job.fit(*ENDINGS["best"]()[1])
+        return job.weights
+
+    expected, job = train(start()), start()
+    if restores == "before the damage":
+        job.manager.restore_or_initialize()
+    folder = checkpoint_of(tmp_path, 8)
+    reader = tf.train.load_checkpoint(str(folder / "state"))
+    key = max(one for one in reader.get_variable_to_shape_map() if one.startswith("before_end/"))
+    flip_a_bit(folder, reader.get_tensor(version + key.removeprefix("before_end/")))
+    if restores == "before the damage":
+        with pytest.raises(errors.CheckpointCorruptError, match=r"(?s)Checksum.*move it away") as caught:
+            train(job)
+        assert caught.value.path == str(folder)
+        return
+    if restores == "first":
+        assert job.manager.restore_or_initialize().step == 6
+    np.testing.assert_array_equal(train(job), expected)
+    assert sum("Skipping unusable checkpoint" in text for text in warnings) == 1
+
+
+@pytest.mark.full
+def test_a_checkpoint_with_a_damaged_iterator_is_skipped(tmp_path, warnings):
+    def start():
+        job = Job(tmp_path, examples().batch(4), input_position="iterator")
+        job.manager.keep_policy = LatestN(2)
+        return job
+
+    interrupted(Job.fit, start(), steps=7)
+    (data,) = checkpoint_of(tmp_path, 6).glob("*iterator.data-*")
+    data.write_bytes(data.read_bytes()[::-1])
+    (job := start()).fit()
+    (plain := Job(dataset=examples().batch(4))).fit()
+    np.testing.assert_array_equal(job.weights, plain.weights)
+    assert sum("Skipping unusable checkpoint" in text for text in warnings) == 1
+
+
 def saves_after_fit(directory, epochs, *, restores=False, edits=False, **arguments):
     counter = tf.Variable(0)
     optimizer = keras.optimizers.SGD(0.05, use_ema=True, ema_momentum=0.5)

@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import os
 import pathlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import tensorflow as tf
@@ -15,8 +15,9 @@ from absl import logging
 
 from tfdist_ext import compat, errors, events
 from tfdist_ext.checkpoint.fit_ending import BEFORE_END
-from tfdist_ext.checkpoint.format.bundle import read_tensors
+from tfdist_ext.checkpoint.format.bundle import read_tensors, verify_bundle
 from tfdist_ext.checkpoint.format.directory import Directory
+from tfdist_ext.checkpoint.format.increments import stored_slices
 from tfdist_ext.checkpoint.format.manifest import CheckpointRecord
 from tfdist_ext.checkpoint.format.saved_state import FinishedFit, SavedState
 from tfdist_ext.checkpoint.incremental import FullSaves
@@ -34,7 +35,7 @@ from tfdist_ext.checkpoint.tensors import (
     weight_digests,
 )
 from tfdist_ext.checkpoint.workers.participants import Participants
-from tfdist_ext.checkpoint.workers.save_part import SHARED, arrays_prefix, iterator_restorer
+from tfdist_ext.checkpoint.workers.save_part import SHARED, arrays_prefix, iterator_prefix, iterator_restorer
 from tfdist_ext.cluster.evaluator import evaluator_name
 from tfdist_ext.contracts import savable
 from tfdist_ext.data import fingerprints
@@ -167,8 +168,14 @@ class Reader:
         selection = Selection(
             self.participants, self.directory, self.sees_directory, step, accepts, self._unusable
         )
+
+        def read(record: CheckpointRecord) -> SavedState:
+            saved, _ = self._own_record(record)
+            self._verify(record, saved, "", BEFORE_END)
+            return saved
+
         with contextlib.suppress(errors.CheckpointCorruptError):
-            if (saved := selection.read(lambda record: self._own_record(record)[0])) and saved.ends_fit:
+            if (saved := selection.read(read)) and saved.ends_fit:
                 return _restored(saved, selection, ())
         return None
 
@@ -204,11 +211,23 @@ class Reader:
         index, workers = self.participants.index, len(list(pathlib.Path(record.path).glob("worker-*.json")))
         return SavedState.read(record.path, index if index < workers else 0), workers
 
+    def _verify(self, record: CheckpointRecord, saved: SavedState, *versions: str) -> None:
+        """Checks what `fit` reads later: the iterator, and `versions` of the variables that a call's end changed."""
+        iterator = os.path.join(record.path, iterator_prefix(saved.worker))
+        if os.path.exists(f"{iterator}.index") and (problem := verify_bundle(iterator)):
+            raise ValueError(problem)
+        slices = stored_slices(os.path.join(record.path, SHARED)) if saved.before_end else {}
+        parts = [one for version in versions for key in saved.before_end for one in slices[version + key]]
+        for stored in parts[self.participants.index :: len(self.participants.task_names)]:
+            stored.read()
+
     def _read(self, record: CheckpointRecord, fit: int | None) -> tuple[SavedState, list[str]]:
         state, index = self._state, self.participants.index
         saved, workers = self._own_record(record)
         if fit not in (None, saved.fit):
             raise ValueError(f"it belongs to call {saved.fit} of `fit`, not to call {fit}")
+        if state.position is not None and not evaluator_name(state.strategy):
+            self._verify(record, saved, BEFORE_END if fit is None else "")
         self._saves.forget()
         source_of = str if fit is None else _before_end(saved, str)
         adapted, changes = _vocabularies_to_load(state, record.path, saved.paths)
@@ -229,17 +248,42 @@ def _restored(saved: SavedState, selection: Selection, notes: tuple[str, ...]) -
     )  # fmt: skip
 
 
+@contextlib.contextmanager
+def _reading_again(restored: Restored) -> Iterator[None]:
+    """Explains damage that is found after a checkpoint was selected."""
+    try:
+        yield
+    except (
+        tf.errors.DataLossError,
+        tf.errors.NotFoundError,
+        tf.errors.OutOfRangeError,
+        OSError,
+        ValueError,
+    ) as error:
+        raise errors.CheckpointCorruptError(
+            f"{restored.path} was restored, but a further part of it cannot be read: "
+            f"{getattr(error, 'message', None) or error}\nPut an intact copy back, or move it away to resume from an "
+            "earlier checkpoint, and restart.",
+            path=restored.path,
+        ) from error
+
+
+def _read_again(state: TrainingState, restored: Restored, source_of: Callable[[str], str | None]) -> None:
+    with _reading_again(restored):
+        _read_variables(state, restored.path, restored.saved, source_of)
+
+
 def undo_end(state: TrainingState, participants: Participants, end: Restored) -> None:
     """Returns the variables that the end of a call changed to their earlier values, unless they were edited since."""
     if not end.saved.before_end or end.saved.is_end_edited:
         return
     held, digests = HeldState(state), weight_digests.of_model(state.model)
-    _read_variables(state, end.path, end.saved, {key: key for key in end.saved.before_end}.get)
+    _read_again(state, end, {key: key for key in end.saved.before_end}.get)
     is_edited = digests != weight_digests.of_model(state.model)
     if any(participants.gather(is_edited, "edits after the end", stream="restore")):
         held.put_variables_back()
     else:
-        _read_variables(state, end.path, end.saved, _before_end(end.saved, lambda key: None))
+        _read_again(state, end, _before_end(end.saved, lambda key: None))
 
 
 def prepare_for_fit(state: TrainingState, restored: Restored, *, is_edited: bool) -> None:
@@ -248,37 +292,36 @@ def prepare_for_fit(state: TrainingState, restored: Restored, *, is_edited: bool
     Weights that `is_edited` are trained as they are, as in a second call of `fit`.
     """
     if restored.saved.before_end and not is_edited:
-        _read_variables(state, restored.path, restored.saved, _before_end(restored.saved, lambda key: None))
+        _read_again(state, restored, _before_end(restored.saved, lambda key: None))
     if restored.saved.after_end:
         _load_streams(state, restored.saved.random, restored.saved.objects)
     # They are built once `fit` has its input, and has preprocessed it.
     if UNBUILT_METRICS in restored.notes or state.fit_input is not None:
         variables, prefix = state.variables(), os.path.join(restored.path, SHARED)
-        graphs = variables.graph, snapshot.saved_graph(prefix)
-        others = [
-            name for graph in graphs for name in object_graph.children_at(graph, "") if name != "metrics"
-        ]
-        snapshot.restore(
-            variables,
-            prefix,
-            path_of=restored.saved.paths,
-            allow_missing=state.allow_missing,
-            skipped=others,
-        )
+        with _reading_again(restored):
+            graphs = variables.graph, snapshot.saved_graph(prefix)
+            others = [
+                name for one in graphs for name in object_graph.children_at(one, "") if name != "metrics"
+            ]
+            snapshot.restore(
+                variables,
+                prefix,
+                path_of=restored.saved.paths,
+                allow_missing=state.allow_missing,
+                skipped=others,
+            )
 
 
 def restore_edited_end(state: TrainingState, restored: Restored) -> None:
     """Restores the variables with which a `fit` had returned, if its `on_train_end` has edited weights."""
     if restored.saved.is_end_edited:
-        _read_variables(
-            state, restored.path, restored.saved, {key: key for key in restored.saved.before_end}.get
-        )
+        _read_again(state, restored, {key: key for key in restored.saved.before_end}.get)
 
 
 def restore_end(state: TrainingState, restored: Restored) -> None:
     """Restores the state with which a skipped `fit` had returned, if that may differ from the last epoch's."""
     if restored.saved.after_end:
-        _read_variables(state, restored.path, restored.saved, str)
+        _read_again(state, restored, str)
         _load_streams(state, **restored.saved.after_end)
 
 
