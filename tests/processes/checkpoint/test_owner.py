@@ -4,6 +4,7 @@ import dataclasses
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -87,16 +88,8 @@ def lock_of(directory, **changes):
     return directory / ".owner"
 
 
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"started": "1"},  # Its number was given to another process.
-        {"machine": "another-boot pid:[1]"},  # The machine was started again.
-    ],
-    ids=["process", "boot"],
-)
-def test_h6_an_owner_that_must_be_dead_is_not_waited_for(tmp_path, changes):
-    lock_of(tmp_path, **changes)
+def test_h6_an_owner_that_must_be_dead_is_not_waited_for(tmp_path):
+    lock_of(tmp_path, started="1")  # Its number was given to another process.
     lock = OwnerLock(tmp_path, "worker:0")
     lock.acquire(patience_seconds=1e9, here_seconds=1e9, sleep=pytest.fail)
     lock.release()
@@ -117,20 +110,40 @@ class Clock:
         self._beats()
 
 
-def test_h6_an_owner_elsewhere_that_does_not_touch_its_lock_is_given_up(tmp_path):
-    lock_of(tmp_path, machine="m pid:[1]", host="elsewhere")
+ELSEWHERE = {
+    "another machine": {"machine": "m pid:[1]", "host": "elsewhere"},
+    "a reboot, or a machine of the same name": {"machine": "another-boot pid:[1]", "started": "1"},
+    "a clone with the same boot": {"host": "elsewhere", "started": "1"},
+}
+
+
+@pytest.mark.parametrize("where", ELSEWHERE)
+def test_h6_an_owner_elsewhere_that_does_not_touch_its_lock_is_given_up(tmp_path, where):
+    lock_of(tmp_path, **ELSEWHERE[where])
     lock, clock = OwnerLock(tmp_path, "worker:0"), Clock()
     lock.acquire(patience_seconds=20.0, clock=clock, sleep=clock.sleep)
     lock.release()
     assert 20 <= clock.seconds < 21
 
 
-def test_h6_an_owner_elsewhere_that_touches_its_lock_is_alive(tmp_path):
-    path = lock_of(tmp_path, machine="m pid:[1]", host="elsewhere")
+@pytest.mark.parametrize("where", ELSEWHERE)
+def test_h6_an_owner_elsewhere_that_touches_its_lock_is_alive(tmp_path, where):
+    path, host = lock_of(tmp_path, **ELSEWHERE[where]), ELSEWHERE[where].get("host", socket.gethostname())
     clock = Clock(lambda: os.utime(path, ns=(1, int(clock.seconds * 1e9) + 10)))
-    with pytest.raises(CheckpointError, match="by another job: chief:0, process .* on elsewhere"):
+    with pytest.raises(CheckpointError, match=f"by another job: chief:0, process .* on {host}"):
         OwnerLock(tmp_path, "worker:0").acquire(clock=clock, sleep=clock.sleep)
     assert clock.seconds < 20
+
+
+def test_an_owner_that_proc_hides_is_not_known_to_be_dead(monkeypatch):
+    def refuse(pid, signum):
+        raise PermissionError
+
+    me = owner_lock.this_process("worker:0")
+    hidden = dataclasses.replace(me, pid=2**22 + 1)  # Above the limit of Linux.
+    assert owner_lock.is_dead(hidden, me) is True
+    monkeypatch.setattr(os, "kill", refuse)
+    assert owner_lock.is_dead(hidden, me) is None
 
 
 def test_h6_of_many_that_find_a_dead_owner_one_gets_the_lock(tmp_path):

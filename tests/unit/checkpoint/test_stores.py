@@ -10,7 +10,7 @@ from tests.fake_time import FakeTime
 from tests.unit.checkpoint import disks
 from tests.unit.checkpoint.disks import AGAIN, TEN, THIRTY, TWENTY, Crash, save
 from tests.unit.checkpoint.stored import URL, MemoryStore, crashing_at, opened
-from tfdist_ext import events
+from tfdist_ext import events, operating_system
 from tfdist_ext.checkpoint.stores.object_store import FsspecStore
 from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.checkpoint.stores.store_lock import StoreLock
@@ -181,6 +181,18 @@ def test_one_job_at_a_time_writes(tmp_path):
     assert clock.monotonic() >= 4 * 0.05  # Four touches.
     third.release()
     assert objects == {}
+
+
+def test_a_lock_that_a_machine_of_the_same_name_renews_is_held(monkeypatch):
+    objects, clock = {}, FakeTime()
+    first = StoreLock(URL, "worker:0", store=MemoryStore(objects), beat_seconds=1000)
+    first.acquire()
+    monkeypatch.setattr(operating_system, "boot_id", lambda: "another-boot")
+    second = StoreLock(URL, "worker:0", store=MemoryStore(objects), beat_seconds=1000)
+    with pytest.raises(CheckpointError, match="being written by another job"):
+        second.acquire(clock=clock.monotonic, sleep=lambda seconds: (clock.sleep(seconds), first._renew()))
+    first.confirm()
+    first.release()
 
 
 def test_a_writer_leaves_what_another_reader_of_its_process_has_fetched(tmp_path):

@@ -3,8 +3,8 @@
     DIR/.owner    made by the job that writes; says who it is, and is touched every few seconds while it lives
 
 Two jobs on one directory would sweep and delete each other's work. Readers need no lock. An owner on this machine that
-is dead is known to be at once, by its process id and the time at which it started; of one on another machine the
-touches are waited for.
+is dead is known to be at once, by its process id and the time at which it started; of one on another machine, or
+from before a reboot, the touches are waited for.
 """
 
 from __future__ import annotations
@@ -86,21 +86,18 @@ def is_dead(owner: Owner, me: Owner) -> bool | None:
     """Whether an owner is gone; None where that cannot be seen from here."""
     if "-" in me.token and owner.token.partition("-")[0] == me.token.partition("-")[0]:
         return True  # The previous leader of the same elastic job; see `OwnerLock.for_job`.
-    if owner.machine != me.machine:
-        # The same machine after another boot; else it is another one, or another container.
-        rebooted = owner.machine.split(" ")[0] != me.machine.split(" ")[0] and owner.host == me.host
-        return True if rebooted and owner.machine and me.machine else None
-    if owner.host != me.host and not me.machine:
+    # Machines can share a name, so another boot does not prove a reboot. Clones of a running one share the boot.
+    if (owner.machine, owner.host) != (me.machine, me.host) or not (me.machine and me.started):
         return None
-    if me.started:
-        return _started(owner.pid) != owner.started
+    if started := _started(owner.pid):
+        return started != owner.started
     try:
         os.kill(owner.pid, 0)
+    except PermissionError:  # `/proc` can hide the processes of other users.
+        return True if os.path.exists(f"/proc/{owner.pid}") else None
     except ProcessLookupError:
-        return True
-    except PermissionError:
-        return False
-    return False
+        pass
+    return True
 
 
 class OwnerLock:
