@@ -53,15 +53,19 @@ class ElasticJob(abc.ABC):
 
 
 class StopSignal:
-    """SIGTERM in a process whose checkpoint manager defers it.
+    """SIGTERM and Ctrl-C in a process whose checkpoint manager defers them.
 
     Attributes:
-        is_listening: Whether the signal is deferred now.
+        is_listening: Whether SIGTERM is deferred now.
         received: Whether it has arrived.
+        is_interrupted: Whether Ctrl-C was deferred. Any thread may set it while `is_listening`.
+        interrupted_step: The step at which Ctrl-C has saved and ended the latest training loop, or None.
     """
 
     is_listening = False
     received = False
+    is_interrupted = False
+    interrupted_step: int | None = None
 
 
 class SavableStrategy:

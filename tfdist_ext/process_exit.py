@@ -18,6 +18,7 @@ import os
 import platform
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable
 from types import CodeType, FrameType, TracebackType
@@ -32,6 +33,9 @@ _DEFAULT_HOOKS = ("sys", "apport_python_hook")
 # The outermost frame of a script, and of `python -m`.
 _ENTRY_POINTS = ("<module>", "_run_module_as_main")
 _INTERRUPTED = 130
+_FORWARDING_SECONDS = 0.2
+# What a task logs when it defers Ctrl-C. The launcher then gives the job time to save.
+DEFERRED_INTERRUPT = "Interrupted: saving a checkpoint after the current step or validation"
 
 
 class Stage(enum.Enum):
@@ -179,6 +183,28 @@ def flush_output() -> None:
             stream.flush()
 
 
+def is_copy_of_interrupt() -> bool:
+    """Makes one Ctrl-C count once, although a wrapper such as `timeout` forwards it too.
+
+    A SIGINT handler calls this first. It waits briefly, so that copies arrive while the handler runs, and returns True
+    in these nested calls. A flag could not identify them, because a copy can arrive before the first instruction.
+    """
+    handler, *outer = (frame.f_code for frame, _ in traceback.walk_stack(sys._getframe(1)))
+    if handler in outer:
+        return True
+    time.sleep(_FORWARDING_SECONDS)
+    return False
+
+
+def quiet_interrupt() -> KeyboardInterrupt:
+    """Returns an interrupt that has no traceback if it ends the program, for a caller that has logged the reason."""
+    error = KeyboardInterrupt()  # Python ends with SIGINT only for this exact class.
+    vars(error)["is_quiet"] = True
+    if _is_default(sys.excepthook):
+        sys.excepthook = _ExceptionHook(sys.excepthook)
+    return error
+
+
 def translate_errors(translate: Callable[[BaseException], BaseException]) -> None:
     """Replaces an uncaught error with a function's result, both in its report and for the exit code."""
     _translators.insert(0, translate)
@@ -240,6 +266,8 @@ class _ExceptionHook:
         self._previous = previous
 
     def __call__(self, kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
+        if isinstance(error, KeyboardInterrupt) and "is_quiet" in vars(error) and _is_default(self._previous):
+            return
         if isinstance(error, BaseException):  # A program may pass an empty `sys.exc_info()`.
             before, error = error.__traceback__, _translated(error)
             kind, frames = type(error), frames if error.__traceback__ is before else error.__traceback__

@@ -44,8 +44,8 @@ class CheckpointCallback(ParticipatingCallback):
     """Restores at the beginning of `fit`, and saves between steps and at the ends of epochs.
 
     Create it with `TrainingCheckpointManager.keras_callback()`. It can be used in several `fit` calls; after a
-    restart, the completed calls are skipped. In a job of one process, a `KeyboardInterrupt` saves first, and the same
-    call then continues from there.
+    restart, the completed calls are skipped. A `KeyboardInterrupt` saves first, and the same call then continues from
+    there.
 
     Args:
         manager: The `TrainingCheckpointManager` that restores and saves.
@@ -88,7 +88,7 @@ class CheckpointedFit(Participant):
     Attributes:
         state: The state that is saved.
         states_class: Saves the other callbacks.
-        resumes_in_process: Whether an interrupt saves, and a call that raised is resumed when it is repeated.
+        resumes_in_process: Whether a call that raised is resumed when it is repeated, and a callback's interrupt saves.
     """
 
     stage = Stage.CHECKPOINTS
@@ -111,7 +111,7 @@ class CheckpointedFit(Participant):
         self._unfinished: unfinished.UnfinishedFit | None = None
 
     def exit_if_requested(self, *, may_save: bool) -> None:
-        """Exits if SIGTERM has arrived; saves first if `may_save`, which requires being between two steps."""
+        """Exits after SIGTERM or Ctrl-C; saves first if `may_save`, which requires being between two steps."""
         self._manager.exit_if_requested(may_save=may_save)
 
     def catch_up(self) -> None:
@@ -122,9 +122,13 @@ class CheckpointedFit(Participant):
     @contextlib.contextmanager
     def beginning(self) -> Iterator[None]:
         """Restores the checkpoint of this call, and then goes to its step as if no `on_train_begin` had run."""
-        # Ctrl-C also ends the other processes of a job, without which the current step may never end.
-        is_alone = len(self._manager.participants.task_names) == 1 and not _has_remote_servers(self.state)
-        self._interrupts = Interrupts(self._list, self._note_failure, defers=self._resumes and is_alone)
+        stop = self._manager.stop
+        stop.is_interrupted, stop.interrupted_step = False, None
+        # Servers outlast Ctrl-C only for a manager that follows their signals, and no step can end without them.
+        defers = stop.handles_sigterm or not _has_remote_servers(self.state)
+        self._interrupts = Interrupts(
+            self._list, self._note_failure, stop.interrupt if defers else None, defers_callbacks=self._resumes
+        )
         with self._interrupts.watching(), self._beginning():
             yield
 
@@ -163,27 +167,21 @@ class CheckpointedFit(Participant):
 
     def _note_failure(self) -> None:
         compat.set_first_epoch(self._model, 0)
-        self._manager.ending.held = None
+        self._manager.ending.held, self._manager.stop.is_interrupted = None, False
         if self._unfinished is not None:
+            self._unfinished.saved_step = self._manager.stop.interrupted_step
             self._start.end_epoch()
             # Reading from a server that has ended could block.
             self._unfinished.note_failure(self.state, reads_variables=not _has_remote_servers(self.state))
 
-    def _stop_if_interrupted(self, *, is_saved: bool, logs: Logs = None) -> None:
-        """Saves and raises a deferred interrupt. Requires that every callback has processed the last step."""
-        if not self._interrupts.is_pending:
-            return
-        try:
-            if not is_saved:
-                self._manager.save(self.state.step, logs)
-            self._manager.end_fit()
-        except errors.CheckpointError as error:
-            logging.error("The interrupted `fit` could not be saved: %s", error)
-            raise KeyboardInterrupt from error
-        if self._unfinished is not None:
-            self._unfinished.saved_step = self.state.step
-        logging.warning("Stopped at step %d. Run the same `fit` again to continue.", self.state.step)
-        raise KeyboardInterrupt
+    def _save(self, step: int, logs: Logs = None, *, always: bool = False) -> None:
+        """Saves if that is due, and acts on signals. Requires that every callback has processed the last step."""
+        if not self._manager.save_if_due(step, logs):
+            if not always:
+                return
+            self._manager.save(step, logs)
+        if len(self._manager.participants.task_names) == 1:  # Several workers must first agree on a step.
+            self._manager.raise_if_interrupted()
 
     def settings(self) -> Settings:
         """Returns the settings with which the call starts."""
@@ -246,7 +244,7 @@ class CheckpointedFit(Participant):
         if self._is_last_step(state.batch):
             state.step += num_steps
         else:
-            self._stop_if_interrupted(is_saved=self._manager.save_if_due(state.step + num_steps))
+            self._save(state.step + num_steps)
 
     @contextlib.contextmanager
     def ending_epoch(self, epoch: int, logs: Logs) -> Iterator[None]:
@@ -269,13 +267,9 @@ class CheckpointedFit(Participant):
         elif stopped or epoch + 1 >= self._params["epochs"]:
             self._warn_of_missing_metrics(logs or {})
             self._finish(logs)
-        elif self._metrics:
-            self._warn_of_missing_metrics(logs or {})
-            if not manager.save_if_due(state.step, logs):  # It also acts on SIGTERM.
-                manager.save(state.step, logs)
-            self._stop_if_interrupted(is_saved=True)
         else:
-            self._stop_if_interrupted(is_saved=manager.save_if_due(state.step, logs), logs=logs)
+            self._warn_of_missing_metrics(logs or {})
+            self._save(state.step, logs, always=bool(self._metrics))
         manager.interrupted()
 
     def _finish(self, logs: Logs) -> None:
@@ -340,9 +334,9 @@ class CheckpointedFit(Participant):
             digests = weight_digests.of_model(self._model)
             edits.settle(self._model, edits.TRAINED, digests)
             manager.end_fit()
-            self._stop_if_interrupted(is_saved=True)
+            manager.raise_if_interrupted()
         self._interrupts.close()
-        self._stop_if_interrupted(is_saved=True)  # One may have arrived since the last check.
+        manager.raise_if_interrupted()  # One may have arrived since the last check.
         self._start.end(digests)
 
     @contextlib.contextmanager

@@ -6,13 +6,14 @@ import contextlib
 import dataclasses
 import functools
 import os
+import signal
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 from absl import logging
 
-from tfdist_ext import errors, events, operating_system
+from tfdist_ext import errors, events, operating_system, process_exit
 from tfdist_ext.checkpoint import failed_runs, save_job
 from tfdist_ext.checkpoint.copies.second_copy import SecondCopy
 from tfdist_ext.checkpoint.fit_ending import FitEnding
@@ -53,7 +54,7 @@ class TrainingCheckpointManager:
         asynchronous: Whether to write in the background. Training then pays only for reading the variables and for
             copying those that later steps overwrite. Until the commit, a task may hold its variables twice.
         stop_on_sigterm: Whether SIGTERM at any worker makes all of them save at the same step and end with exit code
-            143. Takes effect when training begins.
+            143. Takes effect when training begins. With parameter servers, a save on Ctrl-C needs it too.
         incremental: Whether to write only the rows of large variables that changed since the last save or restore,
             and a full checkpoint when that is cheaper. It takes 8 bytes of memory per row. The checkpoints on which a
             kept one builds are kept too.
@@ -113,8 +114,10 @@ class TrainingCheckpointManager:
         self.statistics: dict[str, float] = {
             "num_saves": 0, "blocking_seconds": 0.0, "waited_seconds": 0.0, "persist_seconds": 0.0, "num_bytes": 0,
         }  # fmt: skip
-        self._stop = preemption.StopRequest(savable(state.strategy).follow_stops) if stop_on_sigterm else None
-        self._custom_loop = early_checks.CustomLoop(state, self._stop.listen if self._stop else None)
+        self.stop = preemption.StopRequest(
+            savable(state.strategy).follow_stops, handles_sigterm=stop_on_sigterm
+        )
+        self._custom_loop = early_checks.CustomLoop(state, self.stop.listen if stop_on_sigterm else None)
         self.participants = state.participants
         self._asynchronous = asynchronous and not self.participants.reads_together
         self._writer = BackgroundWriter((self.directory.path, self.participants.index))
@@ -172,8 +175,7 @@ class TrainingCheckpointManager:
         Returns:
             The restored checkpoint that `fit` resumes from, or None to continue from the state in memory.
         """
-        if self._stop is not None:
-            self._stop.listen()
+        self.stop.listen()
         self._writer.wait()
         self._join()
         if not self.leadership.is_elastic:
@@ -210,20 +212,20 @@ class TrainingCheckpointManager:
         Raises:
             CheckpointError: The save before failed, or this one cannot begin.
             SystemExit: With code 143, after SIGTERM and the save.
+            KeyboardInterrupt: After Ctrl-C at a parameter server and the save.
         """
         self._join_alone_or_refuse()
-        if self._stop is not None:
-            self._stop.listen()
+        self.stop.listen()
         now = time.monotonic()
         self.state.step = step
         edits.training(self.state.model)
         self._pace.step_ended(step, now)
         self.leadership.update()
         self._writer.raise_error()
-        reason, stops = self._decision.made(step, now, self._stop_requested)
-        if stops:
-            self._save_and_exit(metrics)
-        if self._stop is not None and savable(self.state.strategy).begins_pause():
+        reason, signum = self._decision.made(step, now, self._stop_signal)
+        if signum:
+            self._save_and_exit(signum, metrics)
+        if self.stop.handles_sigterm and savable(self.state.strategy).begins_pause():
             reason = reason or "training pauses until workers return"
         if reason is None:
             self._custom_loop.step_ended(self._lock_directory)
@@ -279,8 +281,8 @@ class TrainingCheckpointManager:
         if self.state.position is not None:
             self.state.position.on_first_pass = None
         self._give_directory_back()
-        if self._stop is not None and not self._stop.received:
-            self._stop.stop_listening()
+        if not self.stop.received:
+            self.stop.stop_listening()
 
     def end_fit(self) -> None:
         """Waits for the last save and restores the previous SIGTERM handler.
@@ -290,25 +292,33 @@ class TrainingCheckpointManager:
         """
         self._writer.wait()
         self._give_directory_back()
-        if self._stop is not None:
-            self._stop.stop_listening()
-            if self._stop.received:
-                self._stop.received = False
-                savable(self.state.strategy).note_stop()
-                raise SystemExit(preemption.EXIT_CODE)
+        self.stop.stop_listening()
+        if self.stop.received:
+            self.stop.received = False
+            savable(self.state.strategy).note_stop()
+            raise SystemExit(preemption.EXIT_CODE)
+
+    def raise_if_interrupted(self) -> None:
+        """Raises a deferred Ctrl-C. Requires that the current step is saved, or being written."""
+        if self.stop.is_interrupted:
+            self._save_and_interrupt(None, saves=False)
 
     def exit_if_requested(self, *, may_save: bool) -> None:
-        """Acts on SIGTERM while an elastic worker waits for the others.
+        """Acts on SIGTERM or Ctrl-C while an elastic worker waits for the others.
 
         Args:
             may_save: Whether the worker is between two training steps, so that its state can be saved first.
 
         Raises:
             SystemExit: With code 143, if SIGTERM has arrived.
+            KeyboardInterrupt: Ctrl-C was deferred.
         """
-        if self._stop_requested:
+        if signum := self._stop_signal:
             if may_save and self.state.batch:
-                self._save_and_exit(None)
+                self._save_and_exit(signum, None)
+            if signum == signal.SIGINT:
+                logging.warning("Stopped without saving. The same command resumes from the last checkpoint.")
+                raise process_exit.quiet_interrupt()
             raise SystemExit(preemption.EXIT_CODE)
 
     def steps(self) -> list[int]:
@@ -345,19 +355,40 @@ class TrainingCheckpointManager:
         self._join()
 
     @property
-    def _stop_requested(self) -> bool:
+    def _stop_signal(self) -> int:
         # Under parameter servers the signal may have come to a task that does not train.
-        return self._stop is not None and (
-            self._stop.received or savable(self.state.strategy).stop_was_requested
-        )
+        if self.stop.received or (
+            self.stop.handles_sigterm and savable(self.state.strategy).stop_was_requested
+        ):
+            return signal.SIGTERM
+        return signal.SIGINT if self.stop.is_interrupted else 0
 
-    def _save_and_exit(self, metrics) -> None:
+    def _save_and_interrupt(self, metrics: Mapping[str, float] | None, *, saves: bool) -> NoReturn:
+        try:
+            if saves:
+                self._save(metrics, waits=True)
+            self.stop.interrupted_step = self.state.step
+            self.end_fit()
+        except errors.CheckpointError as error:
+            self.stop.interrupted_step = None
+            logging.error("The interrupted `fit` could not be saved: %s", error)
+            raise KeyboardInterrupt from error
+        finally:
+            self.stop.is_interrupted = False
+        if self.leadership.is_writer:
+            logging.warning(
+                "Stopped at step %d. Run the same command or `fit` again to continue.", self.state.step
+            )
+        raise process_exit.quiet_interrupt()
+
+    def _save_and_exit(self, signum: int, metrics) -> None:
+        if signum == signal.SIGINT:
+            self._save_and_interrupt(metrics, saves=True)
         logging.warning("Received SIGTERM: saving step %d and exiting.", self.state.step)
         try:
             self._save(metrics, waits=True)
         finally:
-            if self._stop is not None:
-                self._stop.stop_listening()
+            self.stop.stop_listening()
         savable(self.state.strategy).note_stop()
         raise SystemExit(preemption.EXIT_CODE)
 

@@ -55,17 +55,19 @@ class ShutdownNotice:
         reason: That exception or code, in one line; else empty.
         stopped: Whether it ends because it or a ps received SIGTERM.
         lost_peer: Whether the failure is the loss of a ps or of the workers.
+        interrupted: Whether Ctrl-C ends it.
     """
 
     failed: bool = False
     reason: str = ""
     stopped: bool = False
     lost_peer: bool = False
+    interrupted: bool = False
 
 
 @dataclasses.dataclass(frozen=True)
 class StopPoll:
-    """The chief's question whether a task has received SIGTERM.
+    """The chief's question whether a task has received SIGTERM or Ctrl-C.
 
     Attributes:
         interval_seconds: When the next one follows.
@@ -75,7 +77,7 @@ class StopPoll:
 
 
 class Release:
-    """The chief's permission for a worker that has received SIGTERM to exit."""
+    """The chief's permission for a task that has received SIGTERM or Ctrl-C to exit."""
 
 
 Command = ShutdownNotice | StopPoll | Release | None
@@ -286,7 +288,7 @@ class Control:
     Args:
         task: The task that serves, for messages.
         on_command: Is called for every command, in a thread of TensorFlow; with None for a ping.
-        about_stop: Is called when the chief wants to know whether this task was asked to stop, and says so.
+        about_stop: Returns the signal that has asked this task to stop, or 0, when the chief wants to know.
         gpus: The result of `idle_gpus.keep_needed_gpu`, if the task sees a GPU.
         unreachable_server: Returns the name and address of a ps that this task cannot reach, if there is one.
     """
@@ -295,7 +297,7 @@ class Control:
         self,
         task: Task,
         on_command: Callable[[Command], None],
-        about_stop: Callable[[], bool] = lambda: False,
+        about_stop: Callable[[], int] = lambda: 0,
         gpus: Mapping[str, Any] | None = None,
         unreachable_server: Callable[[], str | None] = lambda: None,
     ):
@@ -348,10 +350,8 @@ class Control:
         heard: Command = None
         if name == LEAVING:
             reason = one_line(str(command.get("reason", "")))
-            failed, stopped, lost_peer = (
-                bool(command.get(key)) for key in ("failed", "stopped", "lost_peer")
-            )
-            heard = ShutdownNotice(failed, reason, stopped, lost_peer)
+            flags = {key: bool(command.get(key)) for key in ("failed", "stopped", "lost_peer", "interrupted")}
+            heard = ShutdownNotice(reason=reason, **flags)
         elif name == ABOUT_STOP:
             interval = command.get("interval_seconds")
             heard = StopPoll(float(interval) if isinstance(interval, (int, float)) else 0.0)

@@ -22,6 +22,7 @@ CHIEF_FAILED = 81
 CHIEF_LOST = 82
 PEER_NEVER_STARTED = 83
 PEER_LOST = 84
+INTERRUPTED = 130
 PREEMPTED = 143
 # Ends a job that is preempted or loses a peer in every attempt.
 MAX_FREE_RESTARTS = 20

@@ -11,6 +11,7 @@ import enum
 import functools
 import os
 import queue
+import signal
 import sys
 import threading
 import time
@@ -56,7 +57,7 @@ class ServingExit(enum.IntEnum):
         CHIEF_FAILED: The chief reported an uncaught exception or another exit code.
         CHIEF_LOST: The chief was killed, crashed, stopped responding, or lost a ps or all workers.
         CHIEF_NEVER_CAME: Nothing ever listened at the address of the chief.
-        INTERRUPTED: SIGINT (Ctrl-C).
+        INTERRUPTED: SIGINT (Ctrl-C), here or at the chief.
         STOPPED: This worker received SIGTERM. Or the chief or a ps did, and the chief saved and exited; without
             checkpointing, SIGTERM has its default effect on these two.
     """
@@ -116,7 +117,8 @@ class ChiefWatch:
         self._notice: ShutdownNotice | None = None
         self._leaves_alone = leaves_alone
         self._last_answer: float | None = None
-        self._is_asked_to_stop = self._is_released = False
+        self._signal: signal.Signals | None = None
+        self._is_released = False
         self._poll_interval: float | None = None
         self._stays_until = started
         self._linger_until = 0.0
@@ -125,7 +127,7 @@ class ChiefWatch:
     @property
     def pause_seconds(self) -> float:
         """How long to wait before the next probe."""
-        if self._notice is not None or self._is_asked_to_stop:
+        if self._notice is not None or self._signal:
             return _BETWEEN_SECONDS_AT_THE_END
         return _BETWEEN_SECONDS_AT_FIRST if self._last_seen is None else _BETWEEN_SECONDS
 
@@ -146,9 +148,9 @@ class ChiefWatch:
         elif isinstance(command, Release):
             self._is_released = True
 
-    def asked_to_stop(self, now: float) -> None:
-        """Learns that this task got SIGTERM."""
-        self._is_asked_to_stop = True
+    def asked_to_stop(self, now: float, signum: int = signal.SIGTERM) -> None:
+        """Learns that this task got SIGTERM or SIGINT."""
+        self._signal = signal.Signals(signum)
         self._await_poll(now)
 
     def _await_poll(self, now: float) -> None:
@@ -164,17 +166,17 @@ class ChiefWatch:
 
     def needs_answer(self, now: float) -> bool:
         """Returns whether the next probe must check that the chief responds. A recent command has shown that."""
-        if self._notice is not None or self._is_asked_to_stop and self._leaves_alone:
+        if self._notice is not None or self._signal and self._leaves_alone:
             return False
         return self._last_answer is None or now - self._last_answer >= _BETWEEN_SECONDS
 
     def departure(self, now: float) -> Ending | None:
-        """Returns the ending of a worker that has received SIGTERM, once the chief no longer needs it."""
-        if not (self._leaves_alone and self._is_asked_to_stop and self._notice is None):
+        """Returns the ending of a task that has received a signal, once the chief no longer needs it."""
+        may_leave = self._is_released or (self._leaves_alone and now >= self._stays_until)
+        if self._signal is None or self._notice is not None or not may_leave:
             return None
-        if self._is_released or now >= self._stays_until:
-            return Ending(ServingExit.STOPPED, "it received SIGTERM, and the job can continue without it")
-        return None
+        remark = ", and the job can continue without it" if self._leaves_alone else ""
+        return Ending(ServingExit(128 + self._signal), f"it received {self._signal.name}{remark}")
 
     def probed(
         self, alive: bool, now: float, is_silent: bool = False, answered: bool = True
@@ -196,8 +198,10 @@ class ChiefWatch:
                 self._last_answer = now
         if self._notice is not None:
             return None if alive and now < self._linger_until else self._ending_after(self._notice)
-        if self._is_asked_to_stop and not alive:
-            return Ending(ServingExit.STOPPED, f"SIGTERM, and {self._chief} is unreachable")
+        if self._signal and not alive:
+            return Ending(
+                ServingExit(128 + self._signal), f"{self._signal.name}, and {self._chief} is unreachable"
+            )
         if self._last_seen is None:
             return self._ending_of_nobody(now - self._started)
         if alive or is_silent:
@@ -239,6 +243,8 @@ class ChiefWatch:
         return f"waiting for {self._chief} ({now - self._started:.0f} s)"
 
     def _ending_after(self, notice: ShutdownNotice) -> Ending:
+        if notice.interrupted:
+            return Ending(ServingExit.INTERRUPTED, f"{self._chief} was interrupted")
         if notice.stopped:
             return Ending(ServingExit.STOPPED, f"{self._chief} has saved and ended, because of SIGTERM")
         if not notice.failed:
@@ -314,17 +320,17 @@ def serve_until_chief_ends(
         started=time.monotonic(),
         leaves_alone=is_worker,
     )
-    commands: queue.SimpleQueue[Command | _Sigterm] = queue.SimpleQueue()
-    note = StopNote(lambda: commands.put(_Sigterm()))
+    commands: queue.SimpleQueue[Command | _Signal] = queue.SimpleQueue()
+    note = StopNote(lambda: commands.put(_Signal()))
     try:
         if is_worker:
-            note.hold()
+            note.hold(signal.SIGTERM)
         completion.register()
         usage = idle_gpus.keep_needed_gpu(specification, computes=is_worker)
         use_secret(cluster_secret)
         unreachable_server = functools.partial(_unreachable_server, specification)
         gpus = usage if usage["offered"] else None
-        control = Control(task, commands.put, lambda: note.is_asked, gpus, unreachable_server)
+        control = Control(task, commands.put, lambda: note.signum, gpus, unreachable_server)
         _start_once(specification, control, secret, outage_seconds)
         ending = _follow(task, watch, specification.address_of(chief), commands, note)
     except KeyboardInterrupt:
@@ -352,7 +358,7 @@ def exit_task(code: int) -> NoReturn:
     sys.exit(code)
 
 
-class _Sigterm:
+class _Signal:
     """Wakes the main thread after the signal."""
 
 
@@ -361,23 +367,25 @@ def _follow(
 ) -> Ending:
     """Probes the chief and receives its commands until it is time to end."""
     probed_at = now = time.monotonic()
-    ending = None if note.is_asked else _probe(watch, address)
+    ending = None if note.signum else _probe(watch, address)
     while ending is None:
         try:
             command = commands.get(timeout=max(0.0, probed_at + watch.pause_seconds - time.monotonic()))
         except queue.Empty:
             pass
         else:
-            if isinstance(command, _Sigterm):
-                watch.asked_to_stop(time.monotonic())
-                if task.type == "ps":
+            if isinstance(command, _Signal):
+                watch.asked_to_stop(time.monotonic(), note.signum)
+                if note.signum == signal.SIGINT:
+                    to_standard_error("interrupted; serving until the chief no longer needs this task")
+                elif task.type == "ps":
                     to_standard_error(
                         f"{task} was asked to stop by SIGTERM; it ends when the chief has saved"
                     )
             else:
                 watch.heard(command, time.monotonic())
                 if isinstance(command, StopPoll):
-                    note.hold()
+                    note.hold(signal.SIGTERM, signal.SIGINT)
         before, now = now, time.monotonic()
         if now - before > _LONGEST_GAP_SECONDS:
             watch.suspended(now - before)

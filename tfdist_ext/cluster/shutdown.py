@@ -72,8 +72,8 @@ def notice_for_exit(notice: ShutdownNotice, code: int) -> ShutdownNotice:
     kind = outcome.exit_of(code)
     if kind is outcome.Exit.SUCCESS or notice.stopped:
         return notice
-    if kind is outcome.Exit.PREEMPTION:
-        return ShutdownNotice(stopped=True)
+    if kind is outcome.Exit.PREEMPTION or code == outcome.INTERRUPTED:
+        return ShutdownNotice(stopped=True, interrupted=code == outcome.INTERRUPTED)
     notice = notice if notice.failed else ShutdownNotice(failed=True, reason=f"exit code {code}")
     return dataclasses.replace(notice, lost_peer=kind is outcome.Exit.LOST_PEER)
 

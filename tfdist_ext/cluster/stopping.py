@@ -1,7 +1,8 @@
-"""Lets the chief learn that a ps has received SIGTERM, in time to save.
+"""Lets the chief learn that a ps has received SIGTERM or Ctrl-C, in time to save.
 
 TensorFlow's servers cannot call the chief, so it polls each ps once a checkpoint manager needs to know. From then on,
-SIGTERM ends a ps only together with the chief. For workers, see `parameter_server.engine.departures`.
+SIGTERM ends a ps only together with the chief, and so does Ctrl-C during training. For workers, see
+`parameter_server.engine.departures`.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from tfdist_ext.cluster.control import ShutdownNotice, ask_about_stop
+from tfdist_ext import process_exit
+from tfdist_ext.cluster.control import ShutdownNotice, ask_about_stop, release
 from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.cluster.shutdown import say_at_exit
 from tfdist_ext.cluster.specification import ClusterSpecification, Task
@@ -29,41 +31,43 @@ _watch: StopWatch | None = None
 
 
 class StopNote:
-    """SIGTERM at a task that serves.
+    """SIGTERM and the first Ctrl-C at a task that serves.
 
     Args:
         wake: Called when the signal has come, in the main thread.
 
     Attributes:
-        is_asked: True once it has come.
+        signum: The signal that has come, or 0. SIGTERM takes precedence.
     """
 
     def __init__(self, wake: Callable[[], None]):
-        self.is_asked = False
+        self.signum = 0
         self._wake = wake
-        self._holds = False
-        self._previous: Any = None
+        self._previous: dict[int, Any] = {}
 
-    def hold(self) -> None:
-        """Takes the signal over. Repeating it has no effect, because the chief needs this task to save.
+    def hold(self, *signums: int) -> None:
+        """Takes signals over. Repeating SIGTERM has no effect, because the chief needs this task to save.
 
         Runs on: the main thread; elsewhere Python forbids it, and nothing is done.
         """
-        if self._holds or self.is_asked or threading.current_thread() is not threading.main_thread():
+        if threading.current_thread() is not threading.main_thread():
             return
-        if signal.getsignal(signal.SIGTERM) is signal.SIG_IGN:
-            return  # Whoever had it ignored wants the task to go on.
-        self._previous = signal.signal(signal.SIGTERM, self._note)
-        self._holds = True
+        for signum in signums:
+            # Whoever had it ignored wants the task to go on.
+            if signum not in self._previous and signal.getsignal(signum) is not signal.SIG_IGN:
+                self._previous[signum] = signal.signal(signum, self._note) or signal.SIG_DFL
 
     def let_go(self) -> None:
-        """Restores the previous handler, unless the signal has arrived."""
-        if self._holds and not self.is_asked:
-            signal.signal(signal.SIGTERM, self._previous or signal.SIG_DFL)
+        """Restores the previous handlers of the signals that have not arrived."""
+        for signum, previous in self._previous.items():
+            if signal.getsignal(signum) == self._note:
+                signal.signal(signum, previous)
 
     def _note(self, signum: int, frame: Any) -> None:
-        self.is_asked = True
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        if signum == signal.SIGINT and process_exit.is_copy_of_interrupt():
+            return
+        self.signum = max(self.signum, signum)
+        signal.signal(signum, self._previous[signum] if signum == signal.SIGINT else signal.SIG_IGN)
         self._wake()
 
 
@@ -76,7 +80,8 @@ class StopWatch:
         pause: Function of seconds that waits.
 
     Attributes:
-        task: The first task that was asked to stop, None before.
+        task: The first task that has received SIGTERM, None before.
+        on_interrupt: Called once for each task that has received Ctrl-C. Unless it returns True, the task exits.
     """
 
     def __init__(
@@ -86,6 +91,7 @@ class StopWatch:
         pause: Callable[[float], None] = time.sleep,
     ):
         self.task: Task | None = None
+        self.on_interrupt: Callable[[], bool] = lambda: False
         self._ask, self._pause = ask, pause
         self._between_seconds = max(_BETWEEN_SECONDS, _BETWEEN_SECONDS_PER_TASK * len(tasks))
         self._threads = [
@@ -98,10 +104,14 @@ class StopWatch:
             thread.start()
 
     def _run(self, task: Task) -> None:
+        signum = None
         while self.task is None:
             try:
-                if self._ask(task).get("asked_to_stop"):
+                before, signum = signum, self._ask(task).get("asked_to_stop")
+                if signum and signum != signal.SIGINT:
                     self.task = self.task or task
+                elif signum and not before and not self.on_interrupt():
+                    release(task)
                 seconds = self._between_seconds
             except Exception:
                 # It died, or comes back: others look after that.
@@ -109,8 +119,8 @@ class StopWatch:
             self._pause(seconds)
 
 
-def asked_to_stop(specification: ClusterSpecification) -> Task | None:
-    """Returns a ps that got SIGTERM, None where there is none.
+def watch_servers(specification: ClusterSpecification) -> StopWatch:
+    """Returns the watch over the signals of all ps.
 
     Runs on: chief, once it is connected. From the first call on the tasks note the signal and go on serving until the
     chief ends, which they expect to happen soon: they end at once if it is not there. Of a cluster inside this process
@@ -125,7 +135,7 @@ def asked_to_stop(specification: ClusterSpecification) -> Task | None:
             tasks = [task for task, _ in specification.members if task.type == "ps"]
             _watch = StopWatch([] if runs_in_this_process(specification) else tasks, ask_about_stop)
             _watch.start()
-    return _watch.task
+    return _watch
 
 
 def stop_all_at_exit() -> None:

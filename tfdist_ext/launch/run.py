@@ -40,8 +40,8 @@ from tfdist_ext.run_records.recording.files import files_of
 _EPILOG = """\
 Every task runs the same command with its own TF_CONFIG. Output lines are prefixed with the task name.
 When a task fails, all others are stopped, and the job exits with the code of the first failure. With parameter
-servers, a failed worker is restarted alone instead. Ctrl-C and SIGTERM are forwarded to all tasks. A second Ctrl-C
-kills them, but a repeated SIGTERM leaves them --grace-seconds to save.
+servers, a failed worker is restarted alone instead. Ctrl-C and SIGTERM are forwarded to all tasks. A `fit` with
+checkpoints then saves. A second Ctrl-C kills the tasks, but a repeated SIGTERM leaves them --grace-seconds.
 Thread counts in the environment, such as TF_NUM_INTRAOP_THREADS, are kept unless --threads is given.
 Tasks authenticate with TFDIST_EXT_CLUSTER_SECRET, or with a secret generated for this job if it is not set. The secret
 protects parameter server traffic only with --protect-traffic.

@@ -18,7 +18,7 @@ import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat
+from tfdist_ext import compat, process_exit
 
 _HOOKS = [
     f"on_{scope}_{edge}"
@@ -33,18 +33,22 @@ class Interrupts:
     Args:
         callbacks: The callbacks of the call.
         on_failure: Called once if an exception ends the call.
-        defers: Whether to defer the first interrupt, which may come from SIGINT or from a callback.
-
-    Attributes:
-        is_pending: Whether an interrupt was deferred. The owner raises it when the state is consistent.
+        on_interrupt: Called for the first interrupt, which the owner raises when the state is consistent. With None,
+            no interrupt is deferred.
+        defers_callbacks: Whether an interrupt that a callback raises is deferred, as that of SIGINT is.
     """
 
     def __init__(
-        self, callbacks: keras.callbacks.CallbackList, on_failure: Callable[[], None], *, defers: bool
+        self,
+        callbacks: keras.callbacks.CallbackList,
+        on_failure: Callable[[], None],
+        on_interrupt: Callable[[], None] | None,
+        *,
+        defers_callbacks: bool,
     ):
-        self.is_pending = False
+        self._on_interrupt = on_interrupt
         self._on_failure: Callable[[], None] | None = on_failure
-        self._defers, self._fit = defers, compat.RunningFit.current()
+        self._defers_callbacks, self._fit = defers_callbacks, compat.RunningFit.current()
         self._undo = contextlib.ExitStack()
         self._previous: Any = signal.getsignal(signal.SIGINT)
         if self._fit is None:
@@ -52,12 +56,16 @@ class Interrupts:
         hooks = {name: functools.partial(self._run_hook, name, getattr(callbacks, name)) for name in _HOOKS}
         self._undo.enter_context(compat.replaced(callbacks, **hooks))
         self._watch_steps(self._fit.epochs)
-        if defers and callable(self._previous) and threading.current_thread() is threading.main_thread():
+        if (
+            on_interrupt
+            and callable(self._previous)
+            and threading.current_thread() is threading.main_thread()
+        ):
             signal.signal(signal.SIGINT, self._handle)
 
     def close(self) -> None:
         """Restores the previous SIGINT handler and releases the call."""
-        self._fit = self._on_failure = None
+        self._fit = self._on_failure = self._on_interrupt = None
         self._release_signal()
         self._undo.close()
 
@@ -101,7 +109,7 @@ class Interrupts:
             raise
         except BaseException as error:
             remaining = compat.remaining_hooks(error, name)
-            if remaining is None or not self._defer(error):
+            if remaining is None or not self._defers_callbacks or not self._defer(error):
                 self._fail()
                 raise
             with self.watching():
@@ -109,6 +117,8 @@ class Interrupts:
                     call()
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
+        if process_exit.is_copy_of_interrupt():
+            return
         if self._fit is None or not self._fit.is_running():  # It has failed outside its steps and callbacks.
             self.close()
         try:
@@ -120,10 +130,9 @@ class Interrupts:
 
     def _defer(self, error: BaseException) -> bool:
         # A subclass has a meaning of its own, which a new `KeyboardInterrupt` would lose.
-        if type(error) is not KeyboardInterrupt or self.is_pending or not self._defers or self._fit is None:
+        if type(error) is not KeyboardInterrupt or self._on_interrupt is None or self._fit is None:
             return False
-        self.is_pending = True
-        logging.warning(
-            "Interrupted: saving a checkpoint after the current step or validation. Interrupt again to stop at once."
-        )
+        on_interrupt, self._on_interrupt = self._on_interrupt, None
+        on_interrupt()
+        logging.warning("%s. Interrupt again to stop at once.", process_exit.DEFERRED_INTERRUPT)
         return True

@@ -23,7 +23,7 @@ from tfdist_ext.cluster.reachability import outlast_outages, wait_for_tasks
 from tfdist_ext.cluster.resolver import resolve_for_parameter_servers
 from tfdist_ext.cluster.serving import exit_task, serve_until_chief_ends
 from tfdist_ext.cluster.shutdown import tell_of_shutdown_at_exit
-from tfdist_ext.cluster.stopping import asked_to_stop, stop_all_at_exit
+from tfdist_ext.cluster.stopping import stop_all_at_exit, watch_servers
 from tfdist_ext.contracts import SavableStrategy, StopSignal
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.elastic.options import Elastic
@@ -421,7 +421,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
 
         After the first query, they only record the signal. The caller must then save and exit.
         """
-        return not self.runs_alone and asked_to_stop(self.specification) is not None
+        return not self.runs_alone and watch_servers(self.specification).task is not None
 
     def follow_stops(self, signal: StopSignal) -> None:
         """See `SavableStrategy`."""
@@ -431,7 +431,8 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         if self.too_few_workers == "fail" and isinstance(self.update_policy, Synchronous):
             needed = max(needed, self.max_workers - self.update_policy.num_backup_workers)
         self._threads.departures.follow(signal, needed)
-        asked_to_stop(self.specification)  # From now on, a ps defers the signal too.
+        # From now on, a ps defers the signals too.
+        watch_servers(self.specification).on_interrupt = self._threads.departures.forward_interrupt
 
     def begins_pause(self) -> bool:
         """See `SavableStrategy`."""

@@ -1,5 +1,6 @@
 """An interrupted `fit` continues exactly on parameter servers and on several workers."""
 
+import numpy as np
 import pytest
 
 from tests.unit.checkpoint import interrupted_jobs
@@ -18,7 +19,7 @@ def test_an_in_process_cluster_saves_and_continues(tmp_path):
             assert tuple(result) == (15, 0.5)
 
 
-def test_workers_stop_at_once_and_continue_from_the_last_checkpoint(tmp_path):
+def test_an_interrupt_at_any_worker_saves_on_all_and_the_same_call_continues(tmp_path):
     with WorkerPool() as pool:
         steps = pool.run(
             interrupted_jobs.on_workers,
@@ -27,4 +28,5 @@ def test_workers_stop_at_once_and_continue_from_the_last_checkpoint(tmp_path):
             timeout_seconds=600,
             directory=str(tmp_path),
         )
-    assert list(steps) == [[4], [4]]
+    # The request travels with the all-reduce of the next step, unless the workers ask each other after every step.
+    assert steps[0] == steps[1] and set(np.diff([0, *steps[0]])) <= {2, 3}

@@ -168,6 +168,7 @@ def test_a_worker_leaves_after_sigterm_when_it_is_released_or_no_longer_polled()
         (ShutdownNotice(), 0, 0),
         (ShutdownNotice(), 3, 81),
         (ShutdownNotice(), 143, 143),
+        (ShutdownNotice(True, "KeyboardInterrupt: "), 130, 130),
         (ShutdownNotice(True, "ValueError: x"), 1, 81),
         (ShutdownNotice(True, "ParameterServerLostError: x"), 84, 82),
     ],

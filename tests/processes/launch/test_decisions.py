@@ -115,6 +115,16 @@ def test_servers_are_stopped_once_the_evaluator_has_finished():
     assert job.tick(time=30) == [SendSignal(PS, signal.SIGTERM)]
 
 
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
+def test_only_a_save_after_ctrl_c_outlasts_the_grace_period(signum):
+    job, kill = JobDecisions([WORKER0], RULES), [SendSignal(WORKER0, signal.SIGKILL)]
+    job.interrupted(signum, time=1)
+    job.allow_save()
+    assert job.tick(time=3600) == ([] if signum == signal.SIGINT else kill)
+    job.allow_save()
+    assert job.tick(time=3601) == (kill if signum == signal.SIGINT else [])
+
+
 def test_a_first_signal_is_passed_on_and_a_second_one_kills():
     job = JobDecisions([WORKER0, WORKER1], RULES)
     assert job.interrupted(signal.SIGINT, time=1) == [

@@ -7,8 +7,12 @@ import sys
 import textwrap
 import threading
 import time
+import types
 
 import pytest
+
+from tfdist_ext import process_exit
+from tfdist_ext.launch.supervision.supervisor import Rules, Supervisor
 
 LAUNCHER = [sys.executable, "-m", "tfdist_ext.launch.command", "run"]
 PREAMBLE = """
@@ -165,6 +169,34 @@ def test_signals_are_passed_on_once(script, signum):
     out, _ = launcher.communicate(timeout=DEADLINE_SECONDS)
     assert launcher.returncode == 128 + signum
     assert sorted(out.splitlines()) == [f"[worker:{index}] got {signum.name}" for index in range(2)]
+
+
+@pytest.mark.full
+def test_a_task_that_saves_after_ctrl_c_outlasts_the_grace_period(script):
+    command = script(f"""
+        def save(*_):
+            os.write(2, b"{process_exit.DEFERRED_INTERRUPT}\\n")
+            threading.Event().wait(6)
+            os.write(1, b"saved\\n")
+            sys.exit(130)
+        signal.signal(signal.SIGINT, save)
+        print("pid", os.getpid(), flush=True)
+        stay()
+    """)
+    launcher = start(command, "--workers", "1", "--grace-seconds", "5")
+    read_pids(launcher, 1)
+    launcher.send_signal(signal.SIGINT)
+    assert "saved" in launcher.communicate(timeout=DEADLINE_SECONDS)[0] and launcher.returncode == 130
+
+
+def test_a_forwarded_copy_of_ctrl_c_does_not_reach_the_launcher_again(monkeypatch):
+    supervisor, seen = Supervisor([], dict, rules=Rules()), []
+    monkeypatch.setattr(supervisor, "interrupt", seen.append)
+    clock = types.SimpleNamespace(sleep=lambda _: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr(process_exit, "time", clock)
+    signal.signal(signal.SIGINT, supervisor._on_signal)
+    signal.raise_signal(signal.SIGINT)
+    assert seen == [signal.SIGINT] and signal.getsignal(signal.SIGINT) == supervisor._on_signal
 
 
 @pytest.mark.full

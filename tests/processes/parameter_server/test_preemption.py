@@ -11,8 +11,11 @@ import time
 
 import pytest
 
+from tests.processes.launch.test_run import signals_of_a_terminal  # noqa: F401
 from tests.processes.parameter_server.scheduled_job import DEADLINE_SECONDS, PROTECTED, SCRIPT, Job
+from tests.processes.ssh.jobs import wait_until
 from tests.unit.cluster.processes import environment_of_a_task
+from tfdist_ext.cluster.outcome import exit_status
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
@@ -176,3 +179,56 @@ def test_sigterm_at_all_tasks_saves_an_exact_checkpoint(tmp_path, options, order
     with Job(tmp_path, saves=True, **options) as job:
         assert int(job.read("step").split()[0]) > step
         job.finish()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("tasks", ["chief:0", "ps:0", "worker:0 worker:1 ps:0 chief:0"])
+@pytest.mark.usefixtures("signals_of_a_terminal")
+def test_ctrl_c_saves_an_exact_checkpoint(tmp_path, tasks):
+    with Job(tmp_path, saves=True) as job:
+        step = int(job.read("step").split()[0])
+        job.signal(signal.SIGINT, *tasks.split())
+        assert set(map(exit_status, job.exit_codes().values())) == {130}
+        assert not any("Traceback" in job.log(task) for task in job.processes)
+        (saved,) = job.saved_steps()
+        assert saved >= step and f"Stopped at step {saved}. Run the same command" in job.log()
+    with Job(tmp_path, saves=True) as job:
+        assert int(job.read("step").split()[0]) > saved
+        job.finish()
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("signals_of_a_terminal")
+def test_ctrl_c_ends_a_worker_alone_and_a_server_outside_of_fit(tmp_path):
+    with Job(tmp_path, saves=True, waits_after=True) as job:
+        job.read("step")
+        job.signal(signal.SIGINT, "worker:0")
+        assert job.exit_code("worker:0") == 130
+        job.touch("enough")
+        job.read("waiting for end")
+        job.signal(signal.SIGINT, "ps:0")
+        assert job.exit_code("ps:0") == 130
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("signals_of_a_terminal")
+def test_a_second_ctrl_c_ends_a_server_whose_chief_is_frozen(tmp_path):
+    with Job(tmp_path, saves=True) as job:
+        job.read("step")
+        job.freeze("chief:0")
+        job.signal(signal.SIGINT, "ps:0")
+        wait_until(lambda: "interrupted; serving" in job.log("ps:0"))
+        job.signal(signal.SIGINT, "ps:0")
+        assert job.exit_code("ps:0") == 130
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("signals_of_a_terminal")
+@pytest.mark.parametrize("has_workers", [True, False])
+def test_ctrl_c_ends_a_job_that_cannot_save(tmp_path, has_workers):
+    with Job(tmp_path, workers=1, saves=not has_workers) as job:
+        job.read("step")
+        if not has_workers:
+            job.evict("worker:0")
+        job.signal(signal.SIGINT, "chief:0")
+        assert exit_status(job.exit_code("chief:0")) == job.exit_code("ps:0") == 130

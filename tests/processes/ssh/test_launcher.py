@@ -32,13 +32,17 @@ sys.exit(run.launch(parser, *run.parse_with_command(parser, sys.argv[1:]), {}, a
 HOSTS = ["--hosts", "one,two:2", "--interface", "127.0.0.1"]
 
 
-@pytest.fixture
-def start(tmp_path, monkeypatch):
+def use_local_hosts(tmp_path, monkeypatch):
     for name in ("one", "two"):
         (tmp_path / "hosts" / name).mkdir(parents=True)
     (tmp_path / "hosts/ssh").write_text(SSH)
     (tmp_path / "hosts/ssh").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path / 'hosts'}{os.pathsep}{os.environ['PATH']}")
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    use_local_hosts(tmp_path, monkeypatch)
     with contextlib.ExitStack() as stack:
 
         def start(body, *flags, arguments=(), as_one_process=False, **streams):

@@ -112,8 +112,10 @@ def on_workers(directory):
     strategy = tfdist_ext.MultiWorkerMirroredStrategy()
     expected = Job(f"{directory}/whole", strategy).fit()
     job = Job(f"{directory}/interrupted", strategy, every=4)
-    job.fail([at("on_train_batch_end", 7)])
-    job.manager.wait()
-    steps = job.manager.steps()
+    steps = []
+    for ranks in ([0, 1], [1], [0]):
+        job.fail([at("on_train_batch_end", 2, press if strategy.process_group.rank in ranks else int)])
+        assert job.manager.steps()[-1] == int(job.model.optimizer.iterations)
+        steps.append(job.state.step)
     np.testing.assert_equal(job.fit(), expected)
     return steps

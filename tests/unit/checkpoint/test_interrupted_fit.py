@@ -2,6 +2,7 @@
 
 import signal
 import threading
+import types
 
 import keras
 import numpy as np
@@ -11,7 +12,7 @@ import tensorflow as tf
 import tfdist_ext
 from tests import tiers
 from tests.unit.checkpoint.interrupted_jobs import Job, X, assert_resumes, at, press, shuffled
-from tfdist_ext import errors, events
+from tfdist_ext import errors, events, process_exit
 from tfdist_ext.checkpoint.workers.background import BackgroundWriter
 
 pytestmark = pytest.mark.ci
@@ -120,6 +121,16 @@ def test_a_second_interrupt_or_an_error_resumes_from_the_last_checkpoint(tmp_pat
     assert job.manager.steps() == [4]
     np.testing.assert_equal(job.fit(), expected)
     assert "checkpoint of step 4" in caplog.text
+
+
+@pytest.mark.full
+def test_a_forwarded_copy_of_the_signal_is_not_a_second_interrupt(tmp_path, monkeypatch):
+    copies = []
+    clock = types.SimpleNamespace(sleep=lambda seconds: copies.append(press()))
+    monkeypatch.setattr(process_exit, "time", clock)
+    job = Job(tmp_path)
+    job.fail([at(STEP, 7)])
+    assert len(copies) == 1 and job.manager.steps() == [7]
 
 
 @pytest.mark.parametrize("is_new", tiers.short([False], [False, True]))

@@ -31,30 +31,30 @@ class SaveDecision:
         self._suspended_check: int | None = None
         self._flagged_reason: str | None = None
 
-    def made(self, step: int, now: float, stop_requested: bool) -> tuple[str | None, bool]:
-        """Returns why to save now, or None, and whether to stop.
+    def made(self, step: int, now: float, stop_signal: int) -> tuple[str | None, int]:
+        """Returns why to save now, or None, and the signal because of which to stop, or 0.
 
         Args:
             step: Updates applied.
             now: Seconds.
-            stop_requested: Whether this task was asked to stop.
+            stop_signal: The signal that has asked this task to stop, or 0. Among workers, the highest one counts.
         """
         progress = self._pace.progress(step, now)
         if len(self._participants.task_names) == 1:
-            return self._policy.is_due(progress), stop_requested
+            return self._policy.is_due(progress), stop_signal
         flag = self._participants.take_flag()
         relies_on_flag = flag is not None and self._suspended_check == self.next_check
         if not (flag if relies_on_flag else step >= self.next_check):
             # Policies without a clock give the same answer on all workers.
-            reason, wants_check = self._first_reason(progress, needs_clock=False), stop_requested
+            reason, wants_check = self._first_reason(progress, needs_clock=False), bool(stop_signal)
             if relies_on_flag and self._participants.index == 0:
                 self._flagged_reason = None if reason else self._first_reason(progress, needs_clock=True)
                 wants_check |= self._flagged_reason is not None or self._pace.steps_between_checks() == 1
             self._participants.raise_flag(wants_check)
-            return reason, False
+            return reason, 0
         own = {
             "reason": self._flagged_reason or self._policy.is_due(progress),
-            "stops": stop_requested,
+            "stops": int(stop_signal),
             "next": step + self._pace.steps_between_checks(),
         }
         answers = self._participants.gather(own, f"checkpoint due at step {step}")
@@ -62,7 +62,7 @@ class SaveDecision:
         self._flagged_reason = None
         self.next_check = answers[0]["next"]
         self._suspended_check = self.next_check if self.next_check > step + 1 else None
-        return answers[0]["reason"], any(answer["stops"] for answer in answers)
+        return answers[0]["reason"], max(answer["stops"] for answer in answers)
 
     def _first_reason(self, progress: SaveProgress, *, needs_clock: bool) -> str | None:
         reasons = (one.is_due(progress) for one in _members(self._policy) if one.needs_clock == needs_clock)

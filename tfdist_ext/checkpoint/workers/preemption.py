@@ -17,24 +17,26 @@ EXIT_CODE = 143
 
 
 class StopRequest(StopSignal):
-    """Notes SIGTERM for the training loop, which saves and ends at the next step.
+    """Notes SIGTERM and a deferred Ctrl-C for the training loop, which saves and ends at the next step.
 
-    Further signals have no effect until `stop_listening`, because launchers forward the signal that a host has already
+    Further SIGTERMs have no effect until `stop_listening`, because launchers forward the signal that a host has already
     sent to every process.
 
     Args:
         on_listen: Called with this object when it takes the signal over.
+        handles_sigterm: If False, `listen` does nothing.
     """
 
-    def __init__(self, on_listen: Callable[[StopSignal], None] = lambda signal: None):
-        self._on_listen = on_listen
+    def __init__(self, on_listen: Callable[[StopSignal], None], *, handles_sigterm: bool):
+        self._on_listen, self.handles_sigterm = on_listen, handles_sigterm
         self.received = False
         self._previous: Any = None
         self.is_listening = False
 
     def listen(self) -> None:
         """Takes the signal over; does nothing on a thread that is not the main one, where Python forbids it."""
-        if self.is_listening or threading.current_thread() is not threading.main_thread():
+        is_main = threading.current_thread() is threading.main_thread()
+        if self.is_listening or not is_main or not self.handles_sigterm:
             return
         self._previous = signal.signal(signal.SIGTERM, self._note)
         self.is_listening = True
@@ -47,9 +49,9 @@ class StopRequest(StopSignal):
                 signal.signal(signal.SIGTERM, self._previous or signal.SIG_DFL)
             self.is_listening = False
 
-    def request(self) -> None:
-        """Asks for the same as a signal."""
-        self.received = True
+    def interrupt(self) -> None:
+        """Notes a deferred Ctrl-C."""
+        self.is_interrupted = True
 
     def _note(self, signum, frame) -> None:
         if self.received:

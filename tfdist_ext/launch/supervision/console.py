@@ -81,6 +81,11 @@ class Console:
         with self._lock:
             self._messages.stop()
 
+    @property
+    def is_saving(self) -> bool:
+        """See `Messages`."""
+        return self._messages.is_saving
+
     def is_victim(self, name: str) -> bool:
         """Returns whether the last error of a task only reports the failure of another."""
         with self._lock:

@@ -7,7 +7,8 @@ Time is an argument and actions are returned, so that every rule here is tested 
 - once training is done (the chief of a job with ps, else everybody who trains, has ended well), the tasks
   that only serve get time to end by themselves, and are then stopped without blame;
 - an evaluator gets a longer time to finish its last evaluation;
-- a first signal is passed on, a second one kills.
+- a first signal is passed on, a second one kills;
+- tasks that save after Ctrl-C get a longer time, because the user can end the wait.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from collections.abc import Sequence
 
 from tfdist_ext.cluster import Task, outcome
 from tfdist_ext.cluster.outcome import exit_status
+
+SAVING_SECONDS = 3600.0
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -144,7 +147,7 @@ class JobDecisions:
         self._num_failures = dict.fromkeys(tasks, 0)
         self._restarted: set[Task] = set()
         self._interrupted_by: int | None = None
-        self._training_ended_at = 0.0
+        self._training_ended_at = self._stopped_at = 0.0
 
     @property
     def awaits_evaluator(self) -> bool:
@@ -208,6 +211,11 @@ class JobDecisions:
         self._interrupted_by = signum
         return self._stop(signum, time)
 
+    def allow_save(self) -> None:
+        """Extends the deadline of a job that Ctrl-C is stopping."""
+        if self.phase is Phase.STOPPING and self._interrupted_by == signal.SIGINT:
+            self.deadline = self._stopped_at + max(self._rules.grace_seconds, SAVING_SECONDS)
+
     def tick(self, time: float) -> list[Action]:
         """Reacts to the passing of time.
 
@@ -243,7 +251,7 @@ class JobDecisions:
         return self.phase is Phase.TRAINING or (self.phase is Phase.DRAINING and task.type == "evaluator")
 
     def _stop(self, signum: int, time: float) -> list[Action]:
-        self.phase = Phase.STOPPING
+        self.phase, self._stopped_at = Phase.STOPPING, time
         self.deadline = time + self._rules.grace_seconds
         return [*(SendSignal(task, signum) for task in self.running), *self._finish_if_empty()]
 

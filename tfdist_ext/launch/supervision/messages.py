@@ -13,6 +13,7 @@ import dataclasses
 import re
 from collections.abc import Iterator, Sequence
 
+from tfdist_ext import process_exit
 from tfdist_ext.launch.supervision import native_logs
 
 HOLD_SECONDS = 5.0
@@ -82,10 +83,12 @@ class Messages:
 
     Attributes:
         errors: The error with which the output of each task ends so far, oldest first.
+        is_saving: Whether a task has deferred Ctrl-C in order to save.
     """
 
     def __init__(self, as_one_process: bool = False):
         self.errors: dict[str, Error] = {}
+        self.is_saving = False
         self._last_words: dict[str, tuple[str, float]] = {}
         self._as_one_process = as_one_process
         self._counts: collections.OrderedDict[str, collections.Counter[str]] = collections.OrderedDict()
@@ -96,6 +99,7 @@ class Messages:
     def add(self, name: str, lines: Sequence[str], time: float) -> Shown:
         """Takes lines of a task."""
         shown = []
+        self.is_saving |= any(process_exit.DEFERRED_INTERRUPT in line for line in lines)
         for message in _split(lines):
             if self._joins_error(name, message, time, is_held=True):
                 continue
@@ -108,6 +112,7 @@ class Messages:
     def add_shown(self, name: str, lines: Sequence[str], time: float) -> None:
         """Takes lines that the user has seen already."""
         for line in lines:
+            self.is_saving |= process_exit.DEFERRED_INTERRUPT in line
             # A message can start behind a progress bar.
             found = None if _LIBRARY_MESSAGE.match(line) else _WITHIN_LINE.search(line)
             self._is_new(name, [line[found.start() :] if found else line])
@@ -161,6 +166,7 @@ class Messages:
         self.errors.clear()
         self._last_words.clear()
         self._waiting.clear()
+        self.is_saving = False
         self._lines_left = None
 
     def cause(self, name: str, code: int) -> str:

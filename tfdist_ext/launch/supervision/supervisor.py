@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from types import FrameType
 from typing import Protocol
 
+from tfdist_ext import process_exit
 from tfdist_ext.cluster import Task, outcome
 from tfdist_ext.launch.supervision.children import Attachment, Child, Guard, RunningTask
 from tfdist_ext.launch.supervision.console import Console, OneProcessConsole
@@ -224,7 +225,8 @@ class Supervisor:
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         del frame
-        self.interrupt(signum)
+        if signum != signal.SIGINT or not process_exit.is_copy_of_interrupt():
+            self.interrupt(signum)
 
     def _start(self, task: Task) -> None:
         environment = self._environments[task]
@@ -293,6 +295,8 @@ class Supervisor:
         return Blame.CAUSE if self._console.leader in (None, name) else Blame.FOLLOWER
 
     def _timed_out(self) -> list[Action]:
+        if self._console.is_saving:
+            self._decisions.allow_save()
         if self._decisions.awaits_evaluator:
             self._say(
                 f"the evaluator timed out {self._decisions.draining_seconds:g} s after training and is being "

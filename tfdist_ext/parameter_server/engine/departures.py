@@ -1,4 +1,4 @@
-"""Lets workers that received SIGTERM leave while training continues.
+"""Lets workers that received SIGTERM or Ctrl-C leave while training continues.
 
 TensorFlow's servers cannot call the chief, so one thread for each worker polls it. The batches of a worker that has
 received the signal go to the others, and the chief then releases it. A checkpoint manager saves between two steps, and
@@ -18,6 +18,7 @@ import threading
 import time
 import weakref
 from collections.abc import Iterator
+from signal import SIGINT
 from typing import Protocol
 
 import tensorflow as tf
@@ -55,6 +56,7 @@ def stays_for_step(*, noticed_at: float, needed_at: float, now: float) -> bool:
 class _Notice:
     incarnation: int
     noticed_at: float
+    signum: int
 
 
 class _Threads(Protocol):
@@ -124,8 +126,13 @@ class Departures:
         return self._was_paused and (bool(staying) or not was_paused)
 
     def exit_if_stranded(self) -> None:
-        """Raises `SystemExit` if the job is stopping, and no step can end because workers are missing."""
+        """Ends training if the job is stopping, and no step can end because workers are missing."""
         if self._is_paused() and self._is_stopping():
+            if any(signal.is_interrupted for signal in self._signals):
+                logging.warning(
+                    "Stopped while waiting for workers. A restart resumes from the last checkpoint."
+                )
+                raise process_exit.quiet_interrupt()
             logging.warning(
                 "Received SIGTERM while waiting for workers: exiting. A restart resumes from the last checkpoint."
             )
@@ -138,30 +145,41 @@ class Departures:
     def _is_stopping(self) -> bool:
         listening = [signal for signal in self._signals if signal.is_listening]
         return bool(listening) and (
-            any(signal.received for signal in listening)
-            or stopping.asked_to_stop(self._threads.specification) is not None
+            any(signal.received or signal.is_interrupted for signal in listening)
+            or stopping.watch_servers(self._threads.specification).task is not None
         )
 
     # --- on the polling threads --------------------------------------------------------------------------------------
+    def forward_interrupt(self) -> bool:
+        """Passes Ctrl-C at a ps on to the training loop. Returns whether a loop stops for it, or just has."""
+        listening = [signal for signal in self._signals if signal.is_listening]
+        for signal in listening:
+            signal.is_interrupted = True
+        return bool(listening) or self._was_interrupted()
+
+    def _was_interrupted(self) -> bool:
+        """Returns whether Ctrl-C has ended training. A script that catches it still needs the other tasks."""
+        return any(signal.interrupted_step is not None for signal in self._signals)
+
     def _poll(self, worker: Worker) -> None:
         notice: _Notice | None = None
         while not self._exiting.is_set():
             incarnation = self._members.incarnation(worker.index)
-            if incarnation is None or not self.has_signal(worker):
+            if incarnation is None or not (signum := self.has_signal(worker)):
                 notice = None
             else:
                 if notice is None or notice.incarnation != incarnation:
-                    notice = _Notice(incarnation, time.monotonic())
+                    notice = _Notice(incarnation, time.monotonic(), signum)
                 if self._hands_back(worker.index, notice) and self._threads.release(worker):
                     notice = None
             time.sleep(_FAST_POLL_SECONDS if notice or incarnation is None else self._interval)
 
-    def has_signal(self, worker: Worker) -> bool:
-        """Polls a worker. From its first poll on, it waits for its release after SIGTERM."""
+    def has_signal(self, worker: Worker) -> int:
+        """Returns the signal that a worker has received, or 0. From its first poll on, it waits for its release."""
         try:
-            return bool(control.ask_about_stop(worker.task, self._interval).get("asked_to_stop"))
+            return int(control.ask_about_stop(worker.task, self._interval).get("asked_to_stop", 0))
         except (tf.errors.OpError, RuntimeError, ValueError):
-            return False  # `WorkerThreads` handles a worker that is gone.
+            return 0  # `WorkerThreads` handles a worker that is gone.
 
     def _hands_back(self, index: int, notice: _Notice) -> bool:
         """Gives the batches of a worker to the others unless it stays. Returns whether it may exit."""
@@ -169,7 +187,7 @@ class Departures:
             self._staying.pop(index, None)
             if self._members.has_notice(index):
                 return True
-            if self._is_stopping():
+            if self._is_stopping() or (notice.signum == SIGINT and self._was_interrupted()):
                 return False
             if self._is_needed(index) and stays_for_step(
                 noticed_at=notice.noticed_at, needed_at=self._needed_at, now=time.monotonic()

@@ -159,7 +159,7 @@ class WorkerThreads:
         if self.is_in_use and Do.TELL_LOST in self.members.notice(index, incarnation):
             worker = self.workers[index]
             logging.warning(
-                "%s at %s received SIGTERM and leaves; the job continues without it.",
+                "%s at %s received SIGTERM or Ctrl-C and leaves; the job continues without it.",
                 worker.task,
                 self.address(index),
             )
