@@ -107,6 +107,17 @@ def test_shards_restore_from_whole_tensors_and_from_any_slices(tmp_path, cuts):
     assert not before.read().numpy().any()
 
 
+@pytest.mark.parametrize("dtype", ["float32", "float64", "bfloat16", "float16", "int64"])
+@pytest.mark.parametrize("row", [(), (3,), (4,), (2, 2)])
+def test_rows_are_overwritten_in_the_variable_and_not_in_a_snapshot(dtype, row):
+    shard = shards.Shard(tf.Variable(tf.zeros((5, *row), dtype)), RowLayout.contiguous([5]), 0)
+    before, expected = shard.entry("t"), np.zeros((5, *row))
+    expected[2:4] = np.arange(1, 1 + expected[2:4].size).reshape(2, *row)
+    shard.assign_rows(2, tf.cast(expected[2:4], dtype))
+    np.testing.assert_array_equal(tf.cast(shard.variable, "float64"), expected)
+    assert not tf.cast(before.read(), "float64").numpy().any()
+
+
 def test_missing_rows_are_an_error(tmp_path):
     write_slices(str(tmp_path / "state"), np.ones((9, 3)), [(0, 3), (6, 9)])
     with pytest.raises(tf.errors.DataLossError, match="Rows of t are missing"):

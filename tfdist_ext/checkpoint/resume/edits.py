@@ -67,6 +67,7 @@ class Edits:
         is_edited: Whether any worker has changed weights since then.
         may_have_trained: Whether steps of a custom loop may be among the changes.
         are_kept: Whether there are edits, and they stay in place of the restored values.
+        after: The fingerprints after the restore, if `resolve` has needed them.
     """
 
     def __init__(self, state: TrainingState, participants: Participants) -> None:
@@ -80,6 +81,7 @@ class Edits:
         self.may_have_trained = self.event != CREATED and (self.event == RESTORED or not self._has_baseline)
         self.is_edited = any(participants.gather(bool(self._touched), "edited weights", stream="restore"))
         self.are_kept = False
+        self.after: Digests | None = None
         self._restored: Digests = {}
         self._by_callbacks: set[int] = set()
 
@@ -151,7 +153,8 @@ class Edits:
             is_same_seed = saved["seed"] is not None and saved["seed"] == _seeds(self._model)
             if is_same_seed or (is_new_day and not is_requested):
                 found = found | differing
-        return found and found & weight_digests.changed(weight_digests.of_model(self._model), self._before)
+        self.after = weight_digests.of_model(self._model) if found else None
+        return found & weight_digests.changed(self.after or {}, self._before)
 
 
 def _seeds(model: keras.Model | None) -> str | None:

@@ -88,7 +88,7 @@ class Resumer:
             logging.warning("Resuming from step %d in %s.", restored.step, self._path)
         if step is None and not pending.may_have_trained:  # Otherwise it is a rollback.
             edits.warn_of_lost(lost, restored.step)
-        edits.settle(state.model, edits.RESTORED)
+        edits.settle(state.model, edits.RESTORED, pending.after)
         # The script may change the settings before a later call, and an evaluator needs only some of them.
         if pending.event == edits.CREATED and restored.saved.fit <= 1:
             self.report_changes(settings, restored.saved)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import concurrent.futures
 import dataclasses
+import math
 from collections.abc import Sequence
 
 import tensorflow as tf
@@ -15,6 +16,9 @@ from tfdist_ext.checkpoint.tensors import entries
 from tfdist_ext.checkpoint.tensors.server_tensors import CANNOT_SEE, HERE, server_of
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.variable import ShardedValue, rows_of_shard
+
+# Narrower rows are hardly larger than their indices.
+_MIN_SCATTERED_WIDTH = 4
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -64,12 +68,20 @@ class Shard:
 
     def assign_rows(self, offset: int, rows: tf.Tensor) -> None:
         """Overwrites consecutive rows in place."""
-        begin, end, strides = (tf.constant([n], tf.int64) for n in (offset, offset + rows.shape[0], 1))
+        is_wide = rows.dtype in entries.JOINABLE_DTYPES and math.prod(rows.shape[1:]) >= _MIN_SCATTERED_WIDTH
         for copy in self.copies:
+            # A CPU assigns a slice element by element, and scatters whole rows up to ten times as fast.
+            scatters = is_wide and tf.DeviceSpec.from_string(copy.device).device_type == "CPU"
+            bounds = offset, offset + rows.shape[0], 1
+            begin, end, strides = (tf.constant(n if scatters else [n], tf.int64) for n in bounds)
             with tf.device(copy.device):
-                tf.raw_ops.ResourceStridedSliceAssign(
-                    ref=copy.handle, begin=begin, end=end, strides=strides, value=rows
-                )
+                if scatters:
+                    indices = tf.range(begin, end, strides)
+                    tf.raw_ops.ResourceScatterUpdate(resource=copy.handle, indices=indices, updates=rows)
+                else:
+                    tf.raw_ops.ResourceStridedSliceAssign(
+                        ref=copy.handle, begin=begin, end=end, strides=strides, value=rows
+                    )
                 tf.raw_ops.DisableCopyOnRead(resource=copy.handle)
 
 
