@@ -11,6 +11,7 @@ from tests.processes.launch.test_run import signals_of_a_terminal  # noqa: F401
 from tests.processes.ssh import test_launcher
 from tests.processes.ssh.jobs import wait_until
 from tests.scripts import jobs
+from tfdist_ext.cluster.outcome import exit_status
 
 PROGRAMS = "tests.scripts.resumable_programs"
 MORE = [
@@ -97,6 +98,18 @@ def test_ctrl_c_saves_and_the_same_command_continues(tmp_path, monkeypatch, clus
     assert "Traceback" not in output() and "weights" not in output(), output()
     resumed = jobs.succeeded(jobs.train(tmp_path, *arguments))
     assert "Resuming from" in resumed.stderr and resumed.stdout == whole.stdout != ""
+
+
+@pytest.mark.usefixtures("preloaded_python")
+def test_ctrl_c_at_one_task_of_a_tf_config_saves_on_all(tmp_path):
+    is_due = "int(model.optimizer.iterations) == 7 and '1}' in os.environ['TF_CONFIG']"
+    script = jobs.write(
+        tmp_path, PAUSING.replace("=pause", f"=lambda batch, logs: {is_due} and os.kill(os.getpid(), 2)")
+    )
+    codes, logs = jobs.train_as_tasks(tmp_path, 2, "--checkpoints=saved", script)
+    assert list(map(exit_status, codes)) == [130, 130], logs
+    assert "Run the same command" in logs[0] and "Traceback" not in "".join(logs)
+    assert len(list(tmp_path.glob("saved/*/checkpoint-*"))) == 1
 
 
 @pytest.mark.usefixtures("preloaded_python")
