@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import sys
+import threading
 import time
 
 TASK = json.loads(os.environ.get("TF_CONFIG", '{"task": null}'))["task"]
@@ -22,6 +23,7 @@ import tfdist_ext  # noqa: E402
 from tests.gpu.emulator import traffic  # noqa: E402
 from tfdist_ext import compat  # noqa: E402
 from tfdist_ext.cluster import Task, control  # noqa: E402
+from tfdist_ext.parameter_server.engine.worker import Probe  # noqa: E402
 from tfdist_ext.sharding import disk_table  # noqa: E402
 
 BATCH, NUM_BATCHES, TOKEN = 8, 8, "traffic"
@@ -192,11 +194,13 @@ def with_keras(name, *flags):
 
 
 class Killer(keras.callbacks.Callback):
-    """Kills a worker during the first epoch, and waits before the second until the launcher has restarted it."""
+    """Kills a worker during the first epoch, and waits before the second until the chief has reconnected to it."""
 
     def __init__(self, strategy):
         super().__init__()
         self._threads, self._pid = strategy.worker_threads, control.ping(Task("worker", 1))["pid"]
+        self._returned = threading.Event()
+        tfdist_ext.events.subscribe(lambda name, fields: name == "worker_returned" and self._returned.set())
 
     def on_train_batch_begin(self, batch, logs=None):
         if self._pid:
@@ -205,8 +209,11 @@ class Killer(keras.callbacks.Callback):
 
     def on_epoch_begin(self, epoch, logs=None):
         deadline = time.monotonic() + 120
-        while epoch and self._threads.missing() and time.monotonic() < deadline:
-            time.sleep(0.1)
+        while epoch and not self._returned.wait(0.1):
+            assert time.monotonic() < deadline, "worker:1 has not returned"
+            # A replacement that already listens is told from the killed worker only by a call.
+            if not self._threads.is_busy(1):
+                self._threads.submit(1, Probe())
         if epoch:
             counts_of(Task("worker", 1))
 
