@@ -132,6 +132,14 @@ def test_a_restore_before_the_first_fit_does_not_fail_on_the_model_of_the_second
 
 
 @pytest.mark.full
+def test_a_state_without_a_dataset_never_gets_the_weights_of_an_earlier_call(directory):
+    before = (job := Job()).weights
+    with pytest.raises(errors.CheckpointMismatchError, match=r"remove `restore_or_initialize\(\)`"):
+        TrainingCheckpointManager(TrainingState(job.model), directory).restore_or_initialize()
+    np.testing.assert_array_equal(job.weights, before)
+
+
+@pytest.mark.full
 def test_rolling_back_into_the_first_call(directory):
     job = Job(directory)
     job.manager.restore_or_initialize(8)

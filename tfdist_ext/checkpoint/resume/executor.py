@@ -134,10 +134,15 @@ class Resumer:
             )
         except (errors.CheckpointCorruptError, errors.CollectiveError):
             raise
-        except Exception:  # A mismatch, which a worker whose own code has failed raises as that failure.
-            newest = None if state.fit or state.position is None else self._reader.newest(self._step)
+        except Exception as error:  # A mismatch, or the failure of this worker's own code.
+            only_reads = state.position is None and evaluator_name(state.strategy)
+            newest = None if state.fit or only_reads else self._reader.newest(self._step)
             if (first := plans.instead_of_mismatch(newest)) is None:
                 raise
+            if state.position is None:  # The script may never call `fit`, and would use the earlier weights.
+                raise errors.CheckpointMismatchError(
+                    f"{error}\n{plans.LATER_CALL}", path=self._path
+                ) from error
             restored = self._reader.restore_end(1, first.record)
             logging.warning("%s", first.reason)
         else:

@@ -22,6 +22,10 @@ WITHOUT_END = (
     "This checkpoint was saved after its `fit` had returned, and the final state of that call is missing. The "
     "callbacks and the History start anew, and training continues from the weights with which the call returned."
 )
+LATER_CALL = (
+    "This checkpoint belongs to a later call of `fit` than the first. A script that repeats these calls can leave the "
+    "restore to `fit`: remove `restore_or_initialize()`, or pass the dataset to `TrainingState`."
+)
 
 
 class Source(enum.Enum):
