@@ -120,6 +120,7 @@ from tfdist_ext.compat.deferred_variables import (
     can_read_in_python,
     initialize_variables_within,
 )
+from tfdist_ext.compat.drawn_seeds import is_drawn_seed, reseed_shuffles, shuffle_seeds
 from tfdist_ext.compat.draws import calling_layer, drawing_line, static_shape_in
 from tfdist_ext.compat.exports import (
     captured_resources,

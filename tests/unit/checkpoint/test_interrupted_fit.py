@@ -1,5 +1,6 @@
 """An interrupted `fit` saves, and the same call continues it exactly."""
 
+import itertools
 import signal
 import threading
 import types
@@ -265,3 +266,98 @@ def test_ids_that_were_removed_between_the_calls_stay_removed(tmp_path):
     job.fail([at(STEP, 7)])
     remove()
     np.testing.assert_equal(job.fit(), expected)
+
+
+def unseeded(data):
+    return data.shuffle(20).batch(4)
+
+
+def run_cell(job, pipeline, uses_state, **arguments):
+    """Creates the dataset again, and returns the arguments of a `fit` that reads it."""
+    data = pipeline(tf.data.Dataset.from_tensor_slices((X, X[:, :1])))
+    data, validation = data if isinstance(data, tuple) else (data, None)
+    if uses_state:
+        job.data = data
+        job.new_manager()
+    job.arguments = {
+        "x": job.state.dataset if uses_state else data,
+        "validation_data": validation,
+        **arguments,
+    }
+    job.arguments |= {"y": None, "batch_size": None, "shuffle": False}
+
+
+REBUILT = {
+    "plain": unseeded,
+    "shuffle last": lambda data: data.batch(4).shuffle(5),
+    "fixed order": lambda data: data.shuffle(20, reshuffle_each_iteration=False).batch(4),
+    "long": lambda data: (
+        unseeded(data.cache())
+        .map(lambda x, y: (2 * x, y), num_parallel_calls=2)
+        .shuffle(3, seed=5)
+        .prefetch(2)
+    ),
+    "shared with validation": lambda data: ((both := unseeded(data)).take(4), both.skip(4)),
+}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("case", "mode"),
+    [
+        *itertools.product(["plain", "shuffle last", "fixed order", "long"], ["fit", "state"]),
+        *itertools.product(["long", "shared with validation"], ["mirrored"]),
+        ("shared with validation", "fit"),
+    ],
+)
+def test_a_cell_that_shuffles_again_continues_with_the_earlier_seed(tmp_path, caplog, case, mode):
+    def create(name):
+        strategy = tfdist_ext.MirroredStrategy(["CPU:0", "CPU:1"]) if mode == "mirrored" else None
+        job = Job(tmp_path / name, strategy, pipeline=None)
+        run_cell(job, REBUILT[case], mode == "state")
+        next(iter(job.data or job.arguments["x"]))  # Only the first dataset is looked at.
+        return job
+
+    whole, later = create("whole"), {"initial_epoch": 3, "epochs": 4}
+    expected, job = [whole.fit(), whole.fit(**later)], create("job")
+    for step in (2, 4):
+        job.fail([at(STEP, step)])
+        run_cell(job, REBUILT[case], mode == "state")
+    np.testing.assert_equal([job.fit(), job.fit(**later)], expected)
+    assert "input has changed" not in caplog.text
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (unseeded, shuffled),
+        (shuffled, unseeded),
+        (shuffled, lambda data: data.shuffle(20, seed=3).batch(4)),
+        (unseeded, lambda data: tf.random.set_seed(2) or unseeded(data)),
+        (unseeded, lambda data: data.shuffle(10).batch(4)),
+        (unseeded, lambda _: unseeded(tf.data.Dataset.from_tensor_slices((-X, X[:, :1])))),
+        [lambda data: data.shuffle(20, reshuffle_each_iteration=False).take(16).batch(4)] * 2,
+        [lambda data: unseeded(data).ignore_errors()] * 2,
+        [REBUILT["shared with validation"]]
+        * 2,  # A state with a dataset does not replay the validation passes.
+    ],
+    ids=[
+        "seeded",
+        "unseeded",
+        "other seed",
+        "global seed",
+        "buffer",
+        "data",
+        "split",
+        "no copy",
+        "validation",
+    ],
+)
+def test_a_cell_that_may_shuffle_differently_warns(tmp_path, caplog, before, after):
+    job = Job(tmp_path, pipeline=None)
+    run_cell(job, before, uses_state=True)
+    job.fail([at(STEP, 2)])
+    run_cell(job, after, uses_state=True)
+    job.fit()
+    assert "The input has changed" in caplog.text and "starts over" in caplog.text

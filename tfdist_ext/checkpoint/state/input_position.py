@@ -174,6 +174,11 @@ class InputPosition:
             self.how = REPLAY
             logging.log_first_n(logging.WARNING, 'Using input_position="replay": %s.', 1, reason)
 
+    def note_reseeding(self) -> None:
+        """Makes the starting `fit` describe and distribute the pipeline again, because its seeds have changed."""
+        self._follow(self.pipeline)
+        self.order.is_copied = True
+
     def _note_local_reads(self) -> None:
         """Records how far the chief has read the open pass; one step can consume several batches."""
         if isinstance(self._iterator, ResumablePass):
