@@ -226,6 +226,7 @@ py_library(
     srcs = glob(["tfdist_ext/parameter_server/**/*.py"]),
     deps = [
         ":base",
+        ":checkpoint",
         ":cluster",
         ":collectives",
         ":compat",

@@ -8,7 +8,7 @@ from __future__ import annotations
 import abc
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 
 @runtime_checkable
@@ -68,6 +68,18 @@ class StopSignal:
     interrupted_step: int | None = None
 
 
+class ServingTasks(NamedTuple):
+    """The tasks that serve a chief from other hosts.
+
+    Attributes:
+        addresses: One for each host, parameter servers first.
+        working_directory: The chief's, at the line of the program where the others began to serve.
+    """
+
+    addresses: Sequence[str]
+    working_directory: str
+
+
 class SavableStrategy:
     """What a checkpoint takes of a strategy besides its variables; here that of a strategy that has nothing.
 
@@ -75,9 +87,11 @@ class SavableStrategy:
         saved_ledger: What the update policy has counted, or None where there is none.
         transfer_dtype: The dtype to which gradients are rounded for transfer, or None.
         elastic_job: The job, if its workers regroup in place.
+        serving_tasks: The tasks that can keep a copy of the chief's checkpoints, or None.
     """
 
     elastic_job: ElasticJob | None = None
+    serving_tasks: ServingTasks | None = None
     saved_ledger: Any = None
     transfer_dtype: Any = None
 

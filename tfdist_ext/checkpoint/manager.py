@@ -138,7 +138,9 @@ class TrainingCheckpointManager:
         if not evaluator_name(state.strategy):
             edits.watch(state.model)
         self.ending = FitEnding(state, self.participants)
-        self.second_copy = SecondCopy(self.participants, self.directory.path)
+        self.second_copy = SecondCopy(
+            self.participants, self.directory.path, savable(state.strategy).serving_tasks
+        )
         self._is_incremental = incremental
 
     # --- restoring -------------------------------------------------------------------------------------------------
@@ -456,9 +458,11 @@ class TrainingCheckpointManager:
         attempt = f"{self._joined.token}{self._num_attempts:04x}"
         self.statistics["num_bytes"] = reduced.part.num_bytes
         name = layout.folder_name(layout.COMMITTED, self.state.step, attempt)
-        is_replicated = not (self._is_incremental or reduced.part.spans_workers)
-        if is_first and (self.leadership.is_elastic or savable(self.state.strategy).saved_ledger is not None):
-            self.second_copy.warn_if_alone()
+        is_replicated = not (
+            self._is_incremental or reduced.part.spans_workers or len(self.participants.task_names) == 1
+        )
+        if is_first and self.leadership.is_elastic:
+            self.second_copy.warn_if_elastic_hosts(self.state.strategy.cluster_resolver.cluster_spec())
         return save_job.SaveJob(
             part=reduced.part,
             manifest=save_job.new_manifest(

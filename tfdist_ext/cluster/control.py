@@ -17,7 +17,7 @@ import os
 import queue
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from absl import logging
@@ -213,24 +213,40 @@ def ask(address: str, command: str, timeout_seconds: float) -> dict[str, Any] | 
     """
     import tensorflow as tf
 
+    text = json.dumps({"command": command, "job": _job_id()})
+    answer = request(address, TOKEN, [text], [tf.string], timeout_seconds)
+    return None if answer is None else json.loads(answer[0]) if answer else {}
+
+
+def request(
+    address: str, token: str, inputs: Sequence[Any], dtypes: Sequence[tf.DType], timeout_seconds: float
+) -> list[Any] | None:
+    """Calls the function that a task has registered under `token`, as `ask` does.
+
+    Returns:
+        Its results, which have the `dtypes`; an empty list if it is not registered; None if the task did not respond.
+    """
+    import tensorflow as tf
+
     # With a filter that matches no task, the server uses only its own devices and contacts no other task.
     config = tf.compat.v1.ConfigProto(
         device_filters=["/job:tfdist_ext_none"], operation_timeout_in_ms=round(1000 * timeout_seconds)
     )
     config.graph_options.rewrite_options.disable_meta_optimizer = True
     with tf.Graph().as_default() as graph, tf.device("/device:CPU:0"):
-        result = send({"command": command})
-    answers: queue.SimpleQueue[dict[str, Any] | None] = queue.SimpleQueue()
+        feeds = [tf.compat.v1.placeholder(tf.string if isinstance(one, str) else one.dtype) for one in inputs]
+        results = tf.raw_ops.PyFunc(input=feeds, token=token, Tout=dtypes)
+    answers: queue.SimpleQueue[list[Any] | None] = queue.SimpleQueue()
 
     def run() -> None:
         answer = None
         try:
             # After an error, `with session` closes it in another thread, whose own error would be printed.
             with contextlib.closing(tf.compat.v1.Session(f"grpc://{address}", graph, config)) as session:
-                answer = json.loads(session.run(result))
+                answer = session.run(list(results), dict(zip(feeds, inputs, strict=True)))
         except tf.errors.OpError as error:
-            if isinstance(error, tf.errors.InvalidArgumentError) and TOKEN in error.message:
-                answer = {}
+            if isinstance(error, tf.errors.InvalidArgumentError) and token in error.message:
+                answer = []
         finally:
             answers.put(answer)
 

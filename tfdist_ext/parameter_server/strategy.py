@@ -18,6 +18,7 @@ from absl import logging
 
 from tfdist_ext import cluster as clusters
 from tfdist_ext import compat, deprecated, errors
+from tfdist_ext.checkpoint.copies import hosts as copy_hosts
 from tfdist_ext.cluster import control, environment, protection, task_exit
 from tfdist_ext.cluster.reachability import outlast_outages, wait_for_tasks
 from tfdist_ext.cluster.resolver import resolve_for_parameter_servers
@@ -290,6 +291,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         # Refuses here what does not fit the number of workers, and not when training begins.
         self.update_policy.rule(self.max_workers, too_few_workers)
         if specification.task.type in ("ps", "worker"):
+            copy_hosts.serve()
             exit_task(
                 serve_until_chief_ends(
                     specification,
@@ -320,6 +322,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
             outlast_outages(specification.address, unresponsive_seconds)
         tell_of_shutdown_at_exit(specification)
         self.idle_gpus = check_tasks(specification)
+        self.serving_tasks = copy_hosts.serving_tasks(specification)
         self.patience_seconds = startup_timeout_seconds or environment.PATIENCE_SECONDS
         self._threads.members.timeout_seconds = self.worker_timeout_seconds
         self._threads.servers.account.patience_seconds = unresponsive_seconds

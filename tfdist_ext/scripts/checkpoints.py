@@ -29,6 +29,7 @@ from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.checkpoint.tensors import names
 from tfdist_ext.checkpoint.workers import participants
 from tfdist_ext.cluster import resolve
+from tfdist_ext.contracts import savable
 from tfdist_ext.keras_seams import trainer
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.callbacks import CallbackListener, nested
@@ -78,12 +79,16 @@ def resume_every_fit(
     _install()
 
 
-def collect(strategy: tf.distribute.Strategy, directory: str) -> SecondCopy:
-    """Gives the chief the newest checkpoints of all models that any host has. Runs on every worker."""
+def collect(strategy: tf.distribute.Strategy, directory: str) -> SecondCopy | None:
+    """Gives the chief the newest checkpoints of all models that any host has. Runs on every worker that saves.
+
+    Returns:
+        The copy, or None if this strategy cannot keep one.
+    """
     directory = directory.removeprefix("file://").removeprefix("local://")
-    second_copy = SecondCopy(participants.of_strategy(strategy), directory)
+    second_copy = SecondCopy(participants.of_strategy(strategy), directory, savable(strategy).serving_tasks)
     second_copy.start()
-    return second_copy
+    return second_copy if second_copy.is_possible else None
 
 
 @functools.cache
@@ -142,9 +147,11 @@ class _Script:
         if owner is not self:
             place = call_place.describe(self._num_outer_frames)
             task, identity = _lone_task(model), model_identity.describe(model, arguments, callbacks, place)
-            is_alone = len(participants.of_strategy(model.distribute_strategy).task_names) == 1
+            strategy = model.distribute_strategy
+            is_alone = len(participants.of_strategy(strategy).task_names) == 1
+            is_alone = is_alone and savable(strategy).serving_tasks is None
             if self.second_copy is None and not is_alone:
-                self.second_copy = collect(model.distribute_strategy, self._directory)
+                self.second_copy = collect(strategy, self._directory)
             choice = self._choose(model, task, identity)
             self._explain(model, task, choice)
             self._taken.append(choice.number)

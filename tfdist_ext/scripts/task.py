@@ -77,7 +77,7 @@ class Task:
             match_single_device=request.match_single_device,
             variable_partitioner=partitioner,
         )
-        if request.checkpoints is not None and whole_script.fixed_group(strategy) is not None:
+        if request.checkpoints is not None:
             self._second_copy = checkpoints.collect(strategy, request.checkpoints)  # With the seed.
         seed = seeds.agree(
             whole_script.fixed_group(strategy),

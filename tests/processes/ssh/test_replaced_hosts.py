@@ -77,41 +77,27 @@ def result_of(job):
     return json.loads(re.search(r"(?m)^RESULT (.*)", job.text)[1])
 
 
-@pytest.mark.parametrize("flags", [[], ["--shard-optimizer", "--incremental"]], ids=["replicated", "sharded"])
-def test_each_host_is_replaced_in_turn(flags, tmp_path):
+def run_with_replacements(flags, failures):
+    """Kills a job at each pause and empties a host. Returns all runs, of which the last one has finished."""
     with ssh_lab.SshLab(["desk", *HOSTS]) as lab, contextlib.ExitStack() as stack:
         (lab.disk("desk") / "project").mkdir()
         (lab.disk("desk") / "project/train.py").write_text(SCRIPT)
 
         def start(hosts, pause):
             options = ["--hosts", ",".join(hosts), "--copy", "--env", f"PAUSE={pause}", *flags]
-            command = [
-                "tfdist-ext",
-                "train",
-                *options,
-                "--checkpoints",
-                "run",
-                "--checkpoint-every",
-                "2",
-                "train.py",
-            ]
+            saving = ["--checkpoints", "run", "--checkpoint-every", "2"]
+            command = ["tfdist-ext", "train", *options, *saving, "train.py"]
             process = lab.start("desk", command, "project", **jobs.OUTPUT)
             return stack.enter_context(contextlib.closing(jobs.Job(process)))
 
         runs = []
-        # The chief and the keeper each fail between two saves, and during a save.
-        for hosts, pause, replaced in [
-            (HOSTS, "11", "one"),
-            (HOSTS, "18:copy", "two"),
-            (HOSTS, "30:save", "one"),
-            (HOSTS[::-1], "39", "three"),
-        ]:
+        for hosts, pause, replaced in failures:
             runs.append(job := start(hosts, pause))
             flagged = [lab.disk(host) / "paused" for host in HOSTS]
             jobs.wait_until(
                 lambda paths=flagged: any(path.exists() for path in paths), lambda job=job: job.text
             )
-            for host in HOSTS:
+            for host in hosts:  # The chief first, which would otherwise report a lost copy.
                 lab.kill(host)
             job.close()
             shutil.rmtree(lab.disk(replaced) / ".cache")
@@ -119,12 +105,34 @@ def test_each_host_is_replaced_in_turn(flags, tmp_path):
                 path.unlink(missing_ok=True)
                 lab.boot(host)
         runs.append(start(HOSTS, 0).wait())
+    assert not [line for job in runs for line in job.text.splitlines() if "Only the disk" in line]
+    return runs
+
+
+def first_steps(runs):
+    return [int(re.search(r"(?m)^step (\d+)", job.text)[1]) for job in runs]
+
+
+@pytest.mark.parametrize("flags", [[], ["--shard-optimizer", "--incremental"]], ids=["replicated", "sharded"])
+def test_each_host_is_replaced_in_turn(flags, tmp_path):
+    # The chief and the keeper each fail between two saves, and during a save.
+    failures = [(HOSTS, "11", "one"), (HOSTS, "18:copy", "two"), (HOSTS, "30:save", "one")]
+    runs = run_with_replacements(flags, [*failures, (HOSTS[::-1], "39", "three")])
     # A save waits for the previous one and its copy, so at most the last two intervals are trained again.
-    firsts = [int(re.search(r"(?m)^step (\d+)", job.text)[1]) for job in runs]
+    firsts = first_steps(runs)
     assert all(first >= least for first, least in zip(firsts, [1, 9, 19, 29, 37], strict=True)), firsts
     (seed,) = {re.search(r"workers, --seed (\d+)", job.text)[1] for job in runs}
-    assert not any("Only the disk" in job.text for job in runs)
     (tmp_path / "train.py").write_text(f"import keras\nkeras.utils.set_random_seed({seed})\n{SCRIPT}")
     plain = jobs.Job(subprocess.Popen([sys.executable, "train.py"], cwd=tmp_path, **jobs.OUTPUT))
     with contextlib.closing(plain):
         np.testing.assert_allclose(result_of(runs[-1]), result_of(plain.wait()), rtol=0, atol=1e-9)
+
+
+@pytest.mark.parametrize("more", [[], ["--protect-traffic"]], ids=["plain", "protected"])
+def test_the_chief_of_parameter_servers_is_replaced(more):
+    flags = ["--ps", "1", "--update-policy", "synchronous", "--seed", "3", *more]
+    runs = run_with_replacements(flags, [(HOSTS, "7", "one"), (HOSTS[::-1], "31", "three")])
+    firsts = first_steps(runs)
+    assert all(first >= least for first, least in zip(firsts, [1, 5, 29], strict=True)), firsts
+    (whole,) = run_with_replacements(flags, [])
+    np.testing.assert_allclose(result_of(runs[-1]), result_of(whole), rtol=0, atol=1e-9)

@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import errno
+import json
 import os
 import random
 import shutil
@@ -9,14 +10,19 @@ import threading
 
 import numpy as np
 import pytest
+import tensorflow as tf
 
 from tfdist_ext import errors
-from tfdist_ext.checkpoint.copies import disk, plan, second_copy
+from tfdist_ext.checkpoint.copies import disk, hosts, plan, second_copy
 from tfdist_ext.checkpoint.copies.plan import Disk, Held
 from tfdist_ext.checkpoint.format import layout, plain_data
+from tfdist_ext.checkpoint.format.bundle import read_tensors
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
 from tfdist_ext.checkpoint.format.manifest import Manifest
 from tfdist_ext.checkpoint.tensors import shares, snapshot
+from tfdist_ext.checkpoint.workers.participants import Alone
+from tfdist_ext.cluster import resolve
+from tfdist_ext.contracts import ServingTasks
 
 
 class Worker:
@@ -42,10 +48,10 @@ class Worker:
 class Job:
     """A job on the hosts with the given one-letter names; the first is the chief."""
 
-    def __init__(self, root, hosts):
-        board, barrier = [None] * len(hosts), threading.Barrier(len(hosts), timeout=120)
-        self.hosts, self.roots = hosts, [str(root / host) for host in hosts]
-        self.workers = [Worker(index, board, barrier) for index in range(len(hosts))]
+    def __init__(self, root, names):
+        board, barrier = [None] * len(names), threading.Barrier(len(names), timeout=120)
+        self.hosts, self.roots = names, [str(root / host) for host in names]
+        self.workers = [Worker(index, board, barrier) for index in range(len(names))]
         self.copies = list(map(second_copy.SecondCopy, self.workers, self.roots))
         self.on_all(lambda index: self.copies[index].start())
 
@@ -77,6 +83,30 @@ class Job:
         self.on_all(follow)
 
 
+class ServedJob(Job):
+    """A chief whose other hosts serve. Each has its own working directory; those in `down` do not respond."""
+
+    def __init__(self, root, names, monkeypatch):
+        def request(address, token, inputs, *_):
+            folder, *rest = json.loads(inputs[0])
+            thread, host = threading.current_thread(), address[0]
+            before, thread.name = thread.name, host
+            if rest[0] == "place":
+                rest[1] = [f"/elsewhere/{os.path.basename(rest[1][0])}"]
+            answer = hosts._answer(json.dumps([str(root / host / folder), *rest]), inputs[1])
+            thread.name = before
+            return answer
+
+        self.hosts, self.roots, self.down = names[0], [str(root / names[0] / "run")], ""
+        monkeypatch.setattr(hosts.control, "request", request)
+        monkeypatch.setattr(hosts.reachability, "answers", lambda address: address[0] not in self.down)
+        monkeypatch.setattr(hosts.operating_system, "is_on_local_disk", lambda path: True)
+        monkeypatch.setattr(hosts, "_CHUNK_BYTES", 3000)
+        serving = ServingTasks([f"{name}:1" for name in names[1:]], str(root / names[0]))
+        self.copies = [second_copy.SecondCopy(Alone(), self.roots[0], serving)]
+        self.on_all(lambda index: self.copies[0].start())
+
+
 def variables(value):
     return snapshot.Snapshot.of_arrays({name: np.full(1000, value, "float32") for name in "ab"})
 
@@ -87,7 +117,7 @@ def held(root, folder=""):
     assert [directory.check(record, deep=True) for record in directory.records()] == [None] * len(
         directory.records()
     )
-    return [snapshot.read_arrays(f"{record.path}/state")["a"][0] for record in directory.records()]
+    return [read_tensors(f"{record.path}/state")["a"][0] for record in directory.records()]
 
 
 @pytest.fixture(autouse=True)
@@ -141,8 +171,8 @@ def test_another_run_is_neither_read_nor_changed(tmp_path, caplog):
 
 def test_checkpoints_of_an_earlier_release_are_found_and_copied(tmp_path):
     Job(tmp_path, "a").save(1)
-    for hosts, step in (("ba", 2), ("ac", 3)):
-        Job(tmp_path, hosts).save(step)
+    for names, step in (("ba", 2), ("ac", 3)):
+        Job(tmp_path, names).save(step)
     assert held(tmp_path / "b") == [1, 2] and held(tmp_path / "a") == held(tmp_path / "c") == [2, 3]
 
 
@@ -162,7 +192,9 @@ def test_a_large_sharded_checkpoint_is_reported_once_and_so_is_its_loss(tmp_path
     job = Job(tmp_path, "ab")
     for step in (1, 2):
         job.save(step, is_replicated=False)
-    assert held(tmp_path / "b") == [] and caplog.text.count("are not copied") == 1 and "s3://" in caplog.text
+    assert (
+        held(tmp_path / "b") == [] and caplog.text.count("are copied only if") == 1 and "s3://" in caplog.text
+    )
     shutil.rmtree(tmp_path / "a")
     Job(tmp_path, "ab")
     assert "none of these hosts has its checkpoints" in caplog.text
@@ -184,6 +216,40 @@ def test_a_full_disk_of_the_keeper_is_a_warning_and_of_a_new_chief_an_error(tmp_
             Job(tmp_path, "ca")
     job.save(4, keep=1)
     assert held(tmp_path / "b") == [4]
+
+
+def test_the_chief_of_parameter_servers_keeps_a_copy_on_a_serving_host(tmp_path, monkeypatch, caplog):
+    job = ServedJob(tmp_path, "abc", monkeypatch)
+    for step in (1, 2, 3):
+        job.save(step, "model-1", is_replicated=False)
+    assert not caplog.text and not (tmp_path / "c").exists()
+    job = ServedJob(tmp_path, "cab", monkeypatch)
+    assert all(held(tmp_path / host / "run", "model-1") == [2, 3] for host in "abc")
+    job.down = "a"
+    for step in (4, 5):
+        job.save(step, "model-1")
+    assert caplog.text.count("The task at a:1 does not respond") == 1
+    job.down = ""
+    job.save(6, "model-1")
+    assert held(tmp_path / "a/run", "model-1") == [5, 6]
+
+
+def test_each_other_host_is_asked_once_and_servers_come_first():
+    jobs = {"chief": ["a:1"], "worker": ["a:2", "b:1", "c:1"], "ps": ["c:2"], "evaluator": ["d:1"]}
+    cluster = resolve(
+        tf.distribute.cluster_resolver.SimpleClusterResolver(
+            tf.train.ClusterSpec(jobs), task_type="chief", task_id=0
+        )
+    )
+    assert hosts.serving_tasks(cluster).addresses == ["c:2", "b:1"]
+
+
+@pytest.mark.parametrize("second", ["a:2", "b:1"])
+def test_elastic_workers_on_several_hosts_report_that_they_keep_no_copy(monkeypatch, caplog, second):
+    monkeypatch.setattr(hosts.operating_system, "is_on_local_disk", lambda path: True)
+    cluster = tf.train.ClusterSpec({"worker": ["a:1", second]})
+    second_copy.SecondCopy(Alone(), "run").warn_if_elastic_hosts(cluster)
+    assert ("elastic workers keep no copy" in caplog.text) == (second == "b:1")
 
 
 def test_one_host_keeps_no_copy(tmp_path, monkeypatch, caplog):

@@ -11,11 +11,12 @@ import os
 import pathlib
 import posixpath
 import secrets
+import socket
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from tfdist_ext import errors
-from tfdist_ext.checkpoint.copies.plan import Disk, Held
+from tfdist_ext import errors, operating_system
+from tfdist_ext.checkpoint.copies.plan import Disk, Held, Update, plan_update
 from tfdist_ext.checkpoint.format import file_system, layout, owner_lock
 from tfdist_ext.checkpoint.format.bundle_index import content_digest
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
@@ -42,6 +43,11 @@ class RunDisk:
         self.root, self._task = root, task
         self._locked: set[str] = set()
         self._replicas: dict[str, list[FileRecord]] = {}
+
+    def place(self, probe: str = "") -> list[Any]:
+        """Returns the host's name, its boot ID, the directory, and whether the chief's file `probe` is visible."""
+        is_visible = any(map(os.path.isfile, [probe, os.path.join(self.root, os.path.basename(probe))]))
+        return [socket.gethostname(), operating_system.boot_id(), self.root, is_visible]
 
     def describe(self, copied: Collection[str] = ()) -> Disk:
         """Lists and checks the checkpoints. It trusts the `copied` ones, and omits models that have exactly those."""
@@ -82,6 +88,11 @@ class RunDisk:
         """Records the run."""
         self._write(RUN_FILE, run)
 
+    def plan_update(self, run: str, copied: Collection[str]) -> tuple[str, Update]:
+        """Records the run on the chief, and returns it with what a disk that has `copied` needs."""
+        self.mark(run)
+        return run, plan_update(self.describe(set(copied)), copied)
+
     def offer(self, path: str) -> dict[str, Any]:
         """Describes a checkpoint for `needs` and `receive` on another host."""
         return {
@@ -95,8 +106,8 @@ class RunDisk:
         with self._draft(path) as draft, draft.explained(variables.num_bytes):
             self._replicas[path] = draft.seal(variables.write(draft.path(SHARED)))
 
-    def needs(self, path: str, offer: Mapping[str, Any]) -> tuple[str, dict[str, int]]:
-        """Returns the folder that receives a checkpoint, and the sizes of the files that it lacks."""
+    def needs(self, path: str, offer: Mapping[str, Any]) -> dict[str, int]:
+        """Begins the draft that receives a checkpoint, and returns the sizes of the files that it lacks."""
         draft = self._draft(path)
         if path not in self._replicas or content_digest(draft.path(SHARED)) != offer["variables"]:
             self._replicas.pop(path, None)
@@ -107,7 +118,25 @@ class RunDisk:
             is_written = path in self._replicas and file.name.startswith(f"{SHARED}.")
             if not is_written and not (file.name.startswith(layout.ATTACHED) and draft.link(file.name)):
                 sizes[file.name] = file.num_bytes
-        return draft.folder, sizes
+        return sizes
+
+    def folder_of(self, path: str, *, is_draft: bool) -> str:
+        """Returns the folder of a checkpoint, or of its draft."""
+        folder, step, attempt = self._parsed(path)
+        return os.path.join(
+            folder, layout.folder_name(layout.DRAFT if is_draft else layout.COMMITTED, step, attempt)
+        )
+
+    def read(self, path: str, name: str, offset: int, size: int) -> bytes:
+        """Returns a part of a checkpoint's file."""
+        with open(os.path.join(self.folder_of(path, is_draft=False), os.path.basename(name)), "rb") as file:
+            file.seek(offset)
+            return file.read(size)
+
+    def append(self, path: str, name: str, data: memoryview) -> None:
+        """Extends a file of a draft."""
+        with open(os.path.join(self.folder_of(path, is_draft=True), os.path.basename(name)), "ab") as file:
+            file.write(data)
 
     def receive(self, path: str, offer: Mapping[str, Any]) -> None:
         """Commits a checkpoint whose files have arrived, after the files that identify its model and its seed."""
@@ -146,19 +175,22 @@ class RunDisk:
         for folder in ["", *layout.model_folders(root.names())]:
             yield folder, CheckpointDirectory(os.path.join(self.root, folder))
 
-    def _locked_directory(self, path: str) -> CheckpointDirectory:
+    def _parsed(self, path: str) -> tuple[str, int, str]:
         folder, name = posixpath.split(path)
-        if layout.parse_name(name) is None or layout.model_folders([folder]) != [folder] * bool(folder):
+        parts = layout.parse_name(name)
+        if parts is None or layout.model_folders([folder]) != [folder] * bool(folder):
             raise errors.CheckpointError(f"{path!r} is not the path of a checkpoint.", path=self.root)
-        directory = CheckpointDirectory(os.path.join(self.root, folder))
+        return os.path.join(self.root, folder), parts[1], parts[2]
+
+    def _locked_directory(self, path: str) -> CheckpointDirectory:
+        directory = CheckpointDirectory(self._parsed(path)[0])
         if directory.path not in self._locked:
             owner_lock.hold(directory.path, self._task, self)
             self._locked.add(directory.path)
         return directory
 
     def _draft(self, path: str) -> Draft:
-        _, step, attempt = layout.parse_name(posixpath.basename(path)) or ("", 0, "")
-        return self._locked_directory(path).begin(step, attempt)
+        return self._locked_directory(path).begin(*self._parsed(path)[1:])
 
     def _read(self, name: str) -> str:
         try:

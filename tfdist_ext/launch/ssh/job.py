@@ -84,8 +84,8 @@ class SshJob:
             problems = self._on_hosts(self._hosts, lambda host: host.connect(marker))
         connected = [name for name in self._hosts if name not in problems]
         problems |= self._on_hosts(connected, RemoteHost.prepare)
-        # Synchronous workers take the checkpoints from any host.
-        sources = [] if self._shape.num_ps or self._min_workers is not None else connected
+        # The chief takes the checkpoints from any host. Elastic workers keep no copy.
+        sources = connected if self._shape.num_ps or self._min_workers is None else []
         is_held = any(self._hosts[name].facts.get("has_checkpoints") for name in sources)
         if (leader := self._placed[self._first_leader()]) not in problems and not is_held:
             problems |= self._on_hosts(
