@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import pathlib
 import statistics
 import sys
 from collections.abc import Mapping, Sequence
@@ -129,3 +130,28 @@ def _plot(efficiencies: _Efficiencies, path: str) -> None:
     panels[0].set_ylabel("Step on one host / step on all")
     panels[0].legend(loc="lower left", frameon=False)
     figure.savefig(path, dpi=100)
+
+
+def compare_second_copy(options: argparse.Namespace) -> None:
+    """Prints the step of the sleeping model with frequent checkpoints, without and with a copy on a second host."""
+    print(
+        "| hosts | link | state | one disk, ms | with the copy, ms (ratio) | more MB per save | copied checkpoints |"
+    )
+    print("|---" * 7 + "|")
+    for cluster, shape, links in network.clusters(options.shapes, options.links):
+        for layout in ("replicated", "sharded"):
+            folders = {kind: pathlib.Path(cluster.folder, layout, kind) for kind in ("alone", "copy")}
+            jobs = {
+                kind: cluster.start(sys.executable, "hosts.keras_task", str(folder), layout, kind)
+                for kind, folder in folders.items()
+            }
+            for link in links:
+                cluster.limit(link)
+                seconds, sent = _take_turns(cluster, jobs, 2 * model.SAVE_STEPS, options.rounds)
+                more = (sent["copy"] - sent["alone"]) * model.SAVE_STEPS / 1e6
+                copied = len(list(folders["copy"].glob("worker:[1-9]*/checkpoint-*")))
+                print(
+                    f"| {shape} | {link} | {layout} | {1e3 * seconds['alone']:.0f} | {1e3 * seconds['copy']:.0f} "
+                    f"({seconds['copy'] / seconds['alone']:.2f}) | {more:.1f} | {copied} |",
+                    flush=True,
+                )

@@ -48,3 +48,8 @@ def test_training_sends_the_gradients_once_per_host(capsys, tmp_path):
 def test_the_ranking_model_trains_on_two_hosts(capsys):
     (row,) = rows_of(capsys, "--parts ranking --shapes 2 --links 500")
     assert 2 < float(row[2].partition(";")[2]) < 3
+
+
+def test_a_second_copy_of_replicated_state_sends_no_variables(capsys):
+    replicated, sharded = rows_of(capsys, "--parts copy --links 1000")
+    assert abs(float(replicated[5])) < 3 < float(sharded[5]) and int(replicated[6]) and int(sharded[6])
