@@ -213,14 +213,18 @@ def test_sigterm_saves_without_an_interval(tmp_path):
 @pytest.mark.parametrize("is_url", [False, True])
 def test_inspect_lists_every_model(is_url, tmp_path, capsys):
     directory = f"memory://{tmp_path.name}/run" if is_url else str(tmp_path)
-    first = run(lambda callbacks: [short(callbacks), short(callbacks, batch_size=24)], directory)
+
+    def program(callbacks):
+        return [short(callbacks), short(callbacks, batch_size=24)]
+
+    first = run(program, directory)
     assert inspect.main([directory]) == 0
     printed = capsys.readouterr().out
     assert printed.index(f"{directory}/model-1:") < printed.index(f"{directory}/model-2:")
     assert inspect.main([directory, "--json"]) == 0
     assert [one["step"] for one in json.loads(capsys.readouterr().out)["checkpoints"]] == [3, 2]
     assert inspect.main([directory, "--step", "7"]) == 2
-    again = run(lambda callbacks: [short(callbacks), short(callbacks, batch_size=24)], directory)
+    again = run(program, directory)
     np.testing.assert_equal(again, first)
     assert Interruption.num_steps == 0
 

@@ -14,6 +14,7 @@ from tfdist_ext import errors
 from tfdist_ext.checkpoint.format.directory import CheckpointDirectory
 from tfdist_ext.checkpoint.format.saved_state import SavedFile
 from tfdist_ext.checkpoint.state import written_files
+from tfdist_ext.checkpoint.stores.object_store import FsspecStore
 from tfdist_ext.scripts import model_checkpoints
 
 
@@ -95,6 +96,29 @@ def test_older_files_beyond_the_limit_are_reported_and_damage_is_an_error(tmp_pa
     with pytest.raises(errors.CheckpointCorruptError, match=r"holds the version of .*2\.keras"):
         run(program, tmp_path / "run")
     assert os.listdir(tmp_path / "a") == []
+
+
+@pytest.mark.full
+def test_a_store_receives_each_file_once_and_a_huge_file_is_reported(tmp_path, monkeypatch, caplog):
+    def program(callbacks):
+        keeper = keras.callbacks.ModelCheckpoint(
+            tmp_path / "best.keras", "loss", mode="max", save_best_only=True
+        )
+        keeper.monitor_op = lambda new, best: not (tmp_path / "best.keras").exists()
+        fitted(callbacks, X, Y, epochs=3, batch_size=24, more=[keeper])
+        return (tmp_path / "best.keras").exists() and (tmp_path / "best.keras").read_bytes()
+
+    uploads, put_file, url = [], FsspecStore.put_file, f"memory://{tmp_path.name}"
+    monkeypatch.setattr(FsspecStore, "put_file", lambda *given: uploads.append(given[1]) or put_file(*given))
+    first = run(program, f"{url}/kept")
+    assert sum("/file-" in name for name in uploads) == 1 and sum("manifest" in name for name in uploads) > 2
+    (tmp_path / "best.keras").unlink()
+    assert run(program, f"{url}/kept") == first and "cannot restore" not in caplog.text
+    monkeypatch.setattr(written_files, "NEWEST_FILE_BYTES", 100)
+    for _ in range(2):
+        (tmp_path / "best.keras").unlink()
+        run(program, f"{url}/huge")
+    assert f"cannot restore {tmp_path}/best.keras" in caplog.text
 
 
 def test_a_checkpoint_cannot_name_other_files(tmp_path, monkeypatch, caplog):

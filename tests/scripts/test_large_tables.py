@@ -9,6 +9,7 @@ from tests.scripts.programs import recommender
 from tests.single_host.conftest import clean_keras, float64
 from tests.tiers import short
 from tfdist_ext.checkpoint import export_model
+from tfdist_ext.checkpoint.format.layout import ATTACHED
 from tfdist_ext.checkpoint.stores.opening import open_directory
 
 __all__ = ["clean_keras", "float64"]
@@ -53,5 +54,6 @@ def test_the_result_and_its_exports_equal_one_process(run, tmp_path, monkeypatch
         np.testing.assert_allclose(value, reference, 0, 1e-13)  # Only the order of float64 sums differs.
     newest = max(open_directory(folder / "run/model-1").records(), key=lambda record: record.step)
     # At most 50 of the 80,000 rows change. A tenth of one table leaves room for the other state.
-    is_small = sum(file.num_bytes for file in newest.manifest.files) < recommender.ROWS * 8 * 8 / 10
+    state = [file for file in newest.manifest.files if not file.name.startswith(ATTACHED)]
+    is_small = sum(file.num_bytes for file in state) < recommender.ROWS * 8 * 8 / 10
     assert is_small == ("--incremental" in flags)

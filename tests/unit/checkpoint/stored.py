@@ -32,6 +32,9 @@ class MemoryStore:
             raise FileExistsError(name)
         self.objects[name] = data
 
+    def copy(self, source, name):
+        self.put(name, self.objects[source])
+
     def get_file(self, name, path):
         if name not in self.objects:
             raise FileNotFoundError(name)

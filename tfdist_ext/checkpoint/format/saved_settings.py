@@ -47,7 +47,7 @@ def changes(now: Mapping[str, str], saved: Mapping[str, str]) -> dict[str, str]:
     unreadable = sorted(subject for subject in now.keys() ^ saved.keys() if subject.startswith(UNREADABLE))
     return {subject: subject for subject in unreadable} | {
         subject: subject.partition(DIGEST)[0]
-        if text.startswith(DIGEST)
+        if text.startswith(DIGEST) or saved[subject].startswith(DIGEST)
         else f"{subject} (from {saved[subject]} to {text})"
         for subject, text in now.items()
         if saved.get(subject, text) != text

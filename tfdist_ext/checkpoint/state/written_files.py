@@ -31,8 +31,8 @@ from tfdist_ext.checkpoint.state import file_anchors, python_objects
 from tfdist_ext.checkpoint.tensors import names
 from tfdist_ext.loop.callbacks import nested
 
-# The newest file of each series is always kept, and the others up to this size.
-OLDER_FILES_BYTES = 64 << 20
+# The limit for the newest file of each series, and that for all older ones together.
+NEWEST_FILE_BYTES, OLDER_FILES_BYTES = 2 << 30, 64 << 20
 _CHUNK_BYTES = 4 << 20
 
 
@@ -87,7 +87,7 @@ class WrittenFiles:
             is_older = (key := re.sub(r"[\d.+-]+", "", path)) in series
             series.add(key)
             room -= stamp[0] * is_older
-            if is_older and room < 0:
+            if room < 0 if is_older else stamp[0] > NEWEST_FILE_BYTES:
                 copy = None
             elif copy is None or copy.stamp != stamp:
                 copy = _copy_of(path, stamp)

@@ -25,6 +25,9 @@ class ObjectStore(Protocol):
     def put(self, name: str, data: bytes, *, is_new: bool = False) -> None:
         """Stores bytes; with `is_new`, raises FileExistsError where the name is taken, if the store can tell."""
 
+    def copy(self, source: str, name: str) -> None:
+        """Stores the content of another name, without a download."""
+
     def get_file(self, name: str, path: str) -> None:
         """Writes what is stored to a file."""
 
@@ -80,6 +83,10 @@ class FsspecStore:
                 if error.errno not in (errno.ENOSYS, errno.ENOTSUP):
                     raise
         self._write(name, lambda target: self._system.pipe_file(target, data))
+
+    def copy(self, source: str, name: str) -> None:
+        """See `ObjectStore`."""
+        self._system.cp_file(self._path(source), self._path(name))
 
     def get_file(self, name: str, path: str) -> None:
         """See `ObjectStore`."""

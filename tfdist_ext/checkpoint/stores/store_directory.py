@@ -35,7 +35,7 @@ from tfdist_ext.checkpoint.format.directory import (
 )
 from tfdist_ext.checkpoint.format.draft import Draft
 from tfdist_ext.checkpoint.format.file_system import FileSystem, LocalFileSystem
-from tfdist_ext.checkpoint.format.layout import COMMITTED, SET_ASIDE, parse_name
+from tfdist_ext.checkpoint.format.layout import ATTACHED, COMMITTED, SET_ASIDE, parse_name
 from tfdist_ext.checkpoint.format.manifest import FILE_NAME, CheckpointRecord, Manifest
 from tfdist_ext.checkpoint.stores.object_store import FsspecStore, ObjectStore
 from tfdist_ext.checkpoint.stores.spill import fetched_folder, forget_what_the_dead_fetched, own_spill
@@ -76,6 +76,7 @@ class StoreDirectory(Directory):
         self._fetched = fetched_folder(spill)
         weakref.finalize(self, shutil.rmtree, self._fetched, ignore_errors=True)
         self._manifests: dict[str, CheckpointRecord] = {}
+        self._attached: dict[str, str] = {}
         self._needs_sweep = False
 
     # --- writing ---------------------------------------------------------------------------------------------------
@@ -123,6 +124,9 @@ class StoreDirectory(Directory):
         files = [file.name for file in record.manifest.files]
 
         def put(file: str) -> None:
+            if file in self._attached:
+                with contextlib.suppress(Exception):  # The source has expired, or the store cannot copy.
+                    return self._store.copy(self._attached[file], f"{name}/{file}")
             self._store.put_file(f"{name}/{file}", os.path.join(record.path, file))
 
         with concurrent.futures.ThreadPoolExecutor(_FILES_AT_ONCE) as pool:
@@ -130,6 +134,7 @@ class StoreDirectory(Directory):
         owner_lock.confirm(self.path)
         # The manifest commits the checkpoint.
         put(FILE_NAME)
+        self._attached = {file: f"{name}/{file}" for file in files if file.startswith(ATTACHED)}
         self.publish()
         with self._optional_cleanup():
             stored = self._stored()
