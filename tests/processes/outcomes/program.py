@@ -4,7 +4,7 @@ Usage: `python -m tests.processes.outcomes.program DIRECTORY KIND PAUSE`, where 
 The files in `DIRECTORY` connect it to the test:
 
 - `starts` gets a line with the task and the process ID at each start.
-- The leader writes its task to `paused`, and continues when `go` exists.
+- The leader writes its task to `paused`, and continues when `go` exists. `evicted-TASK` names a task that got SIGTERM.
 - A task raises an exception at its next step if `crash-TASK` exists, which it removes, or if `broken-TASK` does.
 - The leader writes the distinct counts to `export` after training.
 """
@@ -62,6 +62,10 @@ def main(folder, kind, pause_at):
             manager.wait()
             write(folder / "paused", task)
             wait_until((folder / "go").exists)
+            if (
+                folder / "evicted-ps:0"
+            ).exists():  # Training could otherwise end before the chief's next poll.
+                wait_until(lambda: strategy.stop_was_requested)
 
     class Disturbances(keras.callbacks.Callback):
         def state_dict(self):

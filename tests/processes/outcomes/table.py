@@ -162,5 +162,6 @@ def _disturb(row, job):
         job.lose(victim)
     else:
         job.evict(victim)
+        (job.folder / f"evicted-{victim}").touch()
     (job.folder / "go").touch()
     return victim
