@@ -33,6 +33,8 @@ _ALWAYS = (
     _header("I", "cpu_feature_guard") + r".*\n(?:To enable the following instructions.*\n)?",
     _header("I", "eager_service_impl") + r"SessionOptions.*\n(?:(?:  .*|\w+ \{|\}|\w+: \S+)\n)*\n?",
     _header("I", "port|master|grpc_server_lib|eager_service_impl|generator_dataset_op") + r".*\n",
+    _header("I", "mlir_graph_optimization_pass") + r"MLIR V1 optimization pass is not enabled\n",
+    _header("I", "coordination_service") + r"Initializing CoordinationService\n",
     _header("IW", "op_kernel|local_rendezvous|destroy_tensor_handle_node") + _STATUS,
     _header("I", "kernel_and_device") + _STATUS,
 )
