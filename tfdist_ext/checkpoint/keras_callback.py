@@ -211,7 +211,7 @@ class CheckpointedFit(Participant):
         if self._resumes and self._unfinished is None:
             self._unfinished = unfinished.UnfinishedFit(self.state)
             unfinished.of_model(self._model)[self._manager.directory.path] = self._unfinished
-        if self.state.fit_input is not None:
+        if self.state.fit_input is not None and self.state.has_input_of_fit:
             self.state.fit_input.step_begins()
 
     def step_ended(self) -> None:
@@ -311,6 +311,7 @@ class CheckpointedFit(Participant):
             history=(list(vars(history).get("epoch", ())), _plain(history.history)),
             logs=self._last_logs and _plain(self._last_logs),
             passes=self.state.position.passes_since(self._start.num_passes_before),
+            validation_passes=self.state.fit_input.validation_passes() if self.state.fit_input else (),
         )
 
     def _warn_of_missing_metrics(self, logs: dict[str, Any]) -> None:
@@ -355,6 +356,8 @@ class CheckpointedFit(Participant):
             state.ends_fit = False
             if state.fit_input is not None:
                 state.fit_input.close()
+            if state.has_input_of_fit:
+                state.position.close()
             self._has_final_state, manager.ending.held = start.restored is not None, None
             start.release()
 

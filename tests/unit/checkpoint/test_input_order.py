@@ -1,5 +1,6 @@
 """Training reads a reproducible copy of a pipeline with unordered stages or unseeded shuffles."""
 
+import contextlib
 import functools
 
 import keras
@@ -7,10 +8,12 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+import tfdist_ext
 from tests.unit.checkpoint import jobs
+from tests.unit.checkpoint.interrupted_jobs import X
 from tests.unit.checkpoint.test_input_pipelines import read_two_epochs
 from tfdist_ext import compat, errors
-from tfdist_ext.checkpoint import TrainingState
+from tfdist_ext.checkpoint import EverySteps, LatestN, TrainingCheckpointManager, TrainingState
 from tfdist_ext.data import dataset_graphs, reproducible, seeding
 
 Data = tf.data.Dataset
@@ -109,3 +112,114 @@ def test_a_second_fit_that_validates_on_its_input_resumes(tmp_path, monkeypatch,
     second_fit(interrupted := first_fit("cut"), 9)
     monkeypatch.setattr(seeding, "fresh_seed", lambda: np.array([99]))
     np.testing.assert_equal(second_fit(first_fit("cut") if restarts else interrupted), expected)
+
+
+def split(data, seed=1):
+    shuffled = data.shuffle(20, seed)
+    return shuffled.skip(8).batch(4), shuffled.take(8).batch(4)
+
+
+# The training and validation data, where None stands for `state.dataset`, and the arguments of `fit`.
+VALIDATED = {
+    "split": (split, {}),
+    "global seed": (functools.partial(split, seed=None), {}),
+    "frequency": (split, {"validation_freq": 2}),
+    "steps": (split, {"validation_steps": 1, "steps_per_epoch": 1, "epochs": 9}),
+    "unknown length": (lambda data: split(data.filter(lambda x, y: True)), {}),
+    "second shuffle": (lambda data: [one.shuffle(2, 2) for one in split(data)], {}),
+    "repeated cache": (
+        lambda data: ((both := split(data))[0].cache().repeat(), both[1]),
+        {"steps_per_epoch": 3},
+    ),
+    "own shuffle": (lambda data: (split(data)[0].repeat(), split(data, 2)[1]), {"steps_per_epoch": 3}),
+    "training data": (lambda data: (split(data)[0], None), {"steps_per_epoch": 1, "epochs": 9}),
+}
+
+
+def validated_run(
+    directory, case, crash=None, *, strategy=None, calls=1, has_dataset=True, **state_arguments
+):
+    """Returns the weights and the losses of calls of nine steps, or None after a crash before the step `crash`."""
+    keras.utils.set_random_seed(1)
+    pipelines, arguments = VALIDATED[case] if isinstance(case, str) else case
+    training, validation = pipelines(Data.from_tensor_slices((X, np.sin(X[:, :1]))))
+    with (strategy or tf.distribute.get_strategy()).scope():
+        model = keras.Sequential([keras.Input((3,), dtype="float64"), keras.layers.Dense(1, dtype="float64")])
+        model.compile("sgd", keras.losses.MeanSquaredError(dtype="float64"))
+    state = TrainingState(model, training if has_dataset else None, **state_arguments)
+    manager = TrainingCheckpointManager(
+        state, directory, save=EverySteps(1), keep=LatestN(1), asynchronous=False
+    )
+    training = state.dataset if has_dataset else training
+    validation = training if validation is None else validation
+    model.make_train_function()
+    step, losses = model.train_function, []
+
+    def step_or_crash(iterator):
+        if int(model.optimizer.iterations) == crash:
+            raise jobs.Abort
+        return step(iterator)
+
+    model.train_function = step_or_crash
+    arguments = {"epochs": 3, "shuffle": False, "verbose": 0, "validation_data": validation, **arguments}
+    with contextlib.suppress(jobs.Abort):
+        for _ in range(calls):
+            losses += model.fit(training, callbacks=[manager.keras_callback()], **arguments).history[
+                "val_loss"
+            ]
+            last_batch = list(validation.take(2))[-1]
+        return model.get_weights(), losses, last_batch[0].numpy()
+    return None
+
+
+def assert_validated_run_resumes(directory, case, crashes, **arguments):
+    expected = validated_run(f"{directory}/whole", case, **arguments)
+    for crash in crashes:
+        assert validated_run(f"{directory}/cut", case, crash, **arguments) is None
+    for _ in range(len(crashes)):  # A further run finds every call finished.
+        np.testing.assert_equal(validated_run(f"{directory}/cut", case, **arguments), expected)
+
+
+@pytest.mark.ci
+def test_validation_that_shares_a_shuffle_is_replayed(tmp_path):
+    assert_validated_run_resumes(tmp_path, "split", [4])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("case", VALIDATED)
+def test_reshuffled_validation_resumes_within_and_between_epochs(tmp_path, caplog, case):
+    assert_validated_run_resumes(tmp_path, case, [4, 6])
+    assert "reshuffle_each_iteration" not in caplog.text
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("has_dataset", [True, False])
+@pytest.mark.parametrize("allow_missing", ["earlier_fits", ()])
+def test_the_validation_of_a_skipped_call_is_replayed(tmp_path, has_dataset, allow_missing):
+    assert_validated_run_resumes(
+        tmp_path, "split", [13], calls=2, has_dataset=has_dataset, allow_missing=allow_missing
+    )
+
+
+def validate_on_workers(directory):
+    assert_validated_run_resumes(
+        directory, "split", [4, 6], strategy=tfdist_ext.MultiWorkerMirroredStrategy()
+    )
+
+
+@pytest.mark.full
+def test_workers_replay_validation(tmp_path, worker_pool):
+    worker_pool.run(validate_on_workers, timeout_seconds=300, directory=str(tmp_path))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("steps", ["steps_per_epoch", "validation_steps"])
+def test_a_shared_shuffle_that_is_repeated_warns(tmp_path, caplog, steps):
+    def pipelines(data):
+        training, validation = split(data)
+        return (
+            (training.repeat(), validation) if steps == "steps_per_epoch" else (training, validation.repeat())
+        )
+
+    validated_run(tmp_path, (pipelines, {steps: 2}))
+    assert caplog.text.count("share a `shuffle` that is followed by `repeat`") == 1

@@ -305,9 +305,8 @@ REBUILT = {
 @pytest.mark.parametrize(
     ("case", "mode"),
     [
-        *itertools.product(["plain", "shuffle last", "fixed order", "long"], ["fit", "state"]),
+        *itertools.product(REBUILT, ["fit", "state"]),
         *itertools.product(["long", "shared with validation"], ["mirrored"]),
-        ("shared with validation", "fit"),
     ],
 )
 def test_a_cell_that_shuffles_again_continues_with_the_earlier_seed(tmp_path, caplog, case, mode):
@@ -339,8 +338,6 @@ def test_a_cell_that_shuffles_again_continues_with_the_earlier_seed(tmp_path, ca
         (unseeded, lambda _: unseeded(tf.data.Dataset.from_tensor_slices((-X, X[:, :1])))),
         [lambda data: data.shuffle(20, reshuffle_each_iteration=False).take(16).batch(4)] * 2,
         [lambda data: unseeded(data).ignore_errors()] * 2,
-        [REBUILT["shared with validation"]]
-        * 2,  # A state with a dataset does not replay the validation passes.
     ],
     ids=[
         "seeded",
@@ -351,7 +348,6 @@ def test_a_cell_that_shuffles_again_continues_with_the_earlier_seed(tmp_path, ca
         "data",
         "split",
         "no copy",
-        "validation",
     ],
 )
 def test_a_cell_that_may_shuffle_differently_warns(tmp_path, caplog, before, after):

@@ -31,6 +31,7 @@ class FinishedFit:
         history: The `epoch` and `history` of its result.
         logs: The logs of its last epoch.
         passes: For each pass that it opened over the input, the number of batches that were requested.
+        validation_passes: See `ValidationPasses`. Empty unless the validation data reshuffles.
     """
 
     step: int
@@ -40,6 +41,11 @@ class FinishedFit:
     history: tuple[list[int], dict[str, list[Any]]]
     logs: Plain | None
     passes: list[int]
+    validation_passes: Sequence[list[int]] = ()
+
+    def to_plain(self) -> Plain:
+        """Returns the record as plain data. An empty `validation_passes`, which earlier releases reject, is omitted."""
+        return {key: value for key, value in vars(self).items() if key != "validation_passes" or value}
 
 
 @dataclasses.dataclass(frozen=True)

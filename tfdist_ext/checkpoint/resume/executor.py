@@ -420,8 +420,12 @@ class FitStart:
             self.restored.go_to_input(position)
             if state.fit_input is not None:
                 state.fit_input.load(saved.fit_input, None)
+        elif state.fit_input is not None and record is not None:
+            state.fit_input.load_validation_passes(record.validation_passes)
         passes = record.passes if record else ((saved.input or {}).get("asked") or [])[position.num_opened :]
-        position.skip_fit(dataset, passes, may_postpone=state.calls.ahead is None and state.fit_input is None)
+        is_needed = state.has_input_of_fit or (state.fit_input is not None and state.fit_input.shares_shuffle)
+        position.skip_fit(dataset, passes, may_postpone=state.calls.ahead is None and not is_needed)
+        position.between_passes(position.num_opened)  # Validation passes are not postponed.
         self._model.stop_training = record.is_stopped if record else saved.stopped
         if record is not None and not saved.callbacks:
             self._model.history.epoch, self._model.history.history = copy.deepcopy(record.history)

@@ -296,7 +296,7 @@ def prepare_for_fit(state: TrainingState, restored: Restored, *, is_edited: bool
     if restored.saved.after_end:
         _load_streams(state, restored.saved.random, restored.saved.objects)
     # They are built once `fit` has its input, and has preprocessed it.
-    if UNBUILT_METRICS in restored.notes or state.fit_input is not None:
+    if UNBUILT_METRICS in restored.notes or state.has_input_of_fit:
         variables, prefix = state.variables(), os.path.join(restored.path, SHARED)
         with _reading_again(restored):
             graphs = variables.graph, snapshot.saved_graph(prefix)

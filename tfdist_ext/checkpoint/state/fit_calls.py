@@ -40,7 +40,7 @@ class FitCalls:
 
     def to_plain(self) -> list[Plain | None]:
         """Returns the records as plain data."""
-        return [None if record is None else vars(record) for record in self.finished]
+        return [None if record is None else record.to_plain() for record in self.finished]
 
     def saved_steps(self) -> set[int]:
         """Returns the steps of the final states."""

@@ -1,11 +1,12 @@
-"""Tracks what one `fit` reads, for a training state that was given no dataset."""
+"""Tracks what one `fit` reads, other than the dataset of its training state."""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import types
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import keras
@@ -14,8 +15,8 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.state import input_changes, python_objects
-from tfdist_ext.checkpoint.state.epoch_reading import track_from_now
-from tfdist_ext.checkpoint.state.input_position import REPLAY, InputPosition
+from tfdist_ext.checkpoint.state.input_position import InputPosition
+from tfdist_ext.checkpoint.state.pass_order import repeats_shared_shuffle, reshuffling_stages
 from tfdist_ext.checkpoint.state.python_input import Call, PythonInput
 from tfdist_ext.checkpoint.state.resumed_input import ResumedInput
 from tfdist_ext.checkpoint.state.validation_passes import ValidationPasses
@@ -35,21 +36,21 @@ class FitInput:
     """The training and validation data of the `fit` whose callbacks are starting.
 
     Args:
-        current_epoch: Returns the epoch of the training state.
-        strategy: See `InputOrder`.
+        fit: The call.
+        position: The position in its training data.
 
     Attributes:
-        position: The position in the training data, counted from the start of the call.
+        position: The position.
         is_python: Whether the training data is a `PyDataset` or a generator.
+        shares_shuffle: Whether validation changes the order of the training data.
     """
 
-    def __init__(self, current_epoch: Callable[[], int], strategy: tf.distribute.Strategy | None) -> None:
-        fit = self._fit = compat.RunningFit.current()
-        assert fit is not None
-        epochs: Epochs = fit.epochs
-        self.position = InputPosition(pipeline_of(epochs), REPLAY, current_epoch, strategy)
-        track_from_now(epochs, self.position)
+    def __init__(self, fit: compat.RunningFit, position: InputPosition) -> None:
+        self._fit: compat.RunningFit | None = fit
+        self.position, epochs = position, fit.epochs
         self.is_python = isinstance(epochs.given, _PYTHON_DATA)
+        self._shuffles = set(reshuffling_stages(fit.validation_data))
+        self.shares_shuffle = not self._shuffles.isdisjoint(reshuffling_stages(pipeline_of(epochs)))
         self._calls: list[Call] = []
         self._python = {
             name: PythonInput(name, data, self._calls)
@@ -67,8 +68,7 @@ class FitInput:
     def close(self) -> None:
         """Releases the iterators when the call has ended."""
         self._final_state = self.state()
-        self._fit, self._python, self._validation = None, {}, None
-        self.position.close()
+        self._fit, self._python, self._validation, self._shuffles = None, {}, None, set()
 
     def step_begins(self) -> None:
         """Notes the global random state at the start of a pass over a dataset that calls Python functions."""
@@ -98,10 +98,34 @@ class FitInput:
         def attach(epochs: Epochs) -> ValidationPasses:
             if python is not None:
                 python.follow(epochs.data_adapter)
+            self._warn_of_repetition(epochs)
             self._validation = ValidationPasses(epochs, pipeline_of(epochs), self.position)
             return self._validation
 
         return _ValidationReader(reader, attach)
+
+    def _warn_of_repetition(self, validation: Epochs) -> None:
+        """Reports a shared shuffle that one pass reopens while it reads ahead of the other."""
+        assert self._fit is not None
+        pairs = itertools.permutations([self._fit.epochs, validation])
+        if not self.position.order.takes_seed and any(
+            one.steps_per_epoch and repeats_shared_shuffle(one.given, other.given) for one, other in pairs
+        ):
+            logging.warning(
+                "The training and validation data share a `shuffle` that is followed by `repeat`, so their order "
+                "depends on how far TensorFlow reads ahead, and a resumed run may differ from an uninterrupted one. "
+                "Pass reshuffle_each_iteration=False to that `shuffle`, and shuffle the training data after the split."
+            )
+
+    def validation_passes(self) -> list[list[int]]:
+        """Returns the passes over validation data that reshuffles."""
+        return self._validation.state()["passes"] if self._validation and self._shuffles else []
+
+    def load_validation_passes(self, passes: Sequence[list[int]]) -> None:
+        """Takes the place of `load` for a finished call whose final state is missing."""
+        if passes and self._fit is not None and self._shuffles:
+            self._fit.set_up_validation()
+            self._load_validation({"passes": passes, "variables": {}})
 
     def state(self) -> dict[str, Any]:
         """Returns what is saved in addition to the `position`, as plain data."""
@@ -157,8 +181,11 @@ class FitInput:
                     name,
                 )
             source.set_generator_states(state["python"][name]["generators"])
-        if self._validation is not None and state["validation"] is not None:
-            self._validation.load(state["validation"])
+        self._load_validation(state["validation"])
+
+    def _load_validation(self, state: Mapping[str, Any] | None) -> None:
+        if self._validation is not None and state is not None:
+            self._validation.load(state)
             self.position.between_passes = self._validation.replay
 
     def _repeat(self, calls: list[Call]) -> None:

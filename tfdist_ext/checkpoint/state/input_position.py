@@ -122,6 +122,7 @@ class InputPosition:
     def begin_fit(self) -> Any:
         """Tracks the pipeline of the `fit` that is starting, and returns the dataset that it iterates over."""
         self._follow(self._given_to_keras)
+        self.between_passes = lambda num_opened: None
         if (
             self._restored_layout is not None
         ):  # The saved count of orders holds only for the call that saved it.

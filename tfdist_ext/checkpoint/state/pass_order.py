@@ -8,6 +8,7 @@ or a concatenation in the middle of the pass; and a cache keeps the order of the
 from __future__ import annotations
 
 import enum
+import itertools
 from typing import Any
 
 import tensorflow as tf
@@ -45,6 +46,26 @@ def pipelines_of(dataset: object) -> list[tf.data.Dataset]:
     if isinstance(dataset, tf.data.Dataset):
         return [dataset]
     return list(dataset.source_datasets) if isinstance(dataset, SourcedDataset) else []
+
+
+def reshuffling_stages(dataset: object) -> dict[Any, tuple[str, ...]]:
+    """Returns the stages that have another order in each pass, and the types of their readers, outermost first."""
+    return {
+        node if (position := position_of(node)) is None else position.plain: readers
+        for pipeline in pipelines_of(dataset)
+        for node, readers in compat.steps_with_readers(pipeline)
+        if compat.differs_by_pass(node) or compat.captures_datasets(node)
+    }
+
+
+def repeats_shared_shuffle(dataset: object, other: object) -> bool:
+    """Returns whether a dataset repeats a reshuffling stage of another one, without a cache in between."""
+    shared = reshuffling_stages(other)
+    return any(
+        "_RepeatDataset" in itertools.takewhile(lambda name: name not in _KEEP_ROWS, reversed(readers))
+        for stage, readers in reshuffling_stages(dataset).items()
+        if stage in shared
+    )
 
 
 def skipping(dataset: Any) -> tuple[Skipping, str]:

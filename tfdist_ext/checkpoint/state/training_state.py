@@ -20,11 +20,13 @@ from tfdist_ext.checkpoint.format.manifest import Piece
 from tfdist_ext.checkpoint.format.saved_state import SavedState
 from tfdist_ext.checkpoint.state import log_files, model_settings, random_streams, saved_optimizers
 from tfdist_ext.checkpoint.state.callback_states import Baselines, CallbackStates
+from tfdist_ext.checkpoint.state.epoch_reading import track_from_now
 from tfdist_ext.checkpoint.state.fit_calls import FitCalls
-from tfdist_ext.checkpoint.state.fit_input import FitInput
+from tfdist_ext.checkpoint.state.fit_input import FitInput, pipeline_of
 from tfdist_ext.checkpoint.state.held_variables import Variable, held_optimizers, held_variables
 from tfdist_ext.checkpoint.state.input_piece import input_piece
 from tfdist_ext.checkpoint.state.input_position import REPLAY, InputPosition
+from tfdist_ext.checkpoint.state.pass_order import reshuffling_stages
 from tfdist_ext.checkpoint.tensors import object_graph
 from tfdist_ext.checkpoint.tensors.snapshot import VariableList
 from tfdist_ext.checkpoint.workers import participants
@@ -135,10 +137,21 @@ class TrainingState:
 
     def follow_fit(self) -> InputPosition:
         """Returns the position of the `fit` that is starting. Without a dataset, each call has its own."""
+        fit = compat.RunningFit.current()
+        assert fit is not None
         if self.position is None or self.dataset is None:
-            self.fit_input = FitInput(lambda: self.epoch, self._input_strategy)
-            self.position = self.fit_input.position
+            self.position = InputPosition(
+                pipeline_of(fit.epochs), REPLAY, lambda: self.epoch, self._input_strategy
+            )
+            track_from_now(fit.epochs, self.position)
+        is_needed = self.dataset is None or reshuffling_stages(fit.validation_data)
+        self.fit_input = FitInput(fit, self.position) if is_needed else None
         return self.position
+
+    @property
+    def has_input_of_fit(self) -> bool:
+        """Whether the state was given no dataset, and has the training data of a `fit` instead."""
+        return self.dataset is None and self.fit_input is not None
 
     def forget_fit(self) -> None:
         """Releases the input and the callbacks of the last `fit` of a state that has no dataset."""
@@ -188,7 +201,7 @@ class TrainingState:
         is_custom = optimizer is not None and not saved_optimizers.has_stock_step(self.model)
         with compat.replaced(optimizer, built=True) if is_custom else contextlib.nullcontext():
             self._build_model()
-        if self.fit_input is not None and not compat.is_built(self.model):
+        if self.fit_input is not None and self.has_input_of_fit and not compat.is_built(self.model):
             compat.build_by_training(self.model, batch_spec_of(self.fit_input.position.pipeline))
             self._built_for = None
         optimizers = held_optimizers(self.model, self.variable_objects())
@@ -204,7 +217,7 @@ class TrainingState:
         model = self.model
         if model is None or compat.is_built(model) or (self._built_for and self._built_for is self.fit_input):
             return
-        self._built_for = self.fit_input
+        self._built_for = self.fit_input if self.has_input_of_fit else None
         dataset = None if self.position is None else self.position.pipeline
         specs = batch_spec_of(dataset)
         try:
@@ -214,7 +227,7 @@ class TrainingState:
         except (RuntimeError, ValueError, TypeError, AttributeError) as error:
             # A model that a custom loop calls, or one whose train_step knows its parts, needs no more than these.
             # Within `fit`, the step has built all that it uses.
-            if self.fit_input is None and not all(layer.built for layer in [model, *model.layers]):
+            if not self.has_input_of_fit and not all(layer.built for layer in [model, *model.layers]):
                 raise ValueError(
                     f"Model `{model.name}` is not built, so it has no variables to save or restore. Build it "
                     "(`model.build(input_shape)`), or pass `dataset=` so that it can be built from its batches."
