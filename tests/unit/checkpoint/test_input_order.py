@@ -223,3 +223,32 @@ def test_a_shared_shuffle_that_is_repeated_warns(tmp_path, caplog, steps):
 
     validated_run(tmp_path, (pipelines, {steps: 2}))
     assert caplog.text.count("share a `shuffle` that is followed by `repeat`") == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("pipeline", "warns"),
+    [
+        (lambda data: data.shuffle(24, 1).batch(4).take(4), True),
+        (
+            lambda data: data.shuffle(24, 1, reshuffle_each_iteration=False).skip(8).shuffle(8, 2).batch(4),
+            False,
+        ),
+        (lambda data: data.shuffle(24, 1).repeat().take(16).batch(4), False),
+    ],
+    ids=["split", "fixed split", "limit"],
+)
+def test_a_custom_loop_that_resumes_a_part_of_a_shuffle_warns(tmp_path, caplog, pipeline, warns):
+    for stop_at in (6, None):
+        assert "the other part" not in caplog.text
+        read_two_epochs(tmp_path, pipeline(Data.range(24)), stop_at)
+    assert caplog.text.count("the other part") == warns
+
+
+@pytest.mark.full
+def test_a_callback_that_may_read_the_other_part_of_a_shuffle_warns(tmp_path, caplog):
+    for _ in range(2):
+        assert "the other part" not in caplog.text
+        manager = jobs.manager(tmp_path, jobs.linear(), jobs.data().skip(7))
+        jobs.fit(manager, jobs.Interrupt(2), shuffle=False)
+    assert caplog.text.count("the other part") == 1

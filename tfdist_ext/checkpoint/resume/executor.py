@@ -438,8 +438,9 @@ class FitStart:
             return
         is_python = state.fit_input is not None and state.fit_input.is_python
         resumed = resumed_input.adapted(
-            saved, self._position, dataset, self._participants, is_verified=is_python
-        )
+            saved, self._position, dataset, self._participants, is_verified=is_python,
+            runs_user_code=any(map(_is_user_defined, self._fit.callbacks)),
+        )  # fmt: skip
         if state.fit_input is not None:
             state.fit_input.load(saved.fit_input, resumed)
         self.restored.go_to_input(self._position, resumed)
@@ -475,6 +476,11 @@ class FitStart:
             position.load(
                 {**position.state(), **place, "how": REPLAY, "leases": None}, within=bool(num_batches)
             )
+
+
+def _is_user_defined(callback: keras.callbacks.Callback) -> bool:
+    package = type(callback).__module__.partition(".")[0]
+    return isinstance(callback, keras.callbacks.LambdaCallback) or package not in ("keras", "tfdist_ext")
 
 
 def _lengths(state: TrainingState, fit: Fit) -> stock_position.Lengths:

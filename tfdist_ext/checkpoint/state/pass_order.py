@@ -68,6 +68,18 @@ def repeats_shared_shuffle(dataset: object, other: object) -> bool:
     )
 
 
+def splits_shuffle(dataset: object) -> bool:
+    """Returns whether `take` or `skip` selects a part of a reshuffling stage, whose other part may be read too."""
+    return any(
+        name in ("_TakeDataset", "_SkipDataset")
+        for stage, readers in reshuffling_stages(dataset).items()
+        if compat.dataset_type_name(stage) == "_ShuffleDataset"
+        for name in itertools.takewhile(
+            lambda name: name not in {"_RepeatDataset", *_KEEP_ROWS}, reversed(readers)
+        )
+    )
+
+
 def skipping(dataset: Any) -> tuple[Skipping, str]:
     """Returns what must be done with a skipped pass, and the step because of which.
 

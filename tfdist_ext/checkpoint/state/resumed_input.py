@@ -11,7 +11,7 @@ from tfdist_ext.checkpoint.format.saved_state import SavedState
 from tfdist_ext.checkpoint.state import input_changes
 from tfdist_ext.checkpoint.state.input_changes import BATCH_SIZE, LENGTH, VALUES, Batching, InputDescription
 from tfdist_ext.checkpoint.state.input_position import ITERATOR, REPLAY, InputPosition
-from tfdist_ext.checkpoint.state.pass_order import Skipping, pipelines_of, skipping
+from tfdist_ext.checkpoint.state.pass_order import Skipping, pipelines_of, skipping, splits_shuffle
 from tfdist_ext.checkpoint.workers.participants import Participants
 from tfdist_ext.contracts import SourcedDataset
 
@@ -22,6 +22,11 @@ _UNCHECKED = (
 _OPAQUE = (
     "Training resumes at batch {} of an input that cannot be compared with that of the checkpoint, because it uses "
     "Python code or files that are not local. This is correct only if it yields the same examples as before."
+)
+_SPLIT = (
+    "The training data is a part of a `shuffle` that has another order in each pass. If a callback or a custom loop "
+    "reads the other part, the resumed run differs from an uninterrupted one. Pass reshuffle_each_iteration=False to "
+    "the `shuffle` before `take` or `skip`, which also keeps the two parts from overlapping."
 )
 _CORRECTED = (
     "The input has changed since the checkpoint: the values of a few examples. Training resumes at the same position, "
@@ -56,6 +61,7 @@ def adapted(
     participants: Participants,
     *,
     is_verified: bool = False,
+    runs_user_code: bool = True,
 ) -> ResumedInput:
     """Returns where reading continues. Runs on every worker.
 
@@ -65,6 +71,7 @@ def adapted(
         dataset: What training iterates over.
         participants: The workers, which all make the same decision.
         is_verified: Whether the caller compares Python input with that of the checkpoint.
+        runs_user_code: Whether the loop runs code that may read other datasets.
     """
     assert record.input is not None
     state, within, first_step = record.input, record.within, record.batch
@@ -96,6 +103,8 @@ def adapted(
         )
         if doubt is not None and within and state["num_batches"]:
             state = {**state, "warning": doubt.format(state["num_batches"])}
+        if runs_user_code and not state.get("seeding") and splits_shuffle(position.pipeline):
+            state = {**state, "warning": f"{state.get('warning', '')} {_SPLIT}".strip()}
         return ResumedInput(
             state=state,
             within=within,
