@@ -96,6 +96,7 @@ RESUMED = [
     "steps of a whole epoch",
     "two shuffles",
     "read by the chief",
+    "validated",
     "evaluated",
 ]
 
