@@ -71,3 +71,10 @@ def test_a_file_with_other_content_is_not_rewound(tmp_path):
     path.write_text(text(7, 8))
     resumed(path, True, saved, True, 1)
     assert path.read_text() == text(7, 8, 1)
+
+
+@pytest.mark.parametrize("append", [False, True])
+def test_a_file_with_a_new_name_gets_the_earlier_rows(tmp_path, append):
+    first, second = tmp_path / "0900.csv", tmp_path / "0930.csv"
+    resumed(second, append, interrupted(first, append, 2), True, 2, 3)
+    assert (first.read_text(), second.read_text()) == (text(0, 1, 2), text(0, 1, 2, 3))

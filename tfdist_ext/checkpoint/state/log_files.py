@@ -46,6 +46,11 @@ def resuming(
         for logger in _loggers(callbacks):
             stack.enter_context(compat.replaced(logger, append=True))
         yield
+    # A name that contains the time differs after a restart, so renamed files are matched by their order.
+    names = dict.fromkeys(logger.filename for logger in _loggers(callbacks))
+    if saved and len(saved) == len(names):
+        renamed = (position for name, position in saved.items() if name not in names)
+        saved = {name: saved[name] if name in saved else next(renamed) for name in names}
     for logger in filter(is_open, _loggers(callbacks)):
         logger.csv_file.close()
         if saved and logger.filename in saved:
