@@ -180,7 +180,6 @@ def assert_validated_run_resumes(directory, case, crashes, **arguments):
         np.testing.assert_equal(validated_run(f"{directory}/cut", case, **arguments), expected)
 
 
-@pytest.mark.ci
 def test_validation_that_shares_a_shuffle_is_replayed(tmp_path):
     assert_validated_run_resumes(tmp_path, "split", [4])
 
