@@ -82,6 +82,8 @@ def paused_job(folder, arguments):
 
 
 @pytest.mark.usefixtures("preloaded_python")
+@pytest.mark.ci
+@pytest.mark.ci_cases("two")
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_ctrl_c_saves_and_the_same_command_continues(tmp_path, monkeypatch, cluster):
     test_launcher.use_local_hosts(tmp_path, monkeypatch)
@@ -123,3 +125,41 @@ def test_a_second_ctrl_c_or_one_without_checkpoints_ends_a_step(tmp_path, saves)
             job.send_signal(signal.SIGINT)
         assert job.wait(jobs.SECONDS) == 130
     assert output().count("Traceback") == (not saves) and not list(tmp_path.glob("**/checkpoint-*"))
+
+
+OWN_FOLDER = """
+    import os
+    import keras, numpy as np
+
+    os.makedirs(folder := f"runs/{os.getpid()}")
+    x = np.random.default_rng(0).normal(size=(16, 3)).astype("float32")
+    for fold in range(2):
+        def kill(batch, logs):
+            if os.environ.get("KILL_AT") == f"{fold}/{int(model.optimizer.iterations)}":
+                os.kill(os.getpid(), 9)
+
+        model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(3)])
+        model.compile("adam", "mse")
+        callbacks = [
+            keras.callbacks.CSVLogger(f"{folder}/log.csv"),
+            keras.callbacks.ModelCheckpoint(f"{folder}/m.keras"),
+            keras.callbacks.LambdaCallback(on_train_batch_end=kill),
+        ]
+        model.fit(x, x, batch_size=4, epochs=4, verbose=0, callbacks=callbacks)
+        rows = np.loadtxt(f"{folder}/log.csv", delimiter=",", skiprows=1, usecols=[0, 1])
+        assert rows[:, 0].tolist() == [0, 1, 2, 3]
+        print(rows.tolist(), keras.saving.load_model(f"{folder}/m.keras").evaluate(x, x, verbose=0))
+"""
+
+
+@pytest.mark.usefixtures("preloaded_python")
+def test_files_return_to_a_folder_that_each_worker_names_differently(tmp_path):
+    flags, script = (
+        ["--workers=2", "--seed=1", "--checkpoint-every=2", "--checkpoints"],
+        jobs.write(tmp_path, OWN_FOLDER),
+    )
+    whole = jobs.succeeded(jobs.train(tmp_path, *flags, "whole", script))
+    assert jobs.train(tmp_path, *flags, "saved", script, KILL_AT="1/11").returncode == 137
+    for _ in range(2):
+        assert jobs.succeeded(jobs.train(tmp_path, *flags, "saved", script)).stdout == whole.stdout != ""
+    assert len(os.listdir(tmp_path / "runs")) == 4

@@ -14,7 +14,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.format.manifest import Piece
-from tfdist_ext.checkpoint.state import python_objects
+from tfdist_ext.checkpoint.state import file_anchors, python_objects
 from tfdist_ext.checkpoint.state.callback_attributes import VARIABLES, is_of_keras, of_others
 from tfdist_ext.checkpoint.state.callback_states import Baselines, CallbackStates
 from tfdist_ext.contracts import Stateful
@@ -61,7 +61,8 @@ class CallbackObjects(CallbackStates):
     def locate(self, path: str) -> str:
         """See `CallbackStates`. A directory that is named after a worker's own clock is private."""
         turns = whole_script.current and whole_script.current.turns
-        return turns.files.overlay.mirror(path) if turns and turns.files.overlay.covers(path) else path
+        full = file_anchors.absolute(path)
+        return turns.files.overlay.mirror(full) if turns and turns.files.overlay.covers(full) else path
 
     def is_saved_otherwise(self, value: object) -> bool:
         """See `CallbackStates`."""

@@ -112,6 +112,7 @@ def preempt_one_rank(directory):
     ]
 
 
+@pytest.mark.full
 def test_sigterm_at_one_rank_stops_all_at_one_checkpoint(mpi_pool, tmp_path):
     results = mpi_pool.run(preempt_one_rank, num_workers=3, directory=str(tmp_path))
     step = results[0][2]

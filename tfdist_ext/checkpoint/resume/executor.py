@@ -349,7 +349,9 @@ class FitStart:
             if saved or self.is_complete:
                 positions = saved.log_files if saved else None
                 stack.enter_context(
-                    log_files.resuming(fit.callbacks, positions, rewinds=not self.is_complete)
+                    log_files.resuming(
+                        fit.callbacks, positions, rewinds=not self.is_complete, locate=self.callbacks.locate
+                    )
                 )
             yield
             self.callbacks.begun(list(state.variable_objects().values()))

@@ -9,7 +9,7 @@ import contextlib
 import csv
 import io
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import keras
@@ -20,11 +20,13 @@ from tfdist_ext.data import fingerprints
 _KEPT_BYTES = 1 << 20
 
 
-def positions(callbacks: Sequence[keras.callbacks.Callback]) -> dict[str, Any]:
+def positions(
+    callbacks: Sequence[keras.callbacks.Callback], locate: Callable[[str], str] = str
+) -> dict[str, Any]:
     """Returns the size, fingerprint, columns and, if it is small, the content of each log file by name."""
     found = {}
     for logger in _loggers(callbacks):
-        content = read(logger.filename)
+        content = read(locate(logger.filename))
         found[logger.filename] = [len(content), fingerprints.of_bytes(content), logger.keys]
         found[logger.filename] += [content] * (0 < len(content) <= _KEPT_BYTES)
     return found
@@ -32,7 +34,11 @@ def positions(callbacks: Sequence[keras.callbacks.Callback]) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def resuming(
-    callbacks: Sequence[keras.callbacks.Callback], saved: dict[str, Any] | None, *, rewinds: bool
+    callbacks: Sequence[keras.callbacks.Callback],
+    saved: dict[str, Any] | None,
+    *,
+    rewinds: bool,
+    locate: Callable[[str], str] = str,
 ) -> Iterator[None]:
     """Keeps the log files through the `on_train_begin` calls of a `fit` that resumes or is skipped.
 
@@ -41,6 +47,7 @@ def resuming(
         saved: The `positions` in the checkpoint, or None if it has none.
         rewinds: Whether to remove the rows that were appended after the checkpoint. A logger that does not append
             always gets its saved content back, and one that does keeps a file with other content.
+        locate: Returns where this process stores the file of a path.
     """
     with contextlib.ExitStack() as stack:
         for logger in _loggers(callbacks):
@@ -53,14 +60,16 @@ def resuming(
         saved = {name: saved[name] if name in saved else next(renamed) for name in names}
     for logger in filter(is_open, _loggers(callbacks)):
         logger.csv_file.close()
-        if saved and logger.filename in saved:
-            size, fingerprint, keys, *kept = saved[logger.filename]
-            content, logger.keys = read(logger.filename), keys if rewinds else logger.keys
+        position, path = (saved or {}).get(logger.filename), locate(logger.filename)
+        if position:
+            size, fingerprint, keys, *kept = position
+            content, logger.keys = read(path), keys if rewinds else logger.keys
             if kept and content != kept[0] and (not logger.append or kept[0].startswith(content)):
-                write(logger.filename, kept[0])
+                write(path, kept[0])
             elif rewinds and len(content) > size and fingerprints.of_bytes(content[:size]) == fingerprint:
-                write(logger.filename, content[:size])
-        reopen(logger)
+                write(path, content[:size])
+        with compat.replaced(logger, filename=path):
+            reopen(logger)
 
 
 def is_open(logger: keras.callbacks.CSVLogger) -> bool:

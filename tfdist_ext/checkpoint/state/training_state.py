@@ -304,7 +304,9 @@ class TrainingState:
             "start": self.start,
             "settings": self.settings.stored,
             "stopped_within": self.stopped_within,
-            "log_files": None if self.callbacks is None else log_files.positions(self.callbacks.given),
+            "log_files": None
+            if self.callbacks is None
+            else log_files.positions(self.callbacks.given, self.callbacks.locate),
             "batches_of_pass": self._batches_of_pass(),
             "stopped": bool(getattr(self.model, "stop_training", False)),
             "input": None if self.position is None else self.position.state(),
