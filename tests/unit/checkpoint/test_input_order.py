@@ -14,6 +14,7 @@ from tests.unit.checkpoint.interrupted_jobs import X
 from tests.unit.checkpoint.test_input_pipelines import read_two_epochs
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint import EverySteps, LatestN, TrainingCheckpointManager, TrainingState
+from tfdist_ext.checkpoint.state import training_state
 from tfdist_ext.data import dataset_graphs, reproducible, seeding
 
 Data = tf.data.Dataset
@@ -251,3 +252,12 @@ def test_a_callback_that_may_read_the_other_part_of_a_shuffle_warns(tmp_path, ca
         manager = jobs.manager(tmp_path, jobs.linear(), jobs.data().skip(7))
         jobs.fit(manager, jobs.Interrupt(2), shuffle=False)
     assert caplog.text.count("the other part") == 1
+
+
+@pytest.mark.full
+def test_a_checkpoint_without_the_passes_of_validation_warns(tmp_path, monkeypatch, caplog):
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(training_state, "reshuffling_stages", lambda data: [])
+        assert validated_run(tmp_path, "split", 4) is None
+    validated_run(tmp_path, "split")
+    assert caplog.text.count("does not record the passes of validation") == 1

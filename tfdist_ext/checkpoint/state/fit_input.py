@@ -157,6 +157,11 @@ class FitInput:
         """
         assert self._fit is not None
         if state is None:
+            if self.shares_shuffle:
+                logging.warning(
+                    "The training and validation data share a `shuffle`, and this checkpoint does not record the "
+                    "passes of validation. The resumed run reads other examples than an uninterrupted one."
+                )
             return
         self._generators_at_opening = state["generators_at_opening"]
         sources = {name: source for name, source in self._python.items() if name in state["python"]}
