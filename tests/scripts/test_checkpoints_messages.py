@@ -97,7 +97,7 @@ def test_a_changed_model_is_one_error_and_other_data_is_trained_on(tmp_path, war
     assert not warned()
     with pytest.raises(errors.CheckpointMismatchError, match="the script has changed") as raised:
         run(short, tmp_path, units=5)
-    assert f"delete {tmp_path} or" in str(raised.value) and "allow_missing" not in str(raised.value)
+    assert f"delete {tmp_path} on" in str(raised.value) and "allow_missing" not in str(raised.value)
     assert "dense.units (from 4 to 5)" in str(raised.value)
     run(short, tmp_path)
     assert len(warned("instead of trained")) == len(warned()) == 1

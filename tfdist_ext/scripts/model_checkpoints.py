@@ -62,8 +62,8 @@ def changed_script(
         f"The checkpoints in {directory} do not match the model `{model.name}`, so the script has changed since they "
         "were saved:\n"
         + "".join(f"  {line}\n" for line in differences[:5])
-        + f"Undo the change to resume. To start a new run, delete {directory} or pass another directory to "
-        "`--checkpoints`."
+        + f"Undo the change to resume. To start a new run, pass another directory to `--checkpoints`, or delete "
+        f"{directory} on every host."
         + f" To restore the saved variables in spite of it, delete {folder}/{model_identity.FILE}."
         * bool(folder)
     )
@@ -251,7 +251,7 @@ class _CheckpointedFit(CheckpointedFit):
         if saved:
             trial_reports.restore(start.callbacks.given, saved.trial_reports)
         once, directory = self._owner.warnings.once, self._owner.directory
-        new_run = f"To start a new run, delete {directory} or pass another directory to `--checkpoints`."
+        new_run = f"To start a new run, pass another directory to `--checkpoints`, or delete {directory} on every host."
         call = f"Call {self.state.fit} of `fit` on the model `{self._model.name}`"
         if not start.is_complete:
             if saved:
