@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from tfdist_ext.checkpoint.format.saved_settings import DIGEST
 from tfdist_ext.scripts.files import call_sites
+from tfdist_ext.scripts.model_choice import BOUND
 
 _MAX_TEXT = 60
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
@@ -32,6 +33,7 @@ class _Call(NamedTuple):
     subject: str
     targets: frozenset[str]
     conditions: frozenset[str]
+    bounds: frozenset[str]
 
 
 def describe(num_outer: int) -> dict[str, str]:
@@ -56,6 +58,9 @@ def describe(num_outer: int) -> dict[str, str]:
             texts |= {name: _counter(values.get(name)) for name in call.conditions - call.targets}
         if index and not is_own[index - 1]:  # A library runs the loop, as in a hyperparameter search.
             texts |= {name: _counter(values.get(name)) for name in code.co_varnames[: code.co_argcount]}
+        for name in call.bounds if call else ():
+            if bound := _counter(values.get(name)):
+                found[f"{BOUND} `{name}`"] = bound
         where = "" if code.co_name.startswith("<") else f" of `{code.co_name}`"
         for name, text in texts.items():
             if text:
@@ -76,12 +81,18 @@ def _calls(source: str) -> Mapping[_End, _Call]:
         return {}
     counts: collections.Counter[str] = collections.Counter()
     found = {}
+    bounds: dict[ast.AST, frozenset[str]] = collections.defaultdict(frozenset)
+    for loop in ast.walk(tree):
+        # A loop that only counts, such as `for _ in range(remaining)`, starts at 0 whatever it has skipped.
+        if isinstance(loop, ast.For) and not any(_names(loop.target) & _names(one) for one in loop.body):
+            for inner in ast.walk(loop):
+                bounds[inner] |= _names(loop.iter)
     for node, targets, conditions in _within_loops(tree, frozenset(), frozenset()):
         counts[text := ast.unparse(node)] += 1
         subject = (
             f"its place in the script{DIGEST}{zlib.crc32(text.encode(errors='replace')):x}/{counts[text]}"
         )
-        found[node.end_lineno, node.end_col_offset] = _Call(subject, targets, conditions)
+        found[node.end_lineno, node.end_col_offset] = _Call(subject, targets, conditions, bounds[node])
     return found
 
 
@@ -111,7 +122,7 @@ def _counter(value: Any) -> str:
     """Returns the text of an integer, or of the number of an Optuna trial."""
     if type(value).__module__.startswith("optuna.trial"):
         value = value.number
-    return str(value) if isinstance(value, numbers.Integral) else ""
+    return str(int(value)) if isinstance(value, numbers.Integral) else ""
 
 
 def _text(value: Any, depth: int = 3) -> str:

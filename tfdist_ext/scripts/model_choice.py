@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from tfdist_ext.checkpoint.format.saved_settings import changes
 
-BATCH_SIZE, SEED = "the batch size", "the random seed"
+BATCH_SIZE, SEED, BOUND = "the batch size", "the random seed", "the loop bound"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -94,7 +94,7 @@ def choose(
         if own.epochs != saved.epochs and not is_extended:
             training["epochs"] = f"epochs (from {saved.epochs} to {own.epochs})"
         found = [*model.values(), *training.values(), *changes(own.start, saved.start).values()]
-        elsewhere = list(dict.fromkeys(changes(own.place, saved.place).values()))
+        elsewhere = _other_place(own.place, saved.place)
         was_interrupted = not is_finished and number == max(folders)
         is_other = bool(model) and own.platform == saved.platform
         continued = Choice(number, "continued", found + elsewhere, number)
@@ -133,6 +133,16 @@ def choose(
         return Choice(free, "twin", twins[0][1], twins[0][0])
     # The script has skipped work, and its random numbers start over. The model at this place has the right ones.
     return other_starts[0] if other_starts else Choice(free, "repeated", twins[0][1], twins[0][0])
+
+
+def _other_place(own: Mapping[str, str], saved: Mapping[str, str]) -> list[str]:
+    """Returns the differences between two places. A longer loop adds work, but a shorter one may skip some."""
+    phrases = (
+        phrase
+        for subject, phrase in changes(own, saved).items()
+        if not (subject.startswith(BOUND) and int(own[subject]) > int(saved[subject]))
+    )
+    return list(dict.fromkeys(phrases))
 
 
 def _running(identity: Identity) -> set[str]:
