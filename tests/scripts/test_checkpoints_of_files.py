@@ -121,6 +121,39 @@ def test_a_store_receives_each_file_once_and_a_huge_file_is_reported(tmp_path, m
     assert f"cannot restore {tmp_path}/best.keras" in caplog.text
 
 
+@pytest.mark.full
+def test_an_array_that_a_later_call_overwrote_is_reported(tmp_path, caplog):
+    path = str(tmp_path / "best")
+
+    def program(callbacks):
+        for _ in range(2):
+            keeper = keras.callbacks.LambdaCallback(
+                on_epoch_end=lambda epoch, logs: np.save(path, logs["loss"])
+            )
+            fitted(callbacks, X, Y, epochs=1, more=[keeper])
+
+    run(program, tmp_path / "run")
+    assert "cannot restore" not in caplog.text
+    run(program, tmp_path / "run")
+    assert caplog.text.count(f"cannot restore {path}.npy") == 1
+
+
+@pytest.mark.full
+def test_a_loop_over_the_remaining_members_cannot_repeat_one_but_may_grow(tmp_path):
+    def program(callbacks, remaining):
+        members = []
+        for _ in range(remaining):
+            members.append(fitted(callbacks, X, Y, epochs=1))
+        return members
+
+    first = run(program, tmp_path, remaining=2)
+    longer = run(program, tmp_path, remaining=3)
+    assert programs.Interruption.num_steps == 2
+    np.testing.assert_equal(longer["result"][:2], first["result"])
+    with pytest.raises(errors.CheckpointMismatchError, match=r"loop bound `remaining` \(from 3 to 1\)"):
+        run(program, tmp_path, remaining=1)
+
+
 def test_a_checkpoint_cannot_name_other_files(tmp_path, monkeypatch, caplog):
     (tmp_path / "project").mkdir()
     monkeypatch.chdir(tmp_path / "project")

@@ -34,6 +34,9 @@ from tfdist_ext.loop.callbacks import nested
 # The limit for the newest file of each series, and that for all older ones together.
 NEWEST_FILE_BYTES, OLDER_FILES_BYTES = 2 << 30, 64 << 20
 _CHUNK_BYTES = 4 << 20
+# Weights in other formats are not kept, but a restart reports that they have changed. Writers add the endings.
+_OTHER_ENDINGS = ("", ".npy", ".npz", ".index", "/saved_model.pb")
+_OTHER_FORMATS = (*_OTHER_ENDINGS[1:], ".pkl", ".pickle", ".joblib", ".weights.json")
 
 
 class _Copy(NamedTuple):
@@ -60,10 +63,16 @@ class WrittenFiles:
         self._callbacks = callbacks
         self._anchors: dict[str, list[str]] = {}
         self._copies: dict[str, _Copy | None] = {}
+        self._others: dict[str, list[int] | None] = {}
 
     def watch(self, model: keras.Model) -> None:
         """Starts to note the files that this thread saves."""
-        self._anchors = file_anchors.templates({".": ".", **dict(_texts(nested(self._callbacks)))})
+        texts = dict(_texts(nested(self._callbacks)))
+        self._anchors = file_anchors.templates({".": ".", **texts})
+        others = (file_anchors.absolute(text) + end for text in texts.values() for end in _OTHER_ENDINGS)
+        self._others = {
+            path: _stamp(path) for path in others if path.endswith(_OTHER_FORMATS) and "://" not in path
+        }
         self._copies = _of_model.setdefault(model, {})
         _install()
         _running[self] = threading.get_ident()
@@ -94,6 +103,9 @@ class WrittenFiles:
             self._copies[path] = copy
             anchor, fields = file_anchors.describe(path, self._anchors)
             records.append(SavedFile(path, anchor, fields, stamp, copy.name if copy else None))
+        for path, before in self._others.items():
+            if (stamp := _stamp(path)) not in (None, before):
+                records.append(SavedFile(path, "", [], stamp, None))
         contents = {copy.name: copy.content for copy in self._copies.values() if copy}
         return [dataclasses.asdict(record) for record in reversed(records)], contents
 
@@ -120,7 +132,10 @@ class WrittenFiles:
             elif _stamp(path := path or file.path) != file.stamp:
                 lost.append(path)
                 continue
-            self.note(path)
+            if path.endswith(_OTHER_FORMATS):
+                self._others[path] = None
+            else:
+                self.note(path)
         if saved is None:
             kind = keras.callbacks.ModelCheckpoint
             lost = [one.filepath for one in nested(self._callbacks) if isinstance(one, kind)]
@@ -169,8 +184,11 @@ def _texts(callbacks: Sequence[keras.callbacks.Callback]) -> Iterator[tuple[str,
 
 def _stamp(path: str) -> list[int] | None:
     try:
+        if "://" not in path:  # TensorFlow rounds the time to seconds.
+            local = os.stat(path)
+            return [local.st_size, local.st_mtime_ns]
         found = tf.io.gfile.stat(path)
-    except tf.errors.OpError:
+    except (OSError, ValueError, tf.errors.OpError):
         return None
     return [found.length, found.mtime_nsec]
 
