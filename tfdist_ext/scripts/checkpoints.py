@@ -38,6 +38,7 @@ from tfdist_ext.scripts import call_place, model_choice, model_identity
 from tfdist_ext.scripts.model_checkpoints import ModelCheckpoints, Warnings, changed_script
 
 DEFAULT_SECONDS = 300.0
+_SEED_EACH = "seed each by its index, with `keras.utils.set_random_seed(index)` before its first random draw"
 _ATTRIBUTE = "_tfdist_ext_checkpoints"
 _script: _Script | None = None
 
@@ -180,7 +181,9 @@ class _Script:
                         )
                 has_reseeded = compat.operation_seeds() is not self._seeds
                 folders = self._folders[task]
-                choice = list(model_choice.choose(identity, folders, self._taken, has_reseeded=has_reseeded))
+                chosen = model_choice.choose(identity, folders, self._taken, has_reseeded=has_reseeded)
+                self._warn_of_repeats(identity, chosen, folders, has_reseeded)
+                choice = list(chosen)
             except errors.CheckpointError as error:
                 failure = error
         found, problem = workers.gather([choice, str(failure)], "the checkpoints of a model", stream="join")[
@@ -190,6 +193,25 @@ class _Script:
             raise failure or errors.CheckpointError(problem, path=self._directory)
         return model_choice.Choice(*found)
 
+    def _warn_of_repeats(
+        self,
+        identity: model_choice.Identity,
+        choice: model_choice.Choice,
+        folders: Mapping[int, model_choice.Folder],
+        has_reseeded: bool,
+    ) -> None:
+        if not has_reseeded and (reason := model_choice.ambiguity(identity, choice.number, folders)):
+            self.warnings.once(
+                f"Finished models are restored in their order, because {reason}. If the script skips finished work, "
+                f"it now gets its first models again. For distinct models, {_SEED_EACH}.",
+                "ambiguous",
+            )
+        if not self._taken and model_choice.repeats_trial(identity, folders):
+            self.warnings.once(
+                "This trial has the parameters of the first one, because a sampler without a seed starts over after "
+                "a restart. To try new ones, set `study.sampler` to a sampler with `seed=len(study.trials)`."
+            )
+
     def _explain(self, model: keras.Model, task: str, choice: model_choice.Choice) -> None:
         own, closest = (
             f"{self._directory}/{layout.model_folder(n, task)}" for n in (choice.number, choice.closest)
@@ -198,18 +220,15 @@ class _Script:
         if choice.kind == "changed":
             raise changed_script(self._directory, model, choice.changes, own)
         twin = f"{subject} has the same settings, data and random numbers as {closest}, apart from {changes}"
-        seed_each = (
-            "seed each by its index, with `keras.utils.set_random_seed(index)` before its first random draw"
-        )
         if choice.kind == "repeated":
             raise errors.CheckpointMismatchError(
                 f"{twin}, so it would repeat that result. The script has skipped finished work, and its random numbers "
-                f"start over after a restart. For distinct models or trials, {seed_each}. Or do not skip them: "
+                f"start over after a restart. For distinct models or trials, {_SEED_EACH}. Or do not skip them: "
                 "`--checkpoints` restores finished models without training."
             )
         if choice.kind == "twin":
             self.warnings.once(
-                f"{twin}. It is trained from the start. If the two should differ, {seed_each}.", "twin"
+                f"{twin}. It is trained from the start. If the two should differ, {_SEED_EACH}.", "twin"
             )
         elif choice.kind == "unverified":
             self.warnings.once(

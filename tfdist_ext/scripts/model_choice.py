@@ -13,6 +13,7 @@ from typing import NamedTuple
 from tfdist_ext.checkpoint.format.saved_settings import changes
 
 BATCH_SIZE, SEED, BOUND = "the batch size", "the random seed", "the loop bound"
+DATA, TRIAL, UNKNOWN = "the data", "the parameters of the trial", "unknown"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -140,9 +141,38 @@ def _other_place(own: Mapping[str, str], saved: Mapping[str, str]) -> list[str]:
     phrases = (
         phrase
         for subject, phrase in changes(own, saved).items()
-        if not (subject.startswith(BOUND) and int(own[subject]) > int(saved[subject]))
+        if subject != TRIAL
+        and not (subject.startswith(BOUND) and _may_be_longer(own[subject], saved[subject]))
     )
     return list(dict.fromkeys(phrases))
+
+
+def _may_be_longer(bound: str, saved: str) -> bool:
+    return UNKNOWN in (bound, saved) or int(bound) > int(saved)
+
+
+def ambiguity(own: Identity, number: int, folders: Mapping[int, Folder]) -> str:
+    """Returns why a finished model might stand in for a later one that differs in its random numbers, if it might."""
+    saved, _, is_finished = folders.get(number, Folder(None, 0, False))
+    if saved is None or not is_finished:
+        return ""
+    for subject, text in own.place.items():
+        if subject.startswith(BOUND) and UNKNOWN in (text, saved.place.get(subject)):
+            return f"{subject} is not in a variable"
+    others = (one.identity for key, one in folders.items() if key != number and one.identity)
+    if saved.place and any(
+        (one.place, one.training.get(DATA)) == (saved.place, saved.training.get(DATA)) for one in others
+    ):
+        return "no loop variable tells the script's models apart"
+    return ""
+
+
+def repeats_trial(own: Identity, folders: Mapping[int, Folder]) -> bool:
+    """Returns whether a new trial has the parameters of the first one, as it does if a sampler starts over."""
+    first, _, is_finished = folders.get(1, Folder(None, 0, False))
+    if first is None or not is_finished or TRIAL not in own.place:
+        return False
+    return first.place.get(TRIAL) == own.place[TRIAL] and bool(_other_place(own.place, first.place))
 
 
 def _running(identity: Identity) -> set[str]:

@@ -31,7 +31,7 @@ from tfdist_ext.checkpoint.stores.opening import open_directory
 from tfdist_ext.checkpoint.tensors import vocabularies, weight_digests
 from tfdist_ext.data import fingerprints, object_settings
 from tfdist_ext.loop.callbacks import nested
-from tfdist_ext.scripts.model_choice import BATCH_SIZE, SEED, Folder, Identity
+from tfdist_ext.scripts.model_choice import BATCH_SIZE, DATA, SEED, Folder, Identity
 
 FILE, FORMAT = layout.IDENTITY_FILE, 2
 _ARGUMENTS = ("class_weight", "shuffle", "steps_per_epoch", "validation_split")
@@ -72,7 +72,7 @@ def describe(
     lookups = [vocabularies.keys_of(layer) for layer in compat.layers_of(model)]
     training = settings.other | {
         BATCH_SIZE: str(arguments.get("batch_size") or data.batch_sizes[:1]).strip("[]"),
-        "the data": digest(list(_data(given, data))),
+        DATA: digest(list(_data(given, data))),
         "the vocabularies": digest(list(filter(None, lookups))),
     }
     if isinstance(given, tf.data.Dataset) and (lists := input_description.float_lists_of_functions(given)):

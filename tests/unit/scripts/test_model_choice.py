@@ -9,7 +9,7 @@ import pytest
 
 from tfdist_ext.checkpoint.format.saved_settings import changes
 from tfdist_ext.scripts import call_place
-from tfdist_ext.scripts.model_choice import SEED, Folder, Identity, choose
+from tfdist_ext.scripts.model_choice import DATA, SEED, Folder, Identity, ambiguity, choose, repeats_trial
 
 
 class KilledError(Exception):
@@ -105,6 +105,7 @@ def stored(place):
         "def member():\n fit()\nfor _ in range(2):\n member()",
         "[fit() for i in (0.1, 0.2)]",
         "n = 0\nwhile n < 2:\n fit()\n n += 1",
+        "import pathlib\nfor path in map(pathlib.Path, 'ab'):\n fit()",
         "fit()\nfit()",
         "def member(kind):\n fit()\nboth = member('a'), member('b')",
         "import heapq\ndef member(index):\n fit()\n return 0\nheapq.nsmallest(1, [0, 1], key=member)",
@@ -125,3 +126,55 @@ def test_an_edited_call_and_objects_of_a_loop_keep_their_place(tmp_path):
     source = "import time\nend = time.time() + 999\nwhile time.time() < end:\n for one in [object()]:\n  {}\n break"
     (saved,), (now,) = (places(tmp_path, source.format(call)) for call in ("fit(epochs=1)", "fit(epochs=2)"))
     assert not changes(now, stored(saved))
+
+
+def finished(place, data=""):
+    own = Identity(model={}, training={DATA: data}, start={}, epochs=1, platform="", place=stored(place))
+    return Folder(own, 1, True)
+
+
+@pytest.mark.parametrize(
+    "loop",
+    [
+        "for _ in range(5 - len(done)):\n fit()",
+        "count = len(done)\nfor i in range(5 - count):\n fit(i)",
+        "def members(left):\n return [fit() for _ in range(left)]\nmembers(5 - len(done))",
+    ],
+)
+def test_a_loop_over_the_remaining_work_is_refused(tmp_path, loop):
+    first, again, restarted = (places(tmp_path, f"done = {done}\n{loop}")[0] for done in ([], [], [1, 2]))
+    folders = {1: finished(first)}
+    kinds = [
+        choose(finished(one).identity, folders, [], has_reseeded=False).kind for one in (again, restarted)
+    ]
+    assert kinds == ["same", "repeated"] and not ambiguity(finished(again).identity, 1, folders)
+
+
+@pytest.mark.parametrize(
+    ("loop", "reason"),
+    [
+        ("for _ in range(left.pop()):\n fit()", "the loop bound `left.pop()` is not in a variable"),
+        ("while left:\n fit()\n left.pop()", "no loop variable tells the script's models apart"),
+    ],
+)
+def test_a_loop_that_may_skip_unseen_is_reported(tmp_path, loop, reason):
+    first, second = places(tmp_path, f"left = [9, 2]\n{loop}\nassert left in ([9], [])")
+    folders = {1: finished(first), 2: finished(second)}
+    assert ambiguity(folders[1].identity, 1, folders) == reason
+
+
+def test_folds_are_told_apart_by_their_data():
+    folders = {number: finished({"call": "#"}, data=str(number)) for number in (1, 2)}
+    assert not ambiguity(folders[1].identity, 1, folders)
+
+
+def test_a_sampler_that_starts_over_is_reported(tmp_path):
+    source = (
+        "import heapq\nclass Trial:\n __module__, number, params = 'optuna.trial', {}, dict(rate={})\n"
+        "def objective(trial):\n fit()\nheapq.nsmallest(1, [Trial()], key=objective)"
+    )
+    first, *others = (
+        finished(places(tmp_path, source.format(*trial))[0])
+        for trial in [(0, 0.1), (0, 0.1), (3, 0.2), (3, 0.1)]
+    )
+    assert [repeats_trial(one.identity, {1: first}) for one in others] == [False, False, True]
