@@ -1,0 +1,20 @@
+"""The generator of the pictures runs, and writes the files of `docs/images`."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.docs.figures import NAMES, run_report
+from tests.docs.pages import ROOT
+
+pytestmark = pytest.mark.full
+
+
+def test_the_generator_writes_every_picture(tmp_path):
+    assert {path.name for path in (ROOT / "docs/images").iterdir()} == set(NAMES)
+    names = [name for name in NAMES if run_report.BROWSER or name != "run-report.png"]
+    command = [sys.executable, "-m", "tests.docs.figures", "--output", tmp_path, "--only", *names]
+    subprocess.run(command, cwd=ROOT, check=True, timeout=900)
+    sizes = {path.name: path.stat().st_size for path in tmp_path.iterdir()}
+    assert sizes.keys() == set(names) and all(10_000 < size < 150_000 for size in sizes.values()), sizes
