@@ -27,7 +27,7 @@ _SUBCOMMANDS = (
     (
         "tune",
         "tfdist_ext.launch.tune",
-        "find the fastest CPU settings for a script, for `run` and `manifest`",
+        "find the fastest CPU or GPU settings for `train`, `run` and `manifest`",
     ),
     (
         "manifest",
@@ -36,7 +36,7 @@ _SUBCOMMANDS = (
     ),
     ("report", "tfdist_ext.launch.report", "report a run's time breakdown, stragglers and cost"),
     ("top", "tfdist_ext.launch.top", "monitor the throughput and status of a running job"),
-    ("doctor", "tfdist_ext.launch.doctor", "validate TF_CONFIG and suggest fixes"),
+    ("doctor", "tfdist_ext.launch.doctor", "check the installation and TF_CONFIG, and suggest fixes"),
     (
         "selftest",
         "tfdist_ext.launch.selftest",

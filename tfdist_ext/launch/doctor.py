@@ -227,7 +227,7 @@ def _facts_of_one_task(cluster: ClusterSpecification | None) -> tuple[str, ...]:
         return (f"This task is {cluster.task}, alone in its cluster: training never waits for it.",)
     return (
         "TF_CONFIG is not set." if cluster is None else "TF_CONFIG names no cluster.",
-        "This process trains alone: rank 0 of 1, chief. That is right for one process.",
+        "This process trains alone: rank 0 of 1, chief. This is expected without a cluster.",
         f"For a cluster, set TF_CONFIG in each task, for instance: {EXAMPLE}",
         "For a cluster on this machine, try: tfdist-ext run --workers 2 -- python train.py",
     )
@@ -302,7 +302,7 @@ def _tell(diagnosis: Diagnosis) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tfdist-ext doctor",
-        description="Describes this task, validates TF_CONFIG and suggests fixes.",
+        description="Checks the installation and TF_CONFIG, describes this task and suggests fixes.",
         epilog="The exit code is 0 only if all checks pass.",
         allow_abbrev=False,
     )

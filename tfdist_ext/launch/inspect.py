@@ -88,7 +88,7 @@ def _wanted_of_models(
 
 def _wanted(directory: Directory, step: int | None) -> list[CheckpointRecord]:
     if directory.is_local and not os.path.exists(directory.path):
-        raise CheckpointError(f"{directory.path} does not exist. Is the path spelled right?")
+        raise CheckpointError(f"{directory.path} does not exist. Check the path.")
     records = directory.records()
     if not records:
         hint = _hint(directory.path) if directory.is_local else ""
@@ -103,7 +103,7 @@ def _wanted(directory: Directory, step: int | None) -> list[CheckpointRecord]:
 def _hint(path: str) -> str:
     """Somebody may have named the directory above, or one checkpoint."""
     if CheckpointDirectory(os.path.dirname(path)).records():
-        return f" Try the directory it is in, {os.path.dirname(path)}."
+        return f" Try its parent directory, {os.path.dirname(path)}."
     for name in sorted(os.listdir(path)):
         inner = os.path.join(path, name)
         if os.path.isdir(inner) and CheckpointDirectory(inner).records():

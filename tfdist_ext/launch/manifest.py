@@ -256,7 +256,7 @@ def _parser() -> argparse.ArgumentParser:
         type=int,
         default=MAX_REQUEUES,
         metavar="N",
-        help=f"requeues after a time limit or preemption (default {MAX_REQUEUES})",
+        help=f"maximum requeues after a time limit or preemption (default {MAX_REQUEUES})",
     )
     of_slurm.add_argument(
         "--heterogeneous",
@@ -282,7 +282,7 @@ def _add_shape(parser: argparse.ArgumentParser) -> None:
         type=int,
         default=Default(2),
         metavar="N",
-        help="tasks of type worker (default 2, or MAX with --elastic)",
+        help="number of workers (default 2, or MAX with --elastic)",
     )
     add(
         "--elastic",
@@ -292,16 +292,16 @@ def _add_shape(parser: argparse.ArgumentParser) -> None:
     add(
         "--chief",
         action="store_true",
-        help="add a chief that also trains; jobs with ps always have a coordinating chief",
+        help="add a chief that also trains; jobs with --ps always have a coordinating chief",
     )
-    add("--ps", type=int, default=0, metavar="N", help="parameter server tasks (default 0)")
+    add("--ps", type=int, default=0, metavar="N", help="number of parameter servers (default 0)")
     add("--evaluator", action="store_true", help="add an evaluator, which runs alone outside the cluster")
     add("--name", default="train", help="name of the job (default train)")
     add(
         "--cpus", type=int, default=Default(1), metavar="N", help="CPUs of each task (default 1, or as tuned)"
     )
     add("--settings", metavar="FILE", help="runtime settings from `tfdist-ext tune`")
-    add("--memory", metavar="8Gi", help="memory of each task")
+    add("--memory", metavar="8Gi", help="memory of each task, in Mi or Gi (default: the scheduler's)")
     add(
         "--gpus",
         type=int,
@@ -325,5 +325,9 @@ def _add_shape(parser: argparse.ArgumentParser) -> None:
         "or of all tasks together in a JobSet and on Slurm (default 3)",
     )
     add(
-        "--grace-seconds", type=int, default=120, metavar="S", help="time to save after SIGTERM (default 120)"
+        "--grace-seconds",
+        type=int,
+        default=120,
+        metavar="S",
+        help="seconds to save a checkpoint after SIGTERM (default 120)",
     )

@@ -391,12 +391,14 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         type=int,
         default=Default(2),
         metavar="N",
-        help="tasks of type worker (default 2, MAX with --elastic, or the slots of --hosts)",
+        help="number of workers (default 2, MAX with --elastic, or the slots of --hosts)",
     )
     add("--elastic", metavar="MIN:MAX", help="continue with MIN to MAX workers while failed ones restart")
     add("--mpi", action="store_true", help='start the training tasks as MPI ranks, with all_reduce="mpi"')
-    add("--chief", action="store_true", help="add a chief, which trains (or, with ps, coordinates)")
-    add("--ps", type=int, default=0, metavar="N", help="parameter server tasks (default 0)")
+    add(
+        "--chief", action="store_true", help="add a chief, which also trains (with --ps, it only coordinates)"
+    )
+    add("--ps", type=int, default=0, metavar="N", help="number of parameter servers (default 0)")
     add("--evaluator", action="store_true", help="add an evaluator, which runs alone outside the cluster")
     add("--protect-traffic", action="store_true", help="authenticate and encrypt parameter server traffic")
     add(
@@ -427,21 +429,22 @@ def _add_failure_flags(parser: argparse.ArgumentParser) -> None:
         type=int,
         default=3,
         metavar="R",
-        help="restarts of each worker with ps or --elastic (default 3)",
+        help="maximum restarts of each worker, with --ps or --elastic (default 3)",
     )
     add(
         "--max-restarts",
         type=int,
         default=Default(0),
         metavar="R",
-        help=f"restarts of the whole group in total, after a failure (default 0; elastic {DEFAULT_MAX_RESTARTS})",
+        help=f"maximum restarts of the whole job after failures (default 0; {DEFAULT_MAX_RESTARTS} with "
+        "--elastic)",
     )
     add(
         "--restart-backoff-seconds",
         type=float,
         default=1.0,
         metavar="S",
-        help="delay before the first restart, doubled for each further one up to 60 (default 1)",
+        help="seconds before the first restart, doubled for each further one up to 60 (default 1)",
     )
     add(
         "--grace-seconds",
@@ -454,7 +457,8 @@ def _add_failure_flags(parser: argparse.ArgumentParser) -> None:
         "--peer-timeout-seconds",
         type=_seconds,
         metavar="S",
-        help="seconds to wait for a silent worker (default 60 between hosts; 5 on one host or with --elastic)",
+        help="seconds to wait for an unresponsive worker (default 60 between hosts; 5 on one host or with "
+        "--elastic)",
     )
     add(
         "--evaluator-timeout-seconds",

@@ -18,8 +18,9 @@ from tfdist_ext.launch import installation, machine
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tfdist-ext selftest",
-        description="Checks devices, where steps run, bandwidth, equality with one device, and a save and resume. "
-        "Start it on every task like a training script, for example: tfdist-ext run --workers 2 -- tfdist-ext selftest",
+        description="Checks devices, step placement, bandwidth, equivalence to single-device training, and saving and "
+        "resuming. Start it on every task like a training script, for example: tfdist-ext run --workers 2 "
+        "-- tfdist-ext selftest",
         epilog="The exit code is 0 only if all checks pass.",
         allow_abbrev=False,
     )
@@ -28,9 +29,14 @@ def _parser() -> argparse.ArgumentParser:
     add(
         "--all-reduce",
         choices=["ring", "tensorflow", "mpi"],
-        help="backend of synchronous workers (default: automatic)",
+        help="all-reduce backend of synchronous workers (default: automatic)",
     )
-    add("--megabytes", type=int, default=32, help="size of the transferred tensor (default 32)")
+    add(
+        "--megabytes",
+        type=int,
+        default=32,
+        help="size of the tensor in the bandwidth test, from 1 to 1024 (default 32)",
+    )
     return parser
 
 

@@ -63,7 +63,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tfdist-ext top",
         description="Shows the throughput, time breakdown and status of each task of a recorded run.",
-        epilog="DIR is the folder of `tfdist-ext run --report DIR`, or of the callback RunRecorder. Ctrl-C ends it.",
+        epilog="DIR is the directory passed to `tfdist-ext run --report` or `RunRecorder`. Press Ctrl-C to exit.",
         allow_abbrev=False,
     )
     add = parser.add_argument

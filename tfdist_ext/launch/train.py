@@ -165,8 +165,8 @@ def _check_for_tpu(
         values["--workers"] = (given(arguments.workers) or 1) > 1
     if tpu is not None and not script.strategies and (ignored := [flag for flag in flags if values[flag]]):
         parser.error(
-            f"{', '.join(ignored)} cannot be used with a TPU, and {source} says that there is one. One process "
-            f"trains on all its cores, each of which holds the whole model. Remove the "
+            f"{', '.join(ignored)} cannot be used with a TPU, and {source} indicates that there is one. One "
+            "process trains on all its cores, each of which holds the whole model. Remove the "
             f"flag{'s' * (len(ignored) > 1)}. {_FOR_CPUS}"
         )
 
@@ -177,8 +177,8 @@ def _check(
     """Rejects flags that would have no effect."""
     if script.strategies and (_shards(arguments) or arguments.update_policy):
         parser.error(
-            f"{script.path} creates its own strategy (`{min(script.strategies)}`). Pass the sharding options and the "
-            "update policy to that"
+            f"{script.path} creates its own strategy (`{min(script.strategies)}`). Pass the sharding options "
+            "and the update policy to that strategy instead of using flags"
         )
     if arguments.update_policy and not has_servers:
         parser.error("--update-policy applies only to parameter server jobs; add --ps, or remove the flag")

@@ -19,36 +19,56 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         "--seed",
         type=seed,
         metavar="N",
-        help="as keras.utils.set_random_seed(N) at the top (default: random)",
+        help="random seed, as if the script began with keras.utils.set_random_seed(N) (default: random)",
     )
     add("--checkpoints", metavar="DIR", help="save every fit in this directory or URL, and resume from it")
     add(
         "--checkpoint-every",
         type=interval,
         metavar="N",
-        help="steps between checkpoints, or a time such as 90s, 10m or 1h",
+        help="steps between checkpoints, or a time such as 90s, 10m or 1h (default 5m)",
     )
-    add("--incremental", action="store_true", help="save only the rows of large variables that have changed")
-    add("--shard-optimizer", action="store_true", help="divide the optimizer's state among the workers")
-    add("--shard-weights", action="store_true", help="also divide the weights, among the workers or the ps")
+    add(
+        "--incremental",
+        action="store_true",
+        help="with --checkpoints, save only the changed rows of large variables",
+    )
+    add(
+        "--shard-optimizer",
+        action="store_true",
+        help="shard the optimizer's state across synchronous workers",
+    )
+    add(
+        "--shard-weights",
+        action="store_true",
+        help="shard the weights and the optimizer's state across the workers; with --ps, shard large variables "
+        "across the servers",
+    )
     add(
         "--shard-tables",
         action="store_true",
-        help="divide large embedding tables by rows, among the workers or the ps",
+        help="shard embedding tables of 1 MiB or more by rows across the workers or parameter servers",
     )
     add(
         "--update-policy",
         type=update_policy,
         metavar="POLICY",
-        help="with ps: asynchronous (default), bounded-staleness[:STEPS] or synchronous[:BACKUP_WORKERS]",
+        help="with --ps: asynchronous (default), bounded-staleness[:STEPS] (4 steps if omitted) or "
+        "synchronous[:BACKUP_WORKERS] (0 if omitted)",
     )
     add(
         "--no-match-single-device",
         action="store_true",
-        help="normalize each replica's batch on its own and sum repeated embedding IDs; faster, but changes results",
+        help="use per-replica batch normalization statistics and sum repeated embedding IDs; faster, but "
+        "changes results",
     )
     add("--no-tpu", action="store_true", help="train on the CPUs of a host that has a TPU")
-    add("--no-turns", action="store_true", help="run the script's own code on all workers at the same time")
+    add(
+        "--no-turns",
+        action="store_true",
+        help="run the code outside fit, evaluate and predict on all workers at once, instead of on the leader "
+        "first; every worker then writes the script's files",
+    )
     # The seed that the local launcher drew for its tasks.
     add("--drawn-seed", type=seed, help=argparse.SUPPRESS)
     parser.add_argument("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)

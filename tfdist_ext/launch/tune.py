@@ -264,12 +264,14 @@ def _parser() -> argparse.ArgumentParser:
         metavar="N",
         help="tune for this many workers (default: the fastest number)",
     )
-    add("--seconds", type=float, default=3.0, metavar="S", help="measured time of each trial (default 3)")
+    add(
+        "--seconds", type=float, default=3.0, metavar="S", help="seconds to measure in each trial (default 3)"
+    )
     add(
         "--max-seconds",
         type=float,
         default=600.0,
         metavar="S",
-        help="limit for the whole search (default 600)",
+        help="time limit of the whole search, in seconds (default 600)",
     )
     return parser

@@ -64,7 +64,7 @@ def changed_script(
         + "".join(f"  {line}\n" for line in differences[:5])
         + f"Undo the change to resume. To start a new run, pass another directory to `--checkpoints`, or delete "
         f"{directory} on every host."
-        + f" To restore the saved variables in spite of it, delete {folder}/{model_identity.FILE}."
+        + f" To restore the saved variables anyway, delete {folder}/{model_identity.FILE}."
         * bool(folder)
     )
 

@@ -24,7 +24,9 @@ def check_package(facts: Message, request: Request) -> None:
             f"has tfdist_ext {version}, but this host has {tfdist_ext.__version__}. Install the same version"
         )
     if facts["protocols"] != [PROTOCOL, preflight.PROTOCOL_VERSION]:
-        raise HostError(f"has another revision of tfdist_ext {version}. Install the one of this host")
+        raise HostError(
+            f"has a different revision of tfdist_ext {version}. Install the same revision as on this host"
+        )
     if request.runs_script and not facts["has_tensorflow"]:
         raise HostError(
             f"TensorFlow is not installed for {facts['python']}. Install tfdist_ext[cpu] or [cuda]"

@@ -195,5 +195,7 @@ def explain(name: str, python: str, code: int | None, errors: str, reason: str) 
     if "No module named 'tfdist_ext'" in errors or "No module named tfdist_ext" in errors:
         return HostError(f"tfdist_ext is not installed for {python}. Install it there, or pass --python")
     if "No module named 'tfdist_ext." in errors:
-        return HostError(f"{python} has an older version of tfdist_ext. Install the version of this host")
+        return HostError(
+            f"{python} has an older version of tfdist_ext. Install the same version as on this host"
+        )
     return HostError(f"{python} exited with {code}: {last or reason}")

@@ -72,13 +72,17 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     add(
         "--copy",
         action="store_true",
-        help=f"send this directory, without ignored files, to a cache on the hosts (at most {limit} MiB)",
+        help=f"send this directory, without Git-ignored files, to a cache on the hosts (at most {limit} MiB)",
     )
-    add("--python", metavar="PATH", help="the interpreter on the hosts (default: the path of this one)")
+    add(
+        "--python",
+        metavar="PATH",
+        help="Python interpreter on the hosts (default: the same path as on this host)",
+    )
     add(
         "--directory",
         metavar="DIR",
-        help="the working directory on the hosts (default: the path of this one)",
+        help="working directory on the hosts (default: the same path as on this host)",
     )
     add("--env", action="append", metavar="NAME[=VALUE]", help="pass an environment variable; repeatable")
     add(

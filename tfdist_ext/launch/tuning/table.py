@@ -64,7 +64,7 @@ def _cells(row: Row, search: Search) -> tuple[str, ...]:
 
 
 def _notes(search: Search, rows: list[Row]) -> Iterator[str]:
-    yield "> The choice. Each row is compared with the best one above it, on the script's first `fit`."
+    yield "> The selected settings. Each row is compared with the best one above it, on the script's first `fit`."
     if any("*" in label(row.settings) for row in rows):
         yield "* Changes floating-point rounding, so it applies only with --settings."
     for row in rows:

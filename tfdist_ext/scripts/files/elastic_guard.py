@@ -22,8 +22,9 @@ _COMMANDS = ("os.system", "subprocess.Popen")
 _TEMPORARIES = ("tempfile.mkdtemp", "tempfile.mkstemp")
 _EVENTS = frozenset(["open", *_REMOVALS, *_COMMANDS, *_TEMPORARIES])
 _REMEDY = (
-    "Run the step only `if tf.distribute.get_strategy().is_leader`, or before the first `fit` in `leader_first()` "
-    "unless it is done already. With --max-restarts instead of --elastic, a script changes its files once."
+    "Guard that code with `if tf.distribute.get_strategy().is_leader`, or run it in `leader_first()` before "
+    "the first `fit`, and skip it if it is done already. With --max-restarts instead of --elastic, a script "
+    "changes its files once."
 )
 
 
