@@ -447,7 +447,7 @@ def test_more_epochs_without_the_final_state_are_reported(tmp_path, warnings):
     (final,) = (one for one in Job(tmp_path).manager.directory.records() if one.ended_fit)
     shutil.rmtree(final.path)
     assert len(saves_after_fit(tmp_path, 4)[0]["loss"]) == 2
-    assert ["History start anew" in one for one in warnings] == [True]
+    assert ["History are reset" in one for one in warnings] == [True]
 
 
 @pytest.mark.full

@@ -94,11 +94,13 @@ def warn(step: int, reason: str, moved: list[int], left: int | None, directory: 
     """Says what a failure has left."""
     goes_on = "from the beginning" if left is None else f"from step {left}, the newest finite checkpoint"
     aside = (
-        f" What was saved at step {', '.join(map(str, moved))} is not finite, and set aside." if moved else ""
+        f" Checkpoints with NaN or infinite weights were set aside: step {', '.join(map(str, moved))}."
+        if moved
+        else ""
     )
     logging.warning(
-        "Training was stopped at step %d by a failure, %s: it is not complete, and nothing of it was saved in "
-        "%s.%s Fix the cause and restart; training resumes %s.",
+        "Training failed at step %d: %s. The run is incomplete, and the failed state was not saved in %s.%s "
+        "Fix the cause and restart; training resumes %s.",
         step,
         reason,
         directory,

@@ -130,12 +130,16 @@ class IncrementalSaves(FullSaves):
             records = {record.name: record for record in self._directory.records()}
             base = records.get(self._base)
             is_listed = base is not None and records.keys() >= set(base.bases)
-            problem = self._directory.look(base) if base and is_listed else "Its chain is incomplete."
+            problem = (
+                self._directory.look(base) if base and is_listed else "It or one of its bases is missing."
+            )
         except errors.CheckpointError as error:
             base, problem = None, str(error)
         if base is None or problem is not None:
             logging.warning(
-                "Writing a full checkpoint, because %s cannot be built on: %s", self._base, problem
+                "Writing a full checkpoint, because %s cannot be the base of an incremental one: %s",
+                self._base,
+                problem,
             )
             return None
         return [(name, _variable_bytes(records[name])) for name in (*base.bases, base.name)]

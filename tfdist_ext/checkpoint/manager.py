@@ -104,9 +104,7 @@ class TrainingCheckpointManager:
             ("incremental", incremental, bool, "True"),
         ):
             if isinstance(value, type) or not isinstance(value, kind):
-                raise TypeError(
-                    f"Argument `{name}` must be like {example}; received {value!r}. Try {example}."
-                )
+                raise TypeError(f"Argument `{name}` must be a value such as {example}; received {value!r}.")
         self.state = state
         self.directory = open_directory(directory)
         self.save_policy = save if save is not None else EverySteps(500)
@@ -350,9 +348,9 @@ class TrainingCheckpointManager:
             return
         if len(self.participants.task_names) > 1:
             raise errors.CheckpointError(
-                f"A checkpoint of {len(self.participants.task_names)} workers needs all of them. Call "
-                "`restore_or_initialize()` on every worker before the first save, and `save` or `save_if_due` on every "
-                "worker at the same steps; the chief alone writes what is shared."
+                f"All {len(self.participants.task_names)} workers must take part in a checkpoint. Call "
+                "`restore_or_initialize()` on every worker before the first save, and `save` or `save_if_due` "
+                "on every worker at the same steps; only the chief writes the shared state."
             )
         self._join()
 

@@ -160,7 +160,7 @@ def _names(path):
     [
         (
             errno.ENOSPC,
-            "the disk is full; the checkpoint needs room for 5,000 bytes more. Delete old checkpoints",
+            "the disk is full; the checkpoint needs 5,000 more bytes. Delete old checkpoints",
         ),
         (errno.EROFS, "Read-only file system. Choose a directory that this user may write to"),
         (errno.EACCES, "Permission denied. Choose a directory that this user may write to"),

@@ -53,7 +53,7 @@ def test_a_custom_loop():
 @pytest.mark.full
 def test_what_is_not_restored_is_named():
     report = verify_resume(resume_programs.forgets_its_random_state, k=3, n=2)
-    assert report.first_difference.startswith("logs 5, after the cut: {'batch': 4, 'loss': ")
+    assert report.first_difference.startswith("logs 5, after the interruption: {'batch': 4, 'loss': ")
 
 
 @pytest.mark.parametrize("k, n", [(0, 1), (1, 0)])

@@ -90,9 +90,9 @@ def test_a_damaged_checkpoint_is_told_and_fails_the_command(path, capsys):
     lines = capsys.readouterr().out.splitlines()
     assert lines[3:7] == [
         "1500          3/0  2 h  12 kB  PROBLEM",
-        "  PROBLEM: state is damaged: its checksum is not the one that was written.",
+        "  PROBLEM: state is damaged: its checksum does not match the saved one.",
         "2000            ?    ?      ?  PROBLEM",
-        f"  PROBLEM: {manifest} is damaged: it is no JSON: Expecting property name enclosed in double quotes: "
+        f"  PROBLEM: {manifest} is damaged: it is not valid JSON: Expecting property name enclosed in double quotes: "
         "line 1 column 2 (char 1). Try an older checkpoint.",
     ]
     assert "Step 1000 is the newest without a problem." in lines[8]
@@ -154,10 +154,10 @@ def test_json(path, capsys, monkeypatch):
 def test_a_wrong_directory_is_told_with_a_way_out(path, tmp_path, capsys):
     (tmp_path / "file").write_text("x")
     wrong = {
-        str(tmp_path / "none"): "none does not exist. Is the path spelled right?",
-        str(tmp_path / "file"): "file is a file, not a directory. Try the directory it is in.",
+        str(tmp_path / "none"): "none does not exist. Check the path.",
+        str(tmp_path / "file"): "file is a file, not a directory. Try its parent directory.",
         str(tmp_path): f"holds no checkpoint. Try {path}.",
-        CheckpointDirectory(path).newest_first()[0].path: f"Try the directory it is in, {path}.",
+        CheckpointDirectory(path).newest_first()[0].path: f"Try its parent directory, {path}.",
         "nostore://bucket/run": "Cannot reach nostore://bucket/run: Protocol not known",
     }
     for argument, text in wrong.items():

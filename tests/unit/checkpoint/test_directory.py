@@ -72,18 +72,20 @@ def test_no_manifest_no_checkpoint(directory):
     os.rename(draft.folder, os.path.join(directory.path, "checkpoint-0000000007-a"))
     (record,) = directory.records()
     assert record.manifest is None and record.num_bytes == 0
-    expected = "manifest.json cannot be read (No such file or directory), so this is no checkpoint."
+    expected = (
+        "manifest.json cannot be read (No such file or directory), so this checkpoint cannot be restored."
+    )
     assert directory.check(record) == record.problem == expected
 
 
 @pytest.mark.parametrize(
     ("content", "problem"),
     [
-        (b"", "manifest.json is damaged: it is no JSON"),
+        (b"", "manifest.json is damaged: it is not valid JSON"),
         (b'{"format_version": 9}', "`format_version` 9; this version of tfdist_ext reads 1"),
         (
             Manifest(step=8, attempt="a").to_json().encode(),
-            "named for step 7, attempt a, .* for step 8, attempt a",
+            "named for step 7, attempt a, .* records step 8, attempt a",
         ),
     ],
 )
@@ -108,7 +110,7 @@ def test_a_flipped_byte_a_cut_or_a_missing_file_is_found(directory, name, damage
     else:
         LocalFileSystem().write(path, changed[damage])
     expected = {
-        "flip": f"{name} is damaged: its checksum is not the one that was written.",
+        "flip": f"{name} is damaged: its checksum does not match the saved one.",
         "cut": f"{name} has {len(content) - 1} bytes instead of {len(content)}.",
         "grow": f"{name} has {len(content) + 1} bytes instead of {len(content)}.",
         "remove": f"{name} is missing.",
@@ -324,7 +326,7 @@ def test_a_sweep_keeps_the_older_save_of_a_step_while_the_newer_is_damaged(direc
     LocalFileSystem().write(os.path.join(newer, "state"), b"bad")
     assert directory.sweep() == []
     assert [directory.check(record) for record in directory.newest_first()] == [
-        "state is damaged: its checksum is not the one that was written.",
+        "state is damaged: its checksum does not match the saved one.",
         None,
     ]
 
@@ -332,7 +334,7 @@ def test_a_sweep_keeps_the_older_save_of_a_step_while_the_newer_is_damaged(direc
 def test_a_path_that_is_a_file_is_told(tmp_path):
     (tmp_path / "file").write_text("x")
     directory = CheckpointDirectory(tmp_path / "file")
-    with pytest.raises(CheckpointError, match="file is a file, not a directory. Try the directory it is in"):
+    with pytest.raises(CheckpointError, match="file is a file, not a directory. Try its parent directory"):
         directory.records()
     for path in ("file", "file/below"):
         with pytest.raises(CheckpointError, match="/file is a file, not a directory. Choose another"):

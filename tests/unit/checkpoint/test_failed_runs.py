@@ -51,7 +51,7 @@ def test_f14_a_run_that_nan_stopped_goes_on_from_the_last_finite_checkpoint(tmp_
     # The loss of the sixth step is NaN: what five steps have made is whole.
     assert first.steps() == [3, 4, 5]
     (sentence,) = warnings
-    assert "stopped at step 6 by a failure, loss is nan" in sentence and "step 5" in sentence
+    assert "Training failed at step 6: loss is nan" in sentence and "step 5" in sentence
     # The same script with a mended row.
     second, seen = manager(tmp_path, data()), jobs.Seen()
     history = jobs.fit(second, keras.callbacks.TerminateOnNaN(), seen, epochs=2)
@@ -80,7 +80,7 @@ def test_f14_weights_that_overflow_before_the_loss_does_are_set_aside(tmp_path, 
 
 def test_f14_the_last_step_of_the_last_epoch(tmp_path, warnings):
     jobs.fit(manager(tmp_path, data(9)), keras.callbacks.TerminateOnNaN(), epochs=1)
-    assert "stopped at step 10 by a failure" in warnings[0]
+    assert "Training failed at step 10:" in warnings[0]
     second, seen = manager(tmp_path, data()), jobs.Seen()
     jobs.fit(second, seen, epochs=1)
     assert seen.batches == [9] and np.isfinite(second.state.model.get_weights()[0]).all()

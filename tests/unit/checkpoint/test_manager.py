@@ -45,15 +45,15 @@ def test_the_best_by_validation_and_the_newest_are_kept(tmp_path):
 @pytest.mark.parametrize(
     "arguments, message",
     [
-        ({"save": 500}, "`save` must be like EverySteps"),
-        ({"save": EverySteps}, "`save` must be like EverySteps"),
-        ({"keep": 3}, "`keep` must be like LatestN"),
+        ({"save": 500}, "`save` must be a value such as EverySteps"),
+        ({"save": EverySteps}, "`save` must be a value such as EverySteps"),
+        ({"keep": 3}, "`keep` must be a value such as LatestN"),
     ],
 )
 def test_wrong_arguments(tmp_path, arguments, message):
     with pytest.raises(TypeError, match=message):
         counter_manager(tmp_path, **arguments)
-    with pytest.raises(TypeError, match="`state` must be like TrainingState"):
+    with pytest.raises(TypeError, match="`state` must be a value such as TrainingState"):
         TrainingCheckpointManager(tf.Variable(0), tmp_path)
 
 

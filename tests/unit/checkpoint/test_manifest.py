@@ -131,7 +131,7 @@ def test_a_flipped_byte_changes_nothing_unnoticed(position):
 
 @pytest.mark.parametrize("length", [0, 1, 100, len(MANIFEST.to_json()) - 3])
 def test_a_torn_file_is_refused(length):
-    with pytest.raises(CheckpointCorruptError, match="DIR/manifest.json is damaged: it is no JSON"):
+    with pytest.raises(CheckpointCorruptError, match="DIR/manifest.json is damaged: it is not valid JSON"):
         Manifest.from_json(MANIFEST.to_json()[:length], source="DIR/manifest.json")
 
 
@@ -146,20 +146,20 @@ def test_another_format_is_refused_with_both_versions():
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"step": "500"}, '`step` must be a whole number; it is "500"'),
-        ({"step": True}, "`step` must be a whole number; it is true"),
-        ({"step": -1}, "`step` must not be negative; it is -1"),
+        ({"step": "500"}, '`step` must be a whole number; found "500"'),
+        ({"step": True}, "`step` must be a whole number; found true"),
+        ({"step": -1}, "`step` must not be negative; found -1"),
         ({"format_version": "1"}, "`format_version` must be a whole number"),
         ({"metrics": []}, "`metrics` must be an object"),
-        ({"metrics": {"loss": "nan"}}, '`metrics.loss` must be a number; it is "nan"'),
+        ({"metrics": {"loss": "nan"}}, '`metrics.loss` must be a number; found "nan"'),
         ({"files": [{"name": "a", "num_bytes": 1}]}, "`files.0.checksum` is missing"),
         (
             {"files": [{"name": "../a", "num_bytes": 1, "checksum": CRC32C_PER_TENSOR}]},
-            "`files.0` is refused: .*plain",
+            "`files.0` is invalid: .*plain",
         ),
         (
             {"files": [{"name": "a", "num_bytes": 1, "checksum": "md5:0"}]},
-            "`files.0` is refused: .*`checksum`",
+            "`files.0` is invalid: .*`checksum`",
         ),
         (
             {"tensors": [{"name": "a", "dtype": "int8", "shape": [2, None]}]},
@@ -184,7 +184,7 @@ def test_a_missing_field_is_named(name):
     del fields[name]
     if name == "checksum":
         text = json.dumps(fields)
-        expected = "`checksum` does not fit the content"
+        expected = "`checksum` does not match the content"
     else:
         text = sealed(fields)
         expected = f"`{name}` is missing"

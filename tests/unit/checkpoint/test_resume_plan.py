@@ -152,7 +152,7 @@ def take_over(step, counters, initial_epoch=0, length=4, may_skip_steps=False):
         ((6, {"global_step": 14}), (3, 2), "`global_step`=14 counts steps"),
         ((0, {"epoch": 3}), (3, 0), "`initial_epoch=4`"),  # No optimizer.
         ((0, {"epoch": 0}), (0, 0), "`initial_epoch=1`"),
-        ((0, {"step": 1}, 0, None), (0, 0), "counted none"),
+        ((0, {"step": 1}, 0, None), (0, 0), "records no steps"),
         ((12, {"step": 12}), (3, 0), "`step`=12 counts steps"),
         ((12, {"step": 13}), (3, 0), "had 4 steps too"),  # From 1, as in TensorFlow's guide.
         ((12, {"step": 4}), (3, 0), "had 4 steps too"),  # It counts epochs from 1.

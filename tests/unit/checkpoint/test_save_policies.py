@@ -72,7 +72,7 @@ def test_a_directory_of_a_longer_run_does_not_stop_saving():
             SaveProgress(step=1, seconds=601.5),
             "601.5 s have passed since the last save, at least 600",
         ),
-        (OverheadBudget(), SaveProgress(step=20), "after 20 steps the cost of a save is measured"),
+        (OverheadBudget(), SaveProgress(step=20), "measuring the cost of a save after 20 steps"),
     ],
 )
 def test_reasons_read_as_half_a_sentence(policy, progress, reason):

@@ -127,7 +127,7 @@ def test_damage_in_the_store_is_found(tmp_path):
     directory = opened(objects, tmp_path / "elsewhere")
     newest, older = directory.newest_first()
     assert directory.look(newest) is None, "the size is right"
-    assert directory.check(newest) == "state is damaged: its checksum is not the one that was written."
+    assert directory.check(newest) == "state is damaged: its checksum does not match the saved one."
     assert directory.check(older) is None
     del objects[f"{folder}/state"]
     directory = opened(objects, tmp_path / "third")

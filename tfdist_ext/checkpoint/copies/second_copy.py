@@ -118,7 +118,7 @@ class SecondCopy:
             holders = ", ".join(places[task] for task, disk in disks.items() if disk.held)
             raise errors.CheckpointError(
                 f"{places[0]} has no checkpoints, and the other hosts have those of different runs: {holders}. "
-                "Make a host of the run to continue the chief, or choose another directory.",
+                "Run the chief on a host that has the run you want to resume, or choose another directory.",
                 path=self._root,
             )
         notes += [
@@ -132,8 +132,8 @@ class SecondCopy:
         if start.fetched:
             task, path = start.fetched[-1]
             notes.append(
-                f"Taking {path} from {places[task]}, because {self._host(0)} lacks it. To start a new run instead, "
-                "choose another directory, or delete this one on all hosts."
+                f"Copying {path} from {places[task]}, because {self._host(0)} lacks it. To start a new run "
+                "instead, choose another directory, or delete this one on all hosts."
             )
         for note in notes * (self._index == 0):
             logging.warning("%s", note)
@@ -170,6 +170,7 @@ class SecondCopy:
         if not self._has_warned and self._index == 0:
             self._has_warned = True
             logging.warning(
-                "Only the disk of %s has the checkpoints in %s, because %s. If it is lost, so is the progress. %s",
+                "Only the disk of %s has the checkpoints in %s, because %s. If that disk is lost, training "
+                "cannot resume. %s",
                 socket.gethostname(), self._root, reason, _REMEDY,
             )  # fmt: skip

@@ -324,7 +324,7 @@ class CheckpointDirectory(Directory):
             return []
         except NotADirectoryError as error:
             raise CheckpointError(
-                f"{self.path} is a file, not a directory. Try the directory it is in.", path=self.path
+                f"{self.path} is a file, not a directory. Try its parent directory.", path=self.path
             ) from error
         except OSError as error:
             raise CheckpointError(f"{self.path} cannot be read: {error.strerror}.", path=self.path) from error
@@ -375,7 +375,7 @@ def _problem_of_file(path: str, file: FileRecord, deep: bool) -> str | None:
         if problem := problem_of_size(file, os.path.getsize(path)):
             return problem
         if is_hashed and checksum_of_file(path) != file.checksum:
-            return f"{file.name} is damaged: its checksum is not the one that was written."
+            return f"{file.name} is damaged: its checksum does not match the saved one."
     except FileNotFoundError:
         return problem_of_size(file, None)
     except OSError as error:

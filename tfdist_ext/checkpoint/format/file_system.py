@@ -153,10 +153,10 @@ def explain(error: OSError, path: str, needed_bytes: int | None = None) -> Check
         'Cannot write to /data: Read-only file system. Choose a directory that this user may write to, ...'
     """
     if error.errno in _FULL:
-        needed = "more room" if needed_bytes is None else f"room for {needed_bytes:,} bytes more"
+        needed = "more space" if needed_bytes is None else f"{needed_bytes:,} more bytes"
         text = (
-            f"the disk is full; the checkpoint needs {needed}. Delete old checkpoints or other files there, keep fewer "
-            "checkpoints, or choose another directory. The checkpoints that were there are intact."
+            f"the disk is full; the checkpoint needs {needed}. Delete old checkpoints or other files there, "
+            "keep fewer checkpoints, or choose another directory. Existing checkpoints are intact."
         )
     elif error.errno in _REFUSED:
         text = f"{error.strerror}. Choose a directory that this user may write to, or fix its permissions."
@@ -168,5 +168,5 @@ def explain(error: OSError, path: str, needed_bytes: int | None = None) -> Check
             "tasks must see the same directory."
         )
     else:
-        text = f"{error.strerror or error}. The checkpoints that were there are intact."
+        text = f"{error.strerror or error}. Existing checkpoints are intact."
     return CheckpointError(f"Cannot write to {path}: {text}", path=path)

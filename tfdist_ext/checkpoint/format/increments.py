@@ -68,7 +68,9 @@ def stored_slices(prefix: str) -> dict[str, list[StoredSlice]]:
         if not missing:
             return found
         later.append(link)
-    raise tf.errors.DataLossError(None, None, f"No link of {prefix} has all rows of {min(missing)}.")
+    raise tf.errors.DataLossError(
+        None, None, f"Neither {prefix} nor the checkpoints that it builds on have all rows of {min(missing)}."
+    )
 
 
 def chain_of(prefix: str) -> list[str]:

@@ -127,7 +127,10 @@ def read_record(file_system: FileSystem, directory: str, name: str) -> Checkpoin
     except OSError as error:
         if not os.path.isdir(path):
             return None
-        manifest, problem = None, f"{FILE_NAME} cannot be read ({error.strerror}), so this is no checkpoint."
+        manifest, problem = (
+            None,
+            f"{FILE_NAME} cannot be read ({error.strerror}), so this checkpoint cannot be restored.",
+        )
     except CheckpointError as error:
         manifest, problem = None, str(error)
     return CheckpointRecord(
@@ -171,6 +174,6 @@ def _other_name(manifest: Manifest, step: int, attempt: str) -> str | None:
     if (manifest.step, manifest.attempt) == (step, attempt):
         return None
     return (
-        f"The folder is named for step {step}, attempt {attempt}, its {FILE_NAME} for step {manifest.step}, attempt "
-        f"{manifest.attempt}: the folder was renamed, or its files were replaced."
+        f"The folder is named for step {step}, attempt {attempt}, but its {FILE_NAME} records step "
+        f"{manifest.step}, attempt {manifest.attempt}: the folder was renamed, or its files were replaced."
     )

@@ -153,7 +153,7 @@ class Manifest:
             )
             if twice:
                 raise ValueError(
-                    f"Argument `{field}` must name everything once; received {twice[0]!r} twice."
+                    f"Argument `{field}` must not have duplicate names; received {twice[0]!r} twice."
                 )
 
     @property
@@ -201,7 +201,7 @@ class Manifest:
             checksum = fields.pop("checksum", None)
             manifest = strict_json.read(cls, {"bases": [], **fields})
             if checksum != _checksum_of(fields):
-                raise strict_json.MalformedError("does not fit the content", "checksum")
+                raise strict_json.MalformedError("does not match the content", "checksum")
         except strict_json.MalformedError as error:
             where = f"its field `{error.field}`" if error.field else "it"
             raise CheckpointCorruptError(

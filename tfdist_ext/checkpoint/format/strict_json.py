@@ -56,7 +56,7 @@ def parse(text: str | bytes) -> Any:
     try:
         return json.loads(text, parse_constant=_refuse_constant)
     except (ValueError, RecursionError) as error:
-        raise MalformedError(f"is no JSON: {error}") from error
+        raise MalformedError(f"is not valid JSON: {error}") from error
 
 
 def float_to_json(value: float) -> float | str:
@@ -116,7 +116,7 @@ def _read_fields(kind: type[T], value: Any) -> T:
     try:
         return kind(**fields)
     except ValueError as error:
-        raise MalformedError(f"is refused: {error}") from error
+        raise MalformedError(f"is invalid: {error}") from error
 
 
 def _read_part(name: str, kind: Any, value: Any) -> Any:
@@ -129,21 +129,21 @@ def _read_part(name: str, kind: Any, value: Any) -> Any:
 def _read_scalar(kind: Any, value: Any) -> Any:
     if kind is int:
         if _require(value, int, "a whole number") < 0:
-            raise MalformedError(f"must not be negative; it is {value}")
+            raise MalformedError(f"must not be negative; found {value}")
     elif kind is float:
         value = _NOT_FINITE.get(value, value) if isinstance(value, str) else value
         return float(_require(value, (int, float), "a number"))
     elif kind is not Any:
-        _require(value, kind, {bool: "true or false", str: "a text"}[kind])
+        _require(value, kind, {bool: "true or false", str: "a string"}[kind])
     return value
 
 
 def _require(value: Any, kind: type | tuple[type, ...], name: str) -> Any:
     # In Python, but not in JSON, true is a number.
     if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
-        raise MalformedError(f"must be {name}; it is {json.dumps(value)[:40]}")
+        raise MalformedError(f"must be {name}; found {json.dumps(value)[:40]}")
     return value
 
 
 def _refuse_constant(name: str) -> Any:
-    raise ValueError(f"{name} is no number")
+    raise ValueError(f"{name} is not a valid JSON number")

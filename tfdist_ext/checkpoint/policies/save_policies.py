@@ -203,7 +203,7 @@ class OverheadBudget(_Joinable):
         if progress.steps_since_save < interval:
             return None
         if progress.blocking_seconds is None or not progress.seconds_per_step:
-            return f"after {interval} steps the cost of a save is measured"
+            return f"measuring the cost of a save after {interval} steps"
         if passed_seconds < (progress.persist_seconds or 0.0):
             return None  # The steps became faster than their median says.
         return (

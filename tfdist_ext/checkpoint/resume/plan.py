@@ -20,7 +20,7 @@ from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS
 Action = enum.Enum("Action", "START CONTINUE RETURN_FINISHED BEGIN_PHASE TAKE_OVER REFUSE")
 WITHOUT_END = (
     "This checkpoint was saved after its `fit` had returned, and the final state of that call is missing. The "
-    "callbacks and the History start anew, and training continues from the weights with which the call returned."
+    "callbacks and the History are reset, and training continues from the weights with which the call returned."
 )
 LATER_CALL = (
     "This checkpoint belongs to a later call of `fit` than the first. A script that repeats these calls can leave the "
@@ -34,7 +34,7 @@ class Source(enum.Enum):
     MEMORY = "no checkpoint"
     LOOP = "the newest checkpoint, which a custom loop saved before the first call"
     OWN = "the newest intact checkpoint of this call"
-    END = "the final state of this call, beyond which the script had run"
+    END = "the final state of this call, which had finished before the restart"
     STOCK = "the latest `tf.train.Checkpoint`"
 
 

@@ -128,7 +128,7 @@ def _by_epoch(name: str, counters: Mapping[str, int], step: int, epochs: int, le
                 "compiled again, an epoch had another length, or the counter starts at 1"
             )
     if name == "epochs" and saved >= epochs:
-        return f"has {text}, which may be the total and not the finished ones"
+        return f"has {text}, which may be the total number of epochs instead of the finished ones"
     advice = f"if it is an index, pass `initial_epoch={saved + 1}`"
     return saved, 0, f"assuming that {text} counts the finished ones ({advice})"
 
@@ -136,7 +136,7 @@ def _by_epoch(name: str, counters: Mapping[str, int], step: int, epochs: int, le
 def _by_step(counters: Mapping[str, int], step: int, lengths: Lengths) -> _Found:
     """A counter of steps may start at 1, or count epochs or saves instead."""
     if not step and not any(count > 1 for count in counters.values()):
-        return 0, 0, "as the checkpoint has counted none"
+        return 0, 0, "as the checkpoint records no steps"
     if not lengths.epoch_steps:
         return "has no epoch, and the length of the input is unknown (see `tf.data.experimental.assert_cardinality`)"
     epoch, batch = lengths.after(step)

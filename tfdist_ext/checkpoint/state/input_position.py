@@ -481,8 +481,9 @@ def _num_read_in_order(leases: dict[str, Any]) -> int:
     expected = [len(range(shard, number, len(shards))) for shard in range(len(shards))]
     if leases["pending"] or [shard["position"] for shard in shards] != expected:
         raise errors.CheckpointMismatchError(
-            "The checkpoint was saved within an epoch by workers that read at different speeds, and the strategy of "
-            "this program reads one batch after the other. Resume under parameter servers, or from the end of an epoch."
+            "The checkpoint was saved in the middle of an epoch by workers that read at different speeds, but "
+            "the current strategy reads batches in order. Resume under parameter servers, or from the end of "
+            "an epoch."
         )
     return number
 

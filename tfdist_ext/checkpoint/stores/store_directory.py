@@ -269,7 +269,7 @@ class StoreDirectory(Directory):
         try:
             found = self._stored()
         except Exception as error:  # noqa: BLE001 - every library has errors of its own
-            logging.info("%s does not answer: %s", self.path, error)
+            logging.info("Cannot list the checkpoints in %s: %s", self.path, error)
             found = list(self._manifests.values())
         return [record for record in found if record.manifest is not None]
 

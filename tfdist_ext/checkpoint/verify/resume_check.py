@@ -60,7 +60,7 @@ def verify_resume(
     Runs on: the process of a test or a shell; all training is done in processes that it starts and ends.
 
     Args:
-        make_state: Function without arguments at the top of a module, or "module:function". It makes model and data
+        make_state: Function without arguments at the top of a module, or "module:function". It builds model and data
             as the program does and returns a `TrainingState`, which is trained by `model.fit(state.dataset)`; or a
             pair of it and of a function `train(state, checkpoints)`, a custom loop that begins with
             `checkpoints.restore_or_initialize()` and calls `checkpoints.save_if_due(step)` after each step.
@@ -203,7 +203,9 @@ def _first_difference(whole: Mapping, first: Mapping, second: Mapping, k: int) -
         for index, (expected, found) in enumerate(zip(whole[what], parted[what], strict=False)):
             if expected != found:
                 where = (
-                    "before the interruption (the run is not deterministic)" if index < k else "after the cut"
+                    "before the interruption (the run is not deterministic)"
+                    if index < k
+                    else "after the interruption"
                 )
                 return f"{what} {index + 1}, {where}: {_shown(expected)} in one run, {_shown(found)} in two"
         if len(whole[what]) != len(parted[what]):

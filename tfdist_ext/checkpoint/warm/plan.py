@@ -221,7 +221,7 @@ class Plan:
         """
         places = object_graph.matched(self._saved.graph, self._here.graph)
         counters: dict[str, str] = {}
-        obstacle = "the learning rate schedule starts anew" if has_schedule else None
+        obstacle = "the learning rate schedule restarts" if has_schedule else None
         for own in (one for one in self._here.optimizers if one.variables[0] in keys):
             if (stored := self._partner(own, places)) is None:
                 continue
@@ -234,7 +234,7 @@ class Plan:
                         self._add(key, source, may_resize=variable in self._resized)
                 # Keras initializes an average from its variable only in the first iteration.
                 if kind == _AVERAGE and (key not in self.sources or key in self._resized):
-                    obstacle = "the moving averages start anew"
+                    obstacle = "the moving averages are reinitialized"
             shared = own.attributes.keys() & stored.attributes.keys() - {GraphEdges.LEARNING_RATE}
             counters |= {own.attributes[name]: stored.attributes[name] for name in sorted(shared)}
         if obstacle is not None:
