@@ -26,7 +26,7 @@ class Surroundings:
         cluster: What TF_CONFIG, or Slurm, describes; None if there is neither.
         cluster_source: Which of the two.
         num_gpus: Logical GPUs of this process.
-        num_cpus: Logical CPU devices of this process; 1 unless the program made more.
+        num_cpus: Logical CPU devices of this process; 1 unless the program configured more.
     """
 
     tpu: str | None = None
@@ -72,7 +72,8 @@ def choose(surroundings: Surroundings) -> StrategyChoice:
     """
     if surroundings.tpu is not None:
         reason = (
-            f"TPUStrategy on the TPU {surroundings.tpu!r}: {surroundings.tpu_source} says that there is one."
+            f"TPUStrategy on the TPU {surroundings.tpu!r}: {surroundings.tpu_source} "
+            "indicates that there is one."
         )
         return StrategyChoice(kind=TPU, reason=reason, tpu=surroundings.tpu)
     cluster, source = surroundings.cluster, surroundings.cluster_source
@@ -83,8 +84,8 @@ def choose(surroundings: Surroundings) -> StrategyChoice:
         return StrategyChoice(kind=PARAMETER_SERVERS, reason=reason)
     if cluster is not None and cluster.world_size > 1:
         reason = (
-            f"MultiWorkerMirroredStrategy as {cluster.task}: {source} has {cluster.world_size} tasks that train and "
-            f"no ps; each brings its {_devices(surroundings)}."
+            f"MultiWorkerMirroredStrategy as {cluster.task}: {source} has {cluster.world_size} tasks that "
+            f"train and no ps; each uses its {_devices(surroundings)}."
         )
         return StrategyChoice(kind=MULTI_WORKER, reason=reason)
     return _on_this_host(surroundings, cluster)
@@ -99,10 +100,10 @@ def _on_this_host(surroundings: Surroundings, cluster: ClusterSpecification | No
         )
     number = surroundings.num_gpus or surroundings.num_cpus
     if number > 1:
-        seen = "this process sees them" if surroundings.num_gpus else "the program made them"
+        seen = "this process sees them" if surroundings.num_gpus else "the program configured them"
         kind = SEVERAL_DEVICES
     elif surroundings.num_gpus:
-        seen, kind = "this process sees no more", ONE_DEVICE
+        seen, kind = "no other GPU is visible", ONE_DEVICE
     else:
         seen, kind = "no TPU and no GPU was found", ONE_DEVICE
     return StrategyChoice(

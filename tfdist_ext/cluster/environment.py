@@ -177,7 +177,7 @@ def bucket_bytes(environ: Mapping[str, str] | None = None) -> int | None:
     text = (variable(BUCKET_BYTES, environ) or "").strip()
     if text and not (text.isdecimal() and int(text)):
         raise ValueError(
-            f"{BUCKET_BYTES} must be a positive number of bytes, such as 4194304; it is {text!r}."
+            f"{BUCKET_BYTES} must be a positive number of bytes, such as 4194304; received {text!r}."
         )
     return int(text) if text else None
 
@@ -185,7 +185,7 @@ def bucket_bytes(environ: Mapping[str, str] | None = None) -> int | None:
 def _is_on(name: str, environ: Mapping[str, str] | None) -> bool:
     text = (variable(name, environ) or "").strip().lower()
     if text not in ("1", "true", "0", "false", ""):
-        raise ValueError(f"{name} must be 1 or 0; it is {text!r}.")
+        raise ValueError(f"{name} must be 1 or 0; received {text!r}.")
     return text in ("1", "true")
 
 
@@ -216,7 +216,7 @@ def full_ps_bytes(environ: Mapping[str, str] | None = None) -> int | None:
     """
     text = (variable(FULL_PS, environ) or "").strip()
     if text and not text.isdecimal():
-        raise ValueError(f"{FULL_PS} must be a whole number of bytes; it is {text!r}.")
+        raise ValueError(f"{FULL_PS} must be a whole number of bytes; received {text!r}.")
     return int(text) if text else None
 
 
@@ -252,7 +252,7 @@ def _seconds(name: str, default: float, environ: Mapping[str, str] | None) -> fl
     except ValueError:
         seconds = 0.0
     if not 0 < seconds < float("inf"):
-        raise ValueError(f"{name} must be a number of seconds above 0; it is {text!r}.")
+        raise ValueError(f"{name} must be a number of seconds above 0; received {text!r}.")
     return seconds
 
 

@@ -57,7 +57,7 @@ def in_process(
     Args:
         num_workers: Number of workers, at least 1.
         num_ps: Number of ps, at least 1.
-        worker_threads: Inter-op threads. TensorFlow makes them once for all servers of a process, so that the
+        worker_threads: Inter-op threads. TensorFlow creates them once for all servers of a process, so that the
             larger of this and `ps_threads` counts for all. At least one for each server: workers that wait for
             a ps hold a thread, and with fewer the job hangs. None takes one for each core, and at least enough
             for every policy: two for each worker, one for each ps, and two more, with room for 64 workers and 8 ps.

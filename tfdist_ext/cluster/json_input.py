@@ -68,7 +68,7 @@ def parse(text: str, on_duplicate: Callable[[str], None]) -> Any:
         return json.loads(text, object_pairs_hook=build_object)
     except json.JSONDecodeError as error:
         around = text[max(0, error.pos - 20) : error.pos + 20]
-        raise ValueError(f"is not JSON: {error}; there it reads {around!r}{_hint(text, error.pos)}") from None
+        raise ValueError(f"is not JSON: {error}; near {around!r}{_hint(text, error.pos)}") from None
     except ValueError:
         raise ValueError("has a number with too many digits") from None
 

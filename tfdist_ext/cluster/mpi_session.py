@@ -201,7 +201,10 @@ class Session:
             if status := ctypes.CDLL(mpi.__file__).MPI_Init_thread(None, None, wanted, provided):
                 raise RuntimeError(f"MPI_Init_thread failed with error {status}. {how_to_start(mpi)}")
         if mpi.Is_finalized():
-            raise RuntimeError("The program has finalized MPI. Leave that to tfdist_ext.")
+            raise RuntimeError(
+                "The program has already finalized MPI. Remove its `MPI.Finalize()` call; MPI is finalized at "
+                "exit."
+            )
         if self._initializes and mpi4py.rc.errors == "exception":
             # As mpi4py does when it initializes MPI. Derived communicators inherit the handler.
             for ranks in (mpi.COMM_SELF, mpi.COMM_WORLD):

@@ -225,8 +225,8 @@ def _from_tf_resolver(resolver: Any, may_coordinate: bool = False) -> ClusterSpe
         config["task"] = {"type": next(iter(jobs))}
     elif jobs:
         raise ClusterSpecError(
-            f"The {type(resolver).__name__} does not say which task this process is. Pass it `task_type` and "
-            "`task_id`."
+            f"The {type(resolver).__name__} does not specify which task this process is. Pass it `task_type` "
+            "and `task_id`."
         )
     try:
         return from_tf_config(config)

@@ -126,7 +126,7 @@ class Service:
         with self._changed:
             epoch = self._epochs[number]
             if attempt != epoch.attempt:
-                raise RuntimeError("The chief has given up this call.")
+                raise RuntimeError("The chief has abandoned this call.")
             epoch.num_runs, epoch.report = epoch.num_runs + 1, None
             for name, *arguments in commands:
                 _COMMANDS[name](epoch.scheduler, *arguments)

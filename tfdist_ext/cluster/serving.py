@@ -246,7 +246,7 @@ class ChiefWatch:
         if notice.interrupted:
             return Ending(ServingExit.INTERRUPTED, f"{self._chief} was interrupted")
         if notice.stopped:
-            return Ending(ServingExit.STOPPED, f"{self._chief} has saved and ended, because of SIGTERM")
+            return Ending(ServingExit.STOPPED, f"{self._chief} has saved and exited after SIGTERM")
         if not notice.failed:
             return Ending(ServingExit.CHIEF_ENDED, f"{self._chief} has ended")
         code = ServingExit.CHIEF_LOST if notice.lost_peer else ServingExit.CHIEF_FAILED
@@ -418,7 +418,9 @@ def _unreachable_server(specification: ClusterSpecification) -> str | None:
 def _chief_of(specification: ClusterSpecification) -> Task:
     task, jobs = specification.task, specification.jobs
     if task.type not in ("ps", "worker") or specification.address is None:
-        raise ClusterSpecError(f"Only ps and workers of a cluster serve; this task is {task}.")
+        raise ClusterSpecError(
+            f"Only the `ps` and `worker` tasks of a cluster can serve; this task is {task}."
+        )
     if "chief" not in jobs:
         raise ClusterSpecError(
             f"Task {task} cannot know when training ends: the cluster has no chief. Add "
@@ -465,8 +467,8 @@ def _check_free(task: Task, address: str) -> None:
         except OSError as error:
             raise OSError(
                 error.errno,
-                f"Task {task} cannot listen at {address} ({os.strerror(error.errno or 0)}). Is it running "
-                "already? Else give it another port in the TF_CONFIG of every task",
+                f"Task {task} cannot listen at {address} ({os.strerror(error.errno or 0)}). If it is not "
+                "running already, give it another port in the TF_CONFIG of every task",
             ) from None
 
 

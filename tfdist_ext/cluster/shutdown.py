@@ -135,7 +135,7 @@ class ShutdownTeller:
         if untold:
             names = ", ".join(map(str, untold))
             to_standard_error(
-                f"no notice reached {names}; tasks that are still running will exit on their own"
+                f"no shutdown notice reached {names}; tasks that are still running will exit on their own"
             )
 
     def _serve(self) -> None:

@@ -59,7 +59,7 @@ def from_slurm(
     counts = _counts(_read(environ, "SLURM_STEP_TASKS_PER_NODE"))
     if len(hosts) != len(counts):
         raise ClusterSpecError(
-            f"SLURM_STEP_NODELIST names {len(hosts)} hosts, and SLURM_STEP_TASKS_PER_NODE counts the tasks of "
+            f"SLURM_STEP_NODELIST names {len(hosts)} hosts, but SLURM_STEP_TASKS_PER_NODE has task counts for "
             f"{len(counts)}. Start the tasks with srun, which sets both."
         )
     first = _port_of_job(environ) if first_port is None else first_port
@@ -73,7 +73,7 @@ def from_slurm(
     rank = _number(environ, "SLURM_PROCID")
     if rank >= len(addresses):
         raise ClusterSpecError(
-            f"SLURM_PROCID says that this is task {rank}, and there are {len(addresses)} tasks (from 0). Start the "
+            f"SLURM_PROCID must be less than the number of tasks, {len(addresses)}; received {rank}. Start the "
             "tasks with srun, which sets both."
         )
     wanted = _jobs(environ) if jobs is None else dict(jobs)
@@ -151,8 +151,8 @@ def _jobs(environ: Mapping[str, str] | None) -> dict[str, int]:
     pairs = [part.split("=") for part in text.split(",")] if text else []
     if any(len(pair) != 2 or not re.fullmatch(r"\d{1,6}", pair[1].strip(), re.ASCII) for pair in pairs):
         raise ClusterSpecError(
-            f"{environment_lib.SLURM_JOBS} is {text[:80]!r}, and should be like `chief=1,worker=4,ps=2`: how many "
-            "tasks each job has, in the order of Slurm's numbers."
+            f"{environment_lib.SLURM_JOBS} is {text[:80]!r}, and should be like `chief=1,worker=4,ps=2`: the "
+            "number of tasks of each job, in the order of Slurm's ranks."
         )
     return {name.strip(): int(count) for name, count in pairs if int(count)}
 
@@ -171,8 +171,8 @@ def _specification(jobs: Mapping[str, int], addresses: list[str], rank: int) -> 
         )
     if sum(jobs.values()) != len(addresses) or min(jobs.values(), default=0) < 1:
         raise ClusterSpecError(
-            f"Argument `jobs` has {sum(jobs.values())} tasks ({dict(jobs)}), and Slurm has started {len(addresses)}. "
-            "Give each job one or more, as many as srun's --ntasks in all."
+            f"Argument `jobs` has {sum(jobs.values())} tasks ({dict(jobs)}), but Slurm has started "
+            f"{len(addresses)}. Each job needs at least one task, and the total must equal srun's --ntasks."
         )
     rest = iter(enumerate(addresses))
     members: dict[str, dict[int, str]] = {}
@@ -190,7 +190,8 @@ def _addresses(hosts: list[str], counts: list[int], distribution: str, first_por
     """Returns the address of each task, in the order of Slurm's numbers."""
     if first_port + max(counts) - 1 > _LAST_PORT or first_port < 1:
         raise ClusterSpecError(
-            f"Argument `first_port`, {first_port}, leaves no port for each of {max(counts)} tasks of a host."
+            f"Argument `first_port` must leave {max(counts)} consecutive ports between 1 and {_LAST_PORT}, one "
+            f"for each task of a host; received {first_port}."
         )
     tasks = [(host, place) for host, count in zip(hosts, counts, strict=True) for place in range(count)]
     if distribution == "cyclic":
@@ -235,8 +236,8 @@ def _counts(text: str) -> list[int]:
         count, times = (int(found[1]), int(found[2] or 1)) if found else (0, 0)
         if not 0 < count * times <= _MOST_TASKS or sum(counts) + count * times > _MOST_TASKS:
             raise ClusterSpecError(
-                f"SLURM_STEP_TASKS_PER_NODE is {text[:80]!r}, and should be like `2(x3),1`: the tasks of each host, "
-                f"{_MOST_TASKS} in all at most."
+                f"SLURM_STEP_TASKS_PER_NODE is {text[:80]!r}, and should be like `2(x3),1`: the number of "
+                f"tasks on each host, at most {_MOST_TASKS} in total."
             )
         counts += [count] * times
     return counts

@@ -84,7 +84,7 @@ class ClusterSpecification:
         environment: str = "",
         rpc_layer: str = "",
     ) -> ClusterSpecification:
-        """Makes a specification from lists of addresses.
+        """Creates a specification from lists of addresses.
 
         Args:
             jobs: Job name to addresses, in the order of the task indices, or to `{index: address}`.

@@ -106,8 +106,8 @@ def _read(
     names_nobody = isinstance(cluster, Mapping) and not any(cluster.values())
     if not jobs and names_nobody and task is not None and task.type != "evaluator":
         fault(
-            f"TF_CONFIG says that this task is {task}, but its cluster is empty. List the addresses of every "
-            f"task, as in {EXAMPLE}, or unset TF_CONFIG to train with one process."
+            f"TF_CONFIG specifies that this task is {task}, but its cluster is empty. List the addresses of "
+            f"every task, as in {EXAMPLE}, or unset TF_CONFIG to train with one process."
         )
     return jobs, task, _read_text(decoded, "environment", fault), _read_text(decoded, "rpc_layer", fault)
 
@@ -245,8 +245,8 @@ def _read_task(task: Any, jobs: Mapping[str, Mapping[int, str]], fault: Fault) -
         return None
     if not task:
         fault(
-            'TF_CONFIG does not say which task this process is. Add for instance "task": '
-            f'{{"type": "{next(iter(jobs))}", "index": 0}}; each process has a task of its own.'
+            'TF_CONFIG does not specify which task this process is. Add for instance "task": '
+            f'{{"type": "{next(iter(jobs))}", "index": 0}}; each process needs a different task.'
         )
         return None
     if not isinstance(task, Mapping) or "type" not in task:
@@ -292,7 +292,7 @@ def _kind(value: Any) -> str:
     names = {
         dict: "an object",
         list: "a list",
-        str: "a text",
+        str: "a string",
         bool: "a boolean",
         int: "a number",
         type(None): "null",

@@ -74,8 +74,9 @@ def check_one_process(cluster: ClusterSpecification | None, *, for_cpus: str, fo
         )
     if tpu is not None and cluster is not None and (cluster.world_size > 1 or cluster.has_parameter_servers):
         raise ClusterSpecError(
-            f"This process is {cluster.task} of a job with several tasks, but {source} says that there is a TPU, on "
-            f"which each task would train its own model. Start one process, which uses all cores. {for_cpus}"
+            f"This process is {cluster.task} of a job with several tasks, but {source} indicates that there is "
+            "a TPU, on which each task would train its own model. Start one process, which uses all cores. "
+            f"{for_cpus}"
         )
 
 

@@ -148,8 +148,9 @@ class Operation:
             )
         else:
             text = (
-                f"{self._where} did not finish on {self._me} within {waited_seconds:.1f} s, although every task has "
-                "joined it: the links are too slow for its size, or a task is too busy to answer."
+                f"{self._where} did not finish on {self._me} within {waited_seconds:.1f} s, although every "
+                "task has joined it: the network is too slow for this much data, or a task is too busy to "
+                "respond."
             )
         return errors.CollectiveTimeoutError(text, **self._facts(absent[0] if absent else "", waited_seconds))
 
@@ -157,7 +158,7 @@ class Operation:
         """A task that everybody needs died, now or `earlier`."""
         peer = self.task_names[rank]
         if earlier:
-            text = f"{self._me} cannot run {self._where}: {peer} was lost before ({reason})."
+            text = f"{self._me} cannot run {self._where}: {peer} was already lost ({reason})."
         else:
             waited = f"{self.waited_seconds:.1f} s"
             text = f"{self._me} lost {peer} ({reason}) after waiting {waited} in {self._where}."

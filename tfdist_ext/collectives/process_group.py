@@ -118,7 +118,7 @@ class ProcessGroup:
         ring_chunk_bytes: int = 2 * 1024 * 1024,
         direct_threshold_bytes: int = 1024 * 1024,
     ) -> ProcessGroup:
-        """Forms the group; returns when every task is there.
+        """Forms the group; returns when every task has connected.
 
         Args:
             addresses: `host:port` of every task, by rank; `[ipv6]:port` for IPv6 literals.

@@ -170,7 +170,9 @@ class StreamTable:
         if stream is not None and stream.failure is not None:
             failure = stream.failure
             return operation.error(
-                failure.error_class, f"The stream failed before: {failure.text}", failure.task
+                failure.error_class,
+                f"An earlier operation of this stream failed: {failure.text}",
+                failure.task,
             )
         return None
 
@@ -335,8 +337,8 @@ class StreamTable:
         if self._early_bytes > self._early_limit_bytes:
             peer, me = self._task_names[message.peer], self._task_names[self._rank]
             text = (
-                f"{peer} is so far ahead of {me} in stream {name!r} that {self._early_bytes} bytes wait here, "
-                f"more than the limit of {self._early_limit_bytes} bytes."
+                f"{peer} is so far ahead of {me} in stream {name!r} that {self._early_bytes} bytes are "
+                f"buffered, more than the limit of {self._early_limit_bytes} bytes."
             )
             self._fail_stream(stream, name, Failure(errors.CollectiveError, text, peer))
 

@@ -85,7 +85,7 @@ def unpack_head(head: bytes | memoryview, num_tasks: int) -> tuple[Header, bytes
         raise ProtocolViolation(f"a head frame of {len(head)} bytes")
     magic, version, kind, source, incarnation, sequence = _HEADER.unpack_from(head)
     if magic != _MAGIC:
-        raise ProtocolViolation("a message of another protocol")
+        raise ProtocolViolation("a message in an unknown protocol")
     if version != PROTOCOL_VERSION and kind != Kind.HELLO:
         raise ProtocolViolation(f"protocol version {version}")
     if not Kind.HELLO <= kind <= Kind.PROBE:
@@ -147,7 +147,7 @@ def _parse_object(payload: bytes | memoryview) -> dict[str, Any]:
     try:
         fields = json.loads(bytes(payload))
     except (ValueError, RecursionError) as error:
-        raise ProtocolViolation(f"broken JSON ({error})") from error
+        raise ProtocolViolation(f"invalid JSON ({error})") from error
     if not isinstance(fields, dict):
-        raise ProtocolViolation("JSON that is no object")
+        raise ProtocolViolation("a JSON value that is not an object")
     return fields

@@ -231,8 +231,8 @@ def check_members(addresses: Sequence[str], rank: int, task_names: Sequence[str]
     """
     if not addresses or len(addresses) != len(task_names):
         raise ValueError(
-            f"Arguments `addresses` and `task_names` must have one entry a task; received {len(addresses)} and "
-            f"{len(task_names)}."
+            f"Arguments `addresses` and `task_names` must have one entry per task; received {len(addresses)} "
+            f"and {len(task_names)}."
         )
     if len(set(task_names)) != len(task_names) or len(set(addresses)) != len(addresses):
         raise ValueError(
@@ -254,9 +254,9 @@ def incomplete(
         remark: What else may be the reason, after a space; or nothing.
     """
     return errors.StartupTimeoutError(
-        f"{topology.listed(missing)} did not answer {name} within {waited_seconds:.0f} s. Check that it runs, that "
-        "it was given the same addresses, and that its port can be reached from here; a wrong cluster secret looks "
-        f"the same.{remark}",
+        f"{topology.listed(missing)} did not answer {name} within {waited_seconds:.0f} s. Check that it runs, "
+        "that it was given the same addresses, and that its port can be reached from here; a wrong cluster "
+        f"secret also causes this timeout.{remark}",
         missing=tuple(missing),
         waited_seconds=waited_seconds,
     )

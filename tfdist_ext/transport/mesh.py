@@ -276,7 +276,7 @@ class Mesh:
             raise ProtocolViolation(f"a message of another process that claims to be {self._names[source]}")
         if kind is Kind.HELLO or not self.arrivals.is_next(source, header.sequence, is_bulk=is_bulk):
             if not self._formed.is_set():
-                raise ProtocolViolation(f"a message of an earlier link of {self._names[source]}")
+                raise ProtocolViolation(f"a message from an earlier connection of {self._names[source]}")
             self._lose(source, "messages were lost on the way from it")
             return
         if kind in (Kind.DATA, Kind.BULK_DATA):

@@ -70,7 +70,7 @@ def unpack(payload: memoryview, size: int) -> list[Announcement | Departure]:
             for source, *rest in framing.unpack_compressed(payload)["news"]
         ]
     except (KeyError, TypeError, ValueError) as error:
-        raise framing.ProtocolViolation(f"malformed news ({error})") from error
+        raise framing.ProtocolViolation(f"a malformed relay message ({error})") from error
     if any(one.source not in range(size) for one in news):
-        raise framing.ProtocolViolation("news of an unknown task")
+        raise framing.ProtocolViolation("a relay message about an unknown task")
     return news

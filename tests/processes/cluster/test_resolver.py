@@ -49,7 +49,9 @@ def test_a_resolver_that_does_not_know_its_task():
 
     assert resolve(simple({"worker": ["a:1"]})).address == "a:1"
     assert resolve(simple({})).world_size == 1
-    with pytest.raises(ClusterSpecError, match="SimpleClusterResolver does not say which task.*task_type"):
+    with pytest.raises(
+        ClusterSpecError, match="SimpleClusterResolver does not specify which task.*task_type"
+    ):
         resolve(simple({"worker": ["a:1", "b:1"]}))
     with pytest.raises(ClusterSpecError, match="From the SimpleClusterResolver: .*banana"):
         resolve(simple({"banana": ["a:1"]}))
@@ -114,5 +116,5 @@ def test_h25_a_damaged_slurm_environment_is_one_sentence(slurm):
         resolve(resolver)
     assert "\n" not in str(caught.value)
     without = tf.distribute.cluster_resolver.SlurmClusterResolver(gpus_per_node=0)
-    with pytest.raises(ClusterSpecError, match="does not say which task this process is"):
+    with pytest.raises(ClusterSpecError, match="does not specify which task this process is"):
         resolve(without)

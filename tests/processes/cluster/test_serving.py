@@ -98,7 +98,7 @@ def test_g12_a_refused_connection_is_told_from_a_silent_machine(monkeypatch):
         (
             ShutdownNotice(stopped=True),
             ServingExit.STOPPED,
-            f"{CHIEF} has saved and ended, because of SIGTERM",
+            f"{CHIEF} has saved and exited after SIGTERM",
         ),
     ],
 )
@@ -226,11 +226,15 @@ def test_a_task_obeys_its_commands_and_nothing_else():
 @pytest.mark.parametrize(
     ("jobs", "task", "text"),
     [
-        ({"chief": ["a:1"], "worker": ["b:1"]}, Task("chief", 0), "Only ps and workers .* is chief:0"),
+        (
+            {"chief": ["a:1"], "worker": ["b:1"]},
+            Task("chief", 0),
+            "Only the `ps` and `worker` tasks .* is chief:0",
+        ),
         (
             {"chief": ["a:1"], "worker": ["b:1"]},
             Task("evaluator", 0),
-            "Only ps and workers .* is evaluator:0",
+            "Only the `ps` and `worker` tasks .* is evaluator:0",
         ),
         ({"ps": ["a:1"], "worker": ["b:1"]}, Task("ps", 0), "the cluster has no chief"),
     ],
@@ -275,7 +279,7 @@ def test_an_exception_of_the_chief_is_told_also_when_a_worker_hangs():
         stopped.send_signal(signal.SIGSTOP)
         chief.tell("raise")
         assert chief.wait() == 1
-        assert "no notice reached worker:1" in chief.text
+        assert "no shutdown notice reached worker:1" in chief.text
         assert worker.wait() == ServingExit.CHIEF_FAILED
         expected = f"worker:0 ends with exit code 81: chief:0 at {job.jobs['chief'][0]} has failed: "
         assert expected + "ValueError: a mistake of the script" in worker.text
@@ -335,7 +339,7 @@ def test_m14_a_supervised_job_with_an_evaluator_ends_with_0():
     assert done.stdout.count("[chief:0] sum 5.0") == 3
     assert "[chief:0] ends" in done.stdout and "[evaluator:0] evaluates alone" in done.stdout
     # Nobody had to be stopped, and nobody complained.
-    assert "ends with exit code" not in done.stderr and "no notice" not in done.stderr
+    assert "ends with exit code" not in done.stderr and "no shutdown notice" not in done.stderr
 
 
 @pytest.mark.full

@@ -89,9 +89,9 @@ def test_killed_task_is_named_by_every_survivor_before_the_peer_timeout(mode):
             assert word == "lost"
             collective = "gradients" if mode == "train" else "never"
             assert facts.startswith(f"worker:1 {collective} ")
-            # Between two operations the loss shows in the next: "worker:0 cannot run ...: worker:1 was lost
-            # before".
-            assert names(4)[rank] in facts and ("waiting" in facts or "lost before" in facts)
+            # Between two operations the loss shows in the next: "worker:0 cannot run ...: worker:1 was already
+            # lost".
+            assert names(4)[rank] in facts and ("waiting" in facts or "was already lost" in facts)
 
 
 @pytest.mark.full

@@ -54,7 +54,7 @@ def test_p1_p18_m14_fit_on_a_plain_dataset_with_all_callbacks_and_an_evaluator(t
     assert facts["has_board"] == bool(list((tmp_path / "board").glob("train/events*")))
     assert f"[evaluator:0] evaluates [[{3 - left[2]}]]" in done.stdout
     # ps and workers ended by themselves, with 0.
-    assert "ends with exit code" not in done.stderr and "no notice" not in done.stderr
+    assert "ends with exit code" not in done.stderr and "no shutdown notice" not in done.stderr
 
 
 def test_p13_a_job_that_loses_its_ps_fails_and_says_so(tmp_path):

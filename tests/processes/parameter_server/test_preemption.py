@@ -42,7 +42,7 @@ def full(cases):
 
 
 def assert_quiet(job):
-    for text in ("Traceback", "is lost", "trying again", "worker_overdue", "no notice"):
+    for text in ("Traceback", "is lost", "trying again", "worker_overdue", "no shutdown notice"):
         assert text not in job.log(), job.log()[-4000:]
 
 

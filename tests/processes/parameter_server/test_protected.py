@@ -39,7 +39,7 @@ def test_a_launched_job_trains_behind_tls_and_every_task_gets_the_shutdown_notic
     )
     assert done.returncode == 0, done.stderr[-3000:]
     assert f"counts [2.0] {[TLS_REQUIRED] * 3}" in done.stdout
-    assert "no notice reached" not in done.stderr and "ends with exit code" not in done.stderr
+    assert "no shutdown notice reached" not in done.stderr and "ends with exit code" not in done.stderr
 
 
 @pytest.fixture

@@ -126,9 +126,9 @@ def test_a_task_without_the_right_secret_is_kept_out_and_disturbs_nobody(secret,
     with starts_without_deadline() as (formations, expired):
         *totals, error = each([*names(2), "impostor"], work_and_report)
     assert totals == [2, 2]
-    assert isinstance(error, errors.StartupTimeoutError) and "wrong cluster secret looks the same" in str(
-        error
-    )
+    assert isinstance(
+        error, errors.StartupTimeoutError
+    ) and "wrong cluster secret also causes this timeout" in str(error)
 
 
 def test_ipv6():

@@ -20,7 +20,7 @@ def cluster(task_type="worker", index=0, **counts):
         (
             Surroundings(tpu="local", tpu_source="TPU_NAME", num_gpus=2, cluster=cluster(worker=2)),
             "tpu",
-            "TPUStrategy on the TPU 'local': TPU_NAME says that there is one.",
+            "TPUStrategy on the TPU 'local': TPU_NAME indicates that there is one.",
         ),
         (
             Surroundings(cluster=cluster("ps", chief=1, worker=2, ps=1), num_gpus=2),
@@ -31,19 +31,19 @@ def cluster(task_type="worker", index=0, **counts):
             Surroundings(cluster=cluster(index=1, worker=2)),
             "multi_worker",
             "MultiWorkerMirroredStrategy as worker:1: TF_CONFIG has 2 tasks that train and no ps; "
-            "each brings its 1 CPU.",
+            "each uses its 1 CPU.",
         ),
         (
             Surroundings(cluster=cluster(worker=2), cluster_source="Slurm"),
             "multi_worker",
             "MultiWorkerMirroredStrategy as worker:0: Slurm has 2 tasks that train and no ps; "
-            "each brings its 1 CPU.",
+            "each uses its 1 CPU.",
         ),
         (
             Surroundings(cluster=cluster(worker=2), num_gpus=4),
             "multi_worker",
             "MultiWorkerMirroredStrategy as worker:0: TF_CONFIG has 2 tasks that train and no ps; "
-            "each brings its 4 GPUs.",
+            "each uses its 4 GPUs.",
         ),
         (
             Surroundings(cluster=cluster("evaluator", worker=2, evaluator=1), num_gpus=2),
@@ -53,12 +53,12 @@ def cluster(task_type="worker", index=0, **counts):
         (
             Surroundings(cluster=cluster(worker=1), num_gpus=1),
             "one_device",
-            "MirroredStrategy on 1 GPU: this process sees no more, and TF_CONFIG names one task only.",
+            "MirroredStrategy on 1 GPU: no other GPU is visible, and TF_CONFIG names one task only.",
         ),
         (
             Surroundings(num_cpus=4),
             "several_devices",
-            "MirroredStrategy on 4 logical CPUs: the program made them, and TF_CONFIG is unset.",
+            "MirroredStrategy on 4 logical CPUs: the program configured them, and TF_CONFIG is unset.",
         ),
         (
             Surroundings(),

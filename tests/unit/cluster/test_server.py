@@ -96,7 +96,7 @@ def test_how_full_a_ps_gets_before_the_next_one_is_used(text, number):
 
 def test_bytes_that_are_no_number_are_refused_with_the_name_of_the_variable():
     with pytest.raises(
-        ValueError, match="TFDIST_EXT_FULL_PS_BYTES must be a whole number of bytes; it is '4MB'"
+        ValueError, match="TFDIST_EXT_FULL_PS_BYTES must be a whole number of bytes; received '4MB'"
     ):
         environment.full_ps_bytes({environment.FULL_PS: "4MB"})
 

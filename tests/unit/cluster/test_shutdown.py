@@ -40,7 +40,7 @@ def test_a_task_that_hangs_is_left_alone_and_named(capsys, monkeypatch):
         teller.say(30)
     finally:
         hangs.set()
-    assert "no notice reached worker:7, worker:9;" in capsys.readouterr().err
+    assert "no shutdown notice reached worker:7, worker:9;" in capsys.readouterr().err
 
 
 def test_an_uncaught_exception_makes_it_a_failure(monkeypatch):

@@ -59,10 +59,10 @@ def test_h25_no_gpu_is_asked_for(monkeypatch):
     ("variables", "words"),
     [
         (environ("n[1-2]", "1"), "names 2 hosts"),
-        (environ("n", "1", rank=1), "this is task 1, and there are 1 tasks"),
+        (environ("n", "1", rank=1), "less than the number of tasks, 1; received 1"),
         (environ("n", "1", rank="x"), "SLURM_PROCID is 'x'"),
         (environ("n", "999999999"), "SLURM_STEP_TASKS_PER_NODE is '999999999'"),
-        (environ("n", "1(x999999999)"), "100000 in all at most"),
+        (environ("n", "1(x999999999)"), "at most 100000 in total"),
         (environ("n", "0"), "SLURM_STEP_TASKS_PER_NODE is '0'"),
         (environ("n[1-999999999]", "1"), "SLURM_STEP_NODELIST is"),
         (environ("n[1-90000]m[1-90000]", "1"), "names 100001 hosts"),
@@ -91,7 +91,7 @@ def test_h25_jobs_that_are_not_those_of_slurm(jobs, words):
 
 
 def test_h25_a_port_for_each_task():
-    with pytest.raises(ClusterSpecError, match="leaves no port"):
+    with pytest.raises(ClusterSpecError, match="`first_port` must leave .* consecutive ports"):
         from_slurm(first_port=65535, environ=environ("n", "2"))
 
 

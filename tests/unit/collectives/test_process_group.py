@@ -270,7 +270,7 @@ def test_wrong_arguments_are_plain_errors():
             group.broadcast(np.ones(1), root=3, name="b")
         with pytest.raises(ValueError, match="first dimension"):
             group.all_gather(np.float32(1), name="scalar")
-    with pytest.raises(ValueError, match="one entry a task"):
+    with pytest.raises(ValueError, match="one entry per task"):
         ProcessGroup.connect(["127.0.0.1:1"], 0, task_names=names(2))
 
 
