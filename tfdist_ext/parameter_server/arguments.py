@@ -17,8 +17,8 @@ def check_policy(strategy) -> None:
     local_steps = strategy.fetch_every_steps > 1 or strategy.push_every_steps > 1
     if isinstance(strategy.update_policy, Synchronous) and local_steps:
         raise ValueError(
-            "`fetch_every_steps` and `push_every_steps` need BoundedStaleness or Asynchronous: a round of "
-            "Synchronous takes one fresh batch of each worker. Leave both at 1."
+            "`fetch_every_steps` and `push_every_steps` need BoundedStaleness or Asynchronous: Synchronous "
+            "takes one fresh batch from each worker in every round. Leave both at 1."
         )
     if isinstance(strategy.update_policy, Synchronous) and strategy.warm_start_steps:
         raise ValueError(
@@ -43,8 +43,9 @@ def _check_local_steps(strategy) -> None:
         )
     if strategy.delay_compensation is not None or strategy.transfer_dtype is not None:
         raise ValueError(
-            "`local_steps=True` cannot be combined with `delay_compensation` or `transfer_dtype`: both need what "
-            "the parameter servers sent, which the worker has changed. Leave them out."
+            "`local_steps=True` cannot be combined with `delay_compensation` or `transfer_dtype`: both need "
+            "the variables as the parameter servers sent them, and local steps change those. Remove these "
+            "arguments."
         )
 
 

@@ -214,7 +214,7 @@ class ClusterCoordinator:
         Args:
             fn: Step function or `tf.function`.
             args: Its arguments, one of them a `PerWorkerIterator`. Tensors and NumPy arrays are inputs of the trace;
-                with another Python value the step is traced anew, as a `tf.function` is. A `RemoteValue` is fetched. A
+                with another Python value the step is retraced, as a `tf.function` is. A `RemoteValue` is fetched. A
                 step with other arguments than the one before begins when those before are applied.
             kwargs: Its keyword arguments.
 

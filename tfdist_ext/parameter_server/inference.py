@@ -208,7 +208,7 @@ class Evaluation(Inference):
         layout, of_metrics = program.layout, set(map(id, self._model.metrics_variables))
         # All batches of a call see the same values, so none may depend on what an earlier one has assigned.
         if layout.replays or any(id(update.variable) not in of_metrics for update in layout.updates):
-            raise NotImplementedError("It has other state than sums in metrics.")
+            raise NotImplementedError("It updates state other than the sums in metrics.")
         if layout.logs.values:
             raise NotImplementedError("It logs other values than the results of metrics.")
         if layout.num_bytes > _LARGEST_PUSH_BYTES:

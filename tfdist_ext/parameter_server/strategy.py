@@ -352,7 +352,7 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         self._cluster_resolver = clusters.as_tf_resolver(self.specification)
         tf.distribute.Strategy.__init__(self, evaluator.extended_for(self, self.specification))
         logging.info(
-            "%s runs alone, on one device. It finds out about training from checkpoints.",
+            "%s runs alone, on one device. It follows training through checkpoints.",
             self.specification.task,
         )
 
@@ -452,8 +452,8 @@ class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.Par
         if self.delay_compensation is None or not self.delay_compensation.adaptive:
             return {}
         return {
-            "delay_compensation": "the moving means of DelayCompensation(adaptive=True) are not saved, and would begin "
-            "anew"
+            "delay_compensation": "the moving means of DelayCompensation(adaptive=True) are not saved, "
+            "and would be reset on resume"
         }
 
     @property

@@ -150,7 +150,7 @@ class ClockRule(FreeRule):
         slowest = [worker for worker, clock in clocks.items() if clock == lowest]
         return (
             f"{name_workers(blocked).capitalize()} may not be more than {self._max_staleness} batches ahead of "
-            f"{name_workers(slowest)}, done with {lowest}."
+            f"{name_workers(slowest)} (batches finished: {lowest})."
         )
 
     def _may_start(self, state: State) -> list[int]:

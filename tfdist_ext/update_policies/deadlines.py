@@ -160,7 +160,8 @@ class DeadlineRule:
             if any(self._deadline(other) <= limit for other in held):
                 self._given_up.update(*(record.batches for record in given_up))
                 return [
-                    Drop(record, "given up: others waited for it at the bound", True) for record in given_up
+                    Drop(record, "abandoned: it blocked other pushes at the staleness bound", True)
+                    for record in given_up
                 ]
         return []
 

@@ -22,14 +22,14 @@ class Leases:
     """The reading positions of all shards, and who reads them.
 
     Shard i belongs to worker i modulo the number of workers, and is leased to it whenever that worker is
-    there. A shard whose worker is not there is leased to the live worker with least left to read, and
-    moves on to one who has nothing left.
+    live. Otherwise it is leased to the live worker with the least left to read, and moves to a worker that
+    has nothing left.
 
     Args:
         num_shards: Number of shards, at least 1.
         lengths: Number of batches of each shard, or None for a shard whose end is not known before it is
             found. None: no length is known.
-        most_ahead: Batches by which the reading of one shard may be ahead of that of another before whoever is free
+        most_ahead: Batches by which the reading of one shard may be ahead of that of another before an idle worker
             helps with the one that is behind. None: any number.
     """
 
@@ -40,7 +40,7 @@ class Leases:
             raise ValueError(f"Argument `num_shards` must be at least 1; received {num_shards}. Try 1.")
         if lengths is not None and len(lengths) != num_shards:
             raise ValueError(
-                f"Argument `lengths` must have one entry a shard; received {len(lengths)} for {num_shards} "
+                f"Argument `lengths` must have one entry per shard; received {len(lengths)} for {num_shards} "
                 "shards. Try None for a shard of unknown length."
             )
         if any(length is not None and length < 0 for length in lengths or ()):
@@ -93,7 +93,7 @@ class Leases:
         return [self._batch(index) for index in self._pending]
 
     def lowest(self) -> Batch | None:
-        """The unread batch of lowest global index, whoever may read it."""
+        """The unread batch of lowest global index, regardless of which worker may read it."""
         fresh = [
             shard.position * self.num_shards + number
             for number, shard in enumerate(self._shards)
@@ -264,8 +264,8 @@ class Leases:
             )
         if len(state["shards"]) != self.num_shards:
             raise ValueError(
-                f"Argument `state` is of {len(state['shards'])} shards; received by {self.num_shards}. Try leases "
-                "of as many shards."
+                f"Argument `state` has {len(state['shards'])} shards, but these leases have {self.num_shards}. "
+                "Create them with the same number of shards."
             )
         self._shards = [Shard(**shard) for shard in state["shards"]]
         self._pending = sorted(self.index(Batch(*batch)) for batch in state["pending"])

@@ -219,7 +219,7 @@ class Ledger:
         """
         record = self._computed(push_id)
         if record is None:
-            return Verdict("dropped", "it was settled before")
+            return Verdict("dropped", "it is no longer pending")
         self._accounts.arrive(record, rows)
         self._settle()
         return self._accounts.verdict(record)

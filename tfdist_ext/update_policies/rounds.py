@@ -87,7 +87,7 @@ class RoundRule:
             lambda record: state.version - record.base_version > self._max_staleness,
             state.unapplied.values(),
         )
-        drops = [Drop(record, f"late: step {record.base_version} went on without it") for record in old]
+        drops = [Drop(record, f"late: step {record.base_version} was applied without it") for record in old]
         too_old = {drop.record.push_id for drop in drops}
         arrived = state.with_status(Status.ARRIVED, Status.HELD)
         for record in sorted(arrived, key=lambda record: (record.base_version, record.order)):

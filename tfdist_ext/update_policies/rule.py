@@ -52,7 +52,7 @@ class Choice:
 class Drop(NamedTuple):
     """A push is not applied, whether it came or not.
 
-    `read_again` says whether its batches are; None leaves it to the user's `requeue_dropped`.
+    `read_again` specifies whether its batches are read again; None leaves that to `requeue_dropped`.
     """
 
     record: PushRecord

@@ -91,9 +91,9 @@ def test_batch_normalization_has_the_statistics_of_the_last_step(chief):
 def test_no_gradient_is_computed_for_what_rounding_would_hide(chief):
     """A parabola: a few steps, and then at most one line search that finds nothing."""
     (iterations, gradients, reason), (no_iteration, one_gradient, flat) = chief(lbfgs_programs.ends)
-    assert reason == "the loss is as low as rounding lets it be seen"
+    assert reason == "the loss cannot be reduced further at this floating-point precision"
     assert iterations <= 10 and gradients <= 2 * iterations + 10
-    assert (no_iteration, one_gradient, flat) == (0, 1, "the gradient is small")
+    assert (no_iteration, one_gradient, flat) == (0, 1, "the gradient is within `gradient_tolerance`")
 
 
 @pytest.mark.full

@@ -23,7 +23,7 @@ def test_p7_beside_a_frozen_worker_exactly_s_and_one_batches_are_completed(bound
     assert simulation.ledger.statistics.of(0).applied == bound + 1
     assert not simulation.ledger.epoch_finished
     assert simulation.ledger.waiting_for() == (
-        f"Worker 0 may not be more than {bound} batches ahead of worker 1, done with 0."
+        f"Worker 0 may not be more than {bound} batches ahead of worker 1 (batches finished: 0)."
     )
 
 
@@ -77,7 +77,7 @@ def test_a_dead_worker_leaves_the_minimum_and_enters_again_at_it():
     assert sorted(complete(1)) == [1]  # 3, 2 and 1
     assert sorted(complete(1)) == []  # 3, 3 and 1
     assert table.ledger.waiting_for() == (
-        "Workers 0, 1 may not be more than 1 batches ahead of worker 2, done with 1."
+        "Workers 0, 1 may not be more than 1 batches ahead of worker 2 (batches finished: 1)."
     )
     assert sorted(complete(2)) == [0, 1, 2]  # 3, 3 and 2
 

@@ -122,7 +122,7 @@ def test_positions_are_not_restored_over_batches_in_flight_or_other_shards():
     leases.take(Batch(0, 0))
     with pytest.raises(RuntimeError, match="1 batches are in flight"):
         leases.load_state_dict(state)
-    with pytest.raises(ValueError, match="of 1 shards; received by 2"):
+    with pytest.raises(ValueError, match="has 1 shards, but these leases have 2"):
         Leases(2).load_state_dict(state)
 
 

@@ -239,7 +239,7 @@ def test_late_news_of_settled_sets_is_ignored():
     old = table.computing[0].push_id
     table.lose(0)
     verdict = table.ledger.arrived(old, rows=1)
-    assert (verdict.outcome, verdict.reason) == ("dropped", "it was settled before")
+    assert (verdict.outcome, verdict.reason) == ("dropped", "it is no longer pending")
     table.ledger.ran_out(old, Batch(0, 0))
     table.ledger.lost(0)
     table.ledger.lost(7)

@@ -87,7 +87,7 @@ class LostServers:
             if reachability.how_it_listens(address) is reachability.Listening.REFUSED:
                 return self._without(task, "died")
         index = compat.server_that_forgot(error)
-        return None if index is None else self._without(Task("ps", index), "was started again")
+        return None if index is None else self._without(Task("ps", index), "was restarted")
 
     def name_in_uncaught_errors(self) -> None:
         """Reports an uncaught error of TensorFlow as `ParameterServerLostError` if that is its cause."""
@@ -109,12 +109,12 @@ class LostServers:
 
     def interrupted(self, error: Exception) -> errors.ParameterServerLostError:
         """Returns the error to raise where nobody knows whether a ps has done something."""
-        return self._died(error) or self._after_break(error, "in the midst of a call ({})")
+        return self._died(error) or self._after_break(error, "during a call ({})")
 
     def between(self, error: Exception) -> errors.ParameterServerLostError:
         """Returns the error to raise where a step may be applied on one server and not on another."""
         return self._died(error) or self._after_break(
-            error, "in the midst of a step ({}), which may be applied on one ps and not on another"
+            error, "during a step ({}), which may have been applied on only some parameter servers"
         )
 
     def _died(self, error: Exception) -> errors.ParameterServerLostError | None:

@@ -264,7 +264,7 @@ class WorkerThreads:
             worker.jobs.pop(fetches, None)
             del job  # Holds tensors.
             if Do.TELL_JOINED in self.members.call_ends(worker.index, fetches):
-                logging.warning("%s at %s has answered.", worker.task, self.address(worker.index))
+                logging.warning("%s at %s is responding again.", worker.task, self.address(worker.index))
                 self._tell_joined(worker)
 
     def _after_failure(self, worker: Worker, job: Job, error: Exception, fetches: bool) -> None:
@@ -365,7 +365,7 @@ class WorkerThreads:
         try:
             self._update(None)
         except tf.errors.OpError as error:
-            logging.info("Leaving out %s failed (%s).", worker.task, compat.first_line(error))
+            logging.info("Could not remove %s from the cluster (%s).", worker.task, compat.first_line(error))
         finally:
             self.members.leaves(worker.index, False)
 

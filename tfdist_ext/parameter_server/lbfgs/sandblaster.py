@@ -89,7 +89,7 @@ class SandblasterLBFGS:
         """Trains a model.
 
         Args:
-            model: Made in the scope of a `ParameterServerStrategy`, compiled with a loss; its optimizer is not used.
+            model: Built in the scope of a `ParameterServerStrategy`, compiled with a loss; its optimizer is not used.
             dataset: Batched, finite `tf.data.Dataset` of what `fit` takes. Workers keep the batches they have read.
             validation_data: What `evaluate` takes, evaluated after each iteration; or None.
             callbacks: As of `fit`, where each iteration is an epoch of one step.
@@ -118,7 +118,7 @@ class SandblasterLBFGS:
                 told.on_train_batch_begin(0)
                 before = descent.loss
                 if not descent.go_on():
-                    reason = "the loss is as low as rounding lets it be seen"
+                    reason = "the loss cannot be reduced further at this floating-point precision"
                 logs = descent.logs
                 told.on_train_batch_end(0, logs)
                 if validation_data is not None:
@@ -141,14 +141,18 @@ class SandblasterLBFGS:
         )
 
     def _is_flat(self, descent: Descent) -> str:
-        return "the gradient is small" if descent.largest_gradient <= self._gradient_tolerance else ""
+        return (
+            "the gradient is within `gradient_tolerance`"
+            if descent.largest_gradient <= self._gradient_tolerance
+            else ""
+        )
 
     def _reason_to_stop(self, model, descent: Descent, before: float, number: int) -> str:
         if before - descent.loss <= self._loss_tolerance * max(abs(before), abs(descent.loss)):
-            return "the loss hardly falls"
+            return "the decrease of the loss is within `loss_tolerance`"
         if model.stop_training:
-            return "a callback has asked for it"
-        return "it was the last of `max_iterations`" if number == self._max_iterations else ""
+            return "a callback set `stop_training`"
+        return "`max_iterations` was reached" if number == self._max_iterations else ""
 
 
 def _strategy_of(model) -> ParameterServerStrategy:
@@ -183,8 +187,8 @@ def _finite(strategy: ParameterServerStrategy, dataset) -> WorkerDataset:
         data = strategy.experimental_distribute_dataset(dataset)
     if not isinstance(data, WorkerDataset):
         raise ValueError(
-            f"Argument `dataset` must be a batched tf.data.Dataset; received {type(dataset).__name__}. Arrays become "
-            "one by `tf.data.Dataset.from_tensor_slices((x, y)).batch(256)`."
+            f"Argument `dataset` must be a batched tf.data.Dataset; received {type(dataset).__name__}. For "
+            "arrays, use `tf.data.Dataset.from_tensor_slices((x, y)).batch(256)`."
         )
     if data.is_infinite:
         raise ValueError("Argument `dataset` must be finite. Remove `repeat()`.")

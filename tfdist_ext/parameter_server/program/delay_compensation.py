@@ -23,7 +23,7 @@ class DelayCompensation:
     Attributes:
         strength: λ, 0.04 in the paper for the constant form and 2 for the adaptive one.
         adaptive: True divides λ, element by element, by the root of a moving mean of g * g, so that its effect does
-            not depend on the scale of the loss. The means lie beside their variables.
+            not depend on the scale of the loss. The means are colocated with their variables.
         decay: Decay of the moving mean.
         epsilon: Added under the root.
 

@@ -30,9 +30,10 @@ def check_none_lost(applications, step, batch_spec, argument_specs) -> None:
     lost = [v.path for a in applications for v in a.missing if id(v) in reached]
     if lost:
         raise RuntimeError(
-            f"The gradient of `{lost[0]}` is lost on a worker, which reads a copy of the variable; one device has "
-            f"it. Nothing was trained. Affected variables: {', '.join(lost)}. Read them in a layer's `call`, by "
-            "the Keras variable itself, or train this model with MultiWorkerMirroredStrategy."
+            f"The gradient of `{lost[0]}` exists on a single device, but is lost on a worker, which reads a "
+            f"copy of the variable. Nothing was trained. Affected variables: {', '.join(lost)}. Read them "
+            "through the Keras variable itself in a layer's `call`, or train this model with "
+            "MultiWorkerMirroredStrategy."
         )
     for application in applications:
         application.check_gradients()

@@ -172,9 +172,9 @@ def plan(
 @functools.cache
 def _report(names: str) -> None:
     logging.warning(
-        "Cannot apply the assignments to %s to present values, because the old values are combined with per-example "
-        "or larger tensors. Each push overwrites the elements that it changed, so concurrent updates of them are lost. "
-        "Reduce the batch to the variable's shape first, as in `v.assign(m * v + (1 - m) * mean(x))`, or train with "
-        "`Synchronous()` or `BoundedStaleness(0)`.",
+        "Cannot apply the assignments to %s to the current values, because the old values are combined with "
+        "per-example or larger tensors. Each push overwrites the elements that it changed, so concurrent "
+        "updates of them are lost. Reduce the batch to the variable's shape first, as in "
+        "`v.assign(m * v + (1 - m) * mean(x))`, or train with `Synchronous()` or `BoundedStaleness(0)`.",
         names,
     )

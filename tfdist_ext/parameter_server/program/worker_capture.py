@@ -83,8 +83,9 @@ class WorkerCapture(Capture):
         _check_loss_scaling(optimizer)
         if any(earlier.optimizer is optimizer for earlier in self.applications):
             raise CannotDivide(
-                f"`train_step` applies gradients with `{optimizer.name}` twice. A worker's step is applied after it "
-                "returned: sum the gradients and apply them once, or use one optimizer for each."
+                f"`train_step` applies gradients with `{optimizer.name}` twice. Parameter servers apply "
+                "gradients after the step returns: sum the gradients and apply them once, or use one optimizer "
+                "for each."
             )
         scale = loss_scales.scale_at_compute(optimizer)
         super().apply(replica, application)
@@ -186,7 +187,8 @@ def _check_loss_scaling(optimizer: keras.Optimizer) -> None:
     scales = isinstance(optimizer, keras.optimizers.LossScaleOptimizer)
     if scales and own_apply.overrides_apply(optimizer):
         raise ValueError(
-            f"The optimizer `{type(optimizer).__name__}` overrides how a LossScaleOptimizer applies gradients. On "
-            "parameter servers each push is unscaled by the scale it was computed with, which is not known to it. "
-            "Override an optimizer without a loss scale, and wrap that in keras.optimizers.LossScaleOptimizer."
+            f"The optimizer `{type(optimizer).__name__}` overrides how a LossScaleOptimizer applies gradients. "
+            "On parameter servers each push is unscaled by the scale it was computed with, which the override "
+            "cannot access. Subclass an optimizer without a loss scale, and wrap that in "
+            "keras.optimizers.LossScaleOptimizer."
         )
