@@ -49,7 +49,7 @@ def test_plans_know_servers(results):
 
 def test_a_server_that_is_not_there(results):
     assert results["missing"].startswith(
-        f"There is no device '/job:ps/task:7'; there are CPU:0, {FIRST}, {SECOND}, "
+        f"There is no device '/job:ps/task:7'; the available devices are CPU:0, {FIRST}, {SECOND}, "
     )
 
 

@@ -64,7 +64,9 @@ def test_make_first_what_has_to_cross():
     found = advice(operations, edges, {"long": "d1", "b": "d1", "c": "d0"})
     # In list order d1 runs the long one first: 3 + 1, 1 to cross, 1. With b first: it is over at 1, c from 2 to 3,
     # while d1 runs the long one until 4.
-    assert found == {"make b first on d1: sending it to d0 then overlaps with the rest": pytest.approx(2.0)}
+    assert found == {
+        "compute b first on d1: sending it to d0 then overlaps with the rest": pytest.approx(2.0)
+    }
 
 
 def test_keep_the_gradient_of_a_gather_sparse():

@@ -202,7 +202,9 @@ def test_D1_a_layer_built_on_a_device_runs_elsewhere_and_the_report_says_so():
     # Up to Keras 3.15 building takes the name "dense" from what the layer does.
     (product,) = [name for name in report.unplaced if name.endswith("/MatMul")]
     assert product in ("dense/MatMul", "dense_1/MatMul")
-    sentence = f"variable dense/kernel is on CPU:1; {product} takes it, is unplaced, and runs on CPU:0"
+    sentence = (
+        f"variable dense/kernel is on CPU:1; {product} uses it, but requests no device and runs on CPU:0"
+    )
     assert report.device_of("variable dense/kernel") == "CPU:1"
     assert sentence in report.apart
     assert sentence in str(report)
@@ -231,7 +233,8 @@ def test_a_device_that_is_not_there_is_reported():
 
     report = explain(function, tf.ones([2]), assigned=True)
     assert report.not_honoured == (
-        "Tanh is requested on CPU:9, which is not there, and runs on CPU:0; there are CPU:0, CPU:1, CPU:2, CPU:3",
+        "Tanh is requested on CPU:9, which does not exist, and runs on CPU:0; "
+        "the available devices are CPU:0, CPU:1, CPU:2, CPU:3",
     )
     assert next(one for one in report.operations if one.name == "Tanh").assigned == "CPU:0"
 

@@ -113,7 +113,9 @@ def test_f22_a_task_that_does_not_exist_is_refused_by_name(device):
 
     with pytest.raises(tf.errors.InvalidArgumentError, match="Cannot assign a device"):
         function(tf.constant(X))
-    with pytest.raises(ValueError, match=r"'MatMul' is requested on /job.* does not exist.*there are CPU:0"):
+    with pytest.raises(
+        ValueError, match=r"'MatMul' is requested on /job.* does not exist.*the available devices are CPU:0"
+    ):
         explain(function, tf.constant(X))
 
 
@@ -123,7 +125,7 @@ def test_f22_without_soft_placement_a_device_that_does_not_exist_is_refused():
         with tf.device("CPU:9"):
             return tf.matmul(x, x)
 
-    assert "CPU:9, which is not there" in explain(function, tf.constant(X)).not_honoured[0]
+    assert "CPU:9, which does not exist" in explain(function, tf.constant(X)).not_honoured[0]
     tf.config.set_soft_device_placement(False)
     try:
         with pytest.raises(ValueError, match="requested on CPU:9, which does not exist"):

@@ -107,7 +107,7 @@ def test_machines_that_are_none():
         Machine(devices=[])
     with pytest.raises(ValueError, match="known devices"):
         Machine(devices=[Device(name="d0")], links={("d0", "d9"): Link()})
-    with pytest.raises(ValueError, match="There is no device 'd9'; there are"):
+    with pytest.raises(ValueError, match="There is no device 'd9'; the available devices are"):
         Machine(devices=[Device(name="d0")]).device("d9")
 
 

@@ -129,8 +129,8 @@ def infeasible(name: str, partial: PartialSchedule, devices: Sequence[str]) -> I
     missing = {device: partial.missing_bytes(name, device) for device in devices}
     device = min(missing, key=lambda one: missing[one])
     return InfeasiblePlacementError(
-        f"Operation {name!r} fits on no device: {device} comes closest, and is {missing[device]:,} bytes too small. "
-        "Give it more memory (`memory_bytes`), add a device, or make the model smaller.",
+        f"Operation {name!r} does not fit on any device: the closest, {device}, is {missing[device]:,} bytes "
+        "too small. Give it more memory (`memory_bytes`), add a device, or make the model smaller.",
         device=device,
         missing_bytes=missing[device],
     )

@@ -142,7 +142,7 @@ def _error(name: str, traces: int, now: dict[str, Any], before: list[dict[str, A
     blamed = differing(closest)
     reasons = [f"argument `{key}` was {_text(closest, key)} and is {_text(now, key)}" for key in blamed]
     if not reasons:
-        reasons = ["no argument differs, but the device, the strategy, or something that it captures may"]
+        reasons = ["no argument differs, but the device, the strategy or a captured value may have changed"]
     advice = (
         "Try tensors in place of Python numbers, batches of one size (drop_remainder=True), an input_signature, or "
         "reduce_retracing=True."

@@ -146,4 +146,7 @@ def _pinned_operations(device: str):
         yield
     lost = next((op for op in made if not op.device), None)
     if lost is not None:
-        raise ValueError(f"Operation {lost.name!r} is on no device, although it was made on {device}.")
+        raise ValueError(
+            f"Cannot place operation {lost.name!r} on {device}: it was created in that device's scope, but has "
+            "no device after tracing."
+        )

@@ -65,8 +65,8 @@ def _granted(operation: Operation, known: Collection[str]) -> str | None:
         # Moved, but not to another process.
         return next((name for name in there if "CPU" in name), there[0]) if _task_of(requested) else None
     raise ValueError(
-        f"Operation {operation.name!r} is requested on {requested}, which does not exist; "
-        f"there are {', '.join(sorted(known))}. Use one of these."
+        f"Operation {operation.name!r} is requested on {requested}, which does not exist; the available "
+        f"devices are {', '.join(sorted(known))}. Use one of these."
     )
 
 

@@ -72,7 +72,7 @@ def require_device(device: str) -> str:
     name = short_device(device)
     if name not in all_devices():
         raise ValueError(
-            f"There is no device {device!r}; there are {', '.join(all_devices())}. Try one of these, or make more with "
-            "tf.config.set_logical_device_configuration before TensorFlow starts."
+            f"There is no device {device!r}; the available devices are {', '.join(all_devices())}. Try one of "
+            "these, or create more with tf.config.set_logical_device_configuration before TensorFlow starts."
         )
     return name

@@ -114,7 +114,8 @@ class Machine:
             if device.name == name:
                 return device
         raise ValueError(
-            f"There is no device {name!r}; there are {[device.name for device in self.devices]}."
+            f"There is no device {name!r}; the available devices are "
+            f"{[device.name for device in self.devices]}."
         )
 
     def transfer_seconds(self, source: str, destination: str, num_bytes: float) -> float:

@@ -108,8 +108,8 @@ def _overlaps(graph: OperationGraph, placement, machine, schedule, crossing) -> 
         early = [name for name in order if name in before] + [name for name in order if name not in before]
         tried = simulate(graph, placement, machine, early)
         text = (
-            f"make {transfer.producer} first on {transfer.source}: sending it to {transfer.destination} then overlaps "
-            "with the rest"
+            f"compute {transfer.producer} first on {transfer.source}: sending it to {transfer.destination} "
+            "then overlaps with the rest"
         )
         found.append(Suggestion(text=text, gain_seconds=schedule.seconds - tried.seconds))
     return found

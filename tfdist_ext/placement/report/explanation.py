@@ -176,7 +176,9 @@ def _apart(traced, placement) -> list[str]:
         )
         here, there = placement[edge.consumer], placement[edge.producer]
         if group in traced.variables and here != there and not operation.requested and not edge.is_control:
-            sentence = f"{group} is on {there}; {edge.consumer} takes it, is unplaced, and runs on {here}"
+            sentence = (
+                f"{group} is on {there}; {edge.consumer} uses it, but requests no device and runs on {here}"
+            )
             found.setdefault((group, edge.consumer), sentence)
     return list(found.values())
 
@@ -195,13 +197,13 @@ def _not_honoured(traced, placement, known: Collection[str]) -> list[str]:
         if one.requested and one.requested not in known and not one.pinned:
             missing.setdefault(one.requested, []).append(name)
     return [
-        f"{name} is requested on {device}, which is not there, and runs on {placement[name]}; there are "
-        f"{', '.join(sorted(known))}"
+        f"{name} is requested on {device}, which does not exist, and runs on {placement[name]}; the available "
+        f"devices are {', '.join(sorted(known))}"
         for device, names in missing.items()
         for name in names
     ] + [
-        f"{name} is requested on {device}, but is inside a compiled function: XLA knows no devices there, and runs all "
-        f"of it on {placement[name]}"
+        f"{name} is requested on {device}, but is inside a compiled function: XLA ignores device requests "
+        f"there, and runs the whole function on {placement[name]}"
         for name, device in traced.ignored_requests.items()
     ]
 
@@ -223,7 +225,7 @@ def _parted(traced, crossing) -> list[str]:
         for name, device in pairs:
             group = graph.operations[name].group
             if group in variables:
-                moves[name, device] = f"moving {name} to {device} would part it from {group}"
+                moves[name, device] = f"moving {name} to {device} would separate it from {group}"
     return found + list(moves.values())
 
 

@@ -87,9 +87,7 @@ def _timeline(report: Any) -> str:
     shapes.append(f'<text x="{left}" y="{height - 6}">0</text>')
     shapes.append(f'<text x="{_WIDTH - 80}" y="{height - 6}">{1e3 * total:.3f} ms</text>')
     picture = f'<svg viewBox="0 0 {_WIDTH} {height}" role="img" aria-label="schedule">{"".join(shapes)}</svg>'
-    return (
-        picture + "<p>What is orange decides when the step ends; a bar's name appears under the pointer.</p>"
-    )
+    return picture + "<p>Orange bars are on the critical path. Hover over a bar to see its name.</p>"
 
 
 def _transfers(report: Any) -> str:

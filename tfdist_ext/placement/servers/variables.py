@@ -30,7 +30,7 @@ def largest_first(
         one with the lowest index is taken.
 
     Raises:
-        ValueError: There is no task, `occupied` has not one entry for each, or a size is negative.
+        ValueError: There is no task, `occupied` lacks one entry per task, or a size is negative.
 
     Example:
         >>> largest_first({"bias": 4, "kernel": 100, "table": 103}, num_tasks=2)
