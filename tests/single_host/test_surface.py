@@ -270,7 +270,7 @@ def test_h21_plain_values_are_reduced_as_in_stock_or_refused():
         with pytest.raises(ValueError, match="which no replica returned"):
             strategy.reduce("SUM", value, axis=None)
     for value in (None, "text", {"a": None}):
-        with pytest.raises(TypeError, match="takes what `strategy.run` returned"):
+        with pytest.raises(TypeError, match="requires a result of `strategy.run`"):
             strategy.reduce("SUM", value, axis=None)
 
 

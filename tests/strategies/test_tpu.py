@@ -31,7 +31,7 @@ def test_an_environment_with_a_tpu_gets_its_strategy(monkeypatch):
 def test_this_build_of_tensorflow_has_no_tpu_and_says_what_to_install():
     # The real call, on a machine without a TPU and a TensorFlow without its kernels.
     has_kernels = tpu_connection.installed_versions()["tensorflow-tpu"] is not None
-    expected = "There is no TPU behind 'local'" if has_kernels else "has no kernels for TPUs"
+    expected = "No TPU was found for 'local'" if has_kernels else "has no kernels for TPUs"
     with pytest.raises(tfdist_ext.TPUUnavailableError, match=expected) as caught:
         tfdist_ext.strategy_from_environment(tpu="local")
     assert caught.value.tpu == "local" and caught.value.__cause__ is not None
@@ -75,7 +75,7 @@ def test_an_address_where_nothing_listens_is_named_with_the_wait():
         (
             "NotFoundError: TPUs not found in the cluster. Failed in initialization: No matching devices",
             {"tensorflow": None, "tensorflow-tpu": "2.20.0"},
-            "There is no TPU behind 'mine'",
+            "No TPU was found for 'mine'",
         ),
         (
             "InternalError: TPU is in use [[ConfigureDistributedTPU]]",

@@ -193,7 +193,7 @@ def _read_one(value) -> tf.Tensor:
     elif callable(value):
         value = value()
     if value is None:
-        raise ValueError("A variable is not initialized, so that it cannot be saved.")
+        raise ValueError("A variable is not initialized, so it cannot be saved.")
     return _on_host(tf.convert_to_tensor(value))
 
 

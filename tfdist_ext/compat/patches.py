@@ -79,7 +79,7 @@ class Patch:
         if self.takes == NO_FUNCTION:
             return None  # Instances may make it.
         if not hasattr(self.owner, self.name):
-            return "is not there"
+            return "does not exist"
         found = list(inspect.signature(getattr(self.owner, self.name)).parameters)
         return None if _fits(self.takes.split(", "), found) else f"takes ({', '.join(found)})"
 

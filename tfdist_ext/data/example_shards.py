@@ -209,7 +209,7 @@ class ExampleShards:
             raise NotDivisibleError("`cache` writes a file, which would hold only one shard. Cache in memory")
         bodies = [self._library[name].node_def for name in self._function_names(own)]
         if any(map(_drops_remainder, bodies)) or _drops_remainder(own, self._graph.node):
-            raise NotDivisibleError("every worker would drop examples of its own. Remove `drop_remainder`")
+            raise NotDivisibleError("every worker would drop its own partial batch. Remove `drop_remainder`")
 
     def _pin(self, shared: Iterable[Node]) -> None:
         """Removes what could give the workers different orders below the `shard`."""

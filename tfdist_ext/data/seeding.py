@@ -151,7 +151,7 @@ def _require_equal_variables(dataset, graph, extended, same_draws: bool) -> None
     for node in constants.values():
         if node.op == "AssignVariableOp":
             value = constants[node.input[1]].attr["value"].tensor
-            found.append(("A dataset to which a function refers", tf.make_ndarray(value)))
+            found.append(("A dataset that a function captures", tf.make_ndarray(value)))
     digests = [hashlib.blake2b(value.tobytes(), digest_size=16).hexdigest() for _, value in found]
     answers = task_comparison.gather(extended.process_group, digests, name="input/variables")
     for (step, _), of_workers in zip(found, zip(*answers, strict=False), strict=False):

@@ -103,8 +103,9 @@ def check_data(model, x=None, validation_data=None, class_weight=None) -> None:
             continue
         if made_by is not own and any(map(_is_ours, (made_by, own))):
             raise ValueError(
-                f"Model `{model.name}` belongs to {named(own)}, and its dataset was distributed by {named(made_by)}. "
-                "Give `fit`, `evaluate` and `predict` the dataset itself, or what the model's strategy distributed."
+                f"Model `{model.name}` belongs to {named(own)}, and its dataset was distributed by "
+                f"{named(made_by)}. Pass `fit`, `evaluate` and `predict` the undistributed dataset, or one "
+                "that the model's strategy distributed."
             )
     if class_weight is not None and isinstance(x, tf.distribute.DistributedDataset):
         raise ValueError(

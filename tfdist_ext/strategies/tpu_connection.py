@@ -88,8 +88,8 @@ def explain(name: str, failure: str, versions: dict[str, str | None]) -> str:
         )
     if "TPUs not found in the cluster" in failure:
         return (
-            f"There is no TPU behind {name!r}: TensorFlow finds none on this machine. Choose a machine or a runtime "
-            "that has one, or train without it."
+            f"No TPU was found for {name!r}: TensorFlow finds none on this machine. Choose a machine or a "
+            "runtime that has one, or train without it."
         )
     if "neither a type of a primitive operation" in failure:
         return (
@@ -98,8 +98,8 @@ def explain(name: str, failure: str, versions: dict[str, str | None]) -> str:
         )
     if "TPU Name" in failure:
         return (
-            "No TPU is named here. In Colab choose Runtime > Change runtime type > TPU; elsewhere set TPU_NAME, or "
-            'pass `tpu="local"` on a machine that has TPU chips.'
+            "No TPU name is set. In Colab choose Runtime > Change runtime type > TPU; elsewhere set TPU_NAME, "
+            'or pass `tpu="local"` on a machine that has TPU chips.'
         )
     if failure.startswith(("ImportError", "ModuleNotFoundError", "URLError")) or "googleapiclient" in failure:
         return (

@@ -186,7 +186,7 @@ class SynchronousExtended(_Extended):
             if abandoned.task == group.task_names[group.rank]:
                 return None
             reason = (
-                f"its input failed: {abandoned.reason}" if abandoned.reason else "it left the loop over it"
+                f"its input failed: {abandoned.reason}" if abandoned.reason else "it stopped iterating early"
             )
             me = group.task_names[group.rank]
             error = errors.PeerInputError(
@@ -395,6 +395,6 @@ def _refuse_per_replica_pipelines(options) -> None:
     if _asks_for_per_replica_pipelines(options):
         raise NotImplementedError(
             "Argument `options.experimental_replication_mode=PER_REPLICA` needs a function: call "
-            "`strategy.distribute_datasets_from_function(dataset_fn, options)`. A dataset is read by one pipeline a "
-            "worker (PER_WORKER, the default)."
+            "`strategy.distribute_datasets_from_function(dataset_fn, options)`. A dataset is read by one "
+            "pipeline per worker (PER_WORKER, the default)."
         )

@@ -98,7 +98,11 @@ class GroupMembership:
             there = self._settings[name]
             if wanted == there:
                 continue
-            shown = "is another" if name == "cluster_secret" else f"is {wanted!r}, and was {there!r}"
+            shown = (
+                "differs"
+                if name == "cluster_secret"
+                else f"is {wanted!r} here, but {there!r} in that strategy"
+            )
             raise ValueError(
                 f"Another strategy of this process shares the connections to these tasks: `{name}` {shown}. Use "
                 "the same value for all strategies in a process."

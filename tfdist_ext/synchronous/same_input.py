@@ -92,5 +92,5 @@ def different_inputs(first: str, task: str) -> errors.ConfigurationMismatchError
 def different_batches(cause: str) -> errors.ConfigurationMismatchError:
     """Returns the error for workers that train or evaluate on different batches."""
     return errors.ConfigurationMismatchError(
-        f"{cause} {messages.SAME_SEED} Sort what comes from `set` or `os.listdir`.", field="input"
+        f"{cause} {messages.SAME_SEED} Sort any values that come from a `set` or `os.listdir`.", field="input"
     )

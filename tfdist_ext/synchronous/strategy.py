@@ -197,7 +197,7 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
         several_workers = self.extended.num_workers > 1
         if value is None or isinstance(value, (str, bytes)) or (several_workers and isinstance(value, bool)):
             raise TypeError(
-                f"`strategy.reduce` takes what `strategy.run` returned, and numbers; received {value!r}."
+                f"`strategy.reduce` requires a result of `strategy.run` or a number; received {value!r}."
             )
         if not several_workers and str(reduce_op).upper().endswith("SUM"):
             raise ValueError(

@@ -29,8 +29,8 @@ _HOLD = 'mount --bind "$0" /etc/hosts && hostname "$1" && exec cat'
 def why_not(commands: Sequence[str] = _COMMANDS) -> str | None:
     """Returns why there can be no lab here, in a sentence, or None.
 
-    It is made only where the environment has TFDIST_EXT_LAB=1: root's hands on the network of a kernel that others
-    share are nothing that a test command may take by itself.
+    A lab is created only if TFDIST_EXT_LAB=1 is set, because it changes the kernel's network configuration as root,
+    which can affect other users of the machine.
 
     Args:
         commands: The programs to require. Only `Host.cut`, `block`, `heal` and `shrink_packets` need `nft`.
@@ -45,7 +45,7 @@ def why_not(commands: Sequence[str] = _COMMANDS) -> str | None:
     made = subprocess.run(
         ["unshare", "--net", "--mount", "--uts", "true"], capture_output=True, text=True, check=False
     )
-    return f"No network namespace can be made: {made.stderr.strip()}" if made.returncode else None
+    return f"Cannot create a network namespace: {made.stderr.strip()}" if made.returncode else None
 
 
 class _Namespace:
@@ -128,7 +128,7 @@ class Host(_Namespace):
             where.run("nft", "add", "chain", *chain, f"{{ type filter {hook} priority 0; }}")
 
     def unplug(self) -> None:
-        """Takes its link down: nothing comes in or goes out, and nobody is told."""
+        """Takes its link down: all traffic stops, and peers are not notified."""
         self._router.run("ip", "link", "set", self._port, "down")
 
     def plug(self) -> None:
@@ -160,11 +160,11 @@ class Host(_Namespace):
             where.run("nft", "add", "rule", *chain, *comes, protocol, *other, "drop")
 
     def block(self, port: int, *, refuse: bool = False) -> None:
-        """Lets nobody open or use connections to a port, as a firewall does.
+        """Blocks new and existing connections to a port, as a firewall does.
 
         Args:
             port: TCP port of this host.
-            refuse: Whether who tries is told so; silence by default.
+            refuse: Whether to reject connections; by default, packets are dropped silently.
         """
         verdict = ["reject", "with", "tcp", "reset"] if refuse else ["drop"]
         to_port = ("iifname", "eth0", "tcp", "dport", str(port))
@@ -197,7 +197,7 @@ class Host(_Namespace):
 
         Args:
             most_bytes: The largest packet, 1280 at least; 1500 without this.
-            tell: Whether both ends know. If not, larger ones are lost, nobody learns why, and `heal` ends it.
+            tell: Whether both ends know the limit. If not, larger packets are dropped silently until `heal`.
         """
         if tell:
             self._router.run("ip", "link", "set", self._port, "mtu", str(most_bytes))

@@ -108,8 +108,8 @@ def _encode(value: Any, buffers: list[bytes], place: str) -> Any:
     if callable(getattr(value, "numpy", None)):
         return _encode(value.numpy(), buffers, place)
     raise TypeError(
-        f"{place} is a {type(value).__name__}, which cannot be sent to another process. Try numbers, text, arrays, "
-        "lists, tuples or dictionaries."
+        f"{place} is a {type(value).__name__}, which cannot be sent to another process. Try numbers, strings, "
+        "arrays, lists, tuples or dictionaries."
     )
 
 

@@ -151,7 +151,7 @@ class WorkerGroup:
         self.processes[rank].send_signal(signal.SIGSTOP)
 
     def resume(self, rank: int) -> None:
-        """Lets a stopped worker go on.
+        """Resumes a stopped worker.
 
         Args:
             rank: The worker.

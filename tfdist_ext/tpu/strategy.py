@@ -77,8 +77,8 @@ class TPUStrategy(HookedStrategy, tf.distribute.TPUStrategy):
         """Runs a function on each core; see `tf.distribute.TPUStrategy.run`."""
         if self.match_single_device and self.num_replicas_in_sync > 1:
             differences.note(
-                "in `strategy.run` on a TPU, the cores weigh the same, normalize their own examples, and draw the "
-                "same random numbers",
+                "in `strategy.run` on a TPU, the cores are weighted equally, normalize their own examples, and "
+                "generate the same random numbers",
                 "use `fit` with a custom `train_step`",
             )
         return super().run(fn, args, kwargs, options)

@@ -50,7 +50,8 @@ def _is_refused(place, program, seen):
     if place == "resumed" and not is_seeded(program):
         reasons.append(NO_SEED)
     names_a_step = all(
-        one["ours"] and re.search(r"`\w+\(\)`|\w+Dataset|A dataset to which", one["error"]) for one in seen
+        one["ours"] and re.search(r"`\w+\(\)`|\w+Dataset|A dataset that a function captures", one["error"])
+        for one in seen
     )
     return any(reasons) and names_a_step
 

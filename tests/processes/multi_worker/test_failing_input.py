@@ -110,7 +110,7 @@ def leave_early():
 def test_f21_a_peer_that_leaves_the_loop_is_not_the_end_of_the_data(worker_pool):
     first, _ = worker_pool.run(leave_early, num_workers=2)
     assert first["type"] == "PeerInputError" and first["task"] == "worker:1"
-    assert "it left the loop over it" in first["message"]
+    assert "it stopped iterating early" in first["message"]
 
 
 def assertion_after_streams_that_were_left():

@@ -217,7 +217,7 @@ def custom_model(name):
         )
     for pair in zip(found, expected, strict=True):
         np.testing.assert_allclose(*pair, **TOLERANCE)
-    return sum("meet for every batch" in line for line in lines)
+    return sum("synchronize for every batch" in line for line in lines)
 
 
 @pytest.mark.full

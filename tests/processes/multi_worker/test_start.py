@@ -237,7 +237,7 @@ def train_insecure_with_a_secret_of_the_launcher():
     with secret_in_environment("correct horse battery"):
         strategy = make_strategy(insecure=True)
         again = make_strategy()
-        with pytest.raises(ValueError, match="`cluster_secret` is another"):
+        with pytest.raises(ValueError, match="`cluster_secret` differs"):
             make_strategy(insecure=True, cluster_secret="battery staple correct")
     mechanism = strategy.process_group._mesh._routes.links.listener.mechanism
     return weight_after_one_step(strategy), mechanism, again.process_group is strategy.process_group
@@ -271,8 +271,8 @@ def other_settings():
 
 def test_g7_a_second_strategy_does_not_share_links_of_other_settings(worker_pool):
     for messages, is_shared in worker_pool.run(other_settings, num_workers=2):
-        assert "`cluster_secret` is another" in messages[0] and "horse" not in messages[0]
-        assert "`peer_timeout_seconds` is 7.0, and was 5.0" in messages[1]
+        assert "`cluster_secret` differs" in messages[0] and "horse" not in messages[0]
+        assert "`peer_timeout_seconds` is 7.0 here, but 5.0 in that strategy" in messages[1]
         assert is_shared
 
 

@@ -70,7 +70,7 @@ def small_things():
         k: float(v) for k, v in strategy.reduce("SUM", {"a": 1.5, "b": rank}, axis=None).items()
     }
     for value in (True, None, "text"):
-        with pytest.raises(TypeError, match="takes what `strategy.run` returned"):
+        with pytest.raises(TypeError, match="requires a result of `strategy.run`"):
             strategy.reduce("SUM", value, axis=None)
     return found
 

@@ -29,6 +29,6 @@ def test_f21_after_a_failed_element_nothing_is_exchanged(fails_at):
         assert next(iterator)[0][0].numpy().tolist() == [row]
     with pytest.raises(tf.errors.InvalidArgumentError, match="bad row"):
         next(iterator)
-    with pytest.raises(tf.errors.UnknownError, match="The input failed before"):
+    with pytest.raises(tf.errors.UnknownError, match="The input pipeline has already failed"):
         next(iterator)
     assert exchanged == [1] * fails_at

@@ -186,7 +186,7 @@ def tokens():
 
 REFUSED = {
     "Remove `drop_remainder`": lambda: text.bucketed(tokens(), drop_remainder=True),
-    "drop examples of its own": lambda: tokens().padded_batch(4, drop_remainder=True),
+    "drop its own partial batch": lambda: tokens().padded_batch(4, drop_remainder=True),
     "`take()` needs every example": lambda: text.bucketed(tokens().take(9)),
     "Remove `repeat`": lambda: tokens().filter(lambda one: one[0] > 3).repeat().padded_batch(4),
     "reads a variable": lambda: Dataset.from_tensors(tf.zeros([1, 2, 2, 3])).map(keras.layers.RandomFlip()),

@@ -10,7 +10,7 @@ from tfdist_ext.strategies import ScaledSettings, scaled_settings
 @pytest.mark.parametrize(("rule", "learning_rate"), [("linear", 0.04), ("square root", 0.02), ("none", 0.01)])
 def test_K5_batch_and_rate_grow_and_fewer_steps_are_told(rule, learning_rate):
     # keras-io#1507, TFRS#733: batch * N, lr * N. 1,437 rows: 45 batches of 32, 12 of 128.
-    with pytest.warns(UserWarning, match="4 replicas make 12 updates an epoch where one made 45"):
+    with pytest.warns(UserWarning, match="With 4 replicas, an epoch has 12 updates instead of 45"):
         settings = scaled_settings(4, batch_size=32, learning_rate=0.01, num_rows=1437, rule=rule)
     assert settings == ScaledSettings(
         batch_size=128, learning_rate=pytest.approx(learning_rate), steps_per_epoch=12

@@ -21,7 +21,7 @@ from tfdist_ext.data.preprocessing.map_function import MapFunction, NotDeferrabl
 
 _MAPS = ("_MapDataset", "_ParallelMapDataset")
 _BATCHES = ("_BatchDataset", "_ParallelBatchDataset", "_PaddedBatchDataset")
-_TOO_LARGE = "the input of `map` is much larger than its result. Cut out the example in the first `map`"
+_TOO_LARGE = "the input of `map` is much larger than its result. Extract the example in the first `map`"
 SHARD_EXAMPLES = (
     "To divide the work among the workers, with each example once per epoch but in another order, use "
     "`dataset = tfdist_ext.data.shard_examples(dataset)`."

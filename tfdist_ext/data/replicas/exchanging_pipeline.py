@@ -72,7 +72,7 @@ class ExchangingPipeline:
         if index != count:
             # An element before this one failed, which whoever reads hears first. TensorFlow goes on to the next, and
             # the others must not take this one for it.
-            raise RuntimeError("The input failed before.")
+            raise RuntimeError("The input pipeline has already failed.")
         # A pass knows its number from its first element on: later ones may be computed while the next pass opens.
         number = int(number) if number >= 0 else self._next_number
         num_replicas = _num_replicas(self._extended)

@@ -25,7 +25,7 @@ def rows_of_step(strategy, dataset, step: int) -> dict[str, Any]:
     Args:
         strategy: A synchronous strategy of this package.
         dataset: What `fit` is given: a `tf.data.Dataset`, or one that the strategy distributed. One pass over it is
-            read, up to the step. A dataset that shuffles anew in each pass gives the order of that pass.
+            read, up to the step. A dataset that reshuffles in each pass gives the order of that pass.
         step: Number of the step in the pass, from 0.
 
     Returns:
@@ -80,7 +80,7 @@ def find_shared_rows(strategy, dataset, num_steps: int | None = None) -> SharedR
         num_steps: Look at so many steps only; needed for data without an end.
 
     Returns:
-        `SharedRows`, the same on all workers. If there are any, it is logged as a warning, and told in the run's
+        `SharedRows`, the same on all workers. If there are any, it is logged as a warning, and shown in the run's
         report.
     """
     seen: set[bytes] = set()
@@ -96,8 +96,8 @@ def find_shared_rows(strategy, dataset, num_steps: int | None = None) -> SharedR
     found = SharedRows(len(counts), sum(number > 1 for number in counts.values()), by_worker)
     if found.num_shared:
         text = (
-            f"{found.num_shared:,} of {found.num_rows:,} rows are read by more than one worker. Seed the shuffle of "
-            "the files alike on all workers, before `shard`."
+            f"{found.num_shared:,} of {found.num_rows:,} rows are read by more than one worker. Shuffle the "
+            "files with the same seed on all workers, before `shard`."
         )
         logging.warning("%s", text)
         events.emit("rows_overlap", text=text)

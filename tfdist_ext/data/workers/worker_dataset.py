@@ -385,7 +385,10 @@ def _shippable_graph(dataset):
     except (tf.errors.OpError, ValueError, TypeError) as error:
         return None, f"it cannot be serialized ({str(error).splitlines()[0][:200]})"
     if len(text) > _LARGEST_GRAPH_BYTES:
-        return None, f"its arrays are {len(text) >> 20} MiB; files would let the workers read"
+        return (
+            None,
+            f"its arrays are {len(text) >> 20} MiB; store them in files so that the workers can read them",
+        )
     graph = tf.compat.v1.GraphDef.FromString(text)
     nodes = (node for function in graph.library.function for node in function.node_def)
     if any("PyFunc" in compat.node_type(node) for node in nodes):

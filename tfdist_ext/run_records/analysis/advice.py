@@ -62,8 +62,8 @@ def _for_straggler(run: Run, one: Straggler) -> Advice:
     for link in host_links(run) if one.phase == "network" else ():
         if one.task in link.workers and link.bytes_per_second:
             text = (
-                f"The link of {link} is {one.factor:.1f} times as slow as the others: it {link.usage}. Check its "
-                "network interface and other traffic on it, or leave the host out."
+                f"The network link of {link} is {one.factor:.1f} times as slow as the others: it {link.usage}. "
+                "Check its network interface and other traffic on it, or leave the host out."
             )
             return Advice(text, _gain(run, one))
     what = {

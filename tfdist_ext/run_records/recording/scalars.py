@@ -19,7 +19,7 @@ def can_write_scalars() -> bool:
     """Returns whether TensorBoard is installed, without which TensorFlow writes no scalars; says so if it is not."""
     if importlib.util.find_spec("tensorboard") is not None:
         return True
-    logging.info("No scalars for TensorBoard are written: it is not installed. Try pip install tensorboard.")
+    logging.info("TensorBoard is not installed, so no scalars are written. Run `pip install tensorboard`.")
     return False
 
 

@@ -147,8 +147,9 @@ def _warn_of_other_slots(optimizer: keras.Optimizer, table: DynamicTable) -> Non
         gc.collect()  # Frees an optimizer that `compile` has replaced.
     if known:
         logging.warning(
-            "`%s` is trained by `%s`, and was by `%s`. An optimizer resets only its own slots when it admits an ID. If "
-            "both remain in use, new IDs inherit the slots of evicted ones: train the table with one optimizer.",
+            "`%s` is now trained by `%s`, and was trained by `%s` before. An optimizer resets only its own "
+            "slots when it admits an ID. If both remain in use, new IDs inherit the slots of evicted ones: "
+            "train the table with one optimizer.",
             *(table.name, optimizer.name, next(iter(known)).name),
         )
     known.add(optimizer)

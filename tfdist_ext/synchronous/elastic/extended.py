@@ -76,7 +76,7 @@ class ElasticExtended(MultiWorkerExtended):
     def _create_variable(self, next_creator: Callable[..., tf.Variable], **kwargs: Any) -> tf.Variable:
         if sharded_variable.is_requested(kwargs.get("initial_value"), kwargs.get("colocate_with")):
             raise _UnsupportedTableError(
-                "A lost worker takes its shard of a table with it, so `shard_over_workers=True` is unsupported when "
+                "A table's shard is lost with its worker, so `shard_over_workers=True` is unsupported when "
                 "elastic workers regroup in place. Pass `Elastic(..., restart=True)`."
             )
         return super()._create_variable(next_creator, **kwargs)

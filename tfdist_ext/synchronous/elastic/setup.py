@@ -73,7 +73,7 @@ def options_to_regroup(
         most = min(elastic.max_workers or (requested[1] if requested else num_workers), num_workers)
         elastic = dataclasses.replace(elastic, max_workers=max(most, elastic.min_workers))
         logging.info(
-            "Elastic mode: regroup. %d to %d workers train, and continue in their processes after a loss.",
+            "Elastic mode: regroup. %d to %d workers train, and continue without a restart when one is lost.",
             *(elastic.min_workers, elastic.max_workers),
         )
         return elastic
@@ -84,8 +84,9 @@ def options_to_regroup(
     elastic_launch.announce(elastic_launch.RESTART)
     logging.log(
         logging.INFO if elastic.restart else logging.WARNING,
-        "Elastic mode: restart, because of %s. After a loss all workers exit, and `tfdist-ext run --elastic` resumes "
-        "the remaining ones from the last checkpoint. Pass `Elastic(restart=True)` to accept this.",
+        "Elastic mode: restart, because of %s. When a worker is lost, all workers exit, and `tfdist-ext run "
+        "--elastic` resumes the remaining ones from the last checkpoint. Pass `Elastic(restart=True)` to "
+        "accept this.",
         reason,
     )
     return None

@@ -65,8 +65,8 @@ def apply_in_place(replica: replica_state.ReplicaState, call: Application) -> No
             raise
         raise RuntimeError(
             "`optimizer.apply_gradients` was called inside tf.cond, tf.while_loop or a nested tf.function of a "
-            "function that runs on several local replicas; replicas cannot meet there. Call it in the step "
-            "function itself, or pass the tf.function to strategy.run."
+            "function that runs on several local replicas; replicas cannot synchronize there. Call it in the "
+            "step function itself, or pass the tf.function to strategy.run."
         ) from error
 
 

@@ -91,7 +91,9 @@ class InferenceFunction(compat.FunctionGroup):
             except errors.TfdistError:
                 raise
             except Exception as obstacle:  # If the step itself is at fault, its next trace reports that.
-                logging.info("The replicas meet for every batch of %s: %s.", self._step.plan.name, obstacle)
+                logging.info(
+                    "The replicas synchronize for every batch of %s: %s.", self._step.plan.name, obstacle
+                )
             if not _all_agree(model.distribute_strategy, repr(local.bytes_per_example) if local else None):
                 before.restore()
                 local = None

@@ -205,9 +205,9 @@ class Planner:
             return capture(fitting)
         if _weighting(fitting) != _weighting(used):
             raise NotImplementedError(
-                f"{run.plan.name} has changed how it combines examples, which an eager step that applies gradients in "
-                "place shows only after it has applied them. Compile the model again before that change, or decorate "
-                'the step with `@tfdist_ext.batch.reduction("global")`.'
+                f"{run.plan.name} has changed how it combines examples. In an eager step that applies "
+                "gradients in place, this is detected only after the update. Compile the model again before "
+                'that change, or decorate the step with `@tfdist_ext.batch.reduction("global")`.'
             )
         self._latest[key] = dataclasses.replace(fitting, updates=used.updates | fitting.updates)
         return run
