@@ -42,7 +42,7 @@ RAY = ["ray[train]>=2.40"]
 # TensorFlow Datasets imports importlib_resources for MovieLens without asking for it.
 EXAMPLES = ["importlib_resources>=6.0", "matplotlib>=3.8"]
 NOTEBOOKS = ["ipykernel>=6.29", "nbclient>=0.10", *EXAMPLES, *PLACEMENT]
-DOCS = ["myst-parser>=4.0", "sphinx>=8.0"]
+DOCS = ["furo>=2025.12.19", "myst-nb>=1.4", "myst-parser>=4.0", "sphinx>=8.0", "sphinx-copybutton>=0.5.2"]
 # The tools alone, for an environment with a build of TensorFlow of its own.
 TEST_TOOLS = [
     "hypothesis>=6.135",
