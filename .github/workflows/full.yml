@@ -131,3 +131,18 @@ jobs:
       - name: Run the Parquet tests of all tiers
         if: ${{ !cancelled() }}
         run: pytest --tier all tests/unit/data/test_parquet*.py tests/processes/data/test_parquet.py
+
+  links:
+    name: external links of the documentation
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - name: Install the package and check the links
+        run: |
+          python -m venv "$RUNNER_TEMP/venv"
+          "$RUNNER_TEMP/venv/bin/pip" install '.[docs]'
+          "$RUNNER_TEMP/venv/bin/sphinx-build" -b linkcheck docs build/links

@@ -1,4 +1,4 @@
-"""The documentation builds without warnings, and the reference shows exactly the declared names."""
+"""The documentation builds without warnings or broken links, and the reference shows exactly the declared names."""
 
 import ast
 import pathlib
@@ -10,30 +10,62 @@ import pytest
 import tensorflow as tf
 
 import tfdist_ext
-from tests.docs import api_pages, declarations
+from tests import preloaded
+from tests.docs import api_pages, declarations, links
 from tfdist_ext import deprecated
 from tfdist_ext.cluster import environment
 from tfdist_ext.diagnostics.report import summary
 from tfdist_ext.run_records.analysis import trace
 from tfdist_ext.run_records.recording import listener
 
-pytestmark = pytest.mark.usefixtures("preloaded_python")
-
 ROOT = pathlib.Path(__file__).parents[2]
 
 
-def test_the_documentation_builds_without_warnings(tmp_path):
-    done = subprocess.run(
-        [sys.executable, "-m", "sphinx", "-q", "-W", "--keep-going", "-b", "xml", "docs", str(tmp_path)],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=300,
-    )
+@pytest.fixture(scope="module")
+def build(tmp_path_factory):
+    """Returns the folder of the HTML site, and the process that built it."""
+    site = tmp_path_factory.mktemp("build").resolve() / "site"
+    command = [sys.executable, "-m", "sphinx", "-q", "-W", "--keep-going", "docs", site]
+    with preloaded.everywhere():
+        return site, subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600)
+
+
+def test_the_documentation_builds_without_warnings(build):
+    _, done = build
     assert done.returncode == 0, done.stderr[-5000:]
+
+
+def test_every_link_in_the_site_resolves(build):
+    site, _ = build
+    # The positive control.
+    bad = ["missing.html", "index.html#missing", "#missing", "missing.svg", "https://example.invalid/a.js"]
+    control = '<a href="{}"><a class="x" href="{}"><a href="{}"><img src="{}"><script src="{}">'.format(*bad)
+    (site / "control.html").write_text(control)
+    assert links.broken_in_site(site) == {("control.html", link) for link in bad}
+
+
+def test_files_outside_docs_are_linked_as_pages(build):
+    site, _ = build
+    for name in ["changelog", "contributing", "notebooks/placement", "examples/digits/README"]:
+        assert (site / f"{name}.html").is_file()
+    assert 'src="../_images/' in (site / "notebooks/placement.html").read_text()
+    downloads = {path.name for path in site.glob("_downloads/*/*") if path.suffix in (".md", ".ipynb")}
+    assert not downloads, "Add these to `PAGES` in docs/_ext/repository_pages.py, or link to a page."
+
+
+def test_the_pages_that_the_source_and_the_notebooks_mention_exist():
+    paths = [*(ROOT / "tfdist_ext").rglob("*.py"), *(ROOT / "notebooks").glob("*.ipynb")]
+    found = links.mentions("\n".join(path.read_text() for path in paths))
+    assert any("#" in mention for mention in found)
+    control = {"docs/missing.md", "docs/index.md#missing"}
+    assert {mention for mention in found | control if not links.exists(mention)} == control
+
+
+def test_the_reference_shows_exactly_the_declared_names(build):
+    site, _ = build
     # Compares what Sphinx has rendered, so that `:members:` without a list cannot publish undeclared names.
-    reference = "\n".join(path.read_text() for path in (tmp_path / "api").glob("*.xml"))
-    shown = set(re.findall(r'<desc_signature [^>]*\bids="([^"]+)"', reference))
+    reference = "\n".join(path.read_text() for path in (site / "api").glob("*.html"))
+    shown = set(re.findall(r'<dt class="sig sig-object py" id="([^"]+)"', reference))
     assert shown == {
         f"{declaration.module}.{declaration.name}{suffix}"
         for declaration in declarations.read()
