@@ -6,7 +6,7 @@ import sys
 
 from benchmarks import update_policies
 
-GUIDE = pathlib.Path(__file__).parents[2] / "docs" / "performance.md"
+GUIDE = pathlib.Path(__file__).parents[2] / "docs/contributing/benchmarks.md"
 
 
 def test_the_table_of_the_guide_is_what_the_command_prints(tmp_path, monkeypatch, capsys):

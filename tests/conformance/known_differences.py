@@ -1,6 +1,6 @@
 """What is not the run of one device, and why? Everything that is not named here must be equal.
 
-The page `docs/guides/check-equivalence.md` is written from these tables, and an entry that no longer holds fails.
+The page `docs/contributing/coverage.md` is written from these tables, and an entry that no longer holds fails.
 """
 
 import dataclasses

@@ -7,6 +7,7 @@ of the page does not see say what the blocks need:
     <!-- setup ...code... -->       code that runs before the next block
     <!-- file NAME ...text... -->   a file in the folder where programs and commands run
     <!-- save NAME -->              the next block is such a file, and no program
+    <!-- output -->                 the next block shows lines that the command before it prints; see `missing_lines`
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ _PARTS = re.compile(
     r"|<!-- setup\n(?P<setup>.*?)\n-->"
     r"|<!-- file (?P<name>\S+)\n(?P<file>.*?)\n-->"
     r"|<!-- save (?P<saved_name>\S+) -->\s+```[a-z]+\n(?P<saved>.*?)\n```$"
+    r"|<!-- output -->\s+```text\n(?P<output>.*?)\n```$"
     r"|^```(?P<language>[a-z-]*)\n(?P<block>.*?)\n```$",
     re.DOTALL | re.MULTILINE,
 )
@@ -55,6 +57,7 @@ class Page:
         programs: Its Python.
         commands: (line of the page, command) of its shell blocks.
         files: Text by name.
+        outputs: The output that the page shows, by command.
         languages: Of all fenced blocks.
     """
 
@@ -62,6 +65,7 @@ class Page:
     programs: list[Program] = dataclasses.field(default_factory=list)
     commands: list[tuple[int, str]] = dataclasses.field(default_factory=list)
     files: dict[str, str] = dataclasses.field(default_factory=dict)
+    outputs: dict[str, str] = dataclasses.field(default_factory=dict)
     languages: list[str] = dataclasses.field(default_factory=list)
 
 
@@ -70,6 +74,7 @@ def read(path: pathlib.Path) -> Page:
     text = path.read_text()
     page = Page(str(path.relative_to(ROOT)))
     open_program = Program(page.path, 1)
+    last_block = ""
     for part in _PARTS.finditer(text):
         line = text.count("\n", 0, part.start()) + 1
         if part["program"] is not None:
@@ -81,7 +86,10 @@ def read(path: pathlib.Path) -> Page:
             page.files[part["name"]] = part["file"] + "\n"
         elif part["saved"] is not None:
             page.files[part["saved_name"]] = part["saved"] + "\n"
+        elif part["output"] is not None:
+            page.outputs[last_block] = part["output"]
         else:
+            last_block = part["block"]
             page.languages.append(part["language"])
             if part["language"] == "python":
                 if not open_program.has_block:
@@ -101,3 +109,19 @@ def commands(block: str, first_line: int) -> list[tuple[int, str]]:
         if command and not command.startswith("#"):
             found.append((number, command))
     return found
+
+
+def missing_lines(shown: str, printed: str) -> list[str]:
+    """Returns the lines of a page's output that a run did not print.
+
+    `...` stands for any text. Numbers, with their unit of time, and the width of columns depend on the machine.
+    """
+
+    def normalized(text: str) -> str:
+        return re.sub(r" +", " ", re.sub(r"\d+(\.\d+)?(e-\d+)?([mu]?s\b)?", "0", text))
+
+    def is_printed(line: str) -> bool:
+        pattern = ".*".join(map(re.escape, normalized(line).split("...")))
+        return re.search(f"(?m)^{pattern}$", normalized(printed)) is not None
+
+    return [line for line in shown.splitlines() if not is_printed(line)]

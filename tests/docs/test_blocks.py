@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.docs.pages import PAGES, ROOT, commands, read
+from tests.docs.pages import PAGES, ROOT, commands, missing_lines, read
 from tests.unit.cluster.processes import environment_of_a_task
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
@@ -16,6 +16,7 @@ pytestmark = pytest.mark.usefixtures("preloaded_python")
 READ = {str(path.relative_to(ROOT)): read(path) for path in PAGES}
 PROGRAMS = [program for page in READ.values() for program in page.programs]
 COMMANDS = [(page, line, command) for page in READ.values() for line, command in page.commands]
+TUTORIAL = READ["docs/tutorial.md"]
 # What installs the package, or starts this very test: `.ci/run` runs the lines of README in a new environment, and
 # tests/processes/launch runs the demo.
 RUN_BY_CI = {
@@ -39,7 +40,7 @@ WITHOUT_WARNINGS = {
 MAIN_GUIDES = {"checkpoints", "large-models", "parameter-servers", "synchronous-training"}
 
 
-def run(arguments, folder, files):
+def run(arguments, folder, files, code=0):
     for name, text in files.items():
         (folder / name).write_text(text)
     if not (folder / "examples").exists():
@@ -51,9 +52,9 @@ def run(arguments, folder, files):
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=240,
+        timeout=600,
     )
-    assert done.returncode == 0, f"{done.stdout[-2000:]}\n{done.stderr[-4000:]}"
+    assert done.returncode == code, f"{done.stdout[-2000:]}\n{done.stderr[-4000:]}"
     return done
 
 
@@ -95,15 +96,64 @@ def test_python_runs(program, tmp_path):
     [
         pytest.param(page, line, command, marks=tier_of(page.path, is_first=False), id=f"{page.path}:{line}")
         for page, line, command in COMMANDS
-        if command not in RUN_BY_CI
+        if command not in RUN_BY_CI and page is not TUTORIAL
     ],
 )
 def test_commands_run(page, line, command, tmp_path):
+    run_command(page, command, tmp_path)
+
+
+def run_command(page, command, folder, code=0):
+    """Runs a command of a page, checks the output that the page shows, and returns the whole output."""
     words = shlex.split(command)
-    assert words[0] in ("tfdist-ext", "python"), f"{page.path}:{line}: who runs `{command}`?"
+    assert words[0] in ("tfdist-ext", "python"), f"{page.path}: who runs `{command}`?"
     programs = {"tfdist-ext": [sys.executable, "-m", "tfdist_ext.launch.command"], "python": [sys.executable]}
-    arguments = [part for word in words for part in programs.get(word, [word])]
-    run(arguments, tmp_path, page.files)
+    done = run([part for word in words for part in programs.get(word, [word])], folder, page.files, code)
+    printed = f"{done.stdout}\n{done.stderr}"
+    assert missing_lines(page.outputs.get(command, ""), printed) == [], printed
+    return printed
+
+
+def test_the_tutorial_resumes_and_exports(tmp_path):
+    one, two, crash, resume, _, _, export = (command for _, command in TUTORIAL.commands)
+    printed = [run_command(TUTORIAL, command, tmp_path) for command in (one, two)]
+    run_command(TUTORIAL, crash, tmp_path, code=137)
+    printed.append(run_command(TUTORIAL, resume, tmp_path))
+    alone, together, resumed = (float(re.search(r"Test loss ([\d.]+),", text)[1]) for text in printed)
+    # Two workers add float32 gradients in another order than one, and a resume repeats their bits.
+    assert resumed == together == pytest.approx(alone, abs=1e-3)
+    assert "Epoch 1/5" not in printed[-1]
+    assert "Step:      225" in run_command(TUTORIAL, export, tmp_path)
+
+
+@pytest.mark.full
+def test_the_tutorial_compares_policies(tmp_path):
+    """Its step on two hosts runs in tests/processes/ssh."""
+    *_, compare, backup_worker, _ = (command for _, command in TUTORIAL.commands)
+    table = run_command(TUTORIAL, compare, tmp_path)
+    seconds = {
+        name: float(value) for name, value in re.findall(r"(?m)^\| (\S.*?) +\|[ \d.]+\| ([\d.]+)", table)
+    }
+    # The page claims a factor of three to four. Rounding can move a crossing of the target by one evaluation.
+    assert 2 * max(seconds["1 backup worker"], seconds["asynchronous"]) < seconds["synchronous"]
+    assert "Test loss" in run_command(TUTORIAL, backup_worker, tmp_path)
+
+
+def test_shown_output_is_compared_without_its_numbers():
+    shown = "Epoch 1/3\n...\n9ms/step | loss: 0.25 ...\nSaved in .../run"
+    assert missing_lines(shown, "Epoch 1/3\n2s/step   | loss: 0.26 | 1\nSaved in /home/run") == []
+    assert (
+        missing_lines(shown, "Epoch 1/3 of 2\n2s/step | loss: nan | 1\nSaved in /run")
+        == shown.split("\n")[:3:2]
+    )
+
+
+def test_a_guide_closes_with_at_most_five_limits():
+    sections = [
+        path.read_text().partition("\n## Limits\n")[2] for path in (ROOT / "docs/guides").rglob("*.md")
+    ]
+    assert sum(map(bool, sections)) > 20
+    assert [text for text in sections if "\n#" in text or text.count("\n- ") > 5] == []
 
 
 def test_commands_are_split_from_their_comments():

@@ -31,7 +31,7 @@ _NAMES = {
 PROGRAMS = {name: getattr(module, name) for module, names in _NAMES.items() for name in names.split()}
 
 # The first needs a static batch size. The others have several outputs, whose logged losses Keras 3.16 weights a final
-# partial batch in as one example; see docs/guides/check-equivalence.md.
+# partial batch in as one example; see docs/contributing/coverage.md.
 DROP_REMAINDER = {"n_pairs", "dann", "dice_multi_output"}
 # These programs define no evaluation.
 TRAINING_ONLY = {

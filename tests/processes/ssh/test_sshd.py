@@ -237,6 +237,17 @@ def test_the_commands_of_the_readme_and_the_guide(site, command):
 
 
 @pytest.mark.full
+def test_the_tutorial_on_two_hosts(site):
+    tutorial = pages.read(pages.ROOT / "docs/tutorial.md")
+    for name in ("digits.py", "train.py"):
+        (site.project / name).write_text(tutorial.files[name])
+    ((command, shown),) = [item for item in tutorial.outputs.items() if "--hosts" in item[0]]
+    job = site.start(*command.split()).wait()
+    assert pages.missing_lines(shown, job.text) == [], job.text
+    assert (site.copy_on("one") / "model.keras").exists()
+
+
+@pytest.mark.full
 def test_checkpoints_of_the_launchers_host_are_not_passed_over(site):
     (site.project / "run-1").mkdir()
     (site.project / "run-1/seed.json").write_text("{}")
