@@ -27,6 +27,8 @@ myst_heading_anchors = 3
 smartquotes_action = "D"
 nb_execution_mode = "off"
 nb_merge_streams = True
+# The default has no tables.
+nb_render_markdown_format = "myst"
 
 html_theme = "furo"
 html_title = f"{project} {release}"
