@@ -1,4 +1,4 @@
-"""The generator of the pictures runs, and writes the files of `docs/images`."""
+"""The generator of the pictures runs, and its files are in `docs/images`."""
 
 import subprocess
 import sys
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.full
 
 
 def test_the_generator_writes_every_picture(tmp_path):
-    assert {path.name for path in (ROOT / "docs/images").iterdir()} == set(NAMES)
+    assert {path.name for path in (ROOT / "docs/images").iterdir()} >= set(NAMES)
     names = [name for name in NAMES if run_report.BROWSER or name != "run-report.png"]
     command = [sys.executable, "-m", "tests.docs.figures", "--output", tmp_path, "--only", *names]
     subprocess.run(command, cwd=ROOT, check=True, timeout=900)

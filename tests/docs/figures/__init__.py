@@ -1,4 +1,4 @@
-"""The pictures in `docs/images`. Each has a module of its name with a function `write(path)`."""
+"""The generated pictures in `docs/images`. Each has a module of its name with a function `write(path)`."""
 
 NAMES = (
     "roles.svg",
