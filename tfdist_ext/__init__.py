@@ -78,7 +78,7 @@ if TYPE_CHECKING:
     from tfdist_ext.update_policies import InverseStaleness as InverseStaleness
     from tfdist_ext.update_policies import Synchronous as Synchronous
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 _ERRORS = """
     AuthenticationError CheckpointCorruptError CheckpointError CheckpointIncompleteError CheckpointMismatchError

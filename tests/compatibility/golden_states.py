@@ -337,6 +337,50 @@ def search(on_step):
     return result | {"seen": seen, "reports": [list(one) for one in reports.items()]}
 
 
+def saved_files(on_step):
+    """From 0.6.0 on, a finished call keeps the file of its callback, and its passes over shuffled validation data."""
+    model, validation = _model(), _examples().shuffle(16, seed=1).batch(4)
+    saver = keras.callbacks.ModelCheckpoint("best.weights.h5", save_weights_only=True)
+    callbacks = [saver, _manager(checkpoint.TrainingState(model)).keras_callback()]
+    arguments = {
+        "batch_size": 4,
+        "callbacks": callbacks,
+        "validation_data": validation,
+        "validation_steps": 1,
+    }
+    _fit(model, on_step, X, Y, epochs=1, **arguments)
+    loaded = _model()
+    loaded.load_weights("best.weights.h5")
+    return _fit(model, on_step, X, Y, initial_epoch=1, **arguments) | {"loaded": _flat(loaded.get_weights())}
+
+
+def stock_replicas(on_step):
+    """From 0.6.0 on, each replica of TensorFlow's strategy has its own statistics and accumulated gradients."""
+    strategy = tf.distribute.MirroredStrategy(["CPU:0", "CPU:1"], tf.distribute.ReductionToOneDevice())
+    with strategy.scope():
+        layers = [keras.layers.BatchNormalization(name="norm"), _dense(1, "output")]
+        model = keras.Sequential([keras.Input((3,)), *layers], name="model")
+        optimizer = keras.optimizers.SGD(0.1, gradient_accumulation_steps=4, clipnorm=0.5)
+        optimizer.build(model.trainable_variables)
+
+    def step(x, y):
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_sum((model(x, training=True) - y) ** 2) / 16
+        optimizer.apply(tape.gradient(loss, model.trainable_variables), model.trainable_variables)
+
+    def halves(context):
+        return tuple(tf.constant(one[context.replica_id_in_sync_group :: 2]) for one in (X, Y))
+
+    state = checkpoint.TrainingState(model, optimizer=optimizer, strategy=strategy, allow_missing=["input"])
+    manager = _manager(state)
+    manager.restore_or_initialize()
+    while state.step < 12:
+        strategy.run(step, strategy.experimental_distribute_values_from_function(halves))
+        on_step()
+        manager.save_if_due(state.step + 1)
+    return {"copies": _flat(copy for one in model.variables for copy in one.value.values)}
+
+
 # The arguments of the runs that end by themselves. The files of the other programs are those during step 9.
 FIRST_RUNS = {
     "averaged": {"epochs": 2},
@@ -355,11 +399,17 @@ SETUPS = (
     "adapted",
     "compressed",
     "search",
+    "saved_files",
+    "stock_replicas",
 )
 
 
 def num_workers(setup):
     return 2 if setup == "compressed" else 1
+
+
+def num_devices(setup):
+    return 2 if setup == "stock_replicas" else 1
 
 
 def _copy(directory, target):
@@ -395,6 +445,7 @@ def _write(pool, setup, target):
             outcome, *_ = pool.run(
                 "golden_states:train",
                 num_workers=num_workers(setup),
+                devices=num_devices(setup),
                 fresh=True,
                 timeout_seconds=300,
                 per_worker=[{"copy_to": copy_to}, {}][: num_workers(setup)],

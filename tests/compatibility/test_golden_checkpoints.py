@@ -56,6 +56,7 @@ def resume(
 @pytest.mark.ci_cases(
     "one_device-0.4.0",
     "one_device-0.5.0",
+    "one_device-0.6.0",
     "one_device-71c41f2",
     "one_device-88a9149",
     "one_device-e41bcde",

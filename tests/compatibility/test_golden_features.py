@@ -15,7 +15,7 @@ from tfdist_ext.launch.tuning import settings_file
 from tfdist_ext.launch.tuning.settings import Settings, worker_runtime
 
 GOLDEN = pathlib.Path(__file__).parent / "golden"
-RELEASES = tiers.short(["88a9149"], ["88a9149", "0.4.0", "0.5.0"])
+RELEASES = tiers.short(["88a9149"], ["88a9149", "0.4.0", "0.5.0", "0.6.0"])
 NUM_WORKERS = {"raw_ids_workers": 2, "sharded_weights": 2, "phases_sharded": 2, "increments_workers": 2}
 
 
@@ -68,7 +68,7 @@ def test_the_first_fit_is_skipped_and_the_second_resumes(release, setup, worker_
 @pytest.mark.parametrize(
     "setup", tiers.short(["increments_workers"], ["increments_workers", "increments_servers"])
 )
-@pytest.mark.parametrize("release", tiers.short(["0.4.0"], ["0.4.0", "0.5.0"]))
+@pytest.mark.parametrize("release", tiers.short(["0.4.0"], ["0.4.0", "0.5.0", "0.6.0"]))
 def test_a_chain_of_increments_resumes_within_a_parquet_file(release, setup, worker_pool, tmp_path):
     assert len(open_directory(GOLDEN / release / setup).newest_first()[0].bases) == 2
     program = "tests.compatibility.golden_increments:train"
@@ -110,3 +110,17 @@ def test_run_records_without_hosts_keep_their_figures(tmp_path):
     assert "16 updates and 128 examples in 0.09 s of training (1,464 examples/s)" in text
     assert "communication 36% of the time. Larger batches need less of it per example.\n" in text
     assert json.loads((tmp_path / "report.json").read_text())["hosts"] == []
+
+
+def test_settings_from_two_hosts_apply_only_between_hosts():
+    tuned = settings_file.read(GOLDEN / "0.6.0/tuned.json")
+    assert tuned.settings == Settings(num_workers=2, bucket_bytes=2**20) and tuned.for_hosts(2) == (tuned, [])
+    assert tuned.for_hosts(1)[0].settings == Settings(num_workers=2)
+
+
+def test_run_records_of_two_hosts_keep_their_figures(tmp_path):
+    shutil.copytree(GOLDEN / "0.6.0/run", tmp_path, dirs_exist_ok=True)
+    text = report.write(str(tmp_path))
+    # As that release printed them.
+    assert "16 updates and 512 examples in 1.33 s of training (384 examples/s)" in text
+    assert "Link of two (worker:1): sent per step 0.26 MB, rate not measured, busy 46%." in text

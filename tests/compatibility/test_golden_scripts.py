@@ -34,10 +34,14 @@ def test_what_it_lacks_is_reported(tmp_path):
         export_model(golden_scripts.build(golden_scripts.IDS + 1), GOLDEN / "model-1", tmp_path / "served")
 
 
-def test_a_directory_with_identities_and_vocabularies_resumes(tmp_path, monkeypatch, request):
+@pytest.mark.parametrize(("release", "model_format"), [("0.5.0", 1), ("0.6.0", 2)])
+def test_a_directory_with_identities_and_vocabularies_resumes(
+    release, model_format, tmp_path, monkeypatch, request
+):
     monkeypatch.setattr("tfdist_ext.scripts.checkpoints._script", None)
     request.addfinalizer(lambda: tf.random.set_seed(None))
-    golden = GOLDEN.parents[1] / "0.5.0/script"
+    golden = GOLDEN.parents[1] / release / "script"
+    assert json.loads((golden / "model-1/model.json").read_text())["format"] == model_format
     steps, directory = [], shutil.copytree(golden, tmp_path / "run")
     assert read_vocabularies(directory / "model-2")["items"] == [5, 9, 7, 2]
     found = golden_scripts.script(directory, lambda *step: steps.append(step))

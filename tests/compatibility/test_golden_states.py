@@ -1,4 +1,4 @@
-"""Each kind of state that 0.5.0 can save has a checkpoint of that release, which resumes exactly."""
+"""Each kind of state that a release can save has a checkpoint of that release, which resumes exactly."""
 
 import json
 import pathlib
@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tests import tiers
 from tests.compatibility import golden_states
 
-GOLDEN = pathlib.Path(__file__).parent / "golden/0.5.0/states"
 # These change their process: they create global generators, or add checkpoints to every `fit`.
 FRESH = ("custom_loop", "search")
 
@@ -21,11 +21,11 @@ FRESH = ("custom_loop", "search")
 class Saved:
     """The checkpoint of a setup, read without the code under test."""
 
-    def __init__(self, setup):
-        (self.folder,) = (GOLDEN / setup).rglob("checkpoint-*")
+    def __init__(self, golden, setup):
+        self.folder = max((golden / setup).rglob("checkpoint-*"))
         self.python = json.loads((self.folder / "worker-00000.json").read_text())
         manifest = json.loads((self.folder / "manifest.json").read_text())
-        assert manifest["fingerprint"]["tfdist_ext"] == "0.5.0"
+        assert manifest["fingerprint"]["tfdist_ext"] == golden.parent.name
 
     def tensors(self, bundle="state"):
         reader = tf.train.load_checkpoint(str(self.folder / bundle))
@@ -35,19 +35,25 @@ class Saved:
         return {key.partition("/")[0] for key, _ in tf.train.list_variables(str(self.folder / bundle))}
 
 
+@pytest.fixture(params=tiers.short(["0.5.0"], ["0.5.0", "0.6.0"]))
+def golden(request):
+    return pathlib.Path(__file__).parent / "golden" / request.param / "states"
+
+
 @pytest.fixture
-def assert_resumes(worker_pool, tmp_path):
+def assert_resumes(golden, worker_pool, tmp_path):
     """Checks that a copy of a setup trains a number of steps, and then has a stored result on every worker."""
 
     def check(setup, num_steps, stored="uninterrupted", function=golden_states.train, **arguments):
-        expected = json.loads((GOLDEN / f"{setup}.json").read_text())[stored]
+        expected = json.loads((golden / f"{setup}.json").read_text())[stored]
         for outcome in worker_pool.run(
             function,
             num_workers=golden_states.num_workers(setup),
+            devices=golden_states.num_devices(setup),
             fresh=setup in FRESH,
             timeout_seconds=240,
             setup=setup,
-            directory=str(shutil.copytree(GOLDEN / setup, tmp_path, dirs_exist_ok=True)),
+            directory=str(shutil.copytree(golden / setup, tmp_path, dirs_exist_ok=True)),
             **arguments,
         ):
             assert outcome["num_steps"] == num_steps
@@ -61,8 +67,8 @@ def assert_resumes(worker_pool, tmp_path):
 
 
 @pytest.mark.parametrize("setup", ["averaged", "best", "edited"])
-def test_a_finished_fit_continues_with_more_epochs(setup, assert_resumes):
-    saved = Saved(setup)
+def test_a_finished_fit_continues_with_more_epochs(setup, golden, assert_resumes):
+    saved = Saved(golden, setup)
     assert saved.python["before_end"] and "before_end" in saved.roots()
     assert saved.python["is_end_edited"] == (setup == "edited")
     if setup == "averaged":
@@ -71,13 +77,13 @@ def test_a_finished_fit_continues_with_more_epochs(setup, assert_resumes):
 
 
 @pytest.mark.parametrize("setup", ["averaged", "best", "edited"])
-def test_a_finished_fit_returns_its_final_state(setup, assert_resumes):
-    assert Saved(setup).python["ends_fit"]
+def test_a_finished_fit_returns_its_final_state(setup, golden, assert_resumes):
+    assert Saved(golden, setup).python["ends_fit"]
     assert_resumes(setup, 0, "first_run", epochs=2)
 
 
-def test_a_stopped_fit_continues_within_its_epoch(assert_resumes):
-    python = Saved("stopped").python
+def test_a_stopped_fit_continues_within_its_epoch(golden, assert_resumes):
+    python = Saved(golden, "stopped").python
     stop = python["stopped_within"]
     assert python["stopped"] and stop["batch"] == 2 and stop["metrics"]
     assert 0 < stop["log_files"]["log.csv"][0] < python["log_files"]["log.csv"][0]
@@ -85,14 +91,14 @@ def test_a_stopped_fit_continues_within_its_epoch(assert_resumes):
     assert_resumes("stopped", 6)
 
 
-def test_a_stopped_fit_is_finished_by_default(assert_resumes):
-    assert Saved("stopped").python["finished_fits"][0]["is_stopped"]
+def test_a_stopped_fit_is_finished_by_default(golden, assert_resumes):
+    assert Saved(golden, "stopped").python["finished_fits"][0]["is_stopped"]
     assert_resumes("stopped", 0, "first_run", continue_stopped=False)
 
 
 @pytest.mark.full
-def test_a_custom_loop_resumes_with_its_objects_and_iterator(assert_resumes):
-    saved = Saved("custom_loop")
+def test_a_custom_loop_resumes_with_its_objects_and_iterator(golden, assert_resumes):
+    saved = Saved(golden, "custom_loop")
     assert saved.python["fit"] == 0 and "tally" in saved.python["objects"]
     assert saved.roots() >= {"optimizer", "scale", "noise", "mean"}
     generators = {key.split("/")[1] for key in saved.tensors() if key.startswith("random/")}
@@ -101,8 +107,8 @@ def test_a_custom_loop_resumes_with_its_objects_and_iterator(assert_resumes):
     assert_resumes("custom_loop", 6)
 
 
-def test_two_optimizers_and_untracked_variables_resume_with_an_iterator(assert_resumes):
-    saved = Saved("two_optimizers")
+def test_two_optimizers_and_untracked_variables_resume_with_an_iterator(golden, assert_resumes):
+    saved = Saved(golden, "two_optimizers")
     maker, critic = (set(saved.python["optimizers"][f"0/{name}_optimizer"]) for name in ("maker", "critic"))
     assert len(maker) == len(critic) == 2 and maker.isdisjoint(critic)
     assert saved.roots() >= {"in_containers", "in_objects"}
@@ -110,47 +116,61 @@ def test_two_optimizers_and_untracked_variables_resume_with_an_iterator(assert_r
     assert_resumes("two_optimizers", 6)
 
 
-def test_py_datasets_resume_and_the_log_file_loses_its_later_row(assert_resumes):
-    python = Saved("py_dataset").python
+def test_py_datasets_resume_and_the_log_file_loses_its_later_row(golden, assert_resumes):
+    python = Saved(golden, "py_dataset").python
     saved = python["fit_input"]
     assert saved["python"].keys() == {"training", "validation"} and saved["validation"]["passes"]
     assert {call["action"] for call in saved["calls"]} >= {"on_epoch_end", "set_up"}
-    assert 0 < python["log_files"]["log.csv"][0] < (GOLDEN / "py_dataset/log.csv").stat().st_size
+    assert 0 < python["log_files"]["log.csv"][0] < (golden / "py_dataset/log.csv").stat().st_size
     assert_resumes("py_dataset", 6)
 
 
-def test_a_generator_resumes_with_a_random_validation_dataset(assert_resumes):
-    saved = Saved("generator").python["fit_input"]
+def test_a_generator_resumes_with_a_random_validation_dataset(golden, assert_resumes):
+    saved = Saved(golden, "generator").python["fit_input"]
     assert saved["python"]["training"]["needed_passes"] and saved["calls"][0]["action"] == "read"
     assert saved["validation"]["passes"] and saved["validation"]["variables"]
     assert_resumes("generator", 6)
 
 
-def test_a_dataset_draws_the_order_of_its_open_pass_again(assert_resumes):
-    assert "numpy" in Saved("from_generator").python["fit_input"]["generators_at_opening"]
+def test_a_dataset_draws_the_order_of_its_open_pass_again(golden, assert_resumes):
+    assert "numpy" in Saved(golden, "from_generator").python["fit_input"]["generators_at_opening"]
     assert_resumes("from_generator", 6)
 
 
-def test_an_unseeded_shuffle_and_the_variables_of_a_dataset_resume(assert_resumes):
-    saved = Saved("unseeded").python["input"]
+def test_an_unseeded_shuffle_and_the_variables_of_a_dataset_resume(golden, assert_resumes):
+    saved = Saved(golden, "unseeded").python["input"]
     assert saved["seeding"] and saved["variables"]
     assert saved["variables_at_first_opening"] != saved["variables_at_opening"]
     assert_resumes("unseeded", 6)
 
 
-def test_saved_idf_weights_replace_those_of_other_texts(assert_resumes):
-    saved = Saved("adapted")
+def test_saved_idf_weights_replace_those_of_other_texts(golden, assert_resumes):
+    saved = Saved(golden, "adapted")
     assert "idf_weights" in saved.roots("vocabularies")
     assert set(json.loads(saved.python["paths"][".lora_scales"]).values()) == {2.0}
     assert_resumes("adapted", 6, texts=["d c", "d b", "d", "d c a"])
 
 
 @pytest.mark.full
-def test_each_worker_gets_the_remainder_of_its_compressed_gradients(assert_resumes):
-    first, second = (Saved("compressed").tensors(f"worker-0000{worker}-arrays") for worker in (0, 1))
+def test_each_worker_gets_the_remainder_of_its_compressed_gradients(golden, assert_resumes):
+    first, second = (Saved(golden, "compressed").tensors(f"worker-0000{worker}-arrays") for worker in (0, 1))
     assert first.keys() == second.keys()
     assert any(np.any(first[key] != second[key]) for key in first)
     assert_resumes("compressed", 6)
+
+
+@pytest.mark.parametrize("golden", ["0.6.0"], indirect=True)
+def test_a_finished_call_gets_back_its_file_and_its_validation_passes(golden, assert_resumes):
+    python = Saved(golden, "saved_files").python
+    assert python["finished_fits"][0]["validation_passes"] and python["files"][0]["copy"]
+    assert_resumes("saved_files", 6)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("golden", ["0.6.0"], indirect=True)
+def test_each_stock_replica_gets_its_own_state(golden, assert_resumes):
+    assert Saved(golden, "stock_replicas").tensors("worker-00000-arrays")
+    assert_resumes("stock_replicas", 6)
 
 
 class Trial:
@@ -179,10 +199,10 @@ def train_without_optuna(**arguments):
 
 @pytest.mark.full
 @pytest.mark.parametrize("library", ["optuna", "stand_in"])
-def test_a_script_gets_its_trial_reports_and_the_objects_of_its_callback(library, assert_resumes):
+def test_a_script_gets_its_trial_reports_and_the_objects_of_its_callback(library, golden, assert_resumes):
     if library == "optuna":
         pytest.importorskip("optuna")
-    python = Saved("search").python
+    python = Saved(golden, "search").python
     assert [len(reports) for reports in python["trial_reports"]] == [1]
     monitor = python["callbacks"]["Monitor"]
     assert monitor["held"].keys() == {"total/0/0", "generator/0/0"} and monitor["in_place"] == ["seen"]

@@ -10,7 +10,7 @@ from tfdist_ext.checkpoint.format.saved_state import SavedState
 GOLDEN = pathlib.Path(__file__).parent / "golden"
 
 
-@pytest.mark.parametrize("release", ["71c41f2", "fb5d0f8", "e41bcde", "88a9149", "0.4.0", "0.5.0"])
+@pytest.mark.parametrize("release", ["71c41f2", "fb5d0f8", "e41bcde", "88a9149", "0.4.0", "0.5.0", "0.6.0"])
 def test_every_record_parses(release):
     folders = [path.parent for path in (GOLDEN / release).rglob("worker-00000.json")]
     assert folders
