@@ -51,7 +51,7 @@ class OperationObserver(Protocol):
 
 
 class ProcessGroup:
-    """The tasks that agree on values, seen from one of them. Made by `connect`.
+    """One task's handle on a group of tasks that run collective operations. Created by `connect`.
 
     Runs on: every worker.
 

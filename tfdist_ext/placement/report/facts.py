@@ -72,7 +72,7 @@ class Suggestion:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Report:
-    """Where a function runs, what crosses between devices, and what that costs; made by `explain`.
+    """The result of `explain`: the device of each operation, the transfers between devices, and their cost.
 
     Attributes:
         function: Its name.
