@@ -414,3 +414,10 @@ def test_what_runs_outside_of_replicas_is_whole(make, sparse):
     expected = _one_step_outside(None, make, sparse)
     actual = _one_step_outside(oracle.mirrored(2), make, sparse)
     assert oracle.largest_difference(actual, expected) <= oracle.TOLERANCE
+
+
+def test_scalar_variables_convert_to_python_numbers():
+    model = in_scope(tfdist_ext.MirroredStrategy(oracle.devices(2)))
+    model.fit(np.ones((8, 3)), np.ones((8, 1)), batch_size=4, verbose=0)
+    (loss,) = model.metrics
+    assert (int(model.optimizer.iterations), int(loss.count), float(loss.count)) == (2, 8, 8.0)

@@ -187,3 +187,11 @@ def test_only_a_regular_batch_that_every_core_repeats_gets_a_warning(monkeypatch
     model.fit(ROWS, LABELS, batch_size=10, verbose=0)
     (warning,) = warnings
     assert "10 examples do not divide among 4 cores" in warning
+
+
+@pytest.mark.parametrize("match_single_device", [True, False])
+def test_a_callback_reads_scalar_variables_as_python_numbers(match_single_device):
+    with tfdist_ext.TPUStrategy(emulator.resolver(4), match_single_device=match_single_device).scope():
+        optimizer, mean = keras.optimizers.SGD(0.5), keras.metrics.Mean()
+    optimizer.iterations.assign(3)
+    assert (int(optimizer.iterations), float(optimizer.learning_rate), float(mean.total)) == (3, 0.5, 0.0)

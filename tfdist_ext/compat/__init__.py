@@ -352,6 +352,7 @@ from tfdist_ext.compat.remote import (
     whole_server_def,
 )
 from tfdist_ext.compat.running_fit import RunningFit, remaining_hooks, undistributed
+from tfdist_ext.compat.scalar_variables import ScalarConversions, give_tpu_variables_conversions
 from tfdist_ext.compat.sharded_variables import (
     CustomShardedVariable,
     current_component,

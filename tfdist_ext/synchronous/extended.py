@@ -29,14 +29,8 @@ from tfdist_ext.synchronous.tables.lookups import BatchedLookups, sharing_exchan
 from tfdist_ext.synchronous.worker_groups import WorkerGroups
 
 
-class MirroredVariable(compat.MirroredVariable):
+class MirroredVariable(compat.MirroredVariable, compat.ScalarConversions):
     """TensorFlow's mirrored variable that also answers `int()` and `float()`, as `optimizer.iterations` needs it."""
-
-    def __int__(self):
-        return int(self.numpy())
-
-    def __float__(self):
-        return float(self.numpy())
 
     def _update_replica(self, update_fn: Any, value: Any, **kwargs: Any) -> Any:
         custom_loops.check_assignment(self, value)

@@ -13,7 +13,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 
 
-class MetricVariable(compat.SyncOnReadVariable):
+class MetricVariable(compat.SyncOnReadVariable, compat.ScalarConversions):
     """A sync-on-read variable that is whole on every replica unless a custom loop wrote parts to it."""
 
     holds_parts = False

@@ -7,6 +7,7 @@ from typing import Any
 
 import tensorflow as tf
 
+from tfdist_ext import compat
 from tfdist_ext.keras_seams import differences, patches
 from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.tpu import failures, keras_loop, stock_step
@@ -48,6 +49,7 @@ class TPUStrategy(HookedStrategy, tf.distribute.TPUStrategy):
             "experimental_spmd_xla_partitioning": experimental_spmd_xla_partitioning,
         }
         super().__init__(tpu_cluster_resolver, **{name: value for name, value in options.items() if value})
+        compat.give_tpu_variables_conversions(self)
         self._match_single_device = match_single_device
         if not match_single_device:
             stock_step.warn_in_first_fit(self)
