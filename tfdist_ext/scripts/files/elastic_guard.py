@@ -38,6 +38,7 @@ class ElasticGuard:
 
     def __init__(self, is_leader: Callable[[], bool], started_at: float):
         self._is_leader, self._started_at = is_leader, started_at
+        self._is_finalizing = sys.is_finalizing  # A hook outlives the globals of its module.
         self._has_trained = self._has_run_a_command = self._is_suspended = False
         self._read: set[str] = set()
         self._created: set[str] = set()
@@ -58,7 +59,7 @@ class ElasticGuard:
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """See `sys.addaudithook`."""
-        if event not in _EVENTS or isinstance(arguments[0], int):
+        if self._is_finalizing() or event not in _EVENTS or isinstance(arguments[0], int):
             return
         if event in _TEMPORARIES:
             self._temporaries.add(_absolute(arguments[0]))

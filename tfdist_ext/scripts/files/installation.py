@@ -96,8 +96,11 @@ def _install_in_child(disks: str, root: str) -> None:
         install(View(Disks(*json.loads(disks)), Scratch(root), None))
 
 
-def _audit(event: str, arguments: tuple[Any, ...]) -> None:
-    if event not in _EVENTS or (view := interception.current) is None:
+def _audit(
+    event: str, arguments: tuple[Any, ...], is_finalizing: Callable[[], bool] = sys.is_finalizing
+) -> None:
+    # A hook outlives the globals of its module, so `is_finalizing` is bound as a default.
+    if is_finalizing() or event not in _EVENTS or (view := interception.current) is None:
         return
     if (
         event == "tempfile.mkdtemp"
