@@ -205,3 +205,22 @@ def test_under_tf_config_it_is_one_task(tmp_path, monkeypatch):
     first, second = notes(tmp_path)
     assert (first[0], second[0]) == ("0", "1") and first[1:] == second[1:]
     assert "replicas: 2" in logs[0] and re.search(r"--seed \d+", logs[0]) and logs[1] == ""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("flags", [[], ["--requeue-dropped"]], ids=["skipped", "requeued"])
+def test_the_examples_of_backup_workers_are_requeued_or_reported(tmp_path, flags):
+    # Each example has a weight of its own, which stays zero unless the example is trained.
+    source = """
+        import keras, numpy as np
+        layer = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")
+        model = keras.Sequential([keras.Input((96,)), layer])
+        model.compile("sgd", "mse")
+        model.fit(np.eye(96), np.ones(96), batch_size=4, verbose=0)
+        print("trained", np.count_nonzero(model.get_weights()[0]))
+        """
+    cluster = "--workers 3 --ps 1 --update-policy synchronous:1".split()
+    done = jobs.train(tmp_path, *cluster, *flags, jobs.write(tmp_path, source))
+    assert done.returncode == 0, done.stderr
+    assert ("late batches are skipped" in done.stderr) == (not flags)
+    assert not flags or done.stdout == "trained 96\n"

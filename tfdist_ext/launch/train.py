@@ -182,6 +182,8 @@ def _check(
         )
     if arguments.update_policy and not has_servers:
         parser.error("--update-policy applies only to parameter server jobs; add --ps, or remove the flag")
+    if arguments.requeue_dropped and not getattr(arguments.update_policy, "num_backup_workers", 0):
+        parser.error("--requeue-dropped needs backup workers, as in --update-policy synchronous:1")
     if arguments.shard_optimizer and has_servers:
         parser.error(
             "--shard-optimizer applies only to synchronous jobs; parameter servers take --shard-weights"
@@ -249,6 +251,7 @@ def _request(arguments: argparse.Namespace, cluster: ClusterSpecification) -> Re
         shard_tables=arguments.shard_tables,
         match_single_device=not arguments.no_match_single_device,
         update_policy=arguments.update_policy,
+        requeue_dropped=arguments.requeue_dropped,
         takes_turns=not arguments.no_turns,
         is_local=arguments.drawn_seed is not None,
     )

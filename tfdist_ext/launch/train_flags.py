@@ -57,6 +57,11 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         "synchronous[:BACKUP_WORKERS] (0 if omitted)",
     )
     add(
+        "--requeue-dropped",
+        action="store_true",
+        help="with backup workers: recompute the batches of late workers, so that no example is skipped",
+    )
+    add(
         "--no-match-single-device",
         action="store_true",
         help="use per-replica batch normalization statistics and sum repeated embedding IDs; faster, but "
