@@ -93,6 +93,22 @@ def test_the_error_names_the_layer_and_the_missing_bytes_before_anything_is_allo
     assert explain(place_model(create, BATCH, ["CPU:1"], enough)).devices[0].peak_bytes == enough
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("devices", [["CPU:0", "CPU:1"], ["CPU:1", "CPU:0"]])
+def test_whether_a_model_fits_does_not_depend_on_the_order_of_unequal_devices(devices):
+    def create_ranker():
+        hidden = [layers.Dense(256, "relu") for _ in range(3)]
+        stack = [layers.Embedding(20_000, 32), layers.Flatten(), *hidden, layers.Dense(1)]
+        model = keras.Sequential([keras.Input((5,), dtype="int32"), *stack])
+        model.compile("adam", "mse")
+        return model
+
+    # The host is one of the devices, so the table cannot move there for free. It needs most of the larger one.
+    batch = np.zeros((32, 5), "int32"), np.zeros((32, 1))
+    model = place_model(create_ranker, batch, devices, {"CPU:0": 4e6, "CPU:1": 16e6})
+    assert devices_of(model.weights) == ["CPU:1"] + ["CPU:0"] * 4
+
+
 def test_layers_and_optimizers_from_outside_stay_usable():
     built, unbuilt, optimizer = layers.Dense(64), layers.Dense(64), keras.optimizers.Adam()
     before = built(X)

@@ -80,8 +80,19 @@ def plan_layers(
                 if fitting := [pair for pair in candidates if not _excess(pair[1], machine)]:
                     return min(fitting, key=lambda pair: pair[0])[1]
             if not tables:
+                for order in _other_orders(chosen):
+                    if not _excess(found := completed(contiguous.place(part, order), "contiguous"), machine):
+                        return found
                 raise _error(graph, units, ranges, machine)
         outside[tables.pop().name] = host
+
+
+def _other_orders(machine: Machine) -> list[Machine]:
+    """Returns the devices with the largest at each position in turn, because ranges follow the order of devices."""
+    largest, *others = sorted(machine.devices, key=lambda device: -device.memory_bytes)
+    if all(device.memory_bytes == largest.memory_bytes for device in others):
+        return []
+    return [Machine(devices=[*others[:index], largest, *others[index:]]) for index in range(len(others) + 1)]
 
 
 def _needed(unit: Unit) -> int:
