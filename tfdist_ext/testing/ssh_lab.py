@@ -167,6 +167,7 @@ class SshLab(lab.Lab):
         (root / "sshd_config").write_text(
             f"HostKey {root}/key\nAuthorizedKeysFile {root}/key.pub\nPidFile none\nStrictModes no\n"
             f"PasswordAuthentication no\nKbdInteractiveAuthentication no\nSetEnv {settings}\n"
+            "Subsystem sftp internal-sftp\n"
         )
 
     def _mount_disk(self, host: lab.Host) -> None:

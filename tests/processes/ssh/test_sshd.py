@@ -244,7 +244,9 @@ def test_the_tutorial_on_two_hosts(site):
     ((command, shown),) = [item for item in tutorial.outputs.items() if "--hosts" in item[0]]
     job = site.start(*command.split()).wait()
     assert pages.missing_lines(shown, job.text) == [], job.text
-    assert (site.copy_on("one") / "model.keras").exists()
+    (fetch,) = re.findall(r"`(scp [^`]+)`", (pages.ROOT / "docs/guides/clusters/hosts.md").read_text())
+    site.start(*fetch.replace("one:PATH", job.lines[-1].partition(" are in ")[2]).split()).wait()
+    assert (site.project / "model.keras").exists()
 
 
 @pytest.mark.full

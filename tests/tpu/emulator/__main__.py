@@ -1,6 +1,7 @@
 """Runs a command on a host with an emulated TPU: `python -m tests.tpu.emulator --cores N -- COMMAND...`."""
 
 import argparse
+import importlib.util
 import os
 
 from tests.tpu import emulator
@@ -10,4 +11,8 @@ if __name__ == "__main__":
     parser.add_argument("--cores", type=int, default=8, help="number of TPU cores (default: 8)")
     parser.add_argument("command", nargs="+")
     arguments = parser.parse_args()
+    if importlib.util.find_spec("jaxlib") is None:
+        parser.error(
+            "the emulator needs jaxlib. Run `pip install -c constraints.txt jaxlib` in the checkout."
+        )
     os.execvpe(arguments.command[0], arguments.command, os.environ | emulator.environment(arguments.cores))
