@@ -1,10 +1,12 @@
 """Tasks on a real Ray of this machine: they find each other, fail by name, and go on with the same bits."""
 
 import os
+import re
 import secrets
 
 import pytest
 
+from tests.docs import pages
 from tests.processes.launch import elastic_program
 from tfdist_ext.errors import StartupTimeoutError, TaskFailedError
 from tfdist_ext.launch import ray as ray_launcher
@@ -117,6 +119,18 @@ def test_the_strategies_work_inside_ray_train(ray, tmp_path):
         scaling_config=ScalingConfig(num_workers=2), run_config=RunConfig(storage_path=str(tmp_path)),
     ).fit()  # fmt: skip
     assert {path.name: path.read_text() for path in written.iterdir()} == dict.fromkeys("01", "[1.0] on 2")
+
+
+def test_the_programs_of_the_guide(ray, tmp_path):
+    from ray.train import RunConfig
+
+    guide = (pages.ROOT / "docs/guides/clusters/ray.md").read_text()
+    launched, in_ray_train = re.findall(r"(?s)```text\n(.*?)```", guide)
+    names = {"__name__": "guide", "config": RunConfig(storage_path=str(tmp_path))}
+    exec(launched, names)
+    assert len(names["losses"]) == 3 and names["losses"][-1] < names["losses"][0]
+    # The fixture has started Ray with a secret.
+    exec(re.sub(r"ray\.init.*", "", in_ray_train).replace(").fit()", ", run_config=config).fit()"), names)
 
 
 def fail():
