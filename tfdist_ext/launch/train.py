@@ -33,6 +33,7 @@ from tfdist_ext.launch.supervision.output import say
 from tfdist_ext.scripts.output import show_once
 from tfdist_ext.scripts.request import Request
 from tfdist_ext.scripts.source import Script
+from tfdist_ext.update_policies import Synchronous
 
 _EPILOG = """\
 Flags before the script belong to this command, and those after it to the script. Models that the script creates are
@@ -182,7 +183,8 @@ def _check(
         )
     if arguments.update_policy and not has_servers:
         parser.error("--update-policy applies only to parameter server jobs; add --ps, or remove the flag")
-    if arguments.requeue_dropped and not getattr(arguments.update_policy, "num_backup_workers", 0):
+    policy = arguments.update_policy
+    if arguments.requeue_dropped and not (isinstance(policy, Synchronous) and policy.num_backup_workers):
         parser.error("--requeue-dropped needs backup workers, as in --update-policy synchronous:1")
     if arguments.shard_optimizer and has_servers:
         parser.error(

@@ -27,7 +27,8 @@ def note_updates(strategy: Any) -> None:
             differences.note(f"`{name}` delays updates", "remove it")
     if strategy.max_workers > 1 and (cause := _effect_of(strategy.update_policy, strategy.max_workers)):
         differences.note(cause, _SEQUENTIAL)
-    if getattr(strategy.update_policy, "num_backup_workers", 0) and not strategy.requeue_dropped:
+    policy = strategy.update_policy
+    if isinstance(policy, Synchronous) and policy.num_backup_workers and not strategy.requeue_dropped:
         differences.note(
             "the examples of late batches are skipped", "pass `requeue_dropped=True` or `--requeue-dropped`"
         )

@@ -250,7 +250,9 @@ def test_a_plan_has_the_last_word():
 
 def test_devices_that_are_not_there_are_refused():
     function = tf.function(lambda x: x + 1.0)
-    with pytest.raises(ValueError, match="no device 'CPU:7'; there are CPU:0, CPU:1, CPU:2, CPU:3"):
+    with pytest.raises(
+        ValueError, match="no device 'CPU:7'; the available devices are CPU:0, CPU:1, CPU:2, CPU:3"
+    ):
         plan(function, [tf.ones([])], devices=["CPU:0", "CPU:7"])
     wanted = plan(function, [tf.ones([])])
     elsewhere = Plan(**{**vars(wanted), "devices": dict.fromkeys(wanted.devices, "CPU:7")})

@@ -119,7 +119,9 @@ def test_a_device_that_is_not_there_is_an_error_that_lists_those_there_are(mode)
     pinned = on("CPU:9")(lambda x: x + 1.0)
     if mode != "eager":
         pinned = tf.function(pinned, jit_compile=mode == "compiled")
-    with pytest.raises(ValueError, match="no device 'CPU:9'; there are CPU:0, CPU:1, CPU:2, CPU:3"):
+    with pytest.raises(
+        ValueError, match="no device 'CPU:9'; the available devices are CPU:0, CPU:1, CPU:2, CPU:3"
+    ):
         pinned(tf.ones([]))
     with pytest.raises(ValueError, match="no device '/job:ps/task:0'"), on("/job:ps/task:0"):
         pass
