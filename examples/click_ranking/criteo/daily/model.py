@@ -57,7 +57,9 @@ def inputs_of(tables: Sequence[Table], features: files.Features) -> files.Featur
 def build_model(tables: Sequence[Table]) -> keras.Model:
     """Returns a model of the click probability."""
     inputs = {"counts": keras.Input((files.NUM_COUNTS,), name="counts")}
-    base = layers.Dense(128, name="counts_projection")(inputs["counts"])
+    # The counts are not centered. With the default scale, they drown out the new rows, and stale updates oscillate.
+    small = keras.initializers.RandomNormal(stddev=0.01)
+    base = layers.Dense(128, kernel_initializer=small, name="counts_projection")(inputs["counts"])
     for table in tables:
         name, dtype = f"{table.name}_ids", "string" if table.min_count else "int64"
         inputs[name] = keras.Input((len(table.columns),), dtype=dtype, name=name)
