@@ -544,6 +544,7 @@ unit_test(
         ":checkpoint",
         ":data",
         ":parameter_server",
+        ":synchronous",
     ],
 )
 
@@ -600,6 +601,7 @@ unit_test(
         ":layers",
         ":optimizers",
         ":sharding",
+        ":strategies",
     ],
 )
 

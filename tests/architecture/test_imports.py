@@ -4,6 +4,7 @@ import ast
 import functools
 import graphlib
 import pathlib
+import re
 
 ROOT = pathlib.Path(__file__).parents[2]
 PACKAGE = ROOT / "tfdist_ext"
@@ -105,6 +106,23 @@ def test_unit_tests_declare_the_helpers_that_they_import():
         # An import names either a module or one of its members.
         files = {ROOT.joinpath(*one).with_suffix(".py") for parts in imported for one in (parts, parts[:-1])}
         assert {path for path in files if path.exists()} - declared == set(), name
+
+
+@functools.cache
+def provided_by(library):
+    return {library}.union(*map(provided_by, LIBRARIES[library][1]))
+
+
+def test_unit_tests_declare_the_libraries_that_they_use():
+    # `tfdist_ext.NAME` imports its module on first use.
+    lazy = {name.rpartition(".")[2]: name for name in imports_of(PACKAGE / "__init__.py")}
+    for arguments in targets_of("unit_test"):
+        name = ast.literal_eval(arguments["name"])
+        declared = set().union(*(provided_by(dep[1:]) for dep in ast.literal_eval(arguments["deps"])))
+        for path in ROOT.glob(f"tests/unit/{name.removesuffix('_test')}/**/*.py"):
+            called = re.findall(r"\btfdist_ext\.(\w+)\(", path.read_text())
+            modules = [*imports_of(path), *(lazy[one] for one in called if one in lazy)]
+            assert set(map(library_of, modules)) - declared <= {"base", "tfdist_ext"}, path
 
 
 def test_the_graph_has_no_cycle():
