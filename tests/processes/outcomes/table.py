@@ -140,8 +140,10 @@ def check(row, job):
         if row.restarts_alone:
             assert all(tasks.count(task) == 1 for task in tasks if task != victim), job.log()
         else:
-            # An elastic worker restarts alone before the job does.
-            assert tasks.count(victim) in ((2, 3) if row.kind == "elastic" else (2,)), job.log()
+            # An elastic worker restarts alone before the job does. So does a parameter server that is replaced
+            # while the first chief still waits for it.
+            may_restart_twice = row.kind == "elastic" or (victim == "ps:0" and "was restarted" in job.log())
+            assert tasks.count(victim) in ((2, 3) if may_restart_twice else (2,)), job.log()
         return seconds
     finally:
         job.close()
