@@ -42,7 +42,7 @@ def test_the_command_passes_and_prints_what_a_report_needs(tmp_path, cores):
         timeout=600,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "will differ" not in done.stderr
+    assert "will differ" not in done.stderr and "Resuming from" not in done.stderr
     lines = lines_of(done.stdout)
     assert f"tensorflow {tf.__version__}, libtpu " in lines["versions"]
     assert len(lines["devices"].split()) == 1 + cores

@@ -169,6 +169,10 @@ def _train(
     return np.concatenate([weight.ravel() for weight in model.get_weights()]), restored
 
 
+def _is_not_resume_notice(record: logging.LogRecord) -> bool:
+    return not record.getMessage().startswith("Resuming from step")
+
+
 def resume(
     strategy: tf.distribute.Strategy,
     directory: str,
@@ -180,7 +184,12 @@ def resume(
     own = f"{directory.rstrip('/')}/selftest-{secrets.token_hex(8)}"
     path = participants.of_strategy(strategy).gather(own, "selftest/directory")[0]
     expected, _ = _train(strategy, make_model, make_dataset(strategy), path, None)
-    actual, restored = _train(strategy, make_model, make_dataset(strategy), path, _SAVED_STEP)
+    logger = logging.getLogger("absl")
+    logger.addFilter(_is_not_resume_notice)  # The report has its own line for this.
+    try:
+        actual, restored = _train(strategy, make_model, make_dataset(strategy), path, _SAVED_STEP)
+    finally:
+        logger.removeFilter(_is_not_resume_notice)
     difference = np.abs(actual - expected).max()
     text = f"resumed at step {restored} of {STEPS} from {directory}; final weights differ by {difference:.2g}"
     if restored != _SAVED_STEP or not difference <= tolerance:
