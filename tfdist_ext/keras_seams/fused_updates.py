@@ -13,7 +13,8 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.sharding import sparse_gradients
+from tfdist_ext.collectives import local
+from tfdist_ext.sharding import sparse_gradients, squared_rows
 
 _Update = Callable[[tf.Tensor, tf.Variable, tf.Tensor], None]
 # Smaller variables stay in the cache between operations.
@@ -22,6 +23,8 @@ _MIN_KERNEL_ELEMENTS = 2**12
 _MIN_XLA_ELEMENTS = 2**18
 # TensorFlow's GPU kernel of Adam indexes with an int32, which passes the size by up to one grid of threads.
 _MAX_ADAM_ELEMENTS = 2**31 - 2**24
+# `_adam_of_occurrences` divides by it.
+_MIN_BETA_1 = 0.1
 _ELEMENTWISE = ("Adadelta", "Adagrad", "Adam", "Adamax", "Ftrl", "Lion", "Nadam", "RMSprop")
 _allows_xla = contextvars.ContextVar("allows_xla", default=True)
 _models_without_xla: weakref.WeakSet[keras.Model] = weakref.WeakSet()
@@ -88,22 +91,28 @@ def _update(
     learning_rate: tf.Tensor,
 ) -> None:
     rule, size = type(optimizer).update_step, variable.shape.num_elements()
-    if size < _MIN_KERNEL_ELEMENTS or variable.dtype not in (tf.float32, tf.float64):
-        return original(gradient, variable, learning_rate)
-    # Keras squares each occurrence of a repeated row, whereas the kernel would square their sum.
-    may_repeat = isinstance(gradient, tf.IndexedSlices) and not sparse_gradients.is_distinct(gradient.indices)
-    compiles = use_xla and size >= _MIN_XLA_ELEMENTS and not tf.executing_eagerly()
-    is_adam = rule is keras.optimizers.Adam.update_step and _fits_adam_kernel(optimizer, variable.dtype)
-    if is_adam and not may_repeat and size <= _MAX_ADAM_ELEMENTS:
-        return _adam(optimizer, gradient, variable, learning_rate)
-    if is_adam and may_repeat and compiles:
-        return _adam_of_occurrences(optimizer, gradient, variable, learning_rate)
-    if isinstance(gradient, tf.IndexedSlices):
+    is_large = size >= _MIN_KERNEL_ELEMENTS and variable.dtype in (tf.float32, tf.float64)
+    is_adam = is_large and rule is keras.optimizers.Adam.update_step and size <= _MAX_ADAM_ELEMENTS
+    if is_adam and _fits_adam_kernel(optimizer, variable.dtype):
+        # Keras squares each occurrence of a repeated row, whereas the kernel would square their sum.
+        may_repeat = isinstance(gradient, tf.IndexedSlices) and not sparse_gradients.is_distinct(
+            gradient.indices
+        )
+        if not (may_repeat or squared_rows.has_squares(gradient)):
+            return _adam(optimizer, gradient, variable, learning_rate)
+        if optimizer.beta_1 >= _MIN_BETA_1:
+            return _adam_of_occurrences(optimizer, gradient, variable, learning_rate)
+    if squared_rows.has_squares(gradient):
+        return squared_rows.run_rule(
+            lambda sums: original(sparse_gradients.with_values(gradient, sums), variable, learning_rate),
+            gradient.values,
+        )
+    if not is_large or isinstance(gradient, tf.IndexedSlices):
         return original(gradient, variable, learning_rate)
     if rule is keras.optimizers.SGD.update_step:
         return _sgd(optimizer, gradient, variable, learning_rate)
     is_elementwise = any(rule is getattr(keras.optimizers, name).update_step for name in _ELEMENTWISE)
-    if compiles and is_elementwise:
+    if use_xla and is_elementwise and size >= _MIN_XLA_ELEMENTS and not tf.executing_eagerly():
         compiled = tf.function(lambda g, rate: original(g, variable, rate), jit_compile=True, autograph=False)
         return compiled(gradient, keras.ops.cast(learning_rate, variable.dtype))
     return original(gradient, variable, learning_rate)
@@ -141,21 +150,16 @@ def _adam(
 def _adam_of_occurrences(
     optimizer: keras.Optimizer, gradient: tf.IndexedSlices, variable: tf.Variable, learning_rate: tf.Tensor
 ) -> None:
-    cast = functools.partial(keras.ops.cast, dtype=variable.dtype)
-    step, rows = cast(optimizer.iterations + 1), cast(gradient.values)
-    correction = tf.sqrt(1 - cast(optimizer.beta_2) ** step) / (1 - cast(optimizer.beta_1) ** step)
-    momentum, velocity = compat.slots_of(optimizer, variable)
-
-    @tf.function(jit_compile=True, autograph=False)
-    def update(sums: tf.Tensor, squares: tf.Tensor, rate: tf.Tensor) -> None:
-        new_momentum = momentum.assign_add((sums - momentum) * (1 - optimizer.beta_1))
-        new_velocity = velocity.assign_add((squares - velocity) * (1 - optimizer.beta_2))
-        variable.assign_sub(new_momentum * rate / (tf.sqrt(new_velocity) + optimizer.epsilon))
-
-    dense = functools.partial(
-        tf.math.unsorted_segment_sum, segment_ids=gradient.indices, num_segments=variable.shape[0]
-    )
-    update(dense(rows), dense(tf.square(rows)), cast(learning_rate) * correction)
+    """Gives the kernel the root of each sum of squares, after adding to the momentum what that lacks of the sum."""
+    if not squared_rows.has_squares(gradient):
+        values = squared_rows.of(tf.cast(gradient.values, variable.dtype))
+        gradient = local.sum_rows_in_order(sparse_gradients.with_values(gradient, values))
+    sums, squares = tf.unstack(gradient.values, 2, axis=1)
+    roots, momentum = tf.sqrt(squares), compat.slots_of(optimizer, variable)[0].handle
+    missing = (sums - roots) * ((1 - optimizer.beta_1) / optimizer.beta_1)
+    tf.raw_ops.ResourceScatterAdd(resource=momentum, indices=gradient.indices, updates=missing)
+    tf.raw_ops.DisableCopyOnRead(resource=momentum)  # After a scatter, the kernel would copy the variable.
+    _adam(optimizer, sparse_gradients.with_values(gradient, roots), variable, learning_rate)
 
 
 def _sgd(

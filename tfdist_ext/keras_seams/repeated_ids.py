@@ -6,7 +6,7 @@ import weakref
 
 import keras
 
-from tfdist_ext.keras_seams import differences
+from tfdist_ext.keras_seams import differences, known_code
 from tfdist_ext.sharding import sparse_gradients
 
 _LINEAR = (keras.optimizers.SGD, keras.optimizers.Lion, sparse_gradients.RowWise)
@@ -35,8 +35,13 @@ def note_summed(optimizer: keras.Optimizer, remedy: str) -> None:
 
 def counts_occurrences(optimizer: keras.Optimizer) -> bool:
     """Returns whether an optimizer's update changes if the gradients of repeated IDs are summed first."""
+    if not (
+        known_code.is_known(type(optimizer).apply) and known_code.is_known(type(optimizer).apply_gradients)
+    ):
+        return True
     if isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
-        optimizer = optimizer.inner_optimizer
+        return counts_occurrences(optimizer.inner_optimizer)
     clips = optimizer.clipnorm or optimizer.clipvalue or optimizer.global_clipnorm
     # Accumulation makes gradients dense on one device too.
-    return bool(clips or not isinstance(optimizer, _LINEAR)) and not optimizer.gradient_accumulation_steps
+    is_linear = isinstance(optimizer, _LINEAR) and known_code.is_known(optimizer.update_step) and not clips
+    return not (is_linear or optimizer.gradient_accumulation_steps)

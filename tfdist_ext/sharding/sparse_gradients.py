@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -12,6 +13,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.collectives import local
+from tfdist_ext.sharding import squared_rows
 
 # Rows without a gradient stay as they are, so that updating only the others is the same algorithm.
 _EXACT_BY_ROWS = (keras.optimizers.SGD, keras.optimizers.Adagrad)
@@ -104,6 +106,8 @@ def clipped(
     optimizer: keras.Optimizer, clip: Callable[[list[Any]], list[Any]], gradients: list[Any]
 ) -> list[Any]:
     """Applies Keras' `clip` without making sparse gradients dense, as its `global_clipnorm` would."""
+    if (optimizer.clipnorm or optimizer.global_clipnorm) and any(map(squared_rows.has_squares, gradients)):
+        return squared_rows.clipped(optimizer, functools.partial(clipped, optimizer, clip), gradients)
     if isinstance(optimizer, RowWise):
         gradients = list(map(summed, gradients))
     if not optimizer.global_clipnorm:

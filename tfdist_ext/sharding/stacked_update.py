@@ -12,7 +12,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.sharding import slots, sparse_gradients
+from tfdist_ext.sharding import slots, sparse_gradients, squared_rows
 from tfdist_ext.sharding.members import members_of
 from tfdist_ext.sharding.stacking import Parts, grouped, joined
 from tfdist_ext.sharding.variable import is_sharded, shards_of
@@ -186,7 +186,8 @@ def update_rows(
         return has_distinct_rows or sparse_gradients.is_distinct(target.gradient.indices)
 
     def kind_of(target: Target) -> Hashable:
-        return is_distinct(target), target.gradient.dtype, target.gradient.indices.dtype
+        gradient = target.gradient
+        return is_distinct(target), gradient.dtype, gradient.indices.dtype, gradient.values.shape.rank
 
     def with_tensors(target: Target) -> Target:
         values, indices = map(tf.convert_to_tensor, (target.gradient.values, target.gradient.indices))
@@ -242,7 +243,10 @@ def run_rule(
     stand_in.__dict__.update(vars(optimizer))
     stand_in.__dict__.pop("update_step", None)  # A fused rule would write whole variables.
     with scope:
-        stand_in.update_step(gradient, variable, rate)
+        if gradient.shape.rank == len(variable.shape) + 1:
+            squared_rows.run_rule(lambda sums: stand_in.update_step(sums, variable, rate), gradient)
+        else:
+            stand_in.update_step(gradient, variable, rate)
 
 
 def _can_stack(optimizer: keras.Optimizer) -> bool:

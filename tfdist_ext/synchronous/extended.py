@@ -23,6 +23,7 @@ from tfdist_ext.step.plan import Communicates
 from tfdist_ext.synchronous import custom_loops, local_devices
 from tfdist_ext.synchronous.features import BatchStatistics, StepFeature
 from tfdist_ext.synchronous.gradients.routes import Exact, Occurrences, OccurrencesByRows, Route
+from tfdist_ext.synchronous.gradients.squares import Squares
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
 from tfdist_ext.synchronous.tables.lookups import BatchedLookups, sharing_exchanges
@@ -228,8 +229,11 @@ class SynchronousExtended(_Extended):
     @property
     def added_routes(self) -> Sequence[Route]:
         """The routes that precede `gradient_routes`."""
-        keeps_repeats = self.match_single_device and self._num_replicas_in_sync > 1
-        return [OccurrencesByRows(), Occurrences(self.gather_rows)] if keeps_repeats else []
+        if not self.match_single_device or self._num_replicas_in_sync == 1:
+            return []
+        host, has_gpus = self.groups.data, local_devices.num_gpus_among(self.worker_devices) > 0
+        squares = [] if host is None or has_gpus or self.groups.model is not None else [Squares(host)]
+        return [OccurrencesByRows(), *squares, Occurrences(self.gather_rows)]
 
     @property
     def gradient_routes(self) -> Sequence[Route]:

@@ -60,7 +60,7 @@ class GradientPath:
         storages = itertools.chain(
             storages_of(variables, self._optimizer), itertools.repeat(storage_of(None))
         )
-        return list(map(Term, values, storages))
+        return list(map(Term, values, storages, itertools.repeat(self._optimizer)))
 
     def _by_route(self, terms: dict[int, Term]) -> list[tuple[Route, dict[int, Term]]]:
         """Returns the routes that are taken, in their order, each with its terms by position."""

@@ -32,10 +32,12 @@ class Term:
     Attributes:
         parts: The value on each local replica.
         storage: That of the variable whose gradient it is. Assignments and logs have no variable.
+        optimizer: The optimizer that receives the gradients.
     """
 
     parts: Sequence[Value]
     storage: Storage = storage_of(None)
+    optimizer: keras.Optimizer | None = None
 
     @property
     def variable(self) -> keras.Variable | None:
@@ -135,6 +137,13 @@ class Largest(Route):
         return list(map(tf.reshape, tf.split(largest, [shape.num_elements() for shape in shapes]), shapes))
 
 
+def keeps_occurrences(term: Term) -> bool:
+    """Returns whether summing the gradients of repeated IDs would change the update of a table."""
+    if term.variable is None or not isinstance(term.parts[0], tf.IndexedSlices):
+        return False
+    return not term.storage.sums_repeated_ids and repeated_ids.counts_occurrences(term.optimizer)
+
+
 class Occurrences(Route):
     """Concatenates the sparse gradients of replicated tables without summing repeated IDs, as Keras on one device.
 
@@ -147,9 +156,7 @@ class Occurrences(Route):
 
     def takes(self, term: Term) -> bool:
         """See `Route`."""
-        if term.variable is None or not isinstance(term.parts[0], tf.IndexedSlices):
-            return False
-        return not term.storage.sums_repeated_ids
+        return keeps_occurrences(term)
 
     def sum(self, terms: Sequence[Term], step: Step) -> Sequence[Value]:
         """See `Route`."""
@@ -163,8 +170,7 @@ class OccurrencesByRows(Route):
 
     def takes(self, term: Term) -> bool:
         """See `Route`."""
-        is_sparse = isinstance(term.parts[0], tf.IndexedSlices)
-        return is_sparse and term.storage.exchanges_rows and not term.storage.sums_repeated_ids
+        return term.storage.exchanges_rows and keeps_occurrences(term)
 
     def sum(self, terms: Sequence[Term], step: Step) -> Sequence[list[Value]]:
         """See `Route`. The results stay in host memory."""
