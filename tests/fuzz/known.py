@@ -11,10 +11,6 @@ def _in_rounds(program):
     return program.batches_in_a_step > 1
 
 
-def _is_sequential(program):
-    return program.strategy == "servers" and not _in_rounds(program)
-
-
 def _uses(*names):
     return lambda program: bool(set(names) & set(program.layers))
 
@@ -22,12 +18,13 @@ def _uses(*names):
 # Programs that are not drawn: (which, reason).
 DIFFERENCES = (
     (
-        lambda program: _uses("batch norm")(program) and not _is_sequential(program),
+        lambda program: _uses("batch norm")(program) and _in_rounds(program),
         "BatchNormalization takes the statistics of a replica's rows",
     ),
     (
         lambda program: (
             program.inputs == "repeated ids"
+            and program.strategy == "servers"
             and (
                 program.optimizer != "SGD"
                 or program.after in ("compile", "freeze")  # With Adam.

@@ -9,6 +9,7 @@ import pytest
 import tensorflow as tf
 from keras import layers, ops
 
+import tfdist_ext
 from tests.model_parallel import programs
 from tests.model_parallel.programs import LENGTH, VOCABULARY, WIDTH
 from tests.single_host import oracle
@@ -202,6 +203,10 @@ def reject(strategy):
     def pair(block, kind=PipelineModel):
         return kind([keras.Input((WIDTH,)), dense(), block])
 
+    @tfdist_ext.batch.per_example
+    def padded(x):
+        return tf.ensure_shape(tf.RaggedTensor.from_tensor(x, padding=0).to_tensor(), [None, WIDTH])
+
     def untracked():
         first = dense()
         return PipelineModel([first, Apply(lambda _, x: x + first.bias)])
@@ -213,6 +218,7 @@ def reject(strategy):
         ("overrides `train_step`", lambda: pair(dense(), CustomStep), {}),
         ("synchronized=True", lambda: pair(layers.BatchNormalization(synchronized=True)), {}),
         ("statistics of each micro-batch", lambda: pair(layers.BatchNormalization()), {}),
+        (r"pipelines.py:\d+ pads to the longest", lambda: pair(layers.Lambda(padded, (WIDTH,))), {}),
         ("assigns the trainable", lambda: pair(layers.SpectralNormalization(dense())), {}),
         ("combines the examples", lambda: pair(layers.Lambda(lambda x: x - ops.mean(x, 0))), {}),
         ("depends on other examples", lambda: pair(layers.Softmax(axis=0)), {}),

@@ -30,7 +30,7 @@ class EarlyWeights(keras.callbacks.Callback):
 def sum_repeated_ids(optimizer: keras.Optimizer, sparse: list[str]) -> None:
     """Makes an optimizer sum the gradients of repeated embedding IDs, and records those gradients in `sparse`.
 
-    The strategies do that, whereas single-device Keras squares each occurrence separately; see docs/limitations.md.
+    Parameter servers do that, whereas single-device Keras squares each occurrence separately; see docs/limitations.md.
     """
     apply = optimizer.apply
 
@@ -46,7 +46,7 @@ def sum_repeated_ids(optimizer: keras.Optimizer, sparse: list[str]) -> None:
     optimizer.apply = lambda gradients, variables=None: apply([summed(g) for g in gradients], variables)
 
 
-def run_program(name: str, layout: str) -> dict:
+def run_program(name: str, layout: str, sums_ids: bool = False) -> dict:
     """Returns the weights, optimizer state, logs and `step_planned` events of one worker."""
     place, program = PLACES[layout], catalog.load(name)
     keras.utils.set_random_seed(11)
@@ -59,6 +59,7 @@ def run_program(name: str, layout: str) -> dict:
     with contextlib.ExitStack() as stack:
         if strategy is None:
             stack.enter_context(in_written_order())
+        if sums_ids:
             sum_repeated_ids(model.optimizer, sparse)
         unchecked = stack.enter_context(recording_skips())
         listener = events.subscribe(lambda event, fields: event == "step_planned" and planned.append(fields))
@@ -94,8 +95,8 @@ def runner() -> Iterator[Callable[..., list[dict]]]:
         pools = {layout: stack.enter_context(WorkerPool()) for layout in ("one device", *catalog.LAYOUTS)}
 
         @functools.lru_cache(maxsize=4)
-        def run(name: str, layout: str) -> list[dict]:
-            arguments = {"name": name, "layout": layout}
+        def run(name: str, layout: str, sums_ids: bool = False) -> list[dict]:
+            arguments = {"name": name, "layout": layout, "sums_ids": sums_ids}
             return pools[layout].run(
                 run_program, num_workers=PLACES[layout].num_workers, timeout_seconds=240, **arguments
             )

@@ -34,7 +34,7 @@ def assert_planned(result, name, layout):
 
 @pytest.mark.parametrize(("name", "layout"), list(cells(PROGRAMS, CI)))
 def test_equals_one_device(run, record_property, name, layout):
-    (expected,), results = run(name, "one device"), run(name, layout)
+    (expected,), results = run(name, "one device", sums_ids=layout == "rounds"), run(name, layout)
     record_property("data_parallel", not results[0]["serial"])
     record_property("unchecked", results[0]["unchecked"])
     assert_identical(results)

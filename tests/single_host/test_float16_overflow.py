@@ -1,4 +1,4 @@
-"""Dynamic loss scaling in float16 skips other steps on replicas than on one device, and the warning says so."""
+"""Dynamic loss scaling skips a step whose float16 gradient overflows only in the sum over the replicas."""
 
 import keras
 import numpy as np
@@ -37,12 +37,13 @@ CASES = {
     "dynamic": ("mixed_float16", dynamic, 2, 1.0),
     "fixed": ("mixed_float16", fixed, 2, UPDATED),
     "bfloat16": ("mixed_bfloat16", dynamic, 2, UPDATED),
+    "float32 layer": ("float32", dynamic, 2, UPDATED),
     "one replica": ("mixed_float16", dynamic, 1, 1.0),
 }
 
 
 @pytest.mark.parametrize("name", short(["dynamic", "fixed"], CASES))
-def test_the_cause_is_named_if_and_only_if_the_weights_differ(caplog, name):
+def test_replicas_skip_the_steps_that_one_device_skips(caplog, name):
     policy, optimizer, num_replicas, expected = CASES[name]
     kernels = []
     for strategy in None, oracle.mirrored(num_replicas):
@@ -50,7 +51,8 @@ def test_the_cause_is_named_if_and_only_if_the_weights_differ(caplog, name):
             model = create(policy, optimizer, auto_scale_loss=False)
         model.fit(X, Y, verbose=0)
         kernels.append(model.get_weights()[0].item())
-    assert kernels == [expected, UPDATED if name == "dynamic" else expected]
+    assert kernels == [expected, expected]
+    # A part can still overflow although it would cancel out in the sum.
     assert caplog.text.count(CAUSE) == (name == "dynamic")
 
 

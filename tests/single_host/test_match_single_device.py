@@ -127,7 +127,7 @@ def test_a_replica_whose_input_of_variable_length_has_ended():
 
 @pytest.mark.full
 @pytest.mark.parametrize("optimizer", ["adam", "adamw"])
-def test_the_compiled_update_of_a_large_table_keeps_repeated_ids_apart(optimizer):
+def test_the_fused_update_of_a_large_table_keeps_repeated_ids_apart(optimizer):
     def build():
         model = keras.Sequential(
             [keras.Input((3,), dtype="int64"), layers.Embedding(2**16, 4), layers.Flatten()]
@@ -144,3 +144,87 @@ def test_the_compiled_update_of_a_large_table_keeps_repeated_ids_apart(optimizer
         several = oracle.train(matching(), build, data)
     assert fused.called
     oracle.assert_same_run(several, oracle.train(None, build, data), 1e-9)
+
+
+class DoublesIfStatic(layers.Layer):
+    def call(self, x):
+        return x if x.shape[0] is None else 2 * x
+
+
+class InBranch(layers.Layer):
+    def __init__(self, layer):
+        super().__init__()
+        self.layer = layer
+
+    def build(self, shape):
+        self.layer.build(shape)
+
+    def call(self, x, training=None):
+        is_valid = tf.reduce_all(tf.math.is_finite(self.layer.weights[0]))
+        return tf.cond(is_valid, lambda: self.layer(x), lambda: 2 * self.layer(x))
+
+
+@pytest.mark.full
+def test_a_partial_batch_takes_the_branch_that_it_takes_on_one_device():
+    def build():
+        model = keras.Sequential([keras.Input((3,)), layers.Dense(2), DoublesIfStatic(), layers.Dense(1)])
+        model.compile("sgd", "mse")
+        return model
+
+    data = oracle.batched(oracle.regression_data(20), 8)
+    one, several = (oracle.train(strategy, build, data) for strategy in (None, matching()))
+    oracle.assert_same_run(several, one)
+    np.testing.assert_allclose(*(run["model"].predict(data, verbose=0) for run in (several, one)), atol=1e-9)
+
+
+def table_model(layer, **options):
+    model = keras.Sequential([keras.Input((2,), dtype="int32"), layer, layers.Flatten(), layers.Dense(1)])
+    model.compile("adagrad", "mse", **options)
+    return model
+
+
+@pytest.mark.full
+def test_a_table_in_a_branch():
+    data = oracle.batched((np.arange(18).reshape(9, 2) % 5, np.ones((9, 1))), 4)
+    runs = [
+        oracle.train(s, lambda: table_model(InBranch(layers.Embedding(5, 2))), data)
+        for s in (None, matching())
+    ]
+    oracle.assert_same_run(*runs)
+
+
+@pytest.mark.full
+def test_xla_treats_an_invalid_id_on_one_replica_as_without_a_strategy():
+    data = oracle.batched((np.array([[1, 7], [2, 3]]), np.ones((2, 1))), 2)
+    runs = [
+        oracle.train(strategy, lambda: table_model(layers.Embedding(5, 2), jit_compile=True), data)
+        for strategy in (None, matching(1))
+    ]
+    oracle.assert_same_run(*runs)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("jit_compile", [False, True])
+def test_a_table_for_several_workers_sums_repeated_ids_without_a_strategy_too(jit_compile, noted):
+    def build():
+        return table_model(
+            tfdist_ext.layers.ShardedEmbedding(5, 2, shard_over_workers=True), jit_compile=jit_compile
+        )
+
+    data = oracle.batched((np.arange(18).reshape(9, 2) % 3, np.ones((9, 1))), 4)
+    oracle.assert_same_run(*(oracle.train(strategy, build, data) for strategy in (None, matching())))
+    assert not noted()
+
+
+@pytest.mark.full
+def test_a_custom_loop_rejects_batch_normalization_in_a_nested_function():
+    strategy = matching()
+    with strategy.scope():
+        layer = layers.BatchNormalization()
+        layer.build((None, 3))
+    normalize = tf.function(lambda x: layer(x, training=True))
+    batch = next(
+        iter(strategy.experimental_distribute_dataset(oracle.batched(oracle.regression_data()[0], 8)))
+    )
+    with pytest.raises(ValueError, match="would use the statistics of each replica"):
+        tf.function(lambda x: strategy.run(lambda x: 2 * normalize(x), (x,)))(batch)

@@ -208,6 +208,7 @@ from tfdist_ext.compat.keras_models import (
     attach,
     attachments_of,
     attention_axes,
+    autocast_variables,
     build_from_batch,
     build_symbolically,
     call_model,

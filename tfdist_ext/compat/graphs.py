@@ -218,12 +218,13 @@ def collected_graphs() -> Iterator[list]:
         tf.config.optimizer.set_experimental_options(before)
 
 
-def no_rows(spec: tf.IndexedSlicesSpec) -> tf.IndexedSlices:
-    """Returns a sparse gradient of a type that says nothing of any row."""
-    values = tf.zeros([0, *spec._shape[1:]], spec._values_dtype)
+def no_rows(spec: tf.IndexedSlicesSpec, of_variable: Sequence[int] | None) -> tf.IndexedSlices:
+    """Returns a sparse gradient without rows. One from a branch lacks a static shape, so its variable's is used."""
+    known = spec._shape if spec._shape.is_fully_defined() else tf.TensorShape(of_variable)
+    values = tf.zeros([0, *known[1:]], spec._values_dtype)
     shape = None
     if spec._dense_shape_dtype is not None:
-        shape = tf.constant(spec._shape.as_list(), spec._dense_shape_dtype)
+        shape = tf.constant(known.as_list(), spec._dense_shape_dtype)
     return tf.IndexedSlices(values, tf.zeros([0], spec._indices_dtype), shape)
 
 

@@ -233,3 +233,8 @@ def build_from_batch(model, symbolic_batch) -> None:
         model._symbolic_build(data_batch=symbolic_batch)
     else:
         model._maybe_symbolic_build(data_batch=symbolic_batch)
+
+
+def autocast_variables(layer: keras.Layer) -> list[keras.Variable]:
+    """Returns the trainable variables of a layer itself that it casts to its compute dtype."""
+    return [variable for variable in layer._trainable_variables if variable._autocast]

@@ -68,7 +68,11 @@ def intercepting(obstacles: list[Unknown] | None = None) -> contextlib.AbstractC
         if replica.cores or (replica.capture is not None and not replica.recording.num_applications):
             raise _NeedsWholeBatch
         if mask is not None or not layer.synchronized:
-            differences.note(f"{_NESTED}, and so uses the statistics of each replica", _UNNEST)
+            raise ValueError(
+                f"Layer `{layer.name}` would use the statistics of each replica, because {_NESTED}. To match one "
+                f"device, {_UNNEST}. To accept the difference, pass `match_single_device=False` to the strategy, "
+                "and remove `synchronized=True`."
+            )
         return original(**arguments)
 
     return compat.intercepting_operations((compat.BATCH_MOMENTS,), moments)

@@ -35,9 +35,7 @@ def intercepting() -> contextlib.AbstractContextManager[None]:
 
     def to_tensor(_: str, original: Callable[..., tf.Tensor], arguments: dict[str, Any]) -> tf.Tensor:
         own, replica = original(**arguments), replica_state.current_replica()
-        shape = tf.get_static_value(tf.convert_to_tensor(arguments["shape"]))
-        is_fixed = shape is not None and shape.ndim == 1 and (shape[1:] >= 0).all()
-        if is_fixed or replica is None or not _has_peers(replica):
+        if _is_fixed(arguments) or replica is None or not _has_peers(replica):
             return own
         if not replica.strategy.match_single_device:
             differences.note("each replica pads to its own longest example", batch_statistics.MATCH)
@@ -54,6 +52,22 @@ def intercepting() -> contextlib.AbstractContextManager[None]:
         return original(**arguments | {"shape": tf.concat([sizes[:1], longest], 0)})
 
     return compat.intercepting_operations(("ragged_tensor_to_tensor",), to_tensor)
+
+
+def noticing(found: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
+    """Returns a context that calls a function whenever its code pads to the longest example."""
+
+    def to_tensor(_: str, original: Callable[..., tf.Tensor], arguments: dict[str, Any]) -> tf.Tensor:
+        if not _is_fixed(arguments):
+            found()
+        return original(**arguments)
+
+    return compat.intercepting_operations(("ragged_tensor_to_tensor",), to_tensor)
+
+
+def _is_fixed(arguments: dict[str, Any]) -> bool:
+    shape = tf.get_static_value(tf.convert_to_tensor(arguments["shape"]))
+    return shape is not None and shape.ndim == 1 and bool((shape[1:] >= 0).all())
 
 
 def is_padded_by(model: keras.Model) -> bool:

@@ -54,7 +54,7 @@ def _by_rows(optimizer: keras.Optimizer, gradients: Sequence[Any], variables: An
     variables = compat.variables_of(optimizer) if variables is None else variables
     storages = list(map(storage_of, variables))
     is_alone = compat.is_one_device(strategy)
-    tables = [one for one in storages if one.has_keys or (is_alone and members.members_of(one.variable))]
+    tables = [one for one in storages if one.has_keys or (is_alone and _sums_everywhere(one.variable))]
     if not (is_synchronous(strategy) or tables) or compat.is_updating_by(optimizer):
         yield gradients
         return
@@ -80,6 +80,12 @@ def _by_rows(optimizer: keras.Optimizer, gradients: Sequence[Any], variables: An
             )
         yield gradients
     sparse_gradients.report_dense_updates(optimizer, gradients, variables)
+
+
+def _sums_everywhere(variable: keras.Variable) -> bool:
+    """Returns whether the layer of a table sums the gradients of repeated IDs without a strategy too."""
+    is_summed = sparse_gradients.is_summed(variable) and not sparse_gradients.is_lazy(variable)
+    return is_summed or bool(members.members_of(variable))
 
 
 @contextlib.contextmanager
@@ -223,7 +229,7 @@ def _intercepting(name: str, bind: Callable[[keras.Optimizer], _Method]) -> _Met
         strategy = tf.distribute.get_strategy()
         is_foreign = replica_state.current_replica() is None and hooks_of(strategy) is None
         if is_foreign and not (
-            (dynamic_table.exists() or members.exists()) and compat.is_one_device(strategy)
+            (dynamic_table.exists() or sparse_gradients.any_is_summed()) and compat.is_one_device(strategy)
         ):
             return bind(self)(*args, **kwargs)
         return _call_under_strategy(self, name, bind(self), args, kwargs)

@@ -10,7 +10,6 @@ from tfdist_ext.keras_seams import differences, known_code
 from tfdist_ext.sharding import sparse_gradients
 
 _LINEAR = (keras.optimizers.SGD, keras.optimizers.Lion, sparse_gradients.RowWise)
-USE_LINEAR = "use SGD without clipping, or `RowWiseAdagrad`"
 _shared: weakref.WeakValueDictionary[int, keras.Variable] = weakref.WeakValueDictionary()
 
 

@@ -9,6 +9,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.keras_seams import patches
 from tfdist_ext.keras_seams.hooks import hooks_of, is_tpu
 from tfdist_ext.layers import pooling
 from tfdist_ext.sharding import disk_table, ids, sparse_gradients
@@ -35,7 +36,8 @@ class ShardedEmbedding(keras.layers.Embedding, ids.StrictIds):
             differ from Keras: the moments of other rows do not decay. Requires a strategy of this package.
         shard_over_workers: Whether each worker of a `MultiWorkerMirroredStrategy` holds one shard instead of the whole
             table. All workers must then call the layer, and read its weights, together. Regularizers, constraints
-            and LoRA on the table are unsupported.
+            and LoRA on the table are unsupported. The optimizer receives the summed gradient of a repeated ID, as in
+            TorchRec, also in a single process.
         combiner: "sum" or "mean" to pool the last axis of padded, ragged or sparse IDs. With `mask_zero=True`, ID 0
             is padding. The mean divides by the sum of the weights, and an empty list gives zeros.
         **kwargs: As for `keras.layers.Embedding`.
@@ -98,6 +100,7 @@ class ShardedEmbedding(keras.layers.Embedding, ids.StrictIds):
         with compat.replaced(self, embeddings_initializer=initializer):
             super().build(input_shape)
         if self.shard_over_workers:
+            patches.install()
             sparse_gradients.mark_summed(self._embeddings)
         if self.lazy:
             sparse_gradients.mark_lazy(self._embeddings)

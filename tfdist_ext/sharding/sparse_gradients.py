@@ -57,6 +57,11 @@ def is_summed(variable: keras.Variable) -> bool:
     return id(variable) in _summed
 
 
+def any_is_summed() -> bool:
+    """Returns whether this process has a table that `is_summed`."""
+    return bool(_summed)
+
+
 def is_exact_by_rows(optimizer: keras.Optimizer) -> bool:
     """Returns whether an optimizer leaves the rows without a gradient as they are, also if the table is not lazy."""
     kind = type(optimizer)  # A subclass may have another rule.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
@@ -62,11 +63,12 @@ class Packing:
         if not all(isinstance(s, tf.IndexedSlicesSpec) or s.shape.is_fully_defined() for s in self.specs):
             raise Communicates
         # From a tensor that is 0 here: constants would be folded into several copies of the size of the model.
+        shapes = itertools.chain((variable.shape for variable in self.variables), itertools.repeat(None))
         return [
-            compat.no_rows(spec)
+            compat.no_rows(spec, shape)
             if isinstance(spec, tf.IndexedSlicesSpec)
             else tf.fill(spec.shape, tf.cast(num_rows, spec.dtype))
-            for spec in self.specs
+            for spec, shape in zip(self.specs, shapes, strict=False)
         ]
 
 

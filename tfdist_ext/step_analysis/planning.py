@@ -98,12 +98,17 @@ def analyze(
             is_same &= draw_layouts.have_same_shapes(dynamic, trace)
             if is_static and not is_same:
                 verdict = _static_fallback(verdict, _OTHER_PATH)
+                verdict.branches_on_static_shapes = True
             elif not (is_same and verdict.is_inconclusive):
                 return verdict
         record(other)
         _define_constants(trace, trace.graph, other.graph)
         trace.regions.clear()
-        return dataclasses.replace(plan(trace, judge), needs_static_shapes=verdict.needs_static_shapes)
+        return dataclasses.replace(
+            plan(trace, judge),
+            needs_static_shapes=verdict.needs_static_shapes,
+            branches_on_static_shapes=verdict.branches_on_static_shapes,
+        )
     except Exception as error:  # Nothing then shows that the dynamic trace is the one that runs.
         if verdict.needs_whole_batch:
             return verdict

@@ -21,6 +21,7 @@ from tfdist_ext.keras_seams import (
     building,
     difference_causes,
     differences,
+    float16_sums,
     fused_updates,
     patches,
     row_states,
@@ -104,6 +105,7 @@ class SynchronousHooks:
         self._synchronize_first_batch()
         difference_causes.note_lazy_tables(model)
         if self.strategy.num_replicas_in_sync > 1 or self._is_pipelined:
+            float16_sums.mark(model)
             difference_causes.note_loss_scaling(model.optimizer, difference_causes.compute_dtypes(model))
         if self.strategy.extended.num_workers > 1:
             difference_causes.note_transfer(self.strategy)

@@ -7,7 +7,8 @@ import tensorflow as tf
 from absl import logging
 
 import tfdist_ext
-from tfdist_ext import checkpoint
+from tests.conformance.matrix.boundary import CentersIfStatic
+from tfdist_ext import checkpoint, compat
 from tfdist_ext.elastic import membership
 from tfdist_ext.synchronous.elastic import setup
 from tfdist_ext.testing import WorkerPool
@@ -58,6 +59,12 @@ def unsupported(folder):
         for call in calls:
             with pytest.raises(NotImplementedError, match=f"(?s){words}.* unsupported when elastic"):
                 call()
+    if compat.traces_static_batches(model):
+        with strategy.scope():
+            branching = keras.Sequential([keras.Input((2,)), keras.layers.Dense(2), CentersIfStatic()])
+            branching.compile("sgd", "mse")
+        with pytest.raises(ValueError, match=r"computes something else if `x.shape\[0\]` is None"):
+            branching.fit(dataset.rebatch(3), verbose=0, shuffle=False)
     updates = [int(model.optimizer.iterations.numpy())]
     # Only the leader evaluates and predicts here, which must not wait for the other worker.
     inner = []

@@ -14,6 +14,7 @@ import tensorflow as tf
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.keras_seams import batch_statistics, optimizers, repeated_ids
+from tfdist_ext.sharding import sparse_gradients
 from tfdist_ext.sharding.members import members_of
 from tfdist_ext.sharding.storage import storage_of, storages_of
 from tfdist_ext.synchronous import local_devices
@@ -71,13 +72,12 @@ class GradientPath:
 
     def _note_summed_ids(self, terms: Iterable[Term]) -> None:
         for term in terms if self._optimizer is not None else ():
-            if members_of(term.variable):  # One device sums them too.
+            if term.variable is None or not isinstance(term.parts[0], tf.IndexedSlices):
                 continue
-            if term.variable is not None and isinstance(term.parts[0], tf.IndexedSlices):
-                if term.storage.sums_repeated_ids:
-                    repeated_ids.note_summed(self._optimizer, repeated_ids.USE_LINEAR)
-                elif not self._keeps_repeats:
-                    repeated_ids.note_summed(self._optimizer, batch_statistics.MATCH)
+            if sparse_gradients.is_lazy(term.variable) and not members_of(term.variable):
+                repeated_ids.note_summed(self._optimizer, "pass `lazy=False`")
+            elif not (self._keeps_repeats or term.storage.sums_repeated_ids):
+                repeated_ids.note_summed(self._optimizer, batch_statistics.MATCH)
 
     # On the replica.
 

@@ -19,6 +19,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.collectives.host_ops import HostCollectives
+from tfdist_ext.keras_seams import float16_sums
 from tfdist_ext.sharding import exchange, sparse_gradients
 from tfdist_ext.sharding.layout import RowLayout
 from tfdist_ext.sharding.partition import Partition
@@ -116,11 +117,7 @@ class _Update:
         """Applies the gradients of each replica."""
         optimizer, variables, each = self._optimizer, self._variables, self._each
         if not self._partitions:
-            each(
-                lambda i: gpu_update.apply(
-                    optimizer, _final(gradients[i], variables), variables, self._method
-                )
-            )
+            each(lambda i: gpu_update.apply(optimizer, self._final(gradients[i]), variables, self._method))
             return
         for inner, own in self._updated.items():
             optimizer_support.check(optimizer, inner, own)
@@ -135,6 +132,11 @@ class _Update:
         parts = each(lambda i: self._update(i, prepared[i], before[i], totals, sums[i], norms))
         self._share(self._copied, parts, "weights")
         self._share_factored_slots()
+
+    def _final(self, gradients: Sequence[Any]) -> Sequence[Any]:
+        for feature in self._extended.features:
+            gradients = feature.final_gradients(gradients, self._variables)
+        return float16_sums.rounded(self._optimizer, gradients, self._variables)
 
     def _clipped(self) -> list[Clipped]:
         return [
@@ -174,7 +176,7 @@ class _Update:
             ]
 
         own = [one.part_of_sum(g, replica) for one, g in zip(self._storages, gradients, strict=True)]
-        gradients = _final(own, self._variables)
+        gradients = self._final(own)
         by_variable = dict(zip(map(id, self._variables), gradients, strict=True))
         with self._showing_shards(replica, gradients):
             parts = xla.compiled_commit(read_parts) if self._copied else []
@@ -248,12 +250,6 @@ class _Update:
 
         for pairs in owned.values():
             self._share(pairs, self._each(functools.partial(parts_of, pairs)), "optimizer/factors")
-
-
-def _final(gradients: Sequence[Any], variables: Sequence[Any]) -> Sequence[Any]:
-    for feature in tf.distribute.get_strategy().extended.features:
-        gradients = feature.final_gradients(gradients, variables)
-    return gradients
 
 
 def _updated_by(optimizer: keras.Optimizer, storages: Sequence[Storage]) -> list[Storage]:

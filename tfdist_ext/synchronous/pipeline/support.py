@@ -22,6 +22,7 @@ from tfdist_ext.sharding import sparse_gradients
 from tfdist_ext.sharding.worker_layout import FOR_ANY_MODEL
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.capture import Application
+from tfdist_ext.step_analysis import source_lines
 from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.synchronous.pipeline import weights
 from tfdist_ext.synchronous.pipeline.model import PipelineModel, build_for
@@ -103,9 +104,11 @@ def score(model: keras.Model, batch: Any, outputs: Any) -> list[tf.Tensor]:
 
 def verdict_of(model: keras.Model, method: str, specs: Any) -> Verdict:
     """Returns how the results of micro-batches combine. The verdict's only log is the loss without regularizers."""
+    padding: list[source_lines.Line | None] = []
 
     def step(batch: Any) -> Any:
-        outputs = model(keras.utils.unpack_x_y_sample_weight(batch)[0], training=method == "train_step")
+        with longest_examples.noticing(lambda: padding.append(source_lines.current_line())):
+            outputs = model(keras.utils.unpack_x_y_sample_weight(batch)[0], training=method == "train_step")
         if method == "predict_step":
             return outputs
         loss = total([*added_losses(model), *score(model, batch, outputs)])
@@ -123,6 +126,9 @@ def verdict_of(model: keras.Model, method: str, specs: Any) -> Verdict:
         reject(model, verdict.coupling, remedy)
     if verdict.coupling or verdict.communicates or verdict.gathers_explicitly:
         reject(model, verdict.coupling or COUPLED)
+    if padding and not longest_examples.is_padded_by(model):
+        cause = f"the code at {padding[0]} pads to the longest example of each micro-batch"
+        _differ(model, cause, "pass `shape` to `to_tensor`")
     return verdict
 
 
@@ -130,12 +136,13 @@ def check_micro_batches(model: keras.Model, *, trains: bool) -> None:
     """Raises `ValueError` for a layer whose result depends on how a batch is divided, unless the user accepts that."""
     if trains and batch_statistics.has_local_statistics(model):
         cause = "`BatchNormalization` uses the statistics of each micro-batch"
-        remedy = "use `LayerNormalization`, or `shard_weights=True` instead of a pipeline"
-    elif longest_examples.is_padded_by(model):
+        _differ(model, cause, "use `LayerNormalization`, or `shard_weights=True` instead of a pipeline")
+    if longest_examples.is_padded_by(model):
         cause = "`TextVectorization` pads to the longest example of each micro-batch"
-        remedy = longest_examples.FIX_LENGTH
-    else:
-        return
+        _differ(model, cause, longest_examples.FIX_LENGTH)
+
+
+def _differ(model: keras.Model, cause: str, remedy: str) -> None:
     if model.distribute_strategy.match_single_device:
         raise ValueError(
             f"Model `{model.name}` would differ from one device in a pipeline: {cause}. To match, {remedy}. To accept "

@@ -14,6 +14,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.data.replicas.distributed_iterator import DistributedIterator
+from tfdist_ext.synchronous.steps import step_batches
 from tfdist_ext.synchronous.steps.planner import NeedsStaticBatches, Planner
 
 _StepFunction = Callable[[Any], Any]
@@ -33,8 +34,8 @@ class FirstBatches(compat.FunctionGroup):
         # One for each kind of input, so that all workers trace, and check, in the same step.
         self.functions: dict[Hashable, _StepFunction] = {}
         self._extended = model.distribute_strategy.extended
-        # The kinds of input for which `NeedsStaticBatches` was raised.
-        self._by_size: set[Hashable] = set()
+        # The size of the first batch, for the kinds of input for which `NeedsStaticBatches` was raised.
+        self._by_size: dict[Hashable, int] = {}
         self._keys: weakref.WeakKeyDictionary[DistributedIterator, Hashable] = weakref.WeakKeyDictionary()
 
     def __call__(self, iterator: Any) -> Any:
@@ -50,15 +51,14 @@ class FirstBatches(compat.FunctionGroup):
             self._keys[iterator] = tf.type_spec_from_value(iterator), iterator.batch_size
         key = self._keys[iterator]
         if key in self._by_size:
-            return self._with_static_size(key, next(iterator))
+            return self._with_static_size(key, iterator, next(iterator))
         with compat.replaced(self._extended, static_batch_size=iterator.batch_size):
             if key in self.functions and not iterator.has_peeked:
                 return self.functions[key](iterator)
             batch = next(iterator)
             with contextlib.suppress(NeedsStaticBatches):
                 return self._first(key, iterator, batch)
-        self._by_size.add(key)
-        return self._with_static_size(key, batch)
+        return self._with_static_size(key, iterator, batch)
 
     def _function(self, key: Hashable) -> _StepFunction:
         if key not in self.functions:
@@ -85,10 +85,15 @@ class FirstBatches(compat.FunctionGroup):
             logs = function(iterator.over(batch))
         return logs
 
-    def _with_static_size(self, key: Hashable, batch: Any) -> Any:
-        """Runs a step under a trace for its batch size."""
+    def _with_static_size(self, key: Hashable, iterator: DistributedIterator, batch: Any) -> Any:
+        """Runs a step under a trace for its batch size. Like Keras, later sizes share a trace if they can."""
         size = int(tf.reduce_sum(replica_values.rows_of(batch)))
         is_new = (key, size) not in self.functions
+        if self._by_size.setdefault(key, size) != size and is_new:
+            specs = tf.nest.map_structure(step_batches.spec_of_rows, batch)
+            if key in self.functions or not self._planner.preview(specs, None).needs_static_shapes:
+                with self._offering(None if key in self.functions else batch):
+                    return self._function(key)(iterator.over(batch))
         with (
             compat.replaced(self._extended, static_batch_size=size),
             self._offering(batch if is_new else None),
