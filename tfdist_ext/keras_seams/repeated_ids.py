@@ -42,5 +42,5 @@ def counts_occurrences(optimizer: keras.Optimizer) -> bool:
         return counts_occurrences(optimizer.inner_optimizer)
     clips = optimizer.clipnorm or optimizer.clipvalue or optimizer.global_clipnorm
     # Accumulation makes gradients dense on one device too.
-    is_linear = isinstance(optimizer, _LINEAR) and known_code.is_known(optimizer.update_step) and not clips
+    is_linear = known_code.is_known(optimizer.update_step) and isinstance(optimizer, _LINEAR) and not clips
     return not (is_linear or optimizer.gradient_accumulation_steps)
