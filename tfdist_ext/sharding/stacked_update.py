@@ -13,7 +13,6 @@ import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.sharding import slots, sparse_gradients, squared_rows
-from tfdist_ext.sharding.members import members_of
 from tfdist_ext.sharding.stacking import Parts, grouped, joined
 from tfdist_ext.sharding.variable import is_sharded, shards_of
 
@@ -199,7 +198,8 @@ def update_rows(
             scope = _RowScope(stack, is_distinct(stack.targets[0]))
             run_rule(optimizer, scope, joined([one.gradient.values for one in stack.targets]), variable, rate)
             is_read_whole = isinstance(compat.stored(variable), compat.DistributedVariable) or (
-                not tf.distribute.has_strategy() and any(members_of(one.variable) for one in stack.targets)
+                not tf.distribute.has_strategy()
+                and any(sparse_gradients.is_summed(one.variable) for one in stack.targets)
             )
             if is_read_whole and not compat.is_compiling():
                 # After a sparse access TensorFlow copies a variable on every read, also in Keras' next lookup.
