@@ -122,7 +122,14 @@ from tfdist_ext.compat.deferred_variables import (
     initialize_variables_within,
 )
 from tfdist_ext.compat.drawn_seeds import is_drawn_seed, reseed_shuffles, shuffle_seeds
-from tfdist_ext.compat.draws import calling_layer, drawing_line, static_shape_in
+from tfdist_ext.compat.draws import (
+    calling_layer,
+    drawing_line,
+    drawing_place,
+    is_building_layer,
+    is_tracing_for_elements,
+    static_shape_in,
+)
 from tfdist_ext.compat.exports import (
     captured_resources,
     export_with,
@@ -305,12 +312,16 @@ from tfdist_ext.compat.operations import (
     ANONYMOUS_NAME,
     BATCH_MOMENTS,
     FORWARD_WATCH,
+    GENERATOR_COUNTER,
     GRAPH_GRADIENTS,
+    OPERATION_SEEDS,
     PYTHON_FUNCTIONS,
     RANDOM_FUNCTIONS,
     autograph_artifact,
+    generators_without_replicas,
     intercepting_operations,
     is_branch,
+    is_control_flow,
     local_update,
     optimize_briefly,
     tensor_id,

@@ -55,6 +55,28 @@ def calling_layer() -> keras.Layer | None:
     return None
 
 
+def drawing_place() -> str:
+    """Names the draw that is being intercepted, by the class of a Keras layer or else by its source line."""
+    line, layer = drawing_line(), calling_layer()
+    if layer is not None and line.is_of_keras_layer:
+        return f"`{type(layer).__name__}`"
+    return f"{line.code.co_filename}:{line.number}"
+
+
+def is_building_layer() -> bool:
+    """Returns whether this thread is in the `build` of a layer, or in the call with which Keras builds one."""
+    return any(
+        frame.f_code.co_name in ("build_wrapper", "_maybe_build") and module == keras.Layer.__module__
+        for frame, module in _frames()
+    )
+
+
+def is_tracing_for_elements() -> bool:
+    """Returns whether this thread is in a function that `tf.vectorized_map` or a dataset applies to each element."""
+    owners = ("tensorflow.python.ops.parallel_for.", "tensorflow.python.data.")
+    return any(module.startswith(owners) for _, module in _frames())
+
+
 def static_shape_in(shape: tf.Tensor) -> tf.TensorShape:
     """Returns what is known about the entries of a shape tensor."""
     return tensor_util.constant_value_as_shape(shape)

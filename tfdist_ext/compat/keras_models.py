@@ -71,8 +71,11 @@ def function_of_loss(loss: keras.Loss) -> Callable[..., Any]:
 
 # --- what variables, models and optimizers hold ---
 def stored(variable):
-    """Returns the `tf.Variable`, distributed or not, or `ShardedVariable` in which a Keras variable keeps its value."""
-    return variable._value
+    """Returns the `tf.Variable`, distributed or not, or `ShardedVariable` in which a Keras variable keeps its value.
+
+    A `tf.Variable` is returned as it is.
+    """
+    return variable if isinstance(variable, tf.Variable) else variable._value
 
 
 def store_in(variable, value) -> None:

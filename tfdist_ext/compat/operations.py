@@ -15,7 +15,7 @@ import keras
 import tensorflow as tf
 from tensorflow.python.autograph.impl.api import autograph_artifact
 from tensorflow.python.eager import context
-from tensorflow.python.framework import op_callbacks, ops
+from tensorflow.python.framework import op_callbacks, ops, random_seed
 from tensorflow.python.ops import (
     control_flow_v2_func_graphs,
     gen_array_ops,
@@ -58,7 +58,9 @@ _MODULES = (
     script_ops,
     gradients_util,
     parallel_for,
+    random_seed,
     ops._EagerTensorBase,
+    tf.random.Generator,
     tf.GradientTape,
     tf.autodiff.ForwardAccumulator,
     keras.layers.BatchNormalization,
@@ -75,6 +77,8 @@ RANDOM_FUNCTIONS = tuple(
     and not re.search("_get_|_grad|_fallback|^_", name)
 )
 PYTHON_FUNCTIONS = ("py_func_common", "_internal_py_func")
+OPERATION_SEEDS = "get_seed"
+GENERATOR_COUNTER = "_prepare_key_counter"
 BATCH_MOMENTS = "_moments"
 FORWARD_WATCH = "_watch"
 GRAPH_GRADIENTS = "_GradientsHelper"
@@ -149,6 +153,11 @@ def intercepting_operations(
                         setattr(owner, name, original)
 
 
+def generators_without_replicas() -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which a `tf.random.Generator` does not mix the number of the replica into its key."""
+    return intercepting_operations(["_preprocess_key"], lambda name, original, arguments: arguments["key"])
+
+
 @contextlib.contextmanager
 def watching_eager_operations(note: Callable[[str, Sequence[Any], Sequence[Any]], None]) -> Iterator[None]:
     """Calls a function with the type, inputs and outputs of each operation that this thread executes eagerly."""
@@ -196,6 +205,11 @@ def watching_new_operations(kinds: Container[str], note: Callable[[tf.Operation]
 def is_branch(graph: tf.Graph) -> bool:
     """Returns whether a graph is a branch of `tf.cond` or `tf.switch_case`."""
     return isinstance(graph, control_flow_v2_func_graphs.CondBranchFuncGraph)
+
+
+def is_control_flow(graph: tf.Graph) -> bool:
+    """Returns whether a graph is a branch, or the condition or the body of a loop."""
+    return bool(graph.is_control_flow_graph)
 
 
 def local_update(merge_fn: Callable[..., Any]) -> Callable[..., Any] | None:

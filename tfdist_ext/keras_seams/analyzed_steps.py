@@ -13,6 +13,7 @@ from absl import logging
 from tfdist_ext import compat, events
 from tfdist_ext.data import batches
 from tfdist_ext.keras_seams import differences, known_code, python_state, split_calls
+from tfdist_ext.keras_seams.draws import parts, stateful
 from tfdist_ext.keras_seams.hooks import has_collectives, is_synchronous
 from tfdist_ext.keras_seams.recorded_step import RecordedStep
 from tfdist_ext.step import overwritten, replica_state
@@ -50,7 +51,15 @@ def verdict_of(
         batch_size: The size of the global batch, if it is static.
         may_split: Whether every replica can be given the global batch; see `split_calls`.
     """
-    verdict = _verdict_of(strategy, model, method, specs, step, gradients_only, batch_size, may_split)
+    traces: list[Trace] = []
+    python = python_state.Snapshot(model)
+    verdict = _verdict_of(
+        strategy, model, method, specs, step, gradients_only, batch_size, may_split, traces, python
+    )
+    if python.drawn_at:
+        verdict = _with_python_draws(strategy, model, verdict, python.drawn_at)
+    if is_synchronous(strategy) and strategy.extended.groups.layout.pipeline == 1:
+        verdict = parts.with_whole_batch_if_unplaced(verdict, traces, bool(model.jit_compile))
     if method == "train_step" and compat.traces_static_batches(model) and not verdict.needs_static_shapes:
         if any(isinstance(layer, keras.layers.RandomElasticTransform) for layer in compat.layers_of(model)):
             differences.note(
@@ -67,6 +76,26 @@ def verdict_of(
     )
 
 
+def _with_python_draws(
+    strategy: tf.distribute.Strategy, model: keras.Model, verdict: Verdict, place: str
+) -> Verdict:
+    """Returns the verdict for a step that uses `random` or `np.random`."""
+    if not is_synchronous(strategy):
+        differences.note(
+            "the step draws random numbers in Python or NumPy", "use `keras.random` with a `SeedGenerator`"
+        )
+        return verdict
+    if model.run_eagerly:
+        return verdict.on_whole_batch(python_state.DRAWS, remedy=python_state.DRAWS_REMEDY)
+    if stateful.is_reproducible(compat.global_seed(), is_compiled=False):
+        raise ValueError(
+            f"A step of model `{model.name}` draws random numbers in Python or NumPy at {place}. Tracing turns them "
+            "into constants that depend on the number of traces, so the result would differ from one device. Draw "
+            "them with `keras.random` or `tf.random`, or compile the model with `run_eagerly=True`."
+        )
+    return verdict.on_whole_batch(python_state.DRAWS, remedy=python_state.DRAWS_REMEDY)
+
+
 def _verdict_of(
     strategy: tf.distribute.Strategy,
     model: keras.Model,
@@ -76,6 +105,8 @@ def _verdict_of(
     gradients_only: bool,
     batch_size: int | None,
     may_split: bool,
+    traces: list[Trace],
+    python: python_state.Snapshot,
 ) -> Verdict:
     declared = known_code.declared_reduction(model, method)
 
@@ -83,7 +114,7 @@ def _verdict_of(
         """Plans the draws of a step that needs no other analysis."""
         if not has_custom_draws and (method != "train_step" or known_code.draws_along_first_axis(model)):
             return IMPLIED
-        if (trace := _trace_of(strategy, model, step or getattr(model, method), specs, None)) is None:
+        if (trace := _trace_of(strategy, model, step or getattr(model, method), specs, None, python)) is None:
             return None
         try:
             trace.interpret(())
@@ -100,9 +131,7 @@ def _verdict_of(
     in_loops: set[int] = set()
     is_static = batch_size is not None or batches.static_num_rows(specs) is not None
     exchanges_once = not has_collectives(strategy)
-    python = python_state.Snapshot(model)
     is_undecided = False
-    traces: list[Trace] = []
 
     def record(trace: Trace) -> planning.Judge:
         nonlocal is_undecided
@@ -134,12 +163,9 @@ def _verdict_of(
         # The first trace may have built the compiled losses and metrics, too late to intercept their calls.
         if before != progress():
             verdict = planning.analyze(record, is_static, exchanges_once)
-        if not (verdict.coupling and may_split and declared is None):
+        if python.drawn_at or not (verdict.coupling and may_split and declared is None):
             return verdict
-        split = split_calls.verdict_of(record, batch_size if verdict.needs_static_shapes else None)
-        if split is not None and python.has_drawn:  # Each replica would trace other constants.
-            verdict.remedy = "For speed, draw random numbers with `keras.random`, and not in Python or NumPy."
-        return verdict if split is None or python.has_drawn else split
+        return split_calls.verdict_of(record, batch_size if verdict.needs_static_shapes else None) or verdict
 
     verdict = replica_state.outside_of_everything(analyze)
     if declared is None and method != "predict_step":
@@ -182,17 +208,24 @@ def graph_of(
     strategy: tf.distribute.Strategy, model: keras.Model, method: str, specs: Any, batch_size: int | None
 ) -> tf.Graph | None:
     """Returns the graph of a step for the first replica, without the updates; None if the step cannot be traced."""
-    trace = _trace_of(strategy, model, getattr(model, method), specs, batch_size)
+    trace = _trace_of(
+        strategy, model, getattr(model, method), specs, batch_size, python_state.Snapshot(model)
+    )
     return None if trace is None else trace.graph
 
 
 def _trace_of(
-    strategy: tf.distribute.Strategy, model: keras.Model, step: _Function, specs: Any, batch_size: int | None
+    strategy: tf.distribute.Strategy,
+    model: keras.Model,
+    step: _Function,
+    specs: Any,
+    batch_size: int | None,
+    python: python_state.Snapshot,
 ) -> Trace | None:
     def record() -> Trace | None:
         trace = Trace(batch_size)
         try:
-            with python_state.Snapshot(model).restored():
+            with python.restored():
                 RecordedStep(trace, strategy, model, gradients_only=False).analyze(step, specs)
         except Exception as error:  # An eager step need not be traceable.
             logging.info("Cannot trace a step of model `%s`: %s", model.name, error)

@@ -17,7 +17,7 @@ from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import analyzed_steps, batching, belonging, known_code
+from tfdist_ext.keras_seams import analyzed_steps, batching, belonging, known_code, python_state
 from tfdist_ext.step import replica_state
 
 
@@ -89,6 +89,7 @@ def _eager_builds(model: keras.Model) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         if model.run_eagerly:
             watch(model)
+            stack.enter_context(python_state.sparing_streams())
         yield
 
 

@@ -1,22 +1,23 @@
-"""Undoes what additional runs of a step change in Python, and notices their use of Python's random numbers."""
+"""Undoes what additional runs of a step change in Python, and keeps them from using up Python's random numbers."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
 import random
-import traceback
+import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import keras
 import numpy as np
+import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import differences, random_ops
 from tfdist_ext.step import replica_state
 
+DRAWS = "it draws random numbers in Python or NumPy"
+DRAWS_REMEDY = "For speed, draw random numbers with `keras.random`, and not in Python or NumPy."
 _NUMBERS = (int, float)
 _PLAIN = (*_NUMBERS, bool, str, type(None))
 
@@ -29,11 +30,11 @@ class Snapshot:
         is_complete: Whether to cover flags, lists and TensorFlow's operation seeds, and not only numbers.
 
     Attributes:
-        has_drawn: Whether a step in the latest block of `restored` has used `random` or `np.random`.
+        drawn_at: The first line of a step that has used `random` or `np.random` within `restored`, or "".
     """
 
     def __init__(self, model: keras.Model, is_complete: bool = False):
-        self._model, self._is_complete, self.has_drawn = model, is_complete, False
+        self._model, self._is_complete, self.drawn_at = model, is_complete, ""
         self._take()
 
     def _take(self) -> None:
@@ -65,32 +66,56 @@ class Snapshot:
     def restored(self) -> Iterator[None]:
         """Resets the attributes after a block, unless it has created variables or metrics."""
         size, operations = self._state_size(), compat.operation_seeds() if self._is_complete else None
-        self.has_drawn = False
         with contextlib.ExitStack() as stack:
             if operations is not None:
                 stack.callback(operations.setstate, operations.getstate())
-            # `RandomState(0)` would take entropy, which a script's generators without a seed may share.
-            legacy = np.random.RandomState(np.random.MT19937(0))
-            for module, private in ((random, random.Random(0)), (np.random, legacy)):
-                names = [name for name in dir(private) if name in vars(module) and not name.startswith("_")]
-                draws = {
-                    n: functools.partial(self._draw, vars(module)[n], getattr(private, n)) for n in names
-                }
-                stack.enter_context(compat.replaced(module, **draws))
+            stack.enter_context(_private_streams(self._is_extra_draw))
             stack.callback(lambda: self.restore() if self._state_size() == size else self._take())
             yield
 
-    def _draw(
-        self, shared: Callable[..., Any], private: Callable[..., Any], /, *args: Any, **kwargs: Any
-    ) -> Any:
-        """Draws from the process's stream, which input threads use meanwhile, except in a trial."""
-        if replica_state.current_replica() is not None:
-            self.has_drawn = True
-            modules = (
-                frame.f_globals.get("__name__", "")
-                for frame, _ in traceback.walk_stack(inspect.currentframe())
-            )
-            caller = next(name for name in modules if not name.startswith(("tensorflow.", __name__)))
-            if not caller.startswith("keras."):  # Keras draws the seeds of layers that the step builds.
-                differences.note("the step draws random numbers in Python or NumPy", random_ops.REMEDY)
-        return (private if replica_state.is_trial() else shared)(*args, **kwargs)
+    def _is_extra_draw(self) -> bool:
+        """Returns whether the caller is a step. Input threads, and layers that the step builds, draw for real."""
+        if replica_state.current_replica() is None:
+            return False
+        place = _place_of_draw()
+        self.drawn_at = self.drawn_at or place
+        return bool(place) or replica_state.is_trial()
+
+
+def _place_of_draw() -> str:
+    """Returns the line that calls Python's or NumPy's generator, or "" if that initializes a layer."""
+    line = compat.drawing_line()
+    return "" if line.module.startswith("keras.") or compat.is_building_layer() else compat.drawing_place()
+
+
+def sparing_streams() -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which this thread calls a model only to build it, and so advances no random stream."""
+    thread = threading.get_ident()
+    return _private_streams(lambda: threading.get_ident() == thread and bool(_place_of_draw()))
+
+
+def drawing_once() -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which only the first replica of the process advances its random streams."""
+
+    def is_later_replica() -> bool:
+        context = None if replica_state.current_replica() is None else tf.distribute.get_replica_context()
+        return context is not None and compat.local_replica(context) > 0
+
+    return _private_streams(is_later_replica)
+
+
+@contextlib.contextmanager
+def _private_streams(applies: Callable[[], bool]) -> Iterator[None]:
+    """Diverts the calls of `random` and `np.random` for which a function holds to generators that are discarded."""
+
+    def draw(shared: Callable[..., Any], private: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return (private if applies() else shared)(*args, **kwargs)
+
+    # `RandomState(0)` would take entropy, which a script's generators without a seed may share.
+    legacy = np.random.RandomState(np.random.MT19937(0))
+    with contextlib.ExitStack() as stack:
+        for module, private in ((random, random.Random(0)), (np.random, legacy)):
+            names = [name for name in dir(private) if name in vars(module) and not name.startswith("_")]
+            draws = {n: functools.partial(draw, vars(module)[n], getattr(private, n)) for n in names}
+            stack.enter_context(compat.replaced(module, **draws))
+        yield

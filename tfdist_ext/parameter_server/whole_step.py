@@ -16,7 +16,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat, events
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import random_ops
+from tfdist_ext.keras_seams import difference_causes
 from tfdist_ext.keras_seams.draws import compiling
 from tfdist_ext.parameter_server.program.batch_program import BatchProgram, Read
 from tfdist_ext.parameter_server.program.layout import FIRST_PS
@@ -114,7 +114,7 @@ class WholeStepProgram(BatchProgram):
                 self._steps[number] = tf.function(self._run, autograph=False).get_concrete_function(
                     self._specs * number
                 )
-                random_ops.note_operations(compat.operation_types(self._steps[number].graph), is_split=False)
+                difference_causes.note_random_operations(compat.operation_types(self._steps[number].graph))
             return self._steps[number](tensors)
 
         return run

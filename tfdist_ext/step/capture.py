@@ -181,6 +181,16 @@ class Capture(keras.StatelessScope):
             return self._cell(variable).read()
         return self._latest_value(variable)
 
+    def advance(self, variable: keras.Variable | tf.Variable, change: tf.Tensor | None) -> tf.Tensor:
+        """Returns the value of a random counter, and then adds to it. The analysis does not see these variables."""
+        if cells.inner_graphs(self.graph):
+            self._cell(variable)
+        value = tf.convert_to_tensor(self.get_current_value(variable))
+        if change is not None:
+            self.add_update((variable, value + change))
+            self.assigned_in_loops.discard(id(variable))
+        return value
+
     def _latest_value(self, variable: keras.Variable) -> Any:
         value = self.state_mapping.get(id(variable))
         return self._unassigned_value(variable) if value is None else value

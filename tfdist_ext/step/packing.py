@@ -71,11 +71,7 @@ class Packing:
 
 
 def pack(
-    replica: ReplicaState,
-    contribution: Contribution,
-    is_first: tf.Tensor,
-    digest: tf.Tensor,
-    generators: Sequence[tf.random.Generator] = (),
+    replica: ReplicaState, contribution: Contribution, is_first: tf.Tensor, digest: tf.Tensor
 ) -> tuple[list[Value], Packing]:
     """Returns the values to sum over the replicas, and their meaning.
 
@@ -84,12 +80,10 @@ def pack(
         contribution: What it computed, with at most one application.
         is_first: Scalar bool, whether this is the first replica that has rows.
         digest: Scalar int64, the digest of the global batch as this worker knows it.
-        generators: Those of the model. They advance by themselves, but not on a replica without rows.
     """
     application = next(iter(contribution.applications), None)
     values = [] if application is None else list(application.gradients)
     values += summable_updates(replica, contribution, is_first)
-    values += [_of_first(is_first, tf.convert_to_tensor(generator.state)) for generator in generators]
     for log, value in zip(contribution.logs.values, contribution.logged, strict=True):
         if log.rule is Rule.MEAN:
             value *= tf.cast(replica.share, value.dtype)
@@ -98,10 +92,9 @@ def pack(
     skipped = [] if condition is None else [tf.cast(~condition, tf.int64)]
     values.append(counts_beside(values, replica, digest, *skipped))
     values = [value if isinstance(value, tf.IndexedSlices) else _masked(replica, value) for value in values]
-    updates = [*contribution.updates, *(Update(generator.state, Rule.FIRST) for generator in generators)]
     specs = list(map(tf.type_spec_from_value, values))
     call = application and application.without_tensors()
-    return values, Packing(call, updates, contribution.logs, specs, condition is not None)
+    return values, Packing(call, contribution.updates, contribution.logs, specs, condition is not None)
 
 
 def counts_beside(

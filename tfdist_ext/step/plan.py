@@ -19,6 +19,11 @@ _T = TypeVar("_T")
 MISMATCH = "it makes different calls each time it is traced"
 SEVERAL_EXCHANGES = "it needs several exchanges between the workers of a round"
 USE_WORKERS = "For speed, use `tfdist_ext.MultiWorkerMirroredStrategy()`."
+UNPLACED = "the random numbers of {} cannot be matched to examples"
+DRAW_AT_ONCE = (
+    "For speed, draw them with `keras.random` for the whole batch at once, outside of `tf.map_fn` and of branches that "
+    "depend on examples."
+)
 _MAX_TRACES = 10
 
 
@@ -109,6 +114,20 @@ class DiffersFromAnalysis(Replan):
             ) from None
         remedy = "For speed, keep what changes between steps in variables, and not in Python."
         return dataclasses.replace(plan, verdict=plan.verdict.on_whole_batch(MISMATCH, True, remedy))
+
+
+class UnplacedDraw(Replan):
+    """The step draws random numbers whose position in the batch is unknown. The message is the reason."""
+
+    def revise(self, plan: StepPlan) -> StepPlan:
+        """See `Replan`."""
+        reason = re.findall(r"the random numbers of .* to examples", str(self))[-1]
+        if plan.applies_in_place or plan.verdict.writes_variables:  # The abandoned trace has effects.
+            raise NotImplementedError(
+                f"{plan.name} cannot be distributed, because {reason}. Decorate it with "
+                '`@tfdist_ext.batch.reduction("global")`.'
+            ) from None
+        return dataclasses.replace(plan, verdict=plan.verdict.on_whole_batch(reason, remedy=DRAW_AT_ONCE))
 
 
 def settle(plan: StepPlan, trace: Callable[[StepPlan], _T]) -> tuple[StepPlan, _T]:

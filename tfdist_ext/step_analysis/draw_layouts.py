@@ -15,11 +15,12 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.graph_walk import consumers, reachable
 from tfdist_ext.step_analysis import draws, values
-from tfdist_ext.step_analysis.draw_plan import INDEPENDENT, WHOLE, DrawPlan, Placement
+from tfdist_ext.step_analysis.draw_plan import INDEPENDENT, WHOLE, DrawPlan, Placement, Unplaced
 from tfdist_ext.step_analysis.trace import Region, Trace
 from tfdist_ext.step_analysis.values import Layout, Rows, Shared, Sizes, Unknown, Value
 
 _Blocks = tuple[int | None, ...]
+_WITHOUT_STATELESS_FORM = ("RandomPoisson", "ParameterizedTruncatedNormal")
 
 
 class Noise:
@@ -27,8 +28,11 @@ class Noise:
 
     def __init__(self, trace: Trace, sampler: str, result: tf.Tensor):
         self._trace, self.result = trace, result
-        self.line = compat.drawing_line()
+        self.line, self.place = compat.drawing_line(), compat.drawing_place()
         self.caller = sampler, self.line.module, id(compat.calling_layer())
+        self.needs_kernel = (
+            result.op.type.startswith(_WITHOUT_STATELESS_FORM) or compat.is_tracing_for_elements()
+        )
         self.is_repeated = trace.sites.is_inside("backward pass")
         self.pinned: _Blocks | None = None
         self.reset()
@@ -70,7 +74,8 @@ def plan(trace: Trace, gathered: Sequence[Region] = (), is_declared: bool = Fals
         gathered: The regions of its latest pass.
         is_declared: Whether the step runs as it is written, and so may use a constant for a replica's batch size.
     """
-    found = {draw.op: draw for draw in draws.find(trace)} if trace.noise or trace.seeds else {}
+    every = list(draws.find(trace)) if trace.noise or trace.seeds else []
+    found, calls = {draw.op: draw for draw in every}, collections.Counter(draw.op for draw in every)
     for op, draw in found.items():
         if (
             op not in trace.noise
@@ -90,10 +95,43 @@ def plan(trace: Trace, gathered: Sequence[Region] = (), is_declared: bool = Fals
     }
     if ambiguous and not _is_consistent(trace, gathered, ambiguous):
         placements.update(dict.fromkeys(ambiguous, INDEPENDENT))
+    for op, noise in trace.noise.items():
+        if op in found and found[op].is_stateful:
+            placements[noise] = dataclasses.replace(placements[noise], is_stateful=True)
     enclosing = [outer.type for op in trace.noise if op in found for outer in found[op].enclosing]
+    unplaced = (_unplaced(noise, placements[noise], calls[op]) for op, noise in trace.noise.items())
     return dataclasses.replace(
-        _indexed(placements), is_in_functions=any("Call" in kind for kind in enclosing)
+        _indexed(placements),
+        is_in_functions=any("Call" in kind for kind in enclosing),
+        unplaced=tuple(filter(None, unplaced)),
     )
+
+
+def _unplaced(noise: Noise, placement: Placement, num_calls: int) -> Unplaced | None:
+    op = noise.result.op
+    is_kernel = op.op_def.is_stateful
+    needs_kernel = is_kernel and (noise.needs_kernel or num_calls != 1)
+    if placement.is_of_replica or not (placement.is_independent or needs_kernel):
+        return None
+    return Unplaced(noise.place, is_kernel, _seed_of(op))
+
+
+def _seed_of(op: tf.Operation) -> int | None:
+    is_seeded = op.op_def.is_stateful and (op.get_attr("seed") or op.get_attr("seed2"))
+    return op.get_attr("seed") if is_seeded else None
+
+
+def seeds_of_kernels(trace: Trace) -> set[int | None]:
+    """Returns the global seeds of the stateful operations that keep their kernels if a replica has the whole batch."""
+
+    def is_in_function(graph: tf.Graph) -> bool:
+        return graph is not trace.graph and (
+            not compat.is_control_flow(graph) or is_in_function(graph.outer_graph)
+        )
+
+    return {
+        _seed_of(op) for op, noise in trace.noise.items() if noise.needs_kernel or is_in_function(op.graph)
+    }
 
 
 def have_same_shapes(dynamic: Trace, static: Trace) -> bool:
@@ -110,15 +148,16 @@ def _placement(trace: Trace, noise: Noise, draw: draws.Draw | None, is_declared:
     ):  # It is in a function that `tf.vectorized_map` or a dataset has traced.
         return WHOLE if has_fixed_shape else INDEPENDENT
     is_whole = values.is_constant(noise.found[-1]) or has_fixed_shape
-    if draw.is_stateful:
-        return Placement(is_independent=noise.is_conditional or not is_whole, is_stateful=True)
     if noise.is_conditional:  # How far a generator advances then depends on the replica's examples.
-        return WHOLE if is_whole and not draw.has_inner_seed else INDEPENDENT
+        return WHOLE if is_whole and not (draw.has_inner_seed or draw.is_stateful) else INDEPENDENT
     # A function is traced once for calls that may differ.
     rows, *others = noise.found
     if is_whole and (has_fixed_shape or all(map(values.is_constant, noise.found))):
-        may_be_batch = is_declared and draw.has_keras_seed and shape.rank and shape[0] != 1
-        return INDEPENDENT if may_be_batch and _is_lost(trace, draw.op) else WHOLE
+        may_be_batch = (
+            is_declared and (draw.has_keras_seed or draw.is_stateful) and shape.rank and shape[0] != 1
+        )
+        is_of_replica = may_be_batch and _is_lost(trace, draw.op)
+        return Placement(is_independent=True, is_of_replica=True) if is_of_replica else WHOLE
     has_dynamic_rows = bool(shape.rank) and shape[0] is None
     if is_declared and isinstance(rows, Unknown) and noise.line.is_of_keras_layer and has_dynamic_rows:
         # Its input has passed through code that the rules do not describe.

@@ -17,6 +17,7 @@ class Placement:
         is_counted: Whether its length depends on the data, so that replicas must exchange it.
         is_independent: Whether the position is unknown, so that each replica needs a stream of its own.
         is_stateful: Whether the numbers come from stateful `tf.random` or from a `tf.random.Generator`.
+        is_of_replica: Whether its shape may have a replica's batch size as a constant, which one device cannot run.
     """
 
     axis: int | None = None
@@ -25,9 +26,25 @@ class Placement:
     is_counted: bool = False
     is_independent: bool = False
     is_stateful: bool = False
+    is_of_replica: bool = False
 
 
 WHOLE, FIRST_AXIS, INDEPENDENT = Placement(), Placement(0), Placement(is_independent=True)
+
+
+@dataclasses.dataclass(frozen=True)
+class Unplaced:
+    """A draw whose numbers a replica cannot compute from its own examples.
+
+    Attributes:
+        place: Its layer or source line, for messages.
+        is_kernel: Whether it is a stateful operation.
+        seed: If so, its global seed, or None.
+    """
+
+    place: str
+    is_kernel: bool
+    seed: int | None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -40,12 +57,14 @@ class DrawPlan:
             This also identifies code that AutoGraph converts in only one of two traces.
         is_implied: Whether the step needed no trace, because only Keras' layers draw, and along the first axis.
         is_in_functions: Whether a `tf.function` draws. Its traces are then valid for one replica and one step only.
+        unplaced: The draws that need the whole batch to match one device.
     """
 
     by_line: Mapping[Hashable, Placement] = dataclasses.field(default_factory=dict)
     by_layer: Mapping[Hashable, tuple[Placement, ...]] = dataclasses.field(default_factory=dict)
     is_implied: bool = False
     is_in_functions: bool = False
+    unplaced: tuple[Unplaced, ...] = ()
 
 
 IMPLIED = DrawPlan(is_implied=True)

@@ -128,7 +128,11 @@ class Trace:
         with self.graph.as_default(), call_sites.following(None) as self.sites:
             _active.trace = self
             try:
-                with compat.tracing_inner_functions_anew(), tf.summary.record_if(False):
+                with (
+                    compat.tracing_inner_functions_anew(),
+                    compat.generators_without_replicas(),
+                    tf.summary.record_if(False),
+                ):
                     yield
             finally:
                 _active.trace = None

@@ -92,8 +92,8 @@ def _run(model: keras.Model, method: str, verdict: Verdict, batch: Any) -> Outco
 
     expected = whole()
     gradients = [value.astype(np.float64) for key, value in expected.items() if key[0] == "gradient"]
-    if python.has_drawn:
-        raise UncheckableStep("it uses Python's or NumPy's random numbers")
+    if python.drawn_at:
+        return Outcome(python_state.DRAWS)
     if not all(np.isfinite(gradient).all() for gradient in gradients):
         raise UncheckableStep("its gradients on the first examples are not finite")
     dtypes = {keras.config.floatx(), *(layer.compute_dtype for layer in compat.layers_of(model))}
@@ -145,7 +145,9 @@ def report_skipped(model: keras.Model, method: str, verdict: Verdict, reason: st
 
 def after_difference(verdict: Verdict, found: str, is_static: bool) -> Verdict:
     """Returns the verdict for a step that has failed the check."""
-    if verdict.declared is not None:
+    if found == python_state.DRAWS:
+        remedy = python_state.DRAWS_REMEDY
+    elif verdict.declared is not None:
         remedy = "The declared reduction does not hold: remove `tfdist_ext.batch.reduction` to have the step analyzed."
     else:
         remedy = (

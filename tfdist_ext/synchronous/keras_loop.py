@@ -26,6 +26,7 @@ from tfdist_ext.keras_seams import (
     row_states,
     trainer,
 )
+from tfdist_ext.keras_seams.draws import counters
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.epochs import Epochs, Execution, ReadingParticipant
 from tfdist_ext.loop.loop import Loop
@@ -163,6 +164,7 @@ class SynchronousHooks:
 
     def check_compiled(self, model) -> None:
         """See `KerasHooks`."""
+        counters.forget(model)
         saving.stage_hub_savers()  # KerasHub may have been imported after the strategy was created.
         fused_updates.resolve_auto(model, environment.prefers_xla())
 
@@ -173,6 +175,7 @@ class SynchronousHooks:
             _OnReplicas(loop),
             self._output(loop),
             differences.Reporter(loop.model),
+            counters.SeedFollower(loop.model),
         ]
         if not loop.is_validation:
             found.append(LeaderProgress(loop, lambda: self.strategy.is_leader))

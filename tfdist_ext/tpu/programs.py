@@ -10,7 +10,7 @@ import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext.keras_seams import analyzed_steps, building, differences, random_ops
+from tfdist_ext.keras_seams import analyzed_steps, building, difference_causes, differences
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.step.padding import Unmaskable
 from tfdist_ext.step.plan import StepPlan, settle
@@ -151,7 +151,7 @@ class Programs:
             failures.check_tables(self._model, program.operations)
         division = self._division(plan, batch, capacity)
         plan.programs[_key(batch, division)] = program
-        random_ops.note_operations((op.type for op in program.operations), is_split=True)
+        difference_causes.note_random_operations(op.type for op in program.operations)
         self._report(plan.verdict, division, capacity)
         return program
 

@@ -31,6 +31,7 @@ from tfdist_ext.checkpoint.tensors import object_graph
 from tfdist_ext.checkpoint.tensors.snapshot import VariableList
 from tfdist_ext.checkpoint.workers import participants
 from tfdist_ext.contracts import Stateful, batch_spec_of, savable
+from tfdist_ext.keras_seams.draws import counters
 
 
 class TrainingState:
@@ -311,7 +312,7 @@ class TrainingState:
             "stopped": bool(getattr(self.model, "stop_training", False)),
             "input": None if self.position is None else self.position.state(),
             "fit_input": None if self.fit_input is None else self.fit_input.state(),
-            "random": random_streams.state_of_process(),
+            "random": random_streams.state_of_process() | {"steps": counters.of_model(self.model).state()},
             "callbacks": None if self.callbacks is None else self.callbacks.state(),
             "objects": self.objects_state(),
             "optimizers": self._keys_of_optimizers(),
@@ -376,6 +377,7 @@ class TrainingState:
         saved = SavedState.parse(state)
         self.step, self.epoch, self.batch = saved.step, saved.epoch, saved.batch
         notes = random_streams.restore_process(saved.random, steps_aside)
+        counters.of_model(self.model).load(saved.random.get("steps", {}))
         for name in sorted(set(saved.objects) ^ set(self._stateful)):
             side = "the checkpoint" if name in saved.objects else "the program"
             if not object_graph.matches(name, self.allow_missing):

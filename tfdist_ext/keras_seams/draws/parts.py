@@ -7,19 +7,23 @@ import contextlib
 import contextvars
 import dataclasses
 import itertools
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
 
 import tensorflow as tf
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams import differences, replica_collectives
+from tfdist_ext.keras_seams.draws import compiling, stateful
 from tfdist_ext.keras_seams.draws.slicing import Draw, Range
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.padding import Unmaskable
-from tfdist_ext.step.plan import Communicates, DiffersFromAnalysis
+from tfdist_ext.step.plan import DRAW_AT_ONCE, UNPLACED, Communicates, DiffersFromAnalysis, UnplacedDraw
 from tfdist_ext.step.replica_state import ReplicaState
+from tfdist_ext.step_analysis import draw_layouts
 from tfdist_ext.step_analysis.draw_plan import FIRST_AXIS, INDEPENDENT, WHOLE, DrawPlan, Placement
+from tfdist_ext.step_analysis.trace import Trace
+from tfdist_ext.step_analysis.verdict import Verdict
 
 _MAX_SLICES = 8
 
@@ -51,13 +55,18 @@ class Span:
 class PartDraws:
     """The draws of one run of a step on a part of the batch.
 
+    Args:
+        plan: See below.
+        span: The position of the part.
+        streams: The state of stateful draws. It is given only where a step can also run on the whole batch instead.
+
     Attributes:
         plan: The placements, or None if they are unknown.
         lacks_span: Whether a draw has used an independent stream, because the span was incomplete.
     """
 
-    def __init__(self, plan: DrawPlan | None, span: Span):
-        self.plan, self._span = plan, span
+    def __init__(self, plan: DrawPlan | None, span: Span, streams: stateful.Streams | None = None):
+        self.plan, self._span, self._streams = plan, span, streams
         self._counts: collections.Counter[Hashable] = collections.Counter()
         self._expected: dict[Hashable, int] = {}
         self._is_eager = tf.executing_eagerly()
@@ -74,6 +83,7 @@ class PartDraws:
         try:
             with (
                 compat.intercepting_operations(compat.RANDOM_FUNCTIONS, self._draw),
+                self._streams.intercepting() if self._streams else compat.generators_without_replicas(),
                 compat.tracing_inner_functions_anew()
                 if self.plan and self.plan.is_in_functions
                 else contextlib.nullcontext(),
@@ -85,26 +95,43 @@ class PartDraws:
             raise DiffersFromAnalysis
 
     def _draw(self, name: str, operation: Callable[..., tf.Tensor], arguments: dict[str, Any]) -> tf.Tensor:
-        draw, replica = Draw(name, operation, arguments), replica_state.current_replica()
-        if replica is None or replica.has_whole_batch or (tf.executing_eagerly() and not self._is_eager):
-            return draw()
-        placement = self._placement(draw)
+        given, replica = Draw(name, operation, arguments), replica_state.current_replica()
+        if replica is None or (tf.executing_eagerly() and not self._is_eager):
+            return given()
+        placement = WHOLE if replica.has_whole_batch else self._placement(given)
+        draw, finish = self._streams.resolve(given) if self._streams else (given, None)
         if placement.axis is None and not placement.is_independent:
-            return draw()
-        if not name.startswith("stateless"):
+            return draw() if finish is None else finish(draw(), draw.shape)
+        if not draw.name.startswith("stateless"):
             return _stateful(draw, replica)
         # Branches and loops, micro-batches and pushes cannot communicate.
         is_outermost = self._is_eager or tf.compat.v1.get_default_graph() is replica.capture.graph
         can_count = is_outermost and replica.stream_index is None
-        if placement.axis is not None and (can_count or not placement.is_counted):
-            return self._part(draw, placement.axis, placement, replica)
-        if not placement.is_stateful:
-            _note_independent()
+        # A generator that was not captured advances by the size of the part.
+        is_local = placement.is_stateful and finish is None
+        if placement.axis is not None and not is_local and (can_count or not placement.is_counted):
+            result, length = self._part(draw, placement.axis, placement, replica)
+            return result if finish is None else finish(result, draw.resized(placement.axis, length))
+        is_kernel = draw.name != name
+        if not is_kernel or stateful.is_reproducible(arguments.get("seed"), compiling.uses_xla()):
+            self.leave_unplaced(placement)
         stream = stream_of(replica)
-        if self.plan is None:  # Generators have a seed per replica. An integer seed may define a constant.
+        # Generators have a seed per replica. An integer seed may define a constant.
+        if self.plan is None and finish is None:
             is_batch = tf.reduce_any(tf.cast(draw.shape[:1], tf.int64) == self._span.size)
             stream = tf.cast(stream, tf.int64) * tf.cast(is_batch, tf.int64)
-        return draw.in_stream(stream)()
+        result = draw.in_stream(stream)()
+        return result if finish is None else finish(result, draw.shape)
+
+    def leave_unplaced(self, placement: Placement) -> None:
+        """Has the step run on the whole batch if that is possible, and else notes the difference."""
+        reason = UNPLACED.format(compat.drawing_place())
+        if self._streams is not None and not placement.is_of_replica:
+            raise UnplacedDraw(reason)
+        differences.note(
+            f"{reason}, so each replica draws its own",
+            'draw them with `keras.random` for the whole batch at once, or declare `@tfdist_ext.batch.reduction("global")`',
+        )
 
     def _placement(self, draw: Draw) -> Placement:
         plan, line = self.plan or DrawPlan(), compat.drawing_line()
@@ -119,7 +146,10 @@ class PartDraws:
             return placements[min(self._counts[key], len(placements)) - 1]
         return WHOLE if line.is_of_initializer else INDEPENDENT
 
-    def _part(self, draw: Draw, axis: int, placement: Placement, replica: ReplicaState) -> tf.Tensor:
+    def _part(
+        self, draw: Draw, axis: int, placement: Placement, replica: ReplicaState
+    ) -> tuple[tf.Tensor, tf.Tensor]:
+        """Returns the replica's part of a draw, and the length of the axis in the whole."""
         span, blocks, length = self._span, placement.blocks, tf.cast(draw.shape[axis], tf.int64)
         is_sliced = axis == 0 and len(blocks) <= _MAX_SLICES and draw.is_sliceable
         if replica.padding is not None and (blocks[1:] or not is_sliced):
@@ -127,7 +157,7 @@ class PartDraws:
         is_sliced &= replica.cores is None  # The default generator of a TPU is not Philox.
         if span.start is None or (span.total is None and (blocks[1:] or not is_sliced)):
             self.lacks_span = True
-            return draw.in_stream(stream_of(replica))()
+            return draw.in_stream(stream_of(replica))(), length
         replica.recording.used_stream_index = True
         if span.is_read_apart is not None:  # Parts with other shapes would overlap.
             draw = draw.in_stream(
@@ -144,9 +174,24 @@ class PartDraws:
         if blocks[1:]:
             earlier = itertools.accumulate(blocks, initial=0)
             ranges = [Range(total * a + start * n, size * n) for n, a in zip(blocks, earlier, strict=False)]
+        length = total * sum(blocks)
         if is_sliced:
-            return draw.rows(ranges)
-        return draw.taken_from_whole(axis, ranges, total * sum(blocks), placement.parameters)
+            return draw.rows(ranges), length
+        parameters = [name for name in placement.parameters if name in draw.arguments]
+        return draw.taken_from_whole(axis, ranges, length, parameters), length
+
+
+def with_whole_batch_if_unplaced(verdict: Verdict, traces: Sequence[Trace], is_compiled: bool) -> Verdict:
+    """Returns the verdict under which all draws of a step have the numbers of one device, if it reproduces them."""
+    for one in verdict.draws.unplaced if verdict.draws else ():
+        if not one.is_kernel or stateful.is_reproducible(one.seed, is_compiled):
+            verdict = verdict.on_whole_batch(UNPLACED.format(one.place), remedy=DRAW_AT_ONCE)
+            break
+    seeds = (seed for trace in traces for seed in draw_layouts.seeds_of_kernels(trace))
+    # One device has other kernels for a partial batch.
+    if verdict.coupling and any(stateful.is_reproducible(seed, is_compiled) for seed in seeds):
+        verdict.needs_static_shapes = True
+    return verdict
 
 
 _current: contextvars.ContextVar[PartDraws | None] = contextvars.ContextVar("part_draws", default=None)
@@ -158,7 +203,7 @@ def are_planned() -> bool:
     if draws is None or replica is None:
         return False
     if draws.plan is None and not replica.has_whole_batch:
-        _note_independent()
+        draws.leave_unplaced(INDEPENDENT)
     return draws.plan is not None
 
 
@@ -202,13 +247,3 @@ def _stateful(draw: Draw, replica: ReplicaState) -> tf.Tensor:
         return draw()
     # All workers of a round run one graph, whose seeds are attributes.
     return draw(shape=tf.concat([[replica.strategy.max_workers], draw.shape], 0))[stream_of(replica)]
-
-
-def _note_independent() -> None:
-    line, layer = compat.drawing_line(), compat.calling_layer()
-    is_stock = layer is not None and line.is_of_keras_layer
-    place = f"`{type(layer).__name__}`" if is_stock else f"{line.code.co_filename}:{line.number}"
-    differences.note(
-        f"the random numbers of {place} cannot be matched to examples, so each replica draws its own",
-        'draw them for the whole batch at once, or declare `@tfdist_ext.batch.reduction("global")`',
-    )

@@ -78,6 +78,11 @@ class Draw:
         is_in_order = self.name == _UNIFORM or (self.name in _IN_ORDER and not compiling.uses_xla())
         return is_in_order and tf.get_static_value(self.arguments["alg"]) in _PHILOX
 
+    def resized(self, axis: int, length: tf.Tensor) -> tf.Tensor:
+        """Returns `shape` with another length of an axis."""
+        shape = self.shape
+        return tf.concat([shape[:axis], [tf.cast(length, shape.dtype)], shape[axis + 1 :]], 0)
+
     def in_stream(self, stream: int | tf.Tensor) -> Draw:
         """Returns the same draw with independent numbers for each value of `stream`."""
         name = "key" if "key" in self.arguments else "seed"
@@ -116,7 +121,7 @@ class Draw:
         # The placeholder example of an empty replica may lie beyond the end.
         own = tf.minimum(tf.concat([start + tf.range(size) for start, size in ranges], 0), length - 1)
         if "shape" in self.arguments:
-            changes["shape"] = tf.concat([shape[:axis], [tf.cast(length, shape.dtype)], shape[axis + 1 :]], 0)
+            changes["shape"] = self.resized(axis, length)
         for name in parameters:
             # The other replicas' positions get ones, which are valid for every sampler.
             given, its_axis = self.arguments[name], axis - rank

@@ -29,6 +29,7 @@ from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.cluster import preflight, program
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.data import file_samples, fingerprints
+from tfdist_ext.keras_seams.draws import counters
 from tfdist_ext.synchronous.consistency import values
 from tfdist_ext.synchronous.consistency.model_state import ModelState
 from tfdist_ext.synchronous.elastic.dataset import Pass
@@ -91,6 +92,7 @@ class StateTransfer:
             "unsent": {} if is_complete else self._unsent_attributes(),
             # Python input may be reading ahead with the same generators.
             "random": None if self.batches.calls_python else random_streams.state_of_process(),
+            "draws": counters.of_model(self.model).state(),
             "checkpointed": self.checkpointed and (self.checkpointed.step, self.checkpointed.objects_state()),
         }
         group.all_gather_bytes(plain_data.dumps(python, "training state"), name="elastic/state")
@@ -147,6 +149,7 @@ class StateTransfer:
                     f"no way to receive the current value of `{name}`",
                     "Give that callback the methods `state_dict` and `load_state_dict`",
                 )
+        counters.of_model(self.model).load(python["draws"])
         if python["random"] is not None:
             random_streams.restore_process(python["random"])
         if self.checkpointed is not None and python["checkpointed"] is not None:

@@ -11,7 +11,6 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import random_ops
 from tfdist_ext.synchronous.elastic import state_transfer
 from tfdist_ext.synchronous.elastic.dataset import StepInput
 from tfdist_ext.synchronous.elastic.step_identity import StepIdentity
@@ -113,7 +112,7 @@ class StepFunction:
                 f"A step of model `{model.name}` writes to a lookup table, which is unsupported when elastic workers "
                 "regroup in place. Use a fixed vocabulary, or pass `Elastic(..., restart=True)`."
             )
-        changed = [generator.state for generator in random_ops.generators_of(model)]
+        changed: list[tf.Variable] = []
         if model.run_eagerly or step.plan.verdict.writes_variables or step.plan.applies_in_place:
             changed = list(state_transfer.variables_of(model).values())
         copies = [copy for variable in changed for copy in strategy.experimental_local_results(variable)]

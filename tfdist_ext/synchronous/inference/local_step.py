@@ -95,7 +95,7 @@ class LocalStep(DistributedStep):
         # With a size, the analysis finds out whether the step uses it.
         run = self._step.capture(strategy, ReplicaBatches(*args, True, self._size), parts_under)
         self.packing, self.structure = run.packing, run.structure
-        if len(run.packing.updates) > len(run.contribution.updates):
+        if any(isinstance(update.variable, tf.Variable) for update in run.packing.updates):
             raise NeedsEveryBatch("the model has a `tf.random.Generator`")
         if self._step.method == "predict_step":
             results: Sequence[Any] = run.outputs

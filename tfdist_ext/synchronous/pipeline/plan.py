@@ -10,7 +10,6 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import random_ops
 from tfdist_ext.step.contribution import Update
 from tfdist_ext.step.plan import MISMATCH
 from tfdist_ext.synchronous.pipeline import support, weights
@@ -123,7 +122,7 @@ def plan_of(batch: MicroBatches) -> Plan:
     if not (num_losses or batch.predicts or any(weight.regularizer for weight in model.trainable_weights)):
         raise ValueError("No loss to compute. Provide a `loss` argument in `compile()`.")
     _check_assignments(model, stages)
-    random_ops.note_operations(compat.operation_types(graph), is_split=True)
+    support.check_draws(model, graph)
     trained = [v for v, g in zip(variables, of_variables, strict=True) if g is not None or v.regularizer]
     if variables and not trained:
         raise ValueError("No gradients provided for any variable.")

@@ -16,12 +16,13 @@ from tfdist_ext.keras_seams import (
     differences,
     known_code,
     longest_examples,
-    random_ops,
 )
+from tfdist_ext.keras_seams.draws import stateful
 from tfdist_ext.sharding import sparse_gradients
 from tfdist_ext.sharding.worker_layout import FOR_ANY_MODEL
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.capture import Application
+from tfdist_ext.step_analysis import source_lines
 from tfdist_ext.step_analysis.verdict import Verdict
 from tfdist_ext.synchronous.pipeline import weights
 from tfdist_ext.synchronous.pipeline.model import PipelineModel, build_for
@@ -37,6 +38,17 @@ def reject(model: keras.Model, reason: str, remedy: str = PER_EXAMPLE) -> NoRetu
     raise NotImplementedError(
         f"Pipeline parallelism is unsupported for model `{model.name}`, because {reason}. {remedy}"
     )
+
+
+def check_draws(model: keras.Model, graph: tf.Graph) -> None:
+    """Raises an error for stateful random operations that have reproducible numbers on one device."""
+    for op in source_lines.with_inner(graph.get_operations()):
+        is_seeded = op.type in compat.STATEFUL_RANDOM and (op.get_attr("seed") or op.get_attr("seed2"))
+        if op.type == "RngReadAndSkip" or (
+            is_seeded and stateful.is_reproducible(op.get_attr("seed"), bool(model.jit_compile))
+        ):
+            reason = f"the stateful random operation {source_lines.place_of(op)} would differ from one device"
+            reject(model, reason, "Use `keras.random` with a `SeedGenerator`.")
 
 
 def check_model(model: keras.Model) -> None:
@@ -56,7 +68,11 @@ def check_model(model: keras.Model) -> None:
             )
     if model.activity_regularizer is not None:
         reject(model, "it has an `activity_regularizer`", "Set it on the last block.")
-    if random_ops.generators_of(model):
+    if any(
+        isinstance(value, tf.random.Generator)
+        for layer in compat.layers_of(model)
+        for value in vars(layer).values()
+    ):
         reject(model, "a layer has a `tf.random.Generator`", "Use a `keras.random.SeedGenerator`.")
     for layer in compat.layers_of(model):
         for option in ("stateful", "synchronized"):

@@ -14,8 +14,8 @@ from tfdist_ext import compat
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.data import batches
 from tfdist_ext.data.replicas import replica_values
-from tfdist_ext.keras_seams import adjustments, batch_statistics, gathered_calls, random_ops, split_calls
-from tfdist_ext.keras_seams.draws import parts
+from tfdist_ext.keras_seams import adjustments, batch_statistics, gathered_calls, python_state, split_calls
+from tfdist_ext.keras_seams.draws import parts, stateful
 from tfdist_ext.step import packing
 from tfdist_ext.step.contribution import Contribution
 from tfdist_ext.step.plan import Replan, StepPlan
@@ -36,6 +36,7 @@ class ReplicaRun:
         optimizer: The compiled optimizer if the step trains, else None.
         plan: The plan.
         batch: The batch.
+        streams: For its stateful random operations.
 
     Attributes:
         plan: The plan.
@@ -58,23 +59,27 @@ class ReplicaRun:
         optimizer: keras.Optimizer | None,
         plan: StepPlan,
         batch: ReplicaBatches,
+        streams: stateful.StepStreams,
     ):
         self._model, self._step, self._optimizer, self.plan, self.batch = model, step, optimizer, plan, batch
         self._strategy = strategy = model.distribute_strategy
+        self._streams = streams
         self._digest = replica_values.digest_of(batch.data)
         self._metrics = model.metrics
         self._output_specs: list[tf.TypeSpec] = []
         self.path = GradientPath(strategy.extended, optimizer)
+        is_single = len(strategy.extended.worker_devices) == 1
+        is_repeated = plan.verdict.needs_whole_batch and not is_single
         with (
             adjustments.watching_results(self._metrics),
             gathered_calls.intercepting(model, plan.verdict),
             split_calls.intercepting(model, plan.verdict),
             parts.without_eager_traces(plan.verdict.draws),
+            python_state.drawing_once() if is_repeated else contextlib.nullcontext(),
         ):
             results = strategy.extended.call_for_each_replica(self._on_replica, args=(batch.data,))
         if self._has_new_metrics:
             raise Replan("The results of metrics that the step has created were not watched.")
-        is_single = len(strategy.extended.worker_devices) == 1
         results = [[value] if is_single else list(value.values) for value in results]
         self.outputs, self.values = results[: len(self._output_specs)], results[len(self._output_specs) :]
 
@@ -153,7 +158,8 @@ class ReplicaRun:
         capture = ReplicaCapture(
             self._optimizer, self._model.trainable_variables, self.plan.applies_in_place, shared
         )
-        with parts.PartDraws(place.verdict.draws, span).intercepting():
+        streams = stateful.Streams(self._streams, data, lambda: span.total)
+        with parts.PartDraws(place.verdict.draws, span, streams).intercepting():
             replica, (logs, self.structure) = capture.run(place, step)
         outputs = [
             leaf if isinstance(leaf, tf.RaggedTensor) else tf.convert_to_tensor(leaf)
@@ -161,13 +167,7 @@ class ReplicaRun:
         ]
         self._output_specs = list(map(tf.type_spec_from_value, outputs))
         self.contribution = Contribution.of(replica, logs)
-        values, self.packing = packing.pack(
-            replica,
-            self.contribution,
-            is_first,
-            self._digest,
-            random_ops.generators_of(self._model),
-        )
+        values, self.packing = packing.pack(replica, self.contribution, is_first, self._digest)
         return [*outputs, *values]
 
     def _start(self, values: list[Value]) -> list[Value]:

@@ -16,8 +16,10 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.contracts import savable
+from tfdist_ext.data import batches
 from tfdist_ext.data.replicas import replica_values
-from tfdist_ext.keras_seams import analyzed_steps, building, differences, random_ops
+from tfdist_ext.keras_seams import analyzed_steps, building, differences, known_code
+from tfdist_ext.keras_seams.draws import stateful
 from tfdist_ext.step import packing, replica_state
 from tfdist_ext.step.plan import StepPlan, settle
 from tfdist_ext.step_analysis.verdict import Verdict
@@ -107,9 +109,25 @@ class Step(DistributedStep):
         with (
             replica_state.entered(strategy.state_of_this_replica(None)),
             strategy.extended.lookups.on_replica(),
+            self._drawing_alone(data),
         ):
             if strategy.extended.communicates:
                 return xla.clustered(self.model, lambda: self.python_step(data))
+            return self.python_step(data)
+
+    @functools.cached_property
+    def _runs_user_code(self) -> bool:
+        return known_code.runs_user_code(self.model, self.method)
+
+    def _drawing_alone(self, data: Any) -> contextlib.AbstractContextManager[None]:
+        if not self._runs_user_code:
+            return contextlib.nullcontext()
+        size = batches.static_num_rows(tf.nest.map_structure(tf.type_spec_from_value, data))
+        step = stateful.StepStreams(self.model, self.method, size)
+        return stateful.Streams(step, data, lambda: step_batches.known_rows(data)).on_whole_batch()
+
+    def _predict_alone(self, data: Any) -> Any:
+        with self._drawing_alone(data):
             return self.python_step(data)
 
     def _capture(self, strategy: tf.distribute.Strategy, batch: ReplicaBatches) -> ReplicaRun:
@@ -140,18 +158,14 @@ class Step(DistributedStep):
                 return self._logs_and_outputs(data)
 
         def trace(plan: StepPlan) -> ReplicaRun:
-            return ReplicaRun(self.model, step, self._optimizer, plan, parts_under(plan))
+            return ReplicaRun(self.model, step, self._optimizer, plan, parts_under(plan), streams)
 
         def capture(verdict: Verdict) -> ReplicaRun:
             self.plan, run = settle(self.plan.following(verdict), trace)
             return run
 
-        kinds: set[str] = set()
-        is_first = self._reported is None
-        with random_ops.collecting_operations(kinds) if is_first else contextlib.nullcontext():
-            run = self.planner.run(batch, capture)
-        if is_first:
-            random_ops.note_operations(kinds, is_split=not self.plan.verdict.needs_whole_batch)
+        streams = stateful.StepStreams(self.model, self.method, batch.size)
+        run = self.planner.run(batch, capture)
         if self.plan.verdict != self._reported:
             self._reported = self.plan.verdict
             analyzed_steps.report(self.model, self.method, self.plan.verdict, strategy.num_replicas_in_sync)
@@ -206,7 +220,7 @@ class PredictStep(Step):
         """Returns the outputs of the global batch on every worker, in the order of the input."""
         extended = strategy.extended
         if strategy.num_replicas_in_sync == 1:
-            return extended.call_for_each_replica(self.python_step, args=args)
+            return extended.call_for_each_replica(self._predict_alone, args=args)
         batch = step_batches.as_replica_batches(strategy, args[0])
         building.build_layers(self.model, strategy, batch.specs)
         run = self._capture(strategy, batch)
