@@ -76,6 +76,12 @@ EXPECTED = {
     "scaled+generator": [["loss reduction", "random draws"], True],
     "unsharded": [[], False],
 }
+# The mirrored strategies give `tf.random` and its generators the numbers of one device.
+EXPECTED_OF_REPLICAS = EXPECTED | {
+    "noise": [[], True],
+    "generator": [[], True],
+    "scaled+generator": [["loss reduction"], True],
+}
 
 
 def cases(in_ci, omit=()):
@@ -126,5 +132,6 @@ def check(case, dtype, strategy=None, cluster=None, policy="Synchronous"):
     finally:
         keras.config.set_floatx(floatx)
         keras.config.set_dtype_policy(dtype_policy)
-    assert bool(report) == (EXPECTED[case] == [[], True]), str(report)
+    expected = EXPECTED if isinstance(strategy, tfdist_ext.ParameterServerStrategy) else EXPECTED_OF_REPLICAS
+    assert bool(report) == (expected[case] == [[], True]), str(report)
     return [list(report.likely_causes), report.examples_read_once], str(report)

@@ -32,7 +32,7 @@ For multi-output models, Keras 3.16 logs each output's mean loss over examples, 
 example if the dataset has no static batch size. tfdist_ext weights it by its size, as for `loss`.
 
 Without a static batch size, `RandomElasticTransform` distorts all images of a batch alike. Keras 3.16 loses that size
-at the first partial batch, whereas tfdist_ext keeps it, so the results agree only with `drop_remainder=True`.
+at the first partial batch, and so do the mirrored strategies. Use `drop_remainder=True`.
 """
 WHERE = {
     EVERYWHERE: "",

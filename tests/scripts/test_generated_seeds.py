@@ -106,3 +106,21 @@ def losses_of_epochs():
 def test_workers_agree_on_new_numbers_in_each_epoch(worker_pool):
     first, second = worker_pool.run(losses_of_epochs, fresh=True)
     assert first == second and len(set(first)) == 6
+
+
+def orders_of_inputs(is_generated):
+    strategy = tfdist_ext.MultiWorkerMirroredStrategy()
+    if is_generated:
+        seeds.set_everywhere(seeds.FIRST_GENERATED_SEED + 1)
+    inputs = tf.data.Dataset.from_tensors(0).repeat(3)
+    dataset = inputs.interleave(lambda _: tf.data.Dataset.range(20).shuffle(20), 2, 20, num_parallel_calls=2)
+    batches = strategy.experimental_distribute_dataset(dataset.batch(20))
+    return [strategy.gather(batch, 0).numpy().tolist() for batch in batches]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_generated", [False, True])
+def test_each_input_of_interleave_has_its_own_permutation(worker_pool, is_generated):
+    first, second = worker_pool.run(orders_of_inputs, is_generated=is_generated, fresh=True)
+    assert first == second and len(set(map(tuple, first))) == 3
+    assert all(sorted(order) == list(range(20)) for order in first)

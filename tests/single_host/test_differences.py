@@ -7,6 +7,7 @@ import tensorflow as tf
 
 import tfdist_ext
 from tests.single_host import oracle
+from tfdist_ext.keras_seams import differences
 
 X, Y = oracle.regression_data(12)
 
@@ -64,7 +65,7 @@ def fit(strategy, make):
     keras.utils.set_random_seed(1)
     with oracle.scope_of(strategy):
         case = make()
-        model = keras.Sequential([*case.get("layers", []), keras.layers.Dense(1)])
+        model = keras.Sequential([*case.get("layers", []), keras.layers.Dense(1, dtype=case.get("dtype"))])
         model.compile(case.get("optimizer", "sgd"), "mse", run_eagerly=case.get("is_eager", False))
     for _ in range(2):
         model.fit(case.get("data", oracle.batched((X, Y), 4)), shuffle=False, verbose=0)
@@ -76,9 +77,9 @@ def lines(caplog):
 
 
 CASES = {
-    "eager": (lambda: {"layers": [Noise(tf.random.normal)], "is_eager": True}, "stateful tf.random"),
-    "generator": (lambda: {"layers": [Noise()]}, "`tf.random.Generator`"),
-    "numpy": (lambda: {"layers": [Noise(lambda _: np.random.normal())]}, "NumPy"),
+    "eager": (lambda: {"layers": [Noise(tf.random.normal)], "is_eager": True}, None),
+    "generator": (lambda: {"layers": [Noise()]}, None),
+    "numpy": (lambda: {"layers": [Noise(lambda _: np.random.normal())], "is_eager": True}, None),
     "seed of keras": (lambda: {"layers": [BuiltInTheStep()]}, None),
     "serial map": (lambda: {"data": augmented()}, None),
     "serial loader": (lambda: {"data": Batches(is_random=True, workers=1)}, None),
@@ -100,27 +101,27 @@ def test_a_cause_is_named_if_and_only_if_the_weights_differ(caplog, name):
 
 
 def two_causes():
-    return {"layers": [Noise(tf.random.normal)], "data": augmented(num_parallel_calls=2)}
+    return lazy_table(keras.optimizers.LossScaleOptimizer(keras.optimizers.Adam())) | {
+        "dtype": "mixed_float16"
+    }
 
 
 @pytest.mark.full
 def test_causes_share_a_line_and_later_ones_are_named_once(caplog):
     model = fit(oracle.mirrored(2), two_causes)
+    later = keras.callbacks.LambdaCallback(
+        on_test_begin=lambda _: differences.note("a later cause", "avoid it")
+    )
     for _ in range(2):
-        model.predict(Batches(is_random=True, workers=2), verbose=0)
-    first, later = lines(caplog)
-    assert "parallel `map`" in first and "stateful tf.random" in first and "\n" not in first
-    assert "`PyDataset`" in later and "tf.random" not in later
+        model.evaluate(np.arange(12), Y, verbose=0, callbacks=[later])
+    first, second = lines(caplog)
+    assert "loss scaling" in first and "lazy" in first and "\n" not in first
+    assert "a later cause" in second and "lazy" not in second
 
 
 def test_one_replica_has_no_warning(caplog):
-    fit(oracle.mirrored(1), two_causes)
+    fit(
+        oracle.mirrored(1),
+        lambda: {"layers": [Noise(tf.random.normal)], "data": augmented(num_parallel_calls=2)},
+    )
     assert not lines(caplog)
-
-
-@pytest.mark.full
-def test_a_prefetched_generator_is_named_when_it_is_continued(caplog):
-    model, batches = fit(oracle.mirrored(2), dict), ((X + step, Y) for step in range(1000))
-    for expected in (0, 1):
-        model.fit(batches, steps_per_epoch=2, shuffle=False, verbose=0)
-        assert len(lines(caplog)) == expected

@@ -1,4 +1,4 @@
-"""Replicas draw the random numbers of one device. Where they cannot, they say so and share no noise."""
+"""Replicas draw the random numbers of one device. Where a part is not enough, one replica draws them all."""
 
 import functools
 
@@ -11,6 +11,7 @@ import tfdist_ext
 from tests import random_programs as programs
 from tests.single_host import oracle
 from tests.tiers import short
+from tfdist_ext import compat
 from tfdist_ext.cluster.environment import STEP_CHECK
 from tfdist_ext.keras_seams import differences
 
@@ -108,12 +109,32 @@ UNMATCHED = {
 
 
 @pytest.mark.parametrize("name", short(["map"], UNMATCHED))
-def test_draws_that_cannot_be_matched_are_independent_and_reported(name, causes, monkeypatch):
+def test_draws_that_cannot_be_matched_run_on_the_whole_batch(name, causes, caplog, monkeypatch):
     monkeypatch.setenv(STEP_CHECK, "0")  # The check would move a raw operation to one replica.
-    noise = noise_of(UNMATCHED[name], oracle.mirrored(2))
-    assert np.unique(noise).size == noise.size
-    (cause,) = set(causes)
-    assert "random numbers" in cause
+    expected, actual = (noise_of(UNMATCHED[name], strategy) for strategy in (None, oracle.mirrored(2)))
+    np.testing.assert_array_equal(actual, expected)
+    assert not causes and "cannot be matched to examples" in caplog.text
+
+
+def distorting(kind=keras.Model):
+    images = keras.Input((4, 4, 1))
+    distorted = keras.layers.RandomElasticTransform(value_range=(-9, 9), seed=1)(images)
+    model = kind(images, keras.layers.Dense(1)(keras.layers.Flatten()(distorted)))
+    model.compile(keras.optimizers.SGD(0.01), "mse")
+    return model
+
+
+@pytest.mark.full
+def test_elastic_distortions_equal_one_device_on_a_partial_batch_or_raise():
+    x, y = oracle.regression_data(5, 16)
+    data = oracle.batched((x.reshape(-1, 4, 4, 1), y), 3)
+    expected, actual = (
+        oracle.train(one, distorting, data, evaluates=False) for one in (None, oracle.mirrored(2))
+    )
+    oracle.assert_same_run(actual, expected)
+    if compat.traces_static_batches(actual["model"]):
+        with pytest.raises(ValueError, match="`RandomElasticTransform` .* `drop_remainder=True`"):
+            oracle.train(oracle.mirrored(2), functools.partial(distorting, Declared), data)
 
 
 @pytest.mark.full

@@ -240,15 +240,18 @@ def test_a_resumed_run_continues_the_numbers(tmp_path, seed, replicas):
         state = TrainingState(model)
         manager = TrainingCheckpointManager(state, directory, save=EverySteps(2))
         options = {"validation_data": batches(), "epochs": 3, "verbose": 0, "shuffle": False}
-        history = model.fit(batches(), callbacks=[manager.keras_callback(), *callbacks], **options).history
+        try:
+            history = model.fit(
+                batches(), callbacks=[manager.keras_callback(), *callbacks], **options
+            ).history
+        finally:
+            manager.wait()
         return [history["val_loss"][-1], *model.get_weights()[-2].ravel()]
 
     with pytest.raises(InterruptedError):
         fit(tmp_path / "resumed", 2, Interrupt())
     # Without a seed, only the checkpoint determines the numbers.
     if seed is None:
-        shutil.copytree(
-            tmp_path / "resumed", tmp_path / "other", ignore=shutil.ignore_patterns("*lock*", "*LOCK*")
-        )
+        shutil.copytree(tmp_path / "resumed", tmp_path / "other", ignore=shutil.ignore_patterns(".*"))
     actual, expected = fit(tmp_path / "resumed", replicas), fit(tmp_path / "other", 2)
     np.testing.assert_allclose(actual, expected, rtol=0, atol=oracle.TOLERANCE)

@@ -88,22 +88,6 @@ def test_generator_state_is_one_on_all_replicas_after_ragged_batches():
 
 
 @pytest.mark.full
-def test_stateful_random_ops_are_reported(caplog):
-    caplog.set_level("WARNING", logger="absl")
-
-    def noisy():
-        return [
-            keras.layers.Lambda(lambda x: x + tf.random.normal(tf.shape(x), dtype=x.dtype)),
-            dense(1),
-        ]  # noqa: E731
-
-    layout_run(2, noisy)
-    messages = [r.getMessage() for r in caplog.records if "stateful tf.random" in r.getMessage()]
-    assert len(messages) == 1
-    assert "SeedGenerator" in messages[0]
-
-
-@pytest.mark.full
 def test_callbacks_see_the_global_values(tmp_path):
     def run(strategy):
         keras.utils.set_random_seed(2)

@@ -170,7 +170,6 @@ from tfdist_ext.compat.graphs import (
     in_dataset_function,
     is_compiled,
     is_compiled_function,
-    is_op_determinism_enabled,
     math_operations,
     may_be_stateful,
     no_rows,

@@ -15,7 +15,6 @@ from tensorflow.python.eager import context as eager_context
 from tensorflow.python.eager.polymorphic_function import function_context
 from tensorflow.python.framework import (
     auto_control_deps,
-    config,
     func_graph,
     op_def_registry,
     ops,
@@ -39,7 +38,6 @@ _Observer = TypeVar("_Observer", bound=Callable[[tf.Operation], None])
 _Api = Callable[..., tf.Tensor]
 
 FuncGraph = func_graph.FuncGraph
-is_op_determinism_enabled = config.is_op_determinism_enabled
 math_operations: Any = gen_math_ops
 ragged_math: Any = ragged_math_ops
 # Modules that implement operations on behalf of their caller.

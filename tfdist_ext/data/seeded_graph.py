@@ -17,6 +17,7 @@ from tfdist_ext import compat
 from tfdist_ext.data import generated_seed
 from tfdist_ext.data.seed_draws import GENERATOR_INPUTS, SeedDraws
 
+_NESTING = ("FlatMapDataset", "InterleaveDataset", "ParallelInterleaveDataset")
 _fixed_seeds: dict[str, int] = {}
 
 
@@ -168,9 +169,10 @@ class SeededGraph:
                     generators[key].skip(earlier)
                 generators[key].skip(skipped)
                 _give_generator(graph, node, generators[key])
-        self._seed_functions(graph, number)
+        inner = self._seed_functions(graph, number)
         if edit is not None:
             edit(graph)
+        _vary_by_input(graph, inner)
         variant = compat.dataset_from_graph(graph.SerializeToString())
         dataset = compat.VariantDataset(variant, element_spec)
         # They must live until the last iterator is open.
@@ -181,12 +183,15 @@ class SeededGraph:
         """Returns the types of the dataset operations in the graph."""
         return [node.op for node in self._graph.node if "Dataset" in node.op]
 
-    def _seed_functions(self, graph, number: int) -> None:
+    def _seed_functions(self, graph, number: int) -> dict[str, list[str]]:
+        """Returns, by the name of a function, its random datasets that had no seed of their own."""
+        inner = collections.defaultdict(list)
         for index, (function, is_kept) in enumerate(_functions_in_order(graph, self._draws.kept)):
             if function.signature.name in self._unseeded_functions:
                 continue
             offset = self._worker if function.signature.name in self._own_functions else 0
             path = 0 if is_kept else number, index
+            of_seed = {node.name for node in generated_seed.users(function.node_def)}
             for node in () if is_kept else generated_seed.users(function.node_def):
                 generated_seed.replace(node, generated_seed.derived(self._of_call, *path))
             constants = _constants(function.node_def)
@@ -196,6 +201,52 @@ class SeededGraph:
                     node.attr["seed"].i, node.attr["seed2"].i = seed, seed + 1 + offset
                 elif first is not None and compat.has_no_seed(node, constants):
                     _give_inputs(function.node_def, node, first, [seed, seed + 1 + offset], ":output:0")
+                    inner[function.signature.name].append(node.name)
+                elif first is not None and node.input[first].partition(":")[0] in of_seed:
+                    inner[function.signature.name].append(node.name)
+        return inner
+
+
+def _vary_by_input(graph: Any, inner: dict[str, list[str]]) -> None:
+    """Adds the position of each input of `flat_map` or `interleave` to the seeds of the shuffles that it creates.
+
+    With constant seeds, all inputs would get one permutation.
+    """
+    functions = {one.signature.name: one for one in graph.library.function}
+    int64 = tf.int64.as_datatype_enum
+    for stage in [node for node in graph.node if "Targuments" in node.attr and node.op.startswith(_NESTING)]:
+        if not (shuffles := inner.get(stage.attr["f"].func.name)):
+            continue
+        source, function = stage.input[0], graph.library.function.add()
+        function.CopyFrom(functions[stage.attr["f"].func.name])
+        function.signature.name += f"_{len(graph.library.function)}_by_input"
+        stage.attr["f"].func.name, prefix = function.signature.name, f"{stage.name}/position"
+        # The position becomes the first component of an element.
+        function.signature.input_arg.insert(
+            0, type(function.signature.input_arg[0])(name="tfdist_position", type=int64)
+        )
+        function.ClearField("arg_attr")
+        function.attr.pop("_input_shapes", None)
+        for node in [node for node in function.node_def if node.name in shuffles]:
+            second = (compat.seed_inputs(node.op) or 0) + 1
+            total = function.node_def.add(name=f"{node.name}/of_input", op="AddV2")
+            total.input[:], total.attr["T"].type = [node.input[second], "tfdist_position"], int64
+            node.input[second] = f"{total.name}:z:0"
+        for name, value in (("start", 0), ("stop", tf.int64.max), ("step", 1 << 32)):
+            constant = graph.node.add(name=f"{prefix}/{name}", op="Const")
+            constant.attr["dtype"].type = int64
+            constant.attr["value"].tensor.CopyFrom(tf.make_tensor_proto(value, tf.int64))
+        counter = graph.node.add(name=prefix, op="RangeDataset")
+        counter.input[:] = [f"{prefix}/{name}" for name in ("start", "stop", "step")]
+        zipped = graph.node.add(name=f"{prefix}/zip", op="ZipDataset", input=[prefix, source])
+        zipped.attr["N"].i, stage.input[0] = 2, zipped.name
+        for node in (counter, zipped):
+            node.attr["output_types"].list.type.append(int64)
+            node.attr["output_shapes"].list.shape.add()
+        num_components = len(function.signature.input_arg) - 1 - len(stage.attr["Targuments"].list.type)
+        for argument in function.signature.input_arg[1 : 1 + num_components]:
+            zipped.attr["output_types"].list.type.append(argument.type)
+            zipped.attr["output_shapes"].list.shape.add(unknown_rank=True)
 
 
 def _functions_in_order(graph: Any, kept: Collection[str]) -> Iterator[tuple[Any, bool]]:

@@ -60,11 +60,14 @@ def verdict_of(
         verdict = _with_python_draws(strategy, model, verdict, python.drawn_at)
     if is_synchronous(strategy) and strategy.extended.groups.layout.pipeline == 1:
         verdict = parts.with_whole_batch_if_unplaced(verdict, traces, bool(model.jit_compile))
-    if method == "train_step" and compat.traces_static_batches(model) and not verdict.needs_static_shapes:
-        if any(isinstance(layer, keras.layers.RandomElasticTransform) for layer in compat.layers_of(model)):
-            differences.note(
-                "`RandomElasticTransform` needs a static batch size", "batch with `drop_remainder=True`"
-            )
+    places = (noise.place for trace in traces for noise in trace.noise.values())
+    verdict.distorts_by_static_size = (
+        compat.traces_static_batches(model) and "`RandomElasticTransform`" in places
+    )
+    if verdict.distorts_by_static_size and not (verdict.needs_static_shapes or is_synchronous(strategy)):
+        differences.note(
+            "`RandomElasticTransform` needs a static batch size", "batch with `drop_remainder=True`"
+        )
     variables = overwritten.among(model.trainable_variables) if method == "train_step" else []
     # Only Keras' own step weights the loss before the backward pass, in which float8 layers measure gradients.
     is_exact = is_synchronous(strategy) and not known_code.runs_user_code(model, method)
@@ -116,6 +119,7 @@ def _verdict_of(
             return IMPLIED
         if (trace := _trace_of(strategy, model, step or getattr(model, method), specs, None, python)) is None:
             return None
+        traces.append(trace)
         try:
             trace.interpret(())
             return draw_layouts.plan(trace, is_declared=declared is not None)

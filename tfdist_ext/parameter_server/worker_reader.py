@@ -10,7 +10,6 @@ from typing import Any
 from tfdist_ext import compat, errors
 from tfdist_ext.data.workers.worker_dataset import WorkerDataset
 from tfdist_ext.data.workers.worker_iterator import WorkerIterator
-from tfdist_ext.keras_seams.difference_causes import RandomInput
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.epochs import Epochs, Execution, Reader
 from tfdist_ext.parameter_server import chief_input
@@ -26,10 +25,6 @@ class WorkerReader(Reader):
 
     _pass: WorkerIterator | None = None
 
-    def prepare(self, arguments: dict[str, Any]) -> None:
-        """See `Reader`."""
-        self._random_input = RandomInput(arguments.get("x"))
-
     def create_dataset(self, epochs: Epochs) -> Any:
         """See `Reader`."""
         sliced = chief_input.slice_arrays(_current(), epochs.data_adapter)
@@ -38,7 +33,6 @@ class WorkerReader(Reader):
     def attach(self, epochs: Epochs) -> None:
         """See `Reader`."""
         if isinstance(epochs.dataset, WorkerDataset):
-            self._random_input.note(epochs, reads_further=False)
             if type(epochs.data_adapter) is compat.KerasArrayDataAdapter:
                 # Otherwise workers find the end by a step that fails, which TensorFlow logs as aborted.
                 epochs.dataset.set_length(epochs.data_adapter.num_batches)

@@ -78,6 +78,7 @@ class Verdict:
         is_inconclusive: Whether the analysis could not decide. Without a coupling, only the step check can.
         is_approximate: Whether logs or assigned variables are averaged although they are not means.
         needs_static_shapes: Whether the step fails, or takes another path, for an unknown batch size.
+        distorts_by_static_size: Whether it runs `RandomElasticTransform`, which treats all images alike without one.
         writes_tables: Whether the step modifies a lookup table, which every worker must then do.
         writes_variables: Whether it changes a `tf.Variable` or an iterator, which every replica must then do.
         advances_iterators: Whether it takes elements from an iterator, which cannot be undone.
@@ -109,6 +110,7 @@ class Verdict:
     is_inconclusive: bool = False
     is_approximate: bool = False
     needs_static_shapes: bool = False
+    distorts_by_static_size: bool = False
     writes_tables: bool = False
     writes_variables: bool = False
     advances_iterators: bool = False

@@ -38,7 +38,6 @@ class ReplicaReader(Reader):
 
     def prepare(self, arguments: dict[str, Any]) -> None:
         """See `Reader`."""
-        self._random_input = difference_causes.RandomInput(arguments.get("x"))
         self._slices_arrays &= not arguments.get("shuffle")
         # Keras rejects these arguments for a `PyDataset`, but would ignore them for an adapter.
         is_valid = arguments.get("y") is None and arguments.get("sample_weight") is None
@@ -79,8 +78,6 @@ class ReplicaReader(Reader):
         extended = self._strategy.extended
         if self._trains and extended.num_workers > 1 and isinstance(epochs.dataset, DistributedDataset):
             difference_causes.note_sharding(epochs.dataset.sharding.policy)
-        if self._strategy.num_replicas_in_sync > 1:
-            self._random_input.note(epochs, reads_further=True)
         if inspect.isgenerator(epochs.given) and extended.num_workers > 1 and not extended.regroups:
             self._generator = GeneratorPosition(epochs.data_adapter, extended.process_group)
 

@@ -36,6 +36,10 @@ def read(kind, folder):
     if kind == "marked vocabulary":
         strategy.mark_per_worker(lookup)
     names = Dataset.from_tensor_slices(files)
+
+    def alternate(lines):
+        return lines.enumerate().filter(lambda index, _: index % 2 == rank).map(lambda _, line: line)
+
     dataset = {
         "order": lambda: Lines(reordered),
         "slice": lambda: Lines(files[rank::2]),
@@ -53,6 +57,16 @@ def read(kind, folder):
         "function of own files": lambda: Lines(files[rank::2]),
         "function of a shuffled list": lambda: Dataset.list_files(files).shard(2, rank).flat_map(Lines),
         "function of two seeds": lambda: Lines(files).shuffle(24, seed=rank + 1).shard(2, rank),
+        "function that skips": lambda: Lines(files).shuffle(24).skip(12 * rank).take(12),
+        "function that enumerates": lambda: alternate(Lines(files).shuffle(24, seed=rank + 1)),
+        "function of shuffled slices": lambda: Lines([files[:3], files[1:]][rank]),
+        "function that skips with one seed": lambda: (
+            Lines(files).shuffle(24, seed=1).skip(12 * rank).take(12)
+        ),
+        "function that enumerates first": lambda: alternate(Lines(files)).shuffle(12).take(12 + rank),
+        "function that skips in its own files": lambda: (
+            Lines(files[rank::2]).shuffle(12).skip(0).take(12 + rank)
+        ),
         "function of one seed": lambda: Dataset.list_files(files, seed=1).shard(2, rank).flat_map(Lines),
         "function that shuffles its shard": lambda: names.shard(2, rank).shuffle(2).flat_map(Lines),
     }[kind]().batch(4)
@@ -83,6 +97,11 @@ def read(kind, folder):
         ("function", "part3` on worker:1"),
         ("function of a shuffled list", "`list_files` shuffles"),
         ("function of two seeds", "another order in each input pipeline"),
+        pytest.param("function that skips", "by position", marks=pytest.mark.full),
+        pytest.param("function that enumerates", "by position", marks=pytest.mark.full),
+        pytest.param(
+            "function of shuffled slices", "Sort the list before you slice it", marks=pytest.mark.full
+        ),
         ("vocabulary", "lookup tables"),
         ("nested vocabulary", "lookup tables"),
     ],
@@ -102,6 +121,9 @@ def test_different_input_is_an_error_on_every_worker(worker_pool, folder, kind, 
         "function of own files",
         "function of one seed",
         "function that shuffles its shard",
+        "function that skips with one seed",
+        "function that enumerates first",
+        "function that skips in its own files",
         "marked vocabulary",
     ],
 )

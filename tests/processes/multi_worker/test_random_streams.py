@@ -44,8 +44,12 @@ def stateful_noise():
     return model.predict(np.zeros((8, 2)), batch_size=4, verbose=0)
 
 
-def test_workers_with_one_global_seed_do_not_share_stateful_noise(worker_pool):
-    assert np.unique(worker_pool.run(stateful_noise)[0]).size == 16
+def test_stateful_noise_equals_one_device(worker_pool):
+    keras.utils.set_random_seed(4)
+    draw = tf.function(lambda: tf.random.normal([4, 2], dtype=dtype))
+    results = worker_pool.run(stateful_noise)
+    dtype = results[0].dtype
+    np.testing.assert_array_equal(results, [np.concatenate([draw(), draw()])] * 2)
 
 
 def dropout_masks():

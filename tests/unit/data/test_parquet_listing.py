@@ -48,6 +48,22 @@ def test_a_pattern_keeps_its_server(tmp_path):
         assert rows_of(dataset) == {"__file__": [f"{SERVER}{path}".encode()], "day": [1]}
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("kind", LOGS)
+def test_a_log_that_cannot_be_listed_is_an_error(kind, tmp_path, monkeypatch):
+    path, log = write(tmp_path / "table/data/a.parquet", {"id": [1]}), tmp_path / "table" / LOGS[kind]
+    write(log, b"{}")
+
+    def listdir(folder, original=os.listdir):
+        if folder == str(log.parent):
+            raise PermissionError(folder)
+        return original(folder)
+
+    monkeypatch.setattr(os, "listdir", listdir)
+    with pytest.raises(OSError, match=f"Cannot list {log.parent} .* Get read access"):
+        parquet([str(path)], 1)
+
+
 @pytest.mark.parametrize("kind", LOGS)
 def test_no_part_of_a_table_with_a_log_is_listed(kind, tmp_path, monkeypatch):
     path = write(tmp_path / "table/data/day=1/a.parquet", {"id": [1]})

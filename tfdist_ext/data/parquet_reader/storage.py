@@ -205,21 +205,39 @@ def retried(path: str, request: Callable[[], _Result]) -> _Result:
         time.sleep(seconds)
 
 
-def visible_names(path: str) -> list[str] | None:
-    """Returns the names in a directory outside the selected data, or None if it is missing or access is denied."""
+def visible_names(path: str, is_log: bool = False) -> list[str] | None:
+    """Returns the names in a directory outside the selected data, or None if it is missing or access is denied.
+
+    Raises:
+        OSError: The directory `is_log` of a table, and cannot be listed although its parent shows it.
+    """
     system = of(path)
 
-    def request() -> list[str] | None:
+    def request() -> list[str] | Exception | None:
         try:
             return system.names_in(path)
-        except (FileNotFoundError, NotADirectoryError, PermissionError, tf.errors.PermissionDeniedError):
+        except (FileNotFoundError, NotADirectoryError):
             return None
+        except (PermissionError, tf.errors.PermissionDeniedError) as error:
+            return error
 
     try:
-        return retried(path, request)
+        found = retried(path, request)
     except OSError as error:  # Not all clients report denied access as `PermissionError`.
-        messages.warn_once(f"Cannot look for a table's log or other partitions in {path}: {error.__cause__}")
-        return None
+        found = error
+    if not isinstance(found, Exception):
+        return found
+    parent, _, name = path.rpartition("/")
+    if is_log and (siblings := visible_names(parent)) is not None:
+        if name not in siblings:
+            return None
+        raise OSError(
+            f"Cannot list {path} ({found.__cause__ or found}), so the files may hold rows that their table has "
+            "deleted. Get read access to it, or copy the current files out of the table."
+        ) from found
+    if found.__cause__ is not None:
+        messages.warn_once(f"Cannot look for a table's log or other partitions in {path}: {found.__cause__}")
+    return None
 
 
 def in_parallel(request: Callable[[str], _Result], paths: Sequence[str]) -> list[_Result]:

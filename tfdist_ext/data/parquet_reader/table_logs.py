@@ -89,9 +89,9 @@ def _ancestors(folder: str) -> Iterator[str]:
 
 def _format(folder: str) -> str | None:
     for name, kind in _LOGS.items():
-        if storage.visible_names(f"{folder}/{name}") is not None:
+        if storage.visible_names(f"{folder}/{name}", is_log=True) is not None:
             return kind
-    names = storage.visible_names(f"{folder}/metadata") or ()
+    names = storage.visible_names(f"{folder}/metadata", is_log=True) or ()
     return "Iceberg" if any(_ICEBERG_LOG.search(f"metadata/{name}") for name in names) else None
 
 

@@ -5,7 +5,9 @@ File sharding assigns files by position, so different lists would skip some exam
 
 from __future__ import annotations
 
+import itertools
 import os
+import random
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,10 +15,11 @@ import tensorflow as tf
 
 from tfdist_ext import compat, errors, task_comparison
 from tfdist_ext.contracts import IndexedSource
-from tfdist_ext.data import file_samples, fingerprints, messages
+from tfdist_ext.data import file_samples, fingerprints, graph_fingerprints, messages
 from tfdist_ext.task_comparison import Group
 
 _MAX_COMPUTED_NAMES = 100_000
+_NUM_COMPARED_NAMES = 32
 _KEEP_NAMES = ("_ShuffleDataset", "_RepeatDataset", "_PrefetchDataset", "_OptionsDataset")
 _FILES_REMEDY = (
     "Examples would be skipped or repeated. Pass the same sorted, unsharded list of files on every worker, or "
@@ -71,9 +74,7 @@ def check_orders_before_shards(
     Raises:
         ValueError: The order before a `shard` is random, or has different seeds.
     """
-    own = [_orders_before_shards(dataset, num_pipelines) for dataset in datasets]
-    gathered = [own] if group is None else task_comparison.gather(group, own, name="input/orders")
-    first, *others = (orders for of_worker in gathered for orders in of_worker)
+    first, *others = _of_all([_orders_before_shards(one, num_pipelines) for one in datasets], group)
     if others and (None in first or any(orders != first for orders in others)):
         raise ValueError(
             "The dataset function calls `shard` on a sequence that has another order in each input pipeline, so "
@@ -82,19 +83,117 @@ def check_orders_before_shards(
         )
 
 
+def _of_all(own: list[Any], group: Group | None) -> list[Any]:
+    """Returns a value for each input pipeline, given those of this worker."""
+    gathered = [own] if group is None else task_comparison.gather(group, own, name="input/orders")
+    return [value for of_worker in gathered for value in of_worker]
+
+
 def _orders_before_shards(dataset: tf.data.Dataset, num_pipelines: int) -> list[list[int] | None]:
-    """Returns the seeds of each shuffle whose result is divided, and None for each order that is not reproducible."""
-    orders: list[list[int] | None] = []
-    for shard, count, _ in compat.shard_steps(dataset):
-        if count != num_pipelines:
-            continue
-        orders += [None] * len(compat.unordered_steps(shard))
-        for stage in compat.dataset_nodes(shard, compat.reader_inputs):
-            settings = compat.dataset_settings(stage)
-            if "seed" in settings and settings.get("buffer_size") != 1:
-                seeds = [int(settings[name]) for name in ("seed", "seed2") if name in settings]
-                orders.append(seeds if any(seeds) else None)
+    shards = [shard for shard, count, _ in compat.shard_steps(dataset) if count == num_pipelines]
+    return [order for shard in shards for order in _orders_before(shard)]
+
+
+def _orders_before(last: tf.data.Dataset) -> list[list[int] | None]:
+    """Returns the seeds of each shuffle up to a stage, and None for each order that is not reproducible."""
+    orders: list[list[int] | None] = [None] * len(compat.unordered_steps(last))
+    for stage in compat.dataset_nodes(last, compat.reader_inputs):
+        settings = compat.dataset_settings(stage)
+        if "seed" in settings and settings.get("buffer_size") != 1:
+            seeds = [int(settings[name]) for name in ("seed", "seed2") if name in settings]
+            orders.append(seeds if any(seeds) else None)
     return orders
+
+
+def check_orders_before_selections(datasets: Sequence[tf.data.Dataset], group: Group | None) -> None:
+    """Like `check_orders_before_shards`, for `skip` and `take`, and for `filter` after `enumerate`."""
+    found = [one for one in _of_all(list(map(_selection_by_position, datasets)), group) if one]
+    for one, other in itertools.combinations(found, 2):
+        is_divided = one["source"] == other["source"] and one["selectors"] != other["selectors"]
+        has_offset = one["has_offset"] or other["has_offset"]
+        if is_divided and has_offset and (None in one["orders"] or one["orders"] != other["orders"]):
+            raise ValueError(
+                "The dataset function divides a sequence by position, with `skip`, `take` or `filter`, but it has "
+                "another order in each input pipeline, so examples would be skipped and repeated. Divide it before "
+                "any `shuffle` or nondeterministic stage, or pass the same `seed` everywhere."
+            )
+
+
+def _selection_by_position(dataset: tf.data.Dataset) -> dict[str, Any] | None:
+    """Describes the stages that select examples of one shuffled pass by their position; None if there are none."""
+    selectors, earlier, orders = [], [], []
+    for stage in compat.dataset_nodes(dataset, compat.reader_inputs):
+        if (name := compat.dataset_type_name(stage)) not in (
+            "_SkipDataset",
+            "_TakeDataset",
+            "_FilterDataset",
+        ):
+            continue
+        stages = list(compat.dataset_nodes(stage, compat.reader_inputs))
+        names = set(map(compat.dataset_type_name, stages))
+        # `enumerate` hides its range in a variant.
+        is_counted = "_ZipDataset" in names and not names.isdisjoint(["_RangeDataset", "_VariantDataset"])
+        is_positional = name != "_FilterDataset" or is_counted
+        if is_positional and "_RepeatDataset" not in names and (before := _orders_before(stage)):
+            selectors.append([name, compat.dataset_settings(stage), _code_of(stage)])
+            earlier, orders = earlier or stages, orders or before
+    if not selectors:
+        return None
+    parts = []
+    for stage in (one for one in earlier if not _orders_before(one)):
+        parts += [repr(compat.dataset_settings(stage)), *_code_of(stage)]
+        parts += map(fingerprints.of_tensor, compat.source_tensors(stage))
+    parts += [f"shard {index}" for _, _, index in compat.shard_steps(earlier[0])]
+    has_offset = any(name != "_TakeDataset" for name, *_ in selectors)
+    return {"source": parts, "selectors": selectors, "orders": orders, "has_offset": has_offset}
+
+
+def _code_of(stage: tf.data.Dataset) -> list[str]:
+    parts = []
+    for function in compat.dataset_functions(stage):
+        parts += graph_fingerprints.of_nodes(graph_fingerprints.nodes_of(function.graph))
+        parts += [fingerprints.of_tensor(one) for one in function.captured_inputs if one.dtype.is_integer]
+    return [fingerprints.of_bytes(" ".join(parts).encode())]
+
+
+def check_sliced_files(datasets: Sequence[tf.data.Dataset], group: Group | None) -> None:
+    """Checks that lists of files that a dataset function has divided in Python do not partly overlap.
+
+    One common file is accepted, because it may pad a list to the length of the others.
+
+    Raises:
+        ValueError: They do.
+    """
+    lists = list(map(_file_names, datasets))
+    chosen = [random.Random(0).sample(sorted(names), min(len(names), _NUM_COMPARED_NAMES)) for names in lists]
+    of_others = _of_all([[_sample_of(name) for name in names] for names in chosen], group)
+    common = []
+    for names, samples in itertools.product(lists, of_others):
+        shared = [sample for sample in samples if os.fsencode(sample[0]) in names and len(sample) > 1]
+        if len(shared) > 1 and any(os.fsencode(one[0]) not in names for one in samples):
+            # Hosts may keep their own shards under the same names.
+            own = _sample_of(os.fsencode(shared[0][0]))
+            common += [own[0]] if len(own) > 1 and file_samples.agree(own, shared[0]) else []
+    if common := _of_all(common[:1], group):
+        raise ValueError(
+            f"The dataset function gives some files, such as `{common[0]}`, to several input pipelines and others "
+            "to one, so examples would be repeated or skipped. Sort the list before you slice it, and shuffle it "
+            "afterwards."
+        )
+
+
+def _file_names(dataset: tf.data.Dataset) -> set[bytes]:
+    """Returns the names in a pipeline's only list of files, unless it is divided by `shard`."""
+    lists = (
+        compat.source_strings(dataset)
+        if compat.reads_files(dataset) and not compat.shard_steps(dataset)
+        else []
+    )
+    return set(tf.reshape(lists[0], [-1]).numpy()) if len(lists) == 1 else set()
+
+
+def _sample_of(name: bytes) -> list[Any]:
+    return [os.fsdecode(name), *(file_samples.sample(os.fsdecode(name)) or ())]
 
 
 def describe_tables(dataset: tf.data.Dataset) -> str:

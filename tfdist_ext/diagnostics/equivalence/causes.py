@@ -10,18 +10,22 @@ from tfdist_ext import compat
 from tfdist_ext.diagnostics.equivalence import report
 from tfdist_ext.diagnostics.equivalence.model_run import ModelRun
 from tfdist_ext.keras_seams import differences
-from tfdist_ext.keras_seams.hooks import hooks_of_model
+from tfdist_ext.keras_seams.draws import counters
+from tfdist_ext.keras_seams.hooks import hooks_of_model, is_synchronous
 from tfdist_ext.step_check.comparison import Mismatches, Values
 
 
 def notes_random_numbers(run: ModelRun) -> bool:
     """Returns whether any step of the distributed model so far has had random numbers that cannot be matched."""
-    return any("random" in cause for cause in differences.record_of(run.model).remedies)
+    is_stateful = any(name.endswith(counters.KEY) for name in counters.of_model(run.model).state())
+    return is_stateful or any("random" in cause for cause in differences.record_of(run.model).remedies)
 
 
 def advanced_a_generator(run: ModelRun, before: Values, after: Values) -> bool:
     """Returns whether a step of the distributed model used a generator whose numbers may not match one device."""
-    states = ["_state_var"]  # Of a `tf.random.Generator`.
+    states = (
+        [] if is_synchronous(run.model.distribute_strategy) else ["_state_var"]
+    )  # Of a `tf.random.Generator`.
     is_on_tpu = isinstance(run.model.distribute_strategy, tf.distribute.TPUStrategy)
     if is_on_tpu or hooks_of_model(run.model) is None or notes_random_numbers(run):
         states.append("seed_generator_state")

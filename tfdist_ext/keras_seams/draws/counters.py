@@ -13,7 +13,8 @@ from tfdist_ext import compat
 from tfdist_ext.loop.participant import Participant, Stage
 from tfdist_ext.step import replica_state
 
-COUNTER = "counter"
+# The endings of the names of a kernel's counters, and of the key for numbers that one device does not reproduce.
+COUNTER, KEY = "counter", "key"
 
 
 class Counters:

@@ -130,7 +130,8 @@ class PartDraws:
             raise UnplacedDraw(reason)
         differences.note(
             f"{reason}, so each replica draws its own",
-            'draw them with `keras.random` for the whole batch at once, or declare `@tfdist_ext.batch.reduction("global")`',
+            "draw them with `keras.random` for the whole batch at once, or declare "
+            '`@tfdist_ext.batch.reduction("global")`',
         )
 
     def _placement(self, draw: Draw) -> Placement:

@@ -219,7 +219,9 @@ class Streams:
         if (seed := compat.global_seed()) is not None:
             first = generated_seed.derived(seed, generated_seed.of_call(), self._prefix) << 31
         with self._outermost():
-            return self._update(self._variable(f"{self._prefix}/key", [first]), tf.ones([1], tf.int64))[0]
+            return self._update(
+                self._variable(f"{self._prefix}/{counters.KEY}", [first]), tf.ones([1], tf.int64)
+            )[0]
 
     @functools.cached_property
     def _trace_number(self) -> tf.Tensor:

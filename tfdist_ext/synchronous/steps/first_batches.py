@@ -35,6 +35,7 @@ class FirstBatches(compat.FunctionGroup):
         self._extended = model.distribute_strategy.extended
         # The kinds of input for which `NeedsStaticBatches` was raised.
         self._by_size: set[Hashable] = set()
+        self._first_size: int | None = None
         self._keys: weakref.WeakKeyDictionary[DistributedIterator, Hashable] = weakref.WeakKeyDictionary()
 
     def __call__(self, iterator: Any) -> Any:
@@ -50,7 +51,7 @@ class FirstBatches(compat.FunctionGroup):
             self._keys[iterator] = tf.type_spec_from_value(iterator), iterator.batch_size
         key = self._keys[iterator]
         if key in self._by_size:
-            return self._with_static_size(key, next(iterator))
+            return self._with_static_size(key, iterator, next(iterator))
         with compat.replaced(self._extended, static_batch_size=iterator.batch_size):
             if key in self.functions and not iterator.has_peeked:
                 return self.functions[key](iterator)
@@ -58,7 +59,7 @@ class FirstBatches(compat.FunctionGroup):
             with contextlib.suppress(NeedsStaticBatches):
                 return self._first(key, iterator, batch)
         self._by_size.add(key)
-        return self._with_static_size(key, batch)
+        return self._with_static_size(key, iterator, batch)
 
     def _function(self, key: Hashable) -> _StepFunction:
         if key not in self.functions:
@@ -85,15 +86,17 @@ class FirstBatches(compat.FunctionGroup):
             logs = function(iterator.over(batch))
         return logs
 
-    def _with_static_size(self, key: Hashable, batch: Any) -> Any:
+    def _with_static_size(self, key: Hashable, iterator: DistributedIterator, batch: Any) -> Any:
         """Runs a step under a trace for its batch size."""
         size = int(tf.reduce_sum(replica_values.rows_of(batch)))
-        is_new = (key, size) not in self.functions
+        self._first_size = self._first_size or size
+        static = None if self._planner.relaxes_later_sizes and size != self._first_size else size
+        is_new = (key, static) not in self.functions
         with (
-            compat.replaced(self._extended, static_batch_size=size),
+            compat.replaced(self._extended, static_batch_size=static),
             self._offering(batch if is_new else None),
         ):
-            return self._function((key, size))([batch])
+            return self._function((key, static))([batch] if static else iterator.over(batch))
 
 
 def offering_first(planner: Planner, function: _StepFunction) -> _StepFunction:

@@ -40,12 +40,13 @@ class Planner:
     Attributes:
         offered: The eager batch that the next trace is checked on, or None.
         may_ask_for_static_batches: Whether that trace may raise `NeedsStaticBatches`.
+        relaxes_later_sizes: Whether only the first batch size is then static, as on one device.
     """
 
     def __init__(self, model: keras.Model, method: str):
         self._model, self._method = model, method
         self.offered: Any = None
-        self.may_ask_for_static_batches = False
+        self.may_ask_for_static_batches = self.relaxes_later_sizes = False
         self._difference = ""
         self._checked: list[object] = []
         # For eager steps: by the specs of the batch, and by the operations that the step executed.
@@ -104,7 +105,15 @@ class Planner:
         asks = size is None and self.may_ask_for_static_batches and compat.traces_static_batches(model)
         verdict = self._analyze(batch.specs, total if asks else size)
         if asks and verdict.needs_static_shapes:
+            self.relaxes_later_sizes = verdict.distorts_by_static_size
             raise NeedsStaticBatches
+        has_size = verdict.needs_static_shapes and size is not None
+        if verdict.distorts_by_static_size and not (has_size or self.relaxes_later_sizes):
+            raise ValueError(
+                f"`RandomElasticTransform` in model `{model.name}` would distort all images of a batch alike, because "
+                "this step has no static batch size. Batch with `drop_remainder=True`, and remove any "
+                "`tfdist_ext.batch.reduction` from the step."
+            )
         # The trials of the check run on each worker alone, so they need the whole model.
         if is_elastic:
             skipped = "the workers are elastic"
