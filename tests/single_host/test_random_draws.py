@@ -10,7 +10,6 @@ import tensorflow as tf
 import tfdist_ext
 from tests import random_programs as programs
 from tests.single_host import oracle
-from tests.tiers import short
 from tfdist_ext import compat
 from tfdist_ext.cluster.environment import STEP_CHECK
 from tfdist_ext.keras_seams import differences
@@ -108,7 +107,8 @@ UNMATCHED = {
 }
 
 
-@pytest.mark.parametrize("name", short(["map"], UNMATCHED))
+@pytest.mark.full
+@pytest.mark.parametrize("name", UNMATCHED)
 def test_draws_that_cannot_be_matched_run_on_the_whole_batch(name, causes, caplog, monkeypatch):
     monkeypatch.setenv(STEP_CHECK, "0")  # The check would move a raw operation to one replica.
     expected, actual = (noise_of(UNMATCHED[name], strategy) for strategy in (None, oracle.mirrored(2)))

@@ -48,7 +48,6 @@ def test_a_pattern_keeps_its_server(tmp_path):
         assert rows_of(dataset) == {"__file__": [f"{SERVER}{path}".encode()], "day": [1]}
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("kind", LOGS)
 def test_a_log_that_cannot_be_listed_is_an_error(kind, tmp_path, monkeypatch):
     path, log = write(tmp_path / "table/data/a.parquet", {"id": [1]}), tmp_path / "table" / LOGS[kind]

@@ -121,7 +121,9 @@ def check_orders_before_selections(datasets: Sequence[tf.data.Dataset], group: G
 
 def _selection_by_position(dataset: tf.data.Dataset) -> dict[str, Any] | None:
     """Describes the stages that select examples of one shuffled pass by their position; None if there are none."""
-    selectors, earlier, orders = [], [], []
+    selectors = []
+    earlier: list[tf.data.Dataset] = []
+    orders: list[list[int] | None] = []
     for stage in compat.dataset_nodes(dataset, compat.reader_inputs):
         if (name := compat.dataset_type_name(stage)) not in (
             "_SkipDataset",

@@ -62,12 +62,14 @@ class StepStreams:
     method: str
     static_size: int | None
     eager_seeds: list[tuple[int, int]] = dataclasses.field(default_factory=list)
-    _kind: str = dataclasses.field(default_factory=lambda: getattr(loops.current(), "kind", ""))
+    _loop: loops.Loop | None = dataclasses.field(default_factory=loops.current)
 
     @property
     def is_traced_by_batch(self) -> bool:
         """Whether one device selects a trace by the shapes of each batch, and not by the spec of the dataset."""
-        is_direct = self.method == "predict_step" or self._kind.endswith("_on_batch")
+        is_direct = self.method == "predict_step" or (
+            self._loop is not None and "_on_batch" in self._loop.kind
+        )
         return is_direct or compat.traces_static_batches(self.model)
 
 
