@@ -220,6 +220,11 @@ def reject(strategy):
         ("combines the examples", lambda: pair(dense()), {"metrics": [lambda y, p: ops.max(p)]}),
         ("not reduced", lambda: pair(dense()), {"loss": keras.losses.Huber(reduction=None)}),
         ("stage 1 reads", untracked, {}),
+        (
+            "stateful random operation",
+            lambda: pair(layers.Lambda(lambda x: tf.nn.dropout(x, 0.5, seed=1))),
+            {},
+        ),
     ]
     for message, create, options in cases:
         with strategy.scope():

@@ -270,8 +270,11 @@ def anchored(run):
     def penalized(y_true, y_pred):
         return squared_error(y_true, y_pred) + tf.reduce_sum(tf.square(model.weights[0] - anchor))
 
+    def noisy(y_true, y_pred):
+        return squared_error(y_true, y_pred + tf.random.normal(tf.shape(y_pred), dtype=y_pred.dtype, seed=1))
+
     with run.scope():
-        loss = penalized if use in ("loss", "variable") else squared_error
+        loss = {"loss": penalized, "variable": penalized, "noise": noisy}.get(use, squared_error)
         model.compile(keras.optimizers.Adam(0.003), loss)
     (run.directory / "second fit").touch()
     model.fit(dataset, epochs=run.epochs, callbacks=[*saving, Recorder(run), log], **quiet)

@@ -57,8 +57,9 @@ def test_a_member_leaves_when_a_later_fit_uses_its_stale_values(tmp_path, refere
 
 
 @full
-def test_a_worker_receives_variables_that_only_a_closure_holds(tmp_path, reference):
-    settings = {"program": "anchored", "epochs": 4, "use": "variable"}
+@pytest.mark.parametrize("use", ["variable", "noise"])
+def test_a_worker_receives_variables_that_only_a_closure_holds(tmp_path, reference, use):
+    settings = {"program": "anchored", "epochs": 4, "use": use}
     with Workers(tmp_path, 2, **settings, **TWO) as workers:
         restart_second_worker(workers)
         workers.until_members(0, 1)
