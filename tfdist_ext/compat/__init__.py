@@ -126,7 +126,7 @@ from tfdist_ext.compat.draws import (
     calling_layer,
     drawing_line,
     drawing_place,
-    is_building_layer,
+    is_initializing,
     is_tracing_for_elements,
     static_shape_in,
 )

@@ -63,9 +63,11 @@ def drawing_place() -> str:
     return f"{line.code.co_filename}:{line.number}"
 
 
-def is_building_layer() -> bool:
-    """Returns whether this thread is in the `build` of a layer, or in the call with which Keras builds one."""
-    return any(
+def is_initializing() -> bool:
+    """Returns whether the intercepted call is Keras' or TensorFlow's own, or is made while a layer is built."""
+    forwarding = ("tensorflow.python.autograph.", "tfdist_ext.")
+    caller = next(module for _, module in _frames() if not module.startswith(forwarding))
+    return caller.startswith(("keras.", "tensorflow.")) or any(
         frame.f_code.co_name in ("build_wrapper", "_maybe_build") and module == keras.Layer.__module__
         for frame, module in _frames()
     )

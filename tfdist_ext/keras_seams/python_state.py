@@ -84,8 +84,7 @@ class Snapshot:
 
 def _place_of_draw() -> str:
     """Returns the line that calls Python's or NumPy's generator, or "" if that initializes a layer."""
-    line = compat.drawing_line()
-    return "" if line.module.startswith("keras.") or compat.is_building_layer() else compat.drawing_place()
+    return "" if compat.is_initializing() else compat.drawing_place()
 
 
 def sparing_streams() -> contextlib.AbstractContextManager[None]:
