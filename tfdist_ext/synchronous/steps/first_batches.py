@@ -14,7 +14,6 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.data.replicas import replica_values
 from tfdist_ext.data.replicas.distributed_iterator import DistributedIterator
-from tfdist_ext.synchronous.steps import step_batches
 from tfdist_ext.synchronous.steps.planner import NeedsStaticBatches, Planner
 
 _StepFunction = Callable[[Any], Any]
@@ -34,8 +33,9 @@ class FirstBatches(compat.FunctionGroup):
         # One for each kind of input, so that all workers trace, and check, in the same step.
         self.functions: dict[Hashable, _StepFunction] = {}
         self._extended = model.distribute_strategy.extended
-        # The size of the first batch, for the kinds of input for which `NeedsStaticBatches` was raised.
-        self._by_size: dict[Hashable, int] = {}
+        # The kinds of input for which `NeedsStaticBatches` was raised.
+        self._by_size: set[Hashable] = set()
+        self._first_size: int | None = None
         self._keys: weakref.WeakKeyDictionary[DistributedIterator, Hashable] = weakref.WeakKeyDictionary()
 
     def __call__(self, iterator: Any) -> Any:
@@ -58,6 +58,7 @@ class FirstBatches(compat.FunctionGroup):
             batch = next(iterator)
             with contextlib.suppress(NeedsStaticBatches):
                 return self._first(key, iterator, batch)
+        self._by_size.add(key)
         return self._with_static_size(key, iterator, batch)
 
     def _function(self, key: Hashable) -> _StepFunction:
@@ -86,19 +87,16 @@ class FirstBatches(compat.FunctionGroup):
         return logs
 
     def _with_static_size(self, key: Hashable, iterator: DistributedIterator, batch: Any) -> Any:
-        """Runs a step under a trace for its batch size. Like Keras, later sizes share a trace if they can."""
+        """Runs a step under a trace for its batch size."""
         size = int(tf.reduce_sum(replica_values.rows_of(batch)))
-        is_new = (key, size) not in self.functions
-        if self._by_size.setdefault(key, size) != size and is_new:
-            specs = tf.nest.map_structure(step_batches.spec_of_rows, batch)
-            if key in self.functions or not self._planner.preview(specs, None).needs_static_shapes:
-                with self._offering(None if key in self.functions else batch):
-                    return self._function(key)(iterator.over(batch))
+        self._first_size = self._first_size or size
+        static = None if self._planner.relaxes_later_sizes and size != self._first_size else size
+        is_new = (key, static) not in self.functions
         with (
-            compat.replaced(self._extended, static_batch_size=size),
+            compat.replaced(self._extended, static_batch_size=static),
             self._offering(batch if is_new else None),
         ):
-            return self._function((key, size))([batch])
+            return self._function((key, static))([batch] if static else iterator.over(batch))
 
 
 def offering_first(planner: Planner, function: _StepFunction) -> _StepFunction:

@@ -40,12 +40,13 @@ class Planner:
     Attributes:
         offered: The eager batch that the next trace is checked on, or None.
         may_ask_for_static_batches: Whether that trace may raise `NeedsStaticBatches`.
+        relaxes_later_sizes: Whether only the first batch size is then static, as on one device.
     """
 
     def __init__(self, model: keras.Model, method: str):
         self._model, self._method = model, method
         self.offered: Any = None
-        self.may_ask_for_static_batches = False
+        self.may_ask_for_static_batches = self.relaxes_later_sizes = False
         self._difference = ""
         self._checked: list[object] = []
         # For eager steps: by the specs of the batch, and by the operations that the step executed.
@@ -64,7 +65,7 @@ class Planner:
         is_traced = self._strategy.num_replicas_in_sync > 1 and not self._model.run_eagerly
         return is_traced and check.applies_to(self._model, self._method)
 
-    def preview(self, specs: Any, size: int | None) -> Verdict:
+    def preview(self, specs: Any, size: int) -> Verdict:
         """Returns the unchecked verdict for batches of a size. The next trace reuses it if it has that input."""
         verdict = self._analyze(specs, size)
         self._previewed = {repr((specs, size)): verdict}
@@ -106,7 +107,15 @@ class Planner:
             self._reject_branches_on_size(batch.specs)
         verdict = self._analyze(batch.specs, total if asks else size)
         if asks and verdict.needs_static_shapes:
+            self.relaxes_later_sizes = verdict.distorts_by_static_size or verdict.branches_on_static_shapes
             raise NeedsStaticBatches
+        has_size = verdict.needs_static_shapes and size is not None
+        if verdict.distorts_by_static_size and not (has_size or self.relaxes_later_sizes):
+            raise ValueError(
+                f"`RandomElasticTransform` in model `{model.name}` would distort all images of a batch alike, because "
+                "this step has no static batch size. Batch with `drop_remainder=True`, and remove any "
+                "`tfdist_ext.batch.reduction` from the step."
+            )
         # The trials of the check run on each worker alone, so they need the whole model.
         if is_elastic:
             skipped = "the workers are elastic"
